@@ -34,9 +34,9 @@ fn header(text: &str) {
         let again = format!("Basic {}", base64(format!("{name}:{password}").as_bytes()));
         assert_eq!(credentials(&again), Some((name, password)));
     }
-    let said = format!("basic {}", base64(text.as_bytes()));
+    let authorization = format!("basic {}", base64(text.as_bytes()));
     let expected = text.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()));
-    assert_eq!(credentials(&said), expected);
+    assert_eq!(credentials(&authorization), expected);
 }
 
 fn base64(bytes: &[u8]) -> String {

@@ -42,7 +42,7 @@ pub fn have_app() -> bool {
 
 /// What the apps said of their transactions.
 #[derive(Clone, Debug, Default)]
-pub struct Said {
+pub struct Verdicts {
     /// Begun; most of them said more later.
     pub tried: BTreeSet<u64>,
     /// COMMIT returned success.
@@ -54,13 +54,13 @@ pub struct Said {
     next: u64,
 }
 
-impl Said {
-    /// What apps said in another run: their lines, as [`Said::lines`] gives them.
-    pub fn from_lines(lines: &str) -> Said {
-        let mut said = Said::default();
-        lines.lines().for_each(|line| said.hear(line));
-        said.next = said.tried.last().copied().unwrap_or_default();
-        said
+impl Verdicts {
+    /// What apps said in another run: their lines, as [`Verdicts::lines`] gives them.
+    pub fn from_lines(lines: &str) -> Verdicts {
+        let mut verdicts = Verdicts::default();
+        lines.lines().for_each(|line| verdicts.hear(line));
+        verdicts.next = verdicts.tried.last().copied().unwrap_or_default();
+        verdicts
     }
 
     /// All but the unknown outcomes, a line each.
@@ -121,7 +121,7 @@ pub struct App {
 
 impl App {
     /// Starts one; it isn't connected yet.
-    fn start(extension: &Path, journal: &Arc<Mutex<Said>>, env: &[(&str, &str)]) -> App {
+    fn start(extension: &Path, journal: &Arc<Mutex<Verdicts>>, env: &[(&str, &str)]) -> App {
         let mut child = hosts::app("crash_app.py", extension).envs(env.iter().copied()).spawn().unwrap();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take().unwrap());
         let lines = Arc::new(Lines::default());
@@ -276,7 +276,7 @@ pub struct Fixture {
     pub test: TestCluster,
     /// Where its nodes live, if they can be cut off ([`crate::partition`]).
     pub(crate) network: Option<Network>,
-    journal: Arc<Mutex<Said>>,
+    journal: Arc<Mutex<Verdicts>>,
 }
 
 impl Fixture {
@@ -287,7 +287,7 @@ impl Fixture {
 
     /// A running cluster, and the tables that the apps write.
     pub fn on(test: TestCluster) -> Fixture {
-        let fixture = Fixture::resume(test, Said::default());
+        let fixture = Fixture::resume(test, Verdicts::default());
         let mut app = fixture.app(fixture.leader());
         for statement in SCHEMA.split(';') {
             app.rows(statement).unwrap();
@@ -297,8 +297,8 @@ impl Fixture {
     }
 
     /// A cluster that has the tables, and what was said of the transactions in them.
-    pub fn resume(test: TestCluster, said: Said) -> Fixture {
-        Fixture { test, network: None, journal: Arc::new(Mutex::new(said)) }
+    pub fn resume(test: TestCluster, verdicts: Verdicts) -> Fixture {
+        Fixture { test, network: None, journal: Arc::new(Mutex::new(verdicts)) }
     }
 
     /// The leader, once there is one.
@@ -368,25 +368,25 @@ impl Fixture {
 
     /// A number for a transaction.
     pub fn number(&self) -> u64 {
-        let mut said = self.said();
-        said.next += 1;
-        said.next
+        let mut verdicts = self.verdicts();
+        verdicts.next += 1;
+        verdicts.next
     }
 
     /// The first of many numbers, for a `load`.
     pub fn numbers(&self) -> u64 {
-        let mut said = self.said();
-        said.next = said.next.next_multiple_of(BLOCK) + BLOCK;
-        said.next - BLOCK + 1
+        let mut verdicts = self.verdicts();
+        verdicts.next = verdicts.next.next_multiple_of(BLOCK) + BLOCK;
+        verdicts.next - BLOCK + 1
     }
 
     /// The journal.
-    pub fn said(&self) -> std::sync::MutexGuard<'_, Said> {
+    pub fn verdicts(&self) -> std::sync::MutexGuard<'_, Verdicts> {
         self.journal.lock().unwrap()
     }
 
     /// The journal, for writers beside the apps.
-    pub fn journal(&self) -> Arc<Mutex<Said>> {
+    pub fn journal(&self) -> Arc<Mutex<Verdicts>> {
         self.journal.clone()
     }
 
@@ -418,8 +418,8 @@ impl Fixture {
 
     /// Waits until the apps have been told of `count` more commits.
     pub fn wait_acks(&self, count: usize) {
-        let goal = self.said().acked.len() + count;
-        self.test.wait(&format!("{count} more commits"), || self.said().acked.len() >= goal);
+        let goal = self.verdicts().acked.len() + count;
+        self.test.wait(&format!("{count} more commits"), || self.verdicts().acked.len() >= goal);
     }
 
     /// Starts a node again and waits until it serves.
@@ -449,10 +449,10 @@ impl Fixture {
             let stores: Vec<_> = self.test.cluster.nodes.iter().map(|node| node.store()).collect();
             panic!("{error:#}\n{stores:#?}");
         }
-        let said = self.said();
+        let verdicts = self.verdicts();
         let mut files = self.test.cluster.nodes.iter().map(|node| {
             let found = self.check_file(&node.database(DATABASE));
-            let judged = said.judge(&found);
+            let judged = verdicts.judge(&found);
             judged.unwrap_or_else(|why| panic!("node {}: {why}\n{}", node.id, self.test.cluster.logs(30)));
             found
         });

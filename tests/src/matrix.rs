@@ -162,6 +162,6 @@ pub fn until(
 }
 
 /// Whether the last line of each is this one.
-pub fn all_said(line: String) -> impl Fn(&BTreeMap<&'static str, Vec<String>>) -> bool {
+pub fn all_end_with(line: String) -> impl Fn(&BTreeMap<&'static str, Vec<String>>) -> bool {
     move |found| found.values().all(|lines| lines.last() == Some(&line))
 }

@@ -44,7 +44,7 @@ impl Sqlite {
         } else {
             "import sqlite3; sqlite3.Connection.enable_load_extension; print(sqlite3.sqlite_version)"
         };
-        sqlite.version = said(sqlite.command().args(["-c", module]))?;
+        sqlite.version = output_of(sqlite.command().args(["-c", module]))?;
         Ok(sqlite)
     }
 
@@ -66,7 +66,7 @@ type Found = (Program, Option<(&'static str, PathBuf)>);
 
 fn fetch(wanted: &str) -> Result<Found, String> {
     let sort = Sort("sqlite");
-    let found = said(Command::new(sort.source("fetch")).arg(sort.place("")).arg(wanted))?;
+    let found = output_of(Command::new(sort.source("fetch")).arg(sort.place("")).arg(wanted))?;
     match found.split_once(' ') {
         Some(("sqlite3", place)) => Ok((Program::Python, Some(("LD_LIBRARY_PATH", place.into())))),
         Some(("apsw", place)) => Ok((Program::Apsw, Some(("PYTHONPATH", place.into())))),
@@ -75,7 +75,7 @@ fn fetch(wanted: &str) -> Result<Found, String> {
 }
 
 /// What a program prints; the error is what it says of it.
-fn said(command: &mut Command) -> Result<String, String> {
+fn output_of(command: &mut Command) -> Result<String, String> {
     let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }

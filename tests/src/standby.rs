@@ -39,8 +39,8 @@ impl Standby {
         Pid::from_raw(self.child.id() as i32)
     }
 
-    /// What it has said, and its app.
-    pub fn said(&self) -> String {
+    /// What the command and its app have written to stderr.
+    pub fn stderr_text(&self) -> String {
         std::fs::read_to_string(self.place.join("errors")).unwrap()
     }
 

@@ -15,7 +15,7 @@ const OK: &str = "ok";
 const MISSING: &str = "did not run";
 
 /// Reads the output of a run in this directory.
-pub fn outcomes(said: &str, directory: &str) -> Outcomes {
+pub fn outcomes(output: &str, directory: &str) -> Outcomes {
     let mut found = Outcomes::new();
     let mut put = |name: &str, outcome: &str| {
         let again = (2..).map(|n| format!("{name}#{n}"));
@@ -24,7 +24,7 @@ pub fn outcomes(said: &str, directory: &str) -> Outcomes {
     };
     // The case that has begun, and what it was found to be if that takes several lines.
     let mut begun = "";
-    let mut lines = said.lines().peekable();
+    let mut lines = output.lines().peekable();
     while let Some(line) = lines.next() {
         if let Some(rest) = line.strip_prefix("! ") {
             let Some((name, got)) = rest.split_once(" got: ") else { continue };

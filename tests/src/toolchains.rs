@@ -106,8 +106,8 @@ pub fn step(command: &mut Command) -> Result<(), String> {
     if output.status.success() {
         return Ok(());
     }
-    let said = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Err(format!("{command:?}: {}\n{}", output.status, said.join("\n")))
+    let printed = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    Err(format!("{command:?}: {}\n{}", output.status, printed.join("\n")))
 }
 
 /// A program that does nothing but say that it is there.
@@ -123,11 +123,11 @@ pub fn needs(program: &str, arguments: &[&str]) -> Result<(), String> {
 /// Cargo, without what it tells a test of its package: dependencies would be built anew for the difference.
 pub(crate) fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    let told = std::env::vars_os().map(|(name, _)| name).filter(|name| {
+    let inherited = std::env::vars_os().map(|(name, _)| name).filter(|name| {
         let name = name.to_string_lossy();
         name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")
     });
-    for name in told {
+    for name in inherited {
         cargo.env_remove(name);
     }
     cargo

@@ -32,7 +32,7 @@ pub(crate) struct Attempt {
 }
 
 #[derive(Clone, Debug)]
-struct Told {
+struct ReportedOutcome {
     outcome: Outcome,
     at: Instant,
 }
@@ -40,7 +40,7 @@ struct Told {
 #[derive(Debug, Default)]
 struct Book {
     attempts: BTreeMap<[u8; 16], Attempt>,
-    told: BTreeMap<[u8; 16], Told>,
+    outcomes: BTreeMap<[u8; 16], ReportedOutcome>,
     /// The longest ledger that was seen of each database: what was read once is there for ever.
     seen: BTreeMap<&'static str, Vec<u64>>,
     committed: BTreeMap<(u64, u64, &'static str), u64>,
@@ -94,7 +94,7 @@ impl Judge {
         if let Some(why) = lie(&book.attempts[&id.0], outcome, world.model().index_of(id)) {
             world.fail_early(why);
         }
-        book.told.insert(id.0, Told { outcome: outcome.clone(), at: clock::now() });
+        book.outcomes.insert(id.0, ReportedOutcome { outcome: outcome.clone(), at: clock::now() });
         if matches!(outcome, Outcome::Committed(_)) {
             *book.committed.entry(app).or_default() += 1;
         }
@@ -143,7 +143,7 @@ impl Judge {
         }
         let mut sum = Sum { entries: world.last_committed().map_or(0, |index| index + 1), ..Sum::default() };
         for (id, attempt) in &book.attempts {
-            let outcome = book.told.get(id).map(|told| &told.outcome);
+            let outcome = book.outcomes.get(id).map(|outcomes| &outcomes.outcome);
             if let Some(why) = outcome.and_then(|outcome| lie(attempt, outcome, model.index_of(attempt.id))) {
                 world.fail(why);
             }
@@ -154,10 +154,10 @@ impl Judge {
                 None => sum.dead += 1,
             }
         }
-        for (id, node, said) in &book.answers {
+        for (id, node, reported) in &book.answers {
             let found = model.index_of(*id);
-            if found != *said {
-                world.fail(format!("node {node} said of {id}: committed at {said:?}; found: {found:?}"));
+            if found != *reported {
+                world.fail(format!("node {node} said of {id}: committed at {reported:?}; found: {found:?}"));
             }
         }
         for node in world.nodes() {
@@ -184,9 +184,9 @@ impl Judge {
                 world.fail(format!("{at} was written under token {}, {last} under {token}", attempt.token));
             }
             before = Some((at, attempt.token));
-            if let Some(told) = book.told.get(&txn.0)
-                && matches!(told.outcome, Outcome::Committed(_))
-                && latest_start.is_some_and(|start| start > told.at)
+            if let Some(outcomes) = book.outcomes.get(&txn.0)
+                && matches!(outcomes.outcome, Outcome::Committed(_))
+                && latest_start.is_some_and(|start| start > outcomes.at)
             {
                 world.fail(format!("{txn} at {at} was acknowledged before one that precedes it began"));
             }
@@ -204,7 +204,7 @@ fn files(world: &World, book: &Book, history: &History, copies: &[(u64, Vec<Vec<
     let listed: Vec<_> = history.transactions().map(|(id, _)| id).filter(is_listed).collect();
     let lists: Vec<BTreeSet<_>> = copies.iter().map(|(_, pages)| list(pages).into_iter().collect()).collect();
     for id in listed.iter().filter(|_| !lists.is_empty()) {
-        if let Some(Told { outcome: Outcome::Committed(index), .. }) = book.told.get(&id.0)
+        if let Some(ReportedOutcome { outcome: Outcome::Committed(index), .. }) = book.outcomes.get(&id.0)
             && lists.iter().all(|list| !list.contains(&word(id)))
         {
             return world.fail(format!(

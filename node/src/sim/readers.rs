@@ -45,9 +45,9 @@ pub(crate) async fn ask(world: Arc<World>) {
         let base = with_base.then_some(attempt.base);
         let world = world.clone();
         node.clone().spawn(async move {
-            let said = outcome::find(&node, database, attempt.id, base).await;
-            note!(world, "node {} says of {}: {said:?}", node.id(), attempt.id);
-            match said {
+            let reported = outcome::find(&node, database, attempt.id, base).await;
+            note!(world, "node {} says of {}: {reported:?}", node.id(), attempt.id);
+            match reported {
                 Found::Logged { index, is_committed, .. } => {
                     world.judge.answered(attempt.id, node.id(), is_committed.then_some(index));
                 }

@@ -38,7 +38,7 @@ fn names(of: &[impl std::fmt::Debug]) -> String {
 
 /// What the process of a seed says of it.
 #[derive(Clone, Debug, Default)]
-struct Told {
+struct SeedResult {
     failure: Option<String>,
     steps: u64,
     committed: u64,
@@ -51,12 +51,12 @@ struct Told {
 }
 
 /// Runs a seed in a process of its own, with these accidents at most; `verbose` for all that happens.
-fn tell(seed: u64, steps: Option<u64>, verbose: bool) -> Told {
-    tell_with(seed, steps, (&[], &[]), verbose)
+fn run_seed(seed: u64, steps: Option<u64>, verbose: bool) -> SeedResult {
+    run_seed_with(seed, steps, (&[], &[]), verbose)
 }
 
 /// The same without some rules, and with only some faults.
-fn tell_with(seed: u64, steps: Option<u64>, (broken, faults): (&[Rule], &[Fault]), verbose: bool) -> Told {
+fn run_seed_with(seed: u64, steps: Option<u64>, (broken, faults): (&[Rule], &[Fault]), verbose: bool) -> SeedResult {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "sim::tests::seeds", "--nocapture"]).env("SEED", seed.to_string());
     for (name, list) in [("SIM_BROKEN", names(broken)), ("SIM_FAULTS", names(faults))] {
@@ -86,17 +86,17 @@ fn tell_with(seed: u64, steps: Option<u64>, (broken, faults): (&[Rule], &[Fault]
     let (steps, committed, millis) = (number("steps="), number("committed="), number("millis="));
     let [fingerprint, visits] = ["fingerprint=", "visits="].map(|name| word(name).unwrap_or_default());
     let combinations = word("states=").unwrap_or_default().split(',').flat_map(str::parse).collect();
-    Told { failure, steps, committed, millis, fingerprint, visits, combinations, text }
+    SeedResult { failure, steps, committed, millis, fingerprint, visits, combinations, text }
 }
 
 /// Says what became of a failed seed, with the smallest number of accidents that still shows a failure.
 fn explain(seed: u64, faults: &[Fault]) -> String {
-    let told = tell_with(seed, None, (&[], faults), true);
-    let (mut low, mut high, mut worst) = (0, told.steps, told);
+    let result = run_seed_with(seed, None, (&[], faults), true);
+    let (mut low, mut high, mut worst) = (0, result.steps, result);
     // Fewer accidents are the first of the same, so that the search may halve.
     while low < high {
         let middle = (low + high) / 2;
-        let again = tell_with(seed, Some(middle), (&[], faults), true);
+        let again = run_seed_with(seed, Some(middle), (&[], faults), true);
         if again.failure.is_some() {
             (high, worst) = (middle, again);
         } else {
@@ -168,35 +168,35 @@ fn seeds() {
             let is_guided = seed >= first + UNGUIDED && seed.is_multiple_of(3);
             let target = pairs.get((seed / 3) as usize % pairs.len().max(1)).filter(|_| is_guided);
             let faults = target.map(|pair| Fault::leading_to(*pair)).unwrap_or_default();
-            let told = tell_with(seed, None, (&[], &faults), false);
-            let missed = Coverage::of([&told.combinations[..]].into_iter()).unexpected();
+            let result = run_seed_with(seed, None, (&[], &faults), false);
+            let missed = Coverage::of([&result.combinations[..]].into_iter()).unexpected();
             uncovered.lock().unwrap().retain(|pair| missed.contains(pair));
-            if let Some(why) = &told.failure {
+            if let Some(why) = &result.failure {
                 println!("SEED={seed} SIM_FAULTS={}: {why}", names(&faults));
                 failed.lock().unwrap().push((seed, faults));
                 ends.fetch_or(!goes_on, Ordering::Relaxed);
             }
-            all.lock().unwrap().push((seed, told));
+            all.lock().unwrap().push((seed, result));
         }
     };
     std::thread::scope(|scope| (0..SIDE_BY_SIDE).for_each(|_| drop(scope.spawn(work))));
     let all = all.into_inner().unwrap();
-    let sum = |of: fn(&Told) -> u64| all.iter().map(|(_, told)| of(told)).sum::<u64>();
-    let (n, took, committed) = (all.len() as u64, began.elapsed(), sum(|told| told.committed));
+    let sum = |of: fn(&SeedResult) -> u64| all.iter().map(|(_, result)| of(result)).sum::<u64>();
+    let (n, took, committed) = (all.len() as u64, began.elapsed(), sum(|result| result.committed));
     println!(
         "{n} seeds from {first} in {took:.1?} ({:.0} a minute): {committed} acknowledged commits, {} accidents, {} s of \
          virtual time",
         n as f64 / took.as_secs_f64() * 60.0,
-        sum(|told| told.steps),
-        sum(|told| told.millis) / 1000,
+        sum(|result| result.steps),
+        sum(|result| result.millis) / 1000,
     );
     let visits = Visit::ALL.map(|visit| {
         let name = format!("{visit:?}");
-        let n = all.iter().filter(|(_, told)| told.visits.split(',').any(|it| it == name)).count();
+        let n = all.iter().filter(|(_, result)| result.visits.split(',').any(|it| it == name)).count();
         (name, n)
     });
     println!("come by: {visits:?}");
-    let coverage = Coverage::of(all.iter().map(|(_, told)| &told.combinations[..]));
+    let coverage = Coverage::of(all.iter().map(|(_, result)| &result.combinations[..]));
     println!("{coverage}");
     let failed = failed.into_inner().unwrap();
     if let Some((seed, faults)) = failed.first() {
@@ -218,7 +218,7 @@ fn seeds() {
 #[test]
 fn a_seed_repeats() {
     for seed in [3, 14, 15] {
-        let [a, b] = [(); 2].map(|()| tell(seed, None, true));
+        let [a, b] = [(); 2].map(|()| run_seed(seed, None, true));
         if a.fingerprint != b.fingerprint || a.fingerprint.is_empty() {
             let differs = a.text.lines().zip(b.text.lines()).find(|(a, b)| a != b);
             panic!("seed {seed} differs: {differs:?}");
@@ -229,9 +229,9 @@ fn a_seed_repeats() {
 /// Demands that a seed with only these faults comes by something, and passes. `known` is tried first, as in [`notices`].
 fn passes_by(known: u64, faults: &[Fault], visit: Visit) {
     for seed in candidates(known) {
-        let told = tell_with(seed, None, (&[], faults), false);
-        assert_eq!(told.failure, None, "SEED={seed} SIM_FAULTS={}", names(faults));
-        if told.visits.split(',').any(|name| name == format!("{visit:?}")) {
+        let result = run_seed_with(seed, None, (&[], faults), false);
+        assert_eq!(result.failure, None, "SEED={seed} SIM_FAULTS={}", names(faults));
+        if result.visits.split(',').any(|name| name == format!("{visit:?}")) {
             return println!("{visit:?}: seed {seed}");
         }
     }
@@ -259,13 +259,13 @@ fn a_late_snapshot_brings_no_dropped_database() {
 /// from that leader.
 #[test]
 fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
-    assert_eq!(tell(10046, Some(22), false).failure, None);
+    assert_eq!(run_seed(10046, Some(22), false).failure, None);
 }
 
 /// A node was killed as it got a state without any differing page, and fenced its replica at the next start.
 #[test]
 fn an_interrupted_transfer_of_nothing_needs_no_repair() {
-    assert_eq!(tell(33772, None, false).failure, None);
+    assert_eq!(run_seed(33772, None, false).failure, None);
 }
 
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
@@ -289,7 +289,7 @@ fn notices(known: u64, rules: &[Rule], says: &[&str]) {
 /// The same with only these faults, and no more than so many.
 fn notices_with(known: u64, rules: &[Rule], (faults, steps): (&[Fault], Option<u64>), says: &[&str]) {
     for seed in candidates(known) {
-        if let Some(failure) = tell_with(seed, steps, (rules, faults), false).failure {
+        if let Some(failure) = run_seed_with(seed, steps, (rules, faults), false).failure {
             println!("without {rules:?}: seed {seed}: {failure}");
             if says.iter().any(|what| failure.contains(what)) {
                 return;

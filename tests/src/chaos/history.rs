@@ -40,7 +40,7 @@ impl Outcome {
     /// Whether the client met a damaged database. No fault allows for that: what the nemesis damages, no client reads.
     pub fn shows_damage(&self) -> bool {
         let (Outcome::Refused(why) | Outcome::Unknown(why)) = self else { return false };
-        DAMAGE.iter().any(|said| why.contains(said))
+        DAMAGE.iter().any(|expected| why.contains(expected))
     }
 }
 

@@ -8,7 +8,7 @@ use crate::chaos::clients::{App, HANG_TIMEOUT, Place, Process, answer, ask};
 use crate::chaos::history::Outcome;
 use crate::chaos::web;
 use crate::chaos::work::Request;
-use crate::crash::Said;
+use crate::crash::Verdicts;
 use quire_raft::rng::Rng;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -58,7 +58,7 @@ pub enum Life {
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     /// By database.
-    pub said: BTreeMap<&'static str, Said>,
+    pub verdicts: BTreeMap<&'static str, Verdicts>,
     /// Databases that come and go.
     pub lives: BTreeMap<String, Life>,
     /// Operations by outcome.
@@ -91,7 +91,7 @@ pub struct Load {
 impl Load {
     /// Clients that go on with this ledger.
     pub fn new(dir: &Path, seed: u64, ledger: Ledger, sites: BTreeMap<u64, Site>) -> Load {
-        let last = ledger.said.values().filter_map(|said| said.tried.last()).max();
+        let last = ledger.verdicts.values().filter_map(|verdicts| verdicts.tried.last()).max();
         let next = AtomicU64::new(last.map_or(1, |last| last + 1));
         let apps = (0..APPS).map(|_| (Process::default(), AtomicU64::new(0))).collect();
         let (sites, ledger) = (Mutex::new(sites), Mutex::new(ledger));
@@ -105,7 +105,7 @@ impl Load {
 
     /// How many transactions were acknowledged.
     pub fn done(&self) -> usize {
-        self.ledger().said.values().map(|said| said.acked.len()).sum()
+        self.ledger().verdicts.values().map(|verdicts| verdicts.acked.len()).sum()
     }
 
     /// A node has power again.
@@ -172,7 +172,7 @@ impl Load {
                 ]));
             }
             let request = Request { database, statements, reads: None };
-            self.ledger().said.entry(database).or_default().tried.insert(n);
+            self.ledger().verdicts.entry(database).or_default().tried.insert(n);
             let outcome = match self.apps.get(client) {
                 Some(_) => self.by_app(client, &mut app, &request, &mut rng),
                 None => match self.site(rng.below(1 << 20)) {
@@ -181,11 +181,11 @@ impl Load {
                 },
             };
             let mut ledger = self.ledger();
-            let said = ledger.said.entry(database).or_default();
+            let verdicts = ledger.verdicts.entry(database).or_default();
             match outcome {
-                Outcome::Done(_) => said.acked.insert(n),
-                Outcome::Refused(_) => said.refused.insert(n),
-                Outcome::Unknown(_) => said.unknown.insert(n),
+                Outcome::Done(_) => verdicts.acked.insert(n),
+                Outcome::Refused(_) => verdicts.refused.insert(n),
+                Outcome::Unknown(_) => verdicts.unknown.insert(n),
             };
             *ledger.outcomes.entry(outcome.name()).or_default() += 1;
             drop(ledger);

@@ -450,7 +450,7 @@ impl World {
             _ => self.cluster.ids(),
         };
         for database in DATABASES {
-            let said = self.ledger.said.entry(database).or_default();
+            let verdicts = self.ledger.verdicts.entry(database).or_default();
             let mut last = BTreeSet::new();
             for id in &members {
                 let file = self.cluster.node(*id)?.database(database);
@@ -460,13 +460,13 @@ impl World {
                 let found: BTreeSet<u64> = numbers.split(',').filter_map(|n| n.parse().ok()).collect();
                 let feed = judge_feed(self.cluster.node(*id)?, database, &found);
                 feed.with_context(|| format!("the feed of {database} on node {id}"))?;
-                said.judge(&found).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
+                verdicts.judge(&found).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
                 last = found;
             }
             let file = self.cluster.node(leader)?.database(database);
             ensure!(rows(&file, "PRAGMA integrity_check") == ["ok"], "{} is damaged", file.display());
             if is_last {
-                said.settle(&last);
+                verdicts.settle(&last);
             }
         }
         self.judge_lives(leader, is_last)
@@ -513,9 +513,9 @@ fn cut_short(log: &str, database: &str) -> Option<u64> {
 
 /// Whether the checkpoint up to `target` is yet to be completed.
 fn is_amid_checkpoint(database: &Path, target: u64) -> anyhow::Result<bool> {
-    let said = Command::new(&crate::programs().quire).args(["inspect", "db"]).arg(database).output()?;
+    let inspected = Command::new(&crate::programs().quire).args(["inspect", "db"]).arg(database).output()?;
     let had_begun = format!("a checkpoint up to entry {target} had begun");
-    Ok(String::from_utf8_lossy(&said.stdout).contains(&had_begun))
+    Ok(String::from_utf8_lossy(&inspected.stdout).contains(&had_begun))
 }
 
 /// The change feed has all that was written since its database was created, or says from where on it has all.
@@ -527,15 +527,15 @@ fn judge_feed(node: &LocalNode, database: &str, found: &BTreeSet<u64>) -> anyhow
         Err((410 | 503, _)) => return Ok(()),
         Err((status, why)) => bail!("{status}: {why}"),
     };
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     loop {
         let line = lines.next_line()?;
         let events = line["events"].as_array().into_iter().flatten();
-        told.extend(events.filter_map(|event| event["after"]["n"].as_u64()));
+        reported.extend(events.filter_map(|event| event["after"]["n"].as_u64()));
         if line["index"].as_u64() >= Some(last) && line["more"] != true {
             break;
         }
     }
-    ensure!(told == *found, "it lacks {:?}", found.difference(&told).collect::<Vec<_>>());
+    ensure!(reported == *found, "it lacks {:?}", found.difference(&reported).collect::<Vec<_>>());
     Ok(())
 }

@@ -107,12 +107,12 @@ fn stopped(fixture: &Fixture) {
 /// Nodes are killed and paused while apps on all nodes commit: every outcome is what the log says, and an id that an
 /// app was left with can be looked up.
 fn killed_leaders(fixture: &mut Fixture) {
-    let before = fixture.said().acked.len();
+    let before = fixture.verdicts().acked.len();
     let mut apps: Vec<(u64, App)> = (1..=3).map(|node| (node, fixture.app(node))).collect();
     for (_, app) in &mut apps {
         fixture.load(app);
     }
-    let mut told = BTreeMap::new();
+    let mut outcomes = BTreeMap::new();
     for round in 0..4 {
         fixture.wait_acks(20);
         let leader = fixture.leader();
@@ -128,7 +128,7 @@ fn killed_leaders(fixture: &mut Fixture) {
             fixture.wait_acks(10);
             fixture.restart(node);
         }
-        look_up(fixture, &apps, &mut told);
+        look_up(fixture, &apps, &mut outcomes);
     }
     fixture.wait_acks(20);
     for (_, app) in &mut apps {
@@ -136,17 +136,17 @@ fn killed_leaders(fixture: &mut Fixture) {
         app.until(&["done"]);
         println!("slowest verdict: {:.1} s", app.slowest());
     }
-    look_up(fixture, &apps, &mut told);
+    look_up(fixture, &apps, &mut outcomes);
     fixture.check();
     let found = fixture.check_file(&fixture.test.node(1).database(DATABASE));
-    for (n, outcome) in &told {
+    for (n, outcome) in &outcomes {
         assert_eq!(outcome["outcome"] == "committed", found.contains(n), "{n}: {outcome}");
     }
     let (acked, refused, unknown) = {
-        let said = fixture.said();
-        (said.acked.len() - before, said.refused.len(), said.unknown.len())
+        let verdicts = fixture.verdicts();
+        (verdicts.acked.len() - before, verdicts.refused.len(), verdicts.unknown.len())
     };
-    println!("{acked} acknowledged, {refused} refused, {unknown} unknown, {} looked up", told.len());
+    println!("{acked} acknowledged, {refused} refused, {unknown} unknown, {} looked up", outcomes.len());
 
     let http = fixture.test.node(1).http.clone();
     let never = "00000000000000000000000000000007";
@@ -163,13 +163,13 @@ fn killed_leaders(fixture: &mut Fixture) {
 }
 
 /// Looks up the transactions whose ids the apps were told of since the last time.
-fn look_up(fixture: &Fixture, apps: &[(u64, App)], told: &mut BTreeMap<u64, Value>) {
+fn look_up(fixture: &Fixture, apps: &[(u64, App)], outcomes: &mut BTreeMap<u64, Value>) {
     let http = fixture.test.node(fixture.leader()).http.clone();
     for line in apps.iter().flat_map(|(_, app)| app.lines()) {
         let id = line.split("transaction ").nth(1).and_then(|rest| rest.split(' ').next());
         let n = line.split(' ').nth(1).and_then(|n| n.parse().ok());
         if let (Some(id), Some(n)) = (id, n) {
-            told.entry(n).or_insert_with(|| quire_json(&["tx", id, "--db", DATABASE, "--http-addr", &http]));
+            outcomes.entry(n).or_insert_with(|| quire_json(&["tx", id, "--db", DATABASE, "--http-addr", &http]));
         }
     }
 }

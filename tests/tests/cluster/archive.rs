@@ -145,17 +145,17 @@ fn a_database_goes_back_forks_and_is_compared() {
     let address = ["--http-addr", archived.address(node)];
     let run = |arguments: &[&str]| {
         let output = quire(&[arguments, &address].concat());
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.code(), String::from_utf8(said).unwrap())
+        let printed = [output.stdout, output.stderr].concat();
+        (output.status.code(), String::from_utf8(printed).unwrap())
     };
 
-    let (code, said) = run(&["db", "diff", "main", "--from", &at]);
-    assert_eq!((code, said.as_str()), (Some(1), "table t\n- 2 | 'it''s two'\n"));
+    let (code, printed) = run(&["db", "diff", "main", "--from", &at]);
+    assert_eq!((code, printed.as_str()), (Some(1), "table t\n- 2 | 'it''s two'\n"));
     assert_eq!(run(&["db", "diff", "main", "--from", &at, "--to", &at]), (Some(0), String::new()));
-    let (_, said) = run(&["shell", "--at", &at, archived.address(node), "SELECT body FROM t WHERE n = 2"]);
-    assert_eq!(said, "it's two\n");
-    let (code, said) = run(&["shell", "--at", &at, archived.address(node), "DELETE FROM t"]);
-    assert!(code == Some(1) && said.contains("a past state can't be changed"), "{said}");
+    let (_, printed) = run(&["shell", "--at", &at, archived.address(node), "SELECT body FROM t WHERE n = 2"]);
+    assert_eq!(printed, "it's two\n");
+    let (code, printed) = run(&["shell", "--at", &at, archived.address(node), "DELETE FROM t"]);
+    assert!(code == Some(1) && printed.contains("a past state can't be changed"), "{printed}");
 
     // Each node has the pages already, in the other database.
     let counter = || {
@@ -165,26 +165,26 @@ fn a_database_goes_back_forks_and_is_compared() {
     };
     archived.checkpoint_all();
     let before = counter();
-    let (code, said) = run(&["db", "fork", "main", "copy", "--at", &at]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = run(&["db", "fork", "main", "copy", "--at", &at]);
+    assert_eq!(code, Some(0), "{printed}");
     let sent = counter() - before;
     assert!(sent < 1e6, "{sent} bytes for a fork of 9 MB");
     assert_eq!(archived.query(node, "db=copy&level=weak", "SELECT count(*) FROM t"), 2);
-    let (code, said) = run(&["db", "fork", "main", "copy", "--at", &at]);
-    assert!(code == Some(1) && said.contains("copy exists and is not empty"), "{said}");
+    let (code, printed) = run(&["db", "fork", "main", "copy", "--at", &at]);
+    assert!(code == Some(1) && printed.contains("copy exists and is not empty"), "{printed}");
 
     archived.checkpoint_all();
     let logged = || archived.fixture.test.node(node).store()["log_bytes"].as_u64().unwrap();
     let before = logged();
-    let (code, said) = run(&["db", "revert", "main", "--at", &at]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = run(&["db", "revert", "main", "--at", &at]);
+    assert_eq!(code, Some(0), "{printed}");
     let sent = logged() - before;
     assert!(sent < 100_000, "{sent} bytes for a few pages of 9 MB that differ");
     assert_eq!(archived.query(node, "level=weak", "SELECT count(*) FROM t"), 2);
     // The way back stays open.
     assert_eq!(archived.query(node, &format!("at={bad}"), "SELECT count(*) FROM t"), 1);
-    let (code, said) = run(&["db", "diff", "main", "--from", "99999999"]);
-    assert!(code == Some(1) && said.contains("is yet to come"), "{said}");
+    let (code, printed) = run(&["db", "diff", "main", "--from", "99999999"]);
+    assert!(code == Some(1) && printed.contains("is yet to come"), "{printed}");
 }
 
 /// It is the newest state also for what was committed right after a large transaction, whichever node is asked.
@@ -267,9 +267,9 @@ fn each_transaction_says_which_rows_it_has_changed() {
     let changes = |arguments: &[&str]| {
         let address = ["--http-addr", archived.address(node)];
         let output = quire(&[&["changes", "main"], arguments, &address].concat());
-        let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(output.status.success(), "{said:.2000}");
-        said.lines().map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<Value>>()
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(output.status.success(), "{printed:.2000}");
+        printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect::<Vec<Value>>()
     };
     let events = |line: &Value, index: u64| {
         assert_eq!(line["index"], index, "{line}");
@@ -680,8 +680,8 @@ fn an_archive_belongs_to_one_cluster_and_a_wrong_url_is_refused() {
         ("var/archive", "file:///DIR, s3://BUCKET/PREFIX"),
         ("file:///proc/none", "/proc/none"),
     ] {
-        let said = quire_fails(&["restore", "--from", url, "--list"]);
-        assert!(said.contains(why), "{url}: {said}");
+        let printed = quire_fails(&["restore", "--from", url, "--list"]);
+        assert!(printed.contains(why), "{url}: {printed}");
     }
     let list = quire_json(&["restore", "--from", &archived.url, "--list"]);
     assert_eq!(list["archive"][0]["database"], "main", "{list}");

@@ -163,8 +163,8 @@ fn every_node_says_that_the_archive_fails_until_it_has_what_waited() {
         assert_eq!(code(node), Some(3), "{}", archived.status(node));
     }
     let status = quire(&["status", "--http-addr", &address(1)]);
-    let said = String::from_utf8(status.stdout).unwrap();
-    assert!(said.contains("the archive fails on node "), "{said}");
+    let output = String::from_utf8(status.stdout).unwrap();
+    assert!(output.contains("the archive fails on node "), "{output}");
     // The next leader goes on saying it.
     let (_, followers) = test.roles();
     test.make_leader(followers[0]);

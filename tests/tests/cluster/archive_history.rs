@@ -192,8 +192,8 @@ fn moments_that_a_restore_may_have_lost_are_refused() {
     site.wait_recorded(&test, write(&test, "main", 3));
     let out = site.0.path().join("lost.db");
     for at in [lost.to_string(), time] {
-        let said = quire_fails(&["restore", "--from", &archive, "--at", &at, out.to_str().unwrap()]);
-        assert!(said.contains("may be lost") && said.contains(&format!("entry {last}")), "{said}");
+        let printed = quire_fails(&["restore", "--from", &archive, "--at", &at, out.to_str().unwrap()]);
+        assert!(printed.contains("may be lost") && printed.contains(&format!("entry {last}")), "{printed}");
     }
     assert_eq!(site.rows(&["--at", &last.to_string()]), "1,2");
 }
@@ -227,9 +227,9 @@ fn a_time_that_the_clock_passed_twice_is_refused() {
     set_clock(0);
 
     let (at, out) = (rfc3339(twice), site.0.path().join("twice.db"));
-    let said =
+    let printed =
         quire_fails(&["restore", "--from", &site.path(), "--db", "main", "--at", &at, out.to_str().unwrap()]);
-    assert!([first, second].iter().all(|entry| said.contains(&format!("at entry {entry} "))), "{said}");
+    assert!([first, second].iter().all(|entry| printed.contains(&format!("at entry {entry} "))), "{printed}");
     // The clock has skipped these times, or passed them once.
     for (ago, rows) in [(5_400_000, "1"), (1_800_000, "1,2")] {
         assert_eq!(site.rows(&["--db", "main", "--at", &rfc3339(now() - ago)]), rows);
@@ -454,8 +454,8 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     let address = &test.node(survivor).http;
     assert!(!quire(&["verify", "--archive", "--http-addr", address]).status.success());
     // A revert brought the lost row into the database.
-    let said = quire_fails(&["db", "revert", "main", "--at", &lost.to_string(), "--http-addr", address]);
-    assert!(said.contains("another history"), "{said}");
+    let printed = quire_fails(&["db", "revert", "main", "--at", &lost.to_string(), "--http-addr", address]);
+    assert!(printed.contains("another history"), "{printed}");
 
     let new = Site::new();
     quire_json(&["config", "set", "archive", &new.path(), "--http-addr", address]);
@@ -538,8 +538,8 @@ fn an_archive_that_the_cluster_has_left_is_not_restored() {
     lose_disk(&mut test, 1);
     test.start_node(1);
     assert!(!test.wait_exit(1).success());
-    let said = format!("continued in file://{}", next.path());
-    assert!(test.node(1).log().contains(&said), "{}", test.node(1).log());
+    let printed = format!("continued in file://{}", next.path());
+    assert!(test.node(1).log().contains(&printed), "{}", test.node(1).log());
 }
 
 #[test]

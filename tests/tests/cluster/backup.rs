@@ -335,8 +335,8 @@ fn a_large_file_is_imported_and_backed_up() {
         std::io::Read::read_exact(&mut gone, &mut [0; 1000]).unwrap();
         drop(gone);
         let node = fixture.test.node(fixture.followers()[0]);
-        let said = || node.log().contains("reads too slowly") && node.log().contains("the client is gone");
-        fixture.test.wait("the backups to be given up", said);
+        let printed = || node.log().contains("reads too slowly") && node.log().contains("the client is gone");
+        fixture.test.wait("the backups to be given up", printed);
         drop(stalled);
     });
 
@@ -459,8 +459,8 @@ fn a_dropped_database_stays_dropped() {
     let kept = || fixture.test.node(leader).database_status("large")["wal_kept_by_reader"].as_bool();
     import(&large, "large");
     fixture.test.wait("the WAL to be kept", || kept() == Some(true));
-    let said = || fixture.test.node(leader).log().contains("its WAL grows: a reader");
-    fixture.test.wait("the node to say so", said);
+    let printed = || fixture.test.node(leader).log().contains("its WAL grows: a reader");
+    fixture.test.wait("the node to say so", printed);
     reader.rows("COMMIT").unwrap();
     fixture.test.wait("the WAL to be free", || kept() == Some(false));
 }
@@ -508,7 +508,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
         std::fs::write(&path, bytes).unwrap();
         path
     };
-    for (bytes, said) in [
+    for (bytes, printed) in [
         (&whole[..whole.len() - 512], "truncated"),
         (&whole[..700], "truncated"),
         (&whole[..10], "truncated"),
@@ -523,7 +523,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
         let path = file("bad", bytes);
         let why =
             quire_fails(&["db", "import", text(&path), "--db", "app", "--replace", "--http-addr", leader]);
-        assert!(why.contains(said), "{said}: {why}");
+        assert!(why.contains(printed), "{printed}: {why}");
     }
     let missing = dir.join("none");
     let why = quire_fails(&["db", "import", text(&missing), "--http-addr", leader]);
@@ -535,7 +535,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
         let why = quire_fails(&["restore", text(&path), "--db", name, "--http-addr", leader]);
         assert!(why.contains("can't name a database"), "{why}");
     }
-    for (method, path, code, said) in [
+    for (method, path, code, printed) in [
         ("POST", "/db/load?db=app", 400, "empty"),
         ("POST", "/db/load?db=..", 400, "can't name"),
         ("GET", "/db/backup?db=none", 404, "there is no database none"),
@@ -548,7 +548,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
         ("GET", "/db/load", 405, "method"),
     ] {
         let answer = request(leader, method, path, &[], b"").unwrap();
-        assert!(answer.status == code && answer.body.contains(said), "{method} {path}: {answer:?}");
+        assert!(answer.status == code && answer.body.contains(printed), "{method} {path}: {answer:?}");
     }
     // What fails creates nothing either.
     for (name, bytes) in [

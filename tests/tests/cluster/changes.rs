@@ -136,10 +136,10 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
         }
         all
     };
-    let said = all(address);
-    assert!(said.iter().filter(|line| line["more"] == true).count() > 2);
+    let received = all(address);
+    assert!(received.iter().filter(|line| line["more"] == true).count() > 2);
     for (node, address) in (1..).zip(&addresses) {
-        assert!(all(address) == said, "node {node} says something else");
+        assert!(all(address) == received, "node {node} says something else");
     }
     for (id, is_killed) in [(1, true), (2, false)] {
         if is_killed {
@@ -148,7 +148,7 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
             test.stop(id)
         }
         test.start_node(id);
-        assert!(all(&addresses[id as usize - 1]) == said, "node {id} says something else after a restart");
+        assert!(all(&addresses[id as usize - 1]) == received, "node {id} says something else after a restart");
     }
     let mut live = feed(address, &format!("from={last}"));
     let next = write(address, "INSERT INTO t VALUES (2, NULL)");
@@ -203,9 +203,9 @@ fn what_is_no_longer_kept_comes_from_the_archive() {
     let oldest = || test.node(1).feed()["oldest"].as_u64();
     test.wait("the oldest changes to go", || oldest() > Some(written[0]));
     let mut lines = feed(address, "from=0");
-    let told: Vec<u64> =
+    let reported: Vec<u64> =
         written.iter().map(|_| lines.next_change().unwrap()["index"].as_u64().unwrap()).collect();
-    assert_eq!(told, written);
+    assert_eq!(reported, written);
 }
 
 #[test]
@@ -259,9 +259,9 @@ fn a_node_that_was_away_has_another_one_answer_for_that_time() {
         all
     };
     let from = format!("from={before}");
-    let said = all(&back, &from);
-    assert!(said.iter().filter(|line| line["more"] == true).count() > 2);
-    assert!(said == all(&there, &from), "the two nodes say something else");
+    let received = all(&back, &from);
+    assert!(received.iter().filter(|line| line["more"] == true).count() > 2);
+    assert!(received == all(&there, &from), "the two nodes say something else");
     // What is left out is not taken for what has come.
     let other = all(&back, &format!("{from}&tables=other"));
     assert_eq!(
@@ -303,6 +303,6 @@ fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
         }
     }
     let mut again = feed(&here, &format!("from={first}"));
-    let told: Vec<_> = written.iter().map(|_| again.next_change().unwrap()["index"].as_u64()).collect();
-    assert_eq!(told, written.into_iter().map(Some).collect::<Vec<_>>());
+    let reported: Vec<_> = written.iter().map(|_| again.next_change().unwrap()["index"].as_u64()).collect();
+    assert_eq!(reported, written.into_iter().map(Some).collect::<Vec<_>>());
 }

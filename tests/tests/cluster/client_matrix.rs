@@ -6,7 +6,7 @@
 
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::stock;
-use quire_tests::matrix::{MatrixHost, all_said, build_clients, until};
+use quire_tests::matrix::{MatrixHost, all_end_with, build_clients, until};
 use std::sync::mpsc::channel;
 use std::time::Instant;
 
@@ -49,14 +49,14 @@ fn every_client_works_and_goes_on_when_the_leader_dies() {
         })
         .collect();
     clients.iter_mut().for_each(|client| client.tell("check"));
-    let checked = until(&clients, &lines, "check", all_said("checked errors".into()));
+    let checked = until(&clients, &lines, "check", all_end_with("checked errors".into()));
     for (name, lines) in &checked {
         assert_eq!(lines[..], CHECKS.map(|check| format!("checked {check}")), "{name}");
     }
     println!("checked after {:.0?}", began.elapsed());
 
     clients.iter_mut().for_each(|client| client.tell(&format!("write 1 {FIRST}")));
-    until(&clients, &lines, "write", all_said(format!("wrote {FIRST}")));
+    until(&clients, &lines, "write", all_end_with(format!("wrote {FIRST}")));
     clients.iter_mut().for_each(|client| client.tell(&format!("write {} {LAST}", FIRST + 1)));
     let before = until(&clients, &lines, "write", |found| found.values().any(|lines| lines.len() >= 5));
     test.kill(leader);
@@ -66,7 +66,7 @@ fn every_client_works_and_goes_on_when_the_leader_dies() {
     });
     clients.iter_mut().for_each(|client| client.tell("read"));
     let sum = LAST * (LAST + 1) / 2;
-    until(&clients, &lines, "read", all_said(format!("read {LAST} {sum}")));
+    until(&clients, &lines, "read", all_end_with(format!("read {LAST} {sum}")));
 
     test.start_node(leader);
     test.wait_applied("main");

@@ -323,23 +323,23 @@ fn history_without_an_archive_says_how_to_get_one() {
 #[test]
 fn local_times_are_resolved_by_the_client() {
     let user = User::with_app();
-    let said = |zone: &str, time: &str| {
+    let printed = |zone: &str, time: &str| {
         let mut command = user.command(&format!("history --from '{time}'"));
         command.env("TZ", zone);
         run(command).1
     };
-    assert_has(&said("XYZ-2", "11:04"), " 11:04:00 +02:00\n");
-    assert_has(&said("XYZ-2", "11:04 UTC"), " 11:04:00 UTC\n");
-    let yesterday = said("XYZ-2", "yesterday");
+    assert_has(&printed("XYZ-2", "11:04"), " 11:04:00 +02:00\n");
+    assert_has(&printed("XYZ-2", "11:04 UTC"), " 11:04:00 UTC\n");
+    let yesterday = printed("XYZ-2", "yesterday");
     assert!(yesterday.contains(" 00:00:00 +02:00\n") && yesterday.contains("300 inserted"), "{yesterday}");
-    assert_has(&said("XYZ-2", "2020-05-01 10:20"), "so it is UTC: 2020-05-01 12:20:00 +02:00");
+    assert_has(&printed("XYZ-2", "2020-05-01 10:20"), "so it is UTC: 2020-05-01 12:20:00 +02:00");
     let chicago = "CST6CDT,M3.2.0,M11.1.0";
-    assert_has(&said("XYZ-2", "Wed Jan  1 10:00:00 CST 2020"), "the zone CST is ambiguous");
-    assert_has(&said(chicago, "Wed Jan  1 10:00:00 CST 2020"), "2020-01-01 10:00:00 -06:00");
-    assert_has(&said(chicago, "Sun Nov  1 01:30:00 2020"), "twice");
-    assert_has(&said(chicago, "Sun Nov  1 01:30:00 CDT 2020"), "01:30:00 -05:00");
-    assert_has(&said(chicago, "Sun Mar  8 02:30:00 2020"), "skipped");
-    assert_has(&said("UTC", "soon"), "such as 11:04 or yesterday");
+    assert_has(&printed("XYZ-2", "Wed Jan  1 10:00:00 CST 2020"), "the zone CST is ambiguous");
+    assert_has(&printed(chicago, "Wed Jan  1 10:00:00 CST 2020"), "2020-01-01 10:00:00 -06:00");
+    assert_has(&printed(chicago, "Sun Nov  1 01:30:00 2020"), "twice");
+    assert_has(&printed(chicago, "Sun Nov  1 01:30:00 CDT 2020"), "01:30:00 -05:00");
+    assert_has(&printed(chicago, "Sun Mar  8 02:30:00 2020"), "skipped");
+    assert_has(&printed("UTC", "soon"), "such as 11:04 or yesterday");
 }
 
 #[test]

@@ -56,11 +56,11 @@ fn fault_points(fixture: &Fixture, watcher: &mut App) {
             app.tell(&format!("write {n}"));
             assert!(was_killed(app.wait_exit()), "{fault}");
             {
-                let mut said = fixture.said();
-                assert!(!said.acked.contains(&n), "{fault}: said so after its death");
+                let mut verdicts = fixture.verdicts();
+                assert!(!verdicts.acked.contains(&n), "{fault}: said so after its death");
                 match committed {
-                    Some(true) => said.acked.insert(n),
-                    Some(false) => said.refused.insert(n),
+                    Some(true) => verdicts.acked.insert(n),
+                    Some(false) => verdicts.refused.insert(n),
                     None => false,
                 };
             }
@@ -120,7 +120,7 @@ fn paused_then_killed(fixture: &Fixture, watcher: &mut App) {
     app.ask(&format!("hold {held}"), &["held"]);
     app.signal(Signal::SIGSTOP);
     app.kill();
-    fixture.said().refused.insert(held);
+    fixture.verdicts().refused.insert(held);
     goes_on(fixture, watcher);
     fixture.check();
 }
@@ -156,7 +156,7 @@ fn outlived(fixture: &Fixture, watcher: &mut App) {
             assert!(verdict.starts_with("ack "), "{verdict}");
             app.ask(&format!("hold {}", fixture.number()), &["held"]);
         } else {
-            fixture.said().refused.insert(held);
+            fixture.verdicts().refused.insert(held);
         }
         app.kill();
         kill(child, None).expect("the child is alive");
@@ -172,7 +172,7 @@ fn closes(fixture: &Fixture, watcher: &mut App) {
     let held = fixture.number();
     app.ask(&format!("hold {held}"), &["held"]);
     app.quit();
-    fixture.said().refused.insert(held);
+    fixture.verdicts().refused.insert(held);
     goes_on(fixture, watcher);
     let transactions = fixture.check();
     println!("{transactions} transactions");

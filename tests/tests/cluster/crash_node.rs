@@ -64,8 +64,8 @@ fn random_nodes_are_killed_under_load() {
         app.ask("stop", &["loaded"]);
     }
     println!("{} transactions", fixture.check());
-    let said = fixture.said();
-    println!("acked {}, refused {}, unknown {}", said.acked.len(), said.refused.len(), said.unknown.len());
+    let verdicts = fixture.verdicts();
+    println!("acked {}, refused {}, unknown {}", verdicts.acked.len(), verdicts.refused.len(), verdicts.unknown.len());
 }
 
 /// Has each of these apps write, and returns the first that is told of its commit, with its node.
@@ -78,7 +78,7 @@ fn first_to_write<'a>(fixture: &Fixture, apps: &'a mut [(u64, App)]) -> &'a mut 
     let numbers: Vec<u64> = apps.iter_mut().map(write).collect();
     let mut first = None;
     fixture.test.wait("a commit on another node", || {
-        first = numbers.iter().position(|number| fixture.said().acked.contains(number));
+        first = numbers.iter().position(|number| fixture.verdicts().acked.contains(number));
         first.is_some()
     });
     &mut apps[first.unwrap()]
@@ -191,7 +191,7 @@ fn leader_points(fixture: &mut Fixture) {
             reader.number("SELECT count(*) FROM log");
             fixture.restart(node);
         }
-        fixture.said().acked.insert(n);
+        fixture.verdicts().acked.insert(n);
         fixture.check();
         assert!(reader.number("SELECT count(*) FROM log") > 0);
     }

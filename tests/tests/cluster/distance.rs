@@ -278,7 +278,7 @@ fn a_leader_stays_under_load_on_slow_disks() {
         assert_eq!((fixture.leader(), term(&fixture)), (leader, before), "after {:?}", began.elapsed());
     }
     disks.iter().for_each(|disk| disk.heal().unwrap());
-    println!("  {} commits in term {before}", fixture.said().acked.len());
+    println!("  {} commits in term {before}", fixture.verdicts().acked.len());
     for app in &mut apps {
         app.ask("sql SELECT 1", &["loaded"]);
         app.until(&["done"]);

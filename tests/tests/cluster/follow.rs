@@ -83,7 +83,7 @@ impl Shop {
         answer["results"][0]["values"][0][0].as_u64()
     }
 
-    fn said(&self) -> String {
+    fn stderr_text(&self) -> String {
         std::fs::read_to_string(self.errors()).unwrap_or_default()
     }
 }
@@ -148,10 +148,10 @@ fn a_reader_without_nodes_waits_and_says_so_once() {
     let mut follower = shop.follow(1, &["-f"]);
     follower.begin();
     shop.test.kill(1);
-    wait("a word about it", || shop.said().contains("waiting for a node that can go on")).unwrap();
+    wait("a word about it", || shop.stderr_text().contains("waiting for a node that can go on")).unwrap();
     shop.test.start_node(1);
     follower.until(shop.write("INSERT INTO item VALUES (1, 'tea')"));
-    assert_eq!(shop.said().lines().count(), 1, "{}", shop.said());
+    assert_eq!(shop.stderr_text().lines().count(), 1, "{}", shop.stderr_text());
     assert!(follower.child.0.try_wait().unwrap().is_none());
 }
 
@@ -201,7 +201,7 @@ fn a_reader_ends_with_its_pipe() {
     let mut child = shop.command(1, &["--follow"]).spawn().unwrap();
     drop(child.stdout.take());
     wait("its end", || child.try_wait().unwrap().is_some()).unwrap();
-    assert_eq!(shop.said(), "");
+    assert_eq!(shop.stderr_text(), "");
 }
 
 #[test]
@@ -272,7 +272,7 @@ fn a_webhook_gets_each_change_though_it_fails_and_the_command_is_killed() {
     let body = &requests[2].body;
     assert_eq!((&body["service_id"], &body["node_id"]), (&json!(DATABASE), &json!("1")));
     assert!(requests.iter().all(|request| request.head.contains("\r\nx-quire-signature: sha256=")));
-    assert!(shop.said().contains("answers 302") && !shop.said().contains("/hook"), "{}", shop.said());
+    assert!(shop.stderr_text().contains("answers 302") && !shop.stderr_text().contains("/hook"), "{}", shop.stderr_text());
 }
 
 #[test]
@@ -292,8 +292,8 @@ fn a_webhook_is_served_by_one_node_at_a_time() {
         let errors = File::create(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
         commands.insert(node, Owned(command.stdout(Stdio::null()).stderr(errors).spawn().unwrap()));
     }
-    let said = |node: u64| std::fs::read_to_string(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
-    let runs = || (1..=3).find(|node| said(*node).contains("hook runs here now"));
+    let printed = |node: u64| std::fs::read_to_string(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
+    let runs = || (1..=3).find(|node| printed(*node).contains("hook runs here now"));
     wait("one to run", || runs().is_some()).unwrap();
     let first = runs().unwrap();
     let came = |id: u64| wait("a row", || ids(&receiver.transactions()).contains(&id)).unwrap();
@@ -345,7 +345,7 @@ fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
         410
     );
     assert!(!shop.command(1, &["--to", &receiver.url]).output().unwrap().status.success());
-    assert!(shop.said().contains("was recovered or restored"), "{}", shop.said());
+    assert!(shop.stderr_text().contains("was recovered or restored"), "{}", shop.stderr_text());
 
     ok(shop.address(1), "/db/execute?db=changes", r#"["DELETE FROM webhook"]"#);
     assert!(!shop.command(1, &["--to", &receiver.url]).output().unwrap().status.success());
@@ -405,8 +405,8 @@ fn what_can_not_be_followed_is_refused() {
         (&["changes", "--to", &receiver.url], "has the positions of webhooks"),
         (&["shop", "--follow", "--secret-file", "x"], "--to"),
     ] {
-        let said = quire_fails(&[&["changes", "--http-addr", address], arguments].concat());
-        assert!(said.contains(why), "{arguments:?}: {said}");
+        let printed = quire_fails(&[&["changes", "--http-addr", address], arguments].concat());
+        assert!(printed.contains(why), "{arguments:?}: {printed}");
     }
     assert!(receiver.requests().is_empty());
 }

@@ -42,9 +42,9 @@ impl Importer {
 
     fn fails(&self, name: &str, bytes: &[u8], flags: &[&str]) -> String {
         let path = self.write(name, bytes);
-        let said = quire_fails(&[&["db", "import", &path, "--http-addr", self.address()], flags].concat());
-        assert_eq!(said.lines().count(), 1, "{said}");
-        said
+        let printed = quire_fails(&[&["db", "import", &path, "--http-addr", self.address()], flags].concat());
+        assert_eq!(printed.lines().count(), 1, "{printed}");
+        printed
     }
 
     fn rows(&self, sql: &str) -> Value {
@@ -106,8 +106,8 @@ fn csv_dialects_and_encodings_are_detected() {
         importer.import(&format!("{name}.csv"), text.as_bytes(), &[]);
         assert_eq!(importer.rows(&format!("SELECT * FROM {name}")), json!([[1, "x"], [2, "y"]]));
     }
-    let said = importer.fails("latin.csv", &windows, &[]);
-    assert!(said.contains("line 2: this is no UTF-8 text") && said.contains("--encoding"), "{said}");
+    let printed = importer.fails("latin.csv", &windows, &[]);
+    assert!(printed.contains("line 2: this is no UTF-8 text") && printed.contains("--encoding"), "{printed}");
 }
 
 #[test]
@@ -143,8 +143,8 @@ fn column_types_lose_nothing() {
     ] {
         let path = importer.write(name, text.as_bytes());
         let ran = quire(&["db", "import", &path, "--http-addr", importer.address()]);
-        let said = String::from_utf8(ran.stderr).unwrap();
-        assert!(ran.status.success() && said.contains(why), "{said}");
+        let printed = String::from_utf8(ran.stderr).unwrap();
+        assert!(ran.status.success() && printed.contains(why), "{printed}");
     }
     importer.import("quoted.csv", b"\"a\",b\n\"1\",\"\"\n\"\",\"x\"\n", &[]);
     assert_eq!(importer.rows("SELECT * FROM quoted"), json!([[1, ""], [null, "x"]]));
@@ -163,10 +163,10 @@ fn headers_name_the_columns() {
         importer.schema("names"),
         "CREATE TABLE names(column_1 INTEGER, a INTEGER, a_2 INTEGER, column_4 INTEGER)"
     );
-    let said = importer.fails("values.csv", b"1,tea\n2,cups\n", &[]);
+    let printed = importer.fails("values.csv", b"1,tea\n2,cups\n", &[]);
     assert!(
-        said.contains("line 1: \"1\" may be a heading or a value; say --header or --no-header"),
-        "{said}"
+        printed.contains("line 1: \"1\" may be a heading or a value; say --header or --no-header"),
+        "{printed}"
     );
     importer.import("values.csv", b"1,tea\n2,cups\n", &["--no-header"]);
     assert_eq!(importer.rows("SELECT column_2 FROM \"values\""), json!([["tea"], ["cups"]]));
@@ -174,13 +174,13 @@ fn headers_name_the_columns() {
     for (text, is_done) in [("a\x1b[31m,b\n1,2\n", true), ("a\x1b[31m,b,c\n1,2,3\n", false)] {
         let path = importer.write("escape.csv", text.as_bytes());
         let ran = quire(&["db", "import", &path, "--header", "--http-addr", importer.address()]);
-        let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
-        assert!(ran.status.success() == is_done && said.contains("a^[[31m"), "{said:?}");
+        let printed = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+        assert!(ran.status.success() == is_done && printed.contains("a^[[31m"), "{printed:?}");
     }
     importer.import("years.csv", b"2019,2020\n2,3\n", &["--header"]);
     assert_eq!(importer.rows("SELECT \"2020\" FROM years"), json!([[3]]));
-    let said = importer.fails("titled.csv", b"Sales,\nid,name\n1,a\n", &[]);
-    assert!(said.contains("--skip"), "{said}");
+    let printed = importer.fails("titled.csv", b"Sales,\nid,name\n1,a\n", &[]);
+    assert!(printed.contains("--skip"), "{printed}");
 }
 
 #[test]
@@ -191,12 +191,12 @@ fn rows_are_added_to_an_existing_table() {
     assert_eq!(done["rows"], 1);
     importer.import("more.csv", b"3,milk\n", &["--table", "orders"]);
     assert_eq!(importer.rows("SELECT * FROM orders"), json!([[1, "tea"], [2, "cups"], [3, "milk"]]));
-    let said = importer.fails("more.csv", b"id,item,prize\n4,x,1\n", &["--table", "orders"]);
-    assert!(said.contains("no column \"prize\""), "{said}");
-    let said = importer.fails("more.csv", b"4,x\n5\n", &["--table", "orders"]);
-    assert!(said.contains("line 2: there are 1 columns"), "{said}");
-    let said = importer.fails("orders.csv", b"", &["--replace"]);
-    assert!(said.contains("it has no rows"), "{said}");
+    let printed = importer.fails("more.csv", b"id,item,prize\n4,x,1\n", &["--table", "orders"]);
+    assert!(printed.contains("no column \"prize\""), "{printed}");
+    let printed = importer.fails("more.csv", b"4,x\n5\n", &["--table", "orders"]);
+    assert!(printed.contains("line 2: there are 1 columns"), "{printed}");
+    let printed = importer.fails("orders.csv", b"", &["--replace"]);
+    assert!(printed.contains("it has no rows"), "{printed}");
     importer.import("orders.csv", b"id,item\n9,new\n", &["--replace"]);
     assert_eq!(importer.rows("SELECT * FROM orders"), json!([[9, "new"]]));
 }
@@ -220,15 +220,15 @@ fn a_failed_import_changes_nothing() {
     let importer = Importer::start(2);
     ok(importer.address(), "/db/execute", r#"["CREATE TABLE one(n INTEGER PRIMARY KEY)"]"#);
     let many: String = (1..=1200).chain([7]).map(|n| format!("{n}\n")).collect();
-    let said = importer.fails("one.csv", format!("n\n{many}").as_bytes(), &[]);
-    assert!(said.contains("line 1202: UNIQUE constraint failed: one.n; nothing is imported"), "{said}");
+    let printed = importer.fails("one.csv", format!("n\n{many}").as_bytes(), &[]);
+    assert!(printed.contains("line 1202: UNIQUE constraint failed: one.n; nothing is imported"), "{printed}");
     assert_eq!(importer.rows("SELECT count(*) FROM one"), json!([[0]]));
-    let said = importer.fails("bad.csv", b"a,b\n1,\"x\n", &["--db", "fresh"]);
-    assert!(said.contains("line 2: the quote that begins there is never closed"), "{said}");
+    let printed = importer.fails("bad.csv", b"a,b\n1,\"x\n", &["--db", "fresh"]);
+    assert!(printed.contains("line 2: the quote that begins there is never closed"), "{printed}");
     let list = quire_json(&["db", "list", "--http-addr", importer.address()]).to_string();
     assert!(!list.contains("fresh"), "{list}");
-    let said = importer.fails("either.csv", b"1,5;2,5\n3,5;4,5\n", &["--no-header"]);
-    assert!(said.contains("--separator ';'"), "{said}");
+    let printed = importer.fails("either.csv", b"1,5;2,5\n3,5;4,5\n", &["--no-header"]);
+    assert!(printed.contains("--separator ';'"), "{printed}");
 }
 
 #[test]
@@ -257,8 +257,8 @@ fn rows_are_imported_over_http() {
         ("", b"n\n1\n", "table=NAME is missing"),
         ("db=missing&table=one", b"n\n1\n", "missing"),
     ] {
-        let (status, said) = send(query, bytes);
-        assert!(status == 400 && said["error"].as_str().unwrap().contains(why), "{status}: {said}");
+        let (status, printed) = send(query, bytes);
+        assert!(status == 400 && printed["error"].as_str().unwrap().contains(why), "{status}: {printed}");
     }
     assert_eq!(importer.rows("SELECT count(*) FROM one"), json!([[0]]));
     // As many as go into the table at once.
@@ -281,13 +281,13 @@ fn standard_input_and_scripts_are_imported() {
     };
     assert_eq!(pipe(&["--table", "piped"], "a,b\n1,2\n"), (true, String::new()));
     assert_eq!(importer.rows("SELECT * FROM piped"), json!([[1, 2]]));
-    let (is_done, said) = pipe(&[], "a,b\n1,2\n");
-    assert!(!is_done && said.contains("name the table with --table"), "{said}");
+    let (is_done, printed) = pipe(&[], "a,b\n1,2\n");
+    assert!(!is_done && printed.contains("name the table with --table"), "{printed}");
     assert_eq!(pipe(&["--db", "script"], "-- x, y\nCREATE TABLE t(a, b);\n"), (true, String::new()));
     let script = b"CREATE TABLE t(a);\nINSERT INTO t VALUES('\xfc, x');\n";
     importer.import("latin.txt", script, &["--db", "latin", "--encoding", "windows-1252"]);
-    let said = get(importer.address(), "/db/query?db=latin&q=SELECT+a+FROM+t").body;
-    assert!(said.contains("ü, x"), "{said}");
+    let printed = get(importer.address(), "/db/query?db=latin&q=SELECT+a+FROM+t").body;
+    assert!(printed.contains("ü, x"), "{printed}");
 }
 
 /// Equal headings took cubic time, each comma took 240 bytes, and the rows to skip were counted beyond the end.

@@ -118,16 +118,16 @@ fn run(judge: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
         command.env("QUIRE_EXTENSION", &programs().extension);
     }
     let output = command.arg(&database).args(arguments).stdin(Stdio::null()).output().unwrap();
-    let said =
+    let printed =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).join("\n");
-    assert!(output.status.success(), "{command:?}: {}\n{said}", output.status);
-    said
+    assert!(output.status.success(), "{command:?}: {}\n{printed}", output.status);
+    printed
 }
 
 /// The line of what a judge printed that tells the result.
-fn verdict(said: &str, what: &str) -> String {
-    let line = said.lines().find(|line| line.contains(what));
-    line.unwrap_or_else(|| panic!("no {what:?} in: {said}")).to_owned()
+fn verdict(printed: &str, what: &str) -> String {
+    let line = printed.lines().find(|line| line.contains(what));
+    line.unwrap_or_else(|| panic!("no {what:?} in: {printed}")).to_owned()
 }
 
 #[test]

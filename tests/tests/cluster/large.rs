@@ -131,8 +131,8 @@ fn a_large_transaction_is_one_for_everybody() {
     let log = fixture.test.node(leader).dir.join("raft");
     let output = Command::new(&programs().quire).args(["inspect", "log"]).arg(log).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
-    for said in ["part 0 of transaction", "part 12 of transaction", "last part of transaction"] {
-        assert!(text.contains(said), "{said}: not in\n{}", &text[text.len().saturating_sub(3000)..]);
+    for printed in ["part 0 of transaction", "part 12 of transaction", "last part of transaction"] {
+        assert!(text.contains(printed), "{printed}: not in\n{}", &text[text.len().saturating_sub(3000)..]);
     }
 }
 
@@ -389,9 +389,9 @@ fn leader_points(fixture: &mut Fixture, batch: &mut u64) {
         if app_fault.is_some() {
             assert!(was_killed(app.wait_exit()), "{fault}");
         } else {
-            let said = verdict(&mut app);
-            println!("{fault}: {said:?}");
-            match said {
+            let printed = verdict(&mut app);
+            println!("{fault}: {printed:?}");
+            match printed {
                 Ok(()) => assert!(committed, "{fault}"),
                 Err(why) => assert_eq!(why.contains("unknown"), committed, "{fault}: {why}"),
             }

@@ -34,9 +34,9 @@ fn assert_refused(fixture: &mut Fixture, id: u64, before: usize, what: &str) {
     let status = fixture.test.wait_exit(id);
     let log = node(fixture, id).log();
     assert!(!status.success() && !was_killed(status), "{status}\n{log}");
-    let said = log.get(before..).unwrap();
+    let output = log.get(before..).unwrap();
     for part in [what, "comes with an empty data directory", &format!("quire remove {id}"), "never used"] {
-        assert!(said.contains(part), "{part:?} is not in\n{said}");
+        assert!(output.contains(part), "{part:?} is not in\n{output}");
     }
     assert!(!node(fixture, id).dir.join("raft/log/admitted").exists());
 }

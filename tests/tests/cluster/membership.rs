@@ -207,9 +207,9 @@ fn assert_removed(fixture: &Fixture, id: u64) {
     let node = node(fixture, id);
     let notices = || node.store()["removed"].is_string();
     fixture.test.wait("the node to notice that it was removed", notices);
-    let said = node.store()["removed"].as_str().unwrap().to_owned();
-    assert!(said.contains(&format!("node {id} was removed")), "{said}");
-    assert!(node.log().contains(&said), "in its log as well");
+    let output = node.store()["removed"].as_str().unwrap().to_owned();
+    assert!(output.contains(&format!("node {id} was removed")), "{output}");
+    assert!(node.log().contains(&output), "in its log as well");
     let answer = get(&node.http, "/readyz");
     assert!(answer.status == 503 && answer.body.contains("[-]member"), "{answer:?}");
     let answer = request(&node.http, "DELETE", "/remove", &[], br#"{"id":"3"}"#).unwrap();
@@ -230,8 +230,8 @@ fn follower_removed(fixture: &mut Fixture) {
     fixture.load(&mut app);
     fixture.wait_acks(5);
     // Asked of a node that doesn't lead.
-    let said = quire_json(&["remove", &gone.to_string(), "--http-addr", &node(fixture, other).http]);
-    assert_eq!(said["removed"], gone.to_string());
+    let output = quire_json(&["remove", &gone.to_string(), "--http-addr", &node(fixture, other).http]);
+    assert_eq!(output["removed"], gone.to_string());
     let mut left = vec![leader, other];
     left.sort();
     let voters = || [leader, other].iter().all(|&id| node(fixture, id).voters().as_ref() == Some(&left));
@@ -271,14 +271,14 @@ fn come_back_empty(fixture: &mut Fixture, gone: u64) {
             fixture.restart(leader);
         }
         std::fs::remove_dir_all(&dir).unwrap();
-        let said =
+        let output =
             |log: &str| log.matches("was removed from this cluster, and ids are not used again").count();
-        let before = said(&node(fixture, gone).log());
+        let before = output(&node(fixture, gone).log());
         fixture.test.start_node(gone);
         let status = fixture.test.wait_exit(gone);
         assert!(!status.success() && !was_killed(status), "{round}: {status}");
         let log = node(fixture, gone).log();
-        assert!(said(&log) > before, "{round}\n{log}");
+        assert!(output(&log) > before, "{round}\n{log}");
     }
 }
 

@@ -31,8 +31,8 @@ fn commands_take_names_also_of_members_that_are_down() {
     let http = &test.node(1).http;
     assert_eq!(get(http, "/nodes?timeout=100ms").json()["2"]["name"], "b");
     for (node, why) in [("twin", "[3, 4] are all named"), ("c", "nor the name"), ("0", "no node id")] {
-        let said = quire_fails(&["remove", node, "--http-addr", http]);
-        assert!(said.contains(why), "{said}");
+        let output = quire_fails(&["remove", node, "--http-addr", http]);
+        assert!(output.contains(why), "{output}");
     }
     quire_json(&["remove", "b", "--http-addr", http]);
     test.wait_voters(&[1, 3, 4]);

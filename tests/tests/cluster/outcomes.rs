@@ -22,7 +22,7 @@ const APPS: u64 = 9;
 const VERDICTS: [&str; 4] = ["ack", "busy", "refused", "unknown"];
 
 /// What was told of a transaction of which the app got to know the id.
-struct Told {
+struct ReportedOutcome {
     id: String,
     verdict: String,
     /// The app was told on which entry it was written, so that what is not in the log is not there at all.
@@ -35,7 +35,7 @@ struct Writer {
     database: String,
     /// Commits that a fault came into, by their numbers.
     interrupted: BTreeSet<u64>,
-    told: BTreeMap<u64, Told>,
+    outcomes: BTreeMap<u64, ReportedOutcome>,
     /// Lines that have been looked at.
     seen: usize,
 }
@@ -49,8 +49,8 @@ impl Writer {
         for statement in SCHEMA.split(';') {
             app.rows(statement).unwrap();
         }
-        let (interrupted, told) = (BTreeSet::new(), BTreeMap::new());
-        Writer { app, database, interrupted, told, seen: 0 }
+        let (interrupted, outcomes) = (BTreeSet::new(), BTreeMap::new());
+        Writer { app, database, interrupted, outcomes, seen: 0 }
     }
 
     /// The transaction that was inside COMMIT at that time.
@@ -75,7 +75,7 @@ impl Writer {
         for (_, line) in heard {
             let Some((verdict @ ("refused" | "unknown"), n)) = word_of(&line) else { continue };
             let after = |mark: &str| Some(line.split(mark).nth(1)?.split(' ').next()?.to_owned());
-            let Some(id) = after("transaction ").filter(|_| !self.told.contains_key(&n)) else { continue };
+            let Some(id) = after("transaction ").filter(|_| !self.outcomes.contains_key(&n)) else { continue };
             // SQLite's lines are short: it may have been broken before the number.
             let base = line.split("--base ").nth(1).and_then(|rest| {
                 rest.split(' ').map(|word| word.trim_matches('`')).find(|word| word.parse::<u64>().is_ok())
@@ -93,7 +93,7 @@ impl Writer {
             let says =
                 answers.iter().find(|says| says["outcome"] != "unknown").unwrap_or(&answers[0]).clone();
             let (verdict, is_certain) = (verdict.to_owned(), base.is_some());
-            self.told.insert(n, Told { id, verdict, is_certain, says });
+            self.outcomes.insert(n, ReportedOutcome { id, verdict, is_certain, says });
         }
     }
 }
@@ -184,8 +184,8 @@ fn fault(fixture: &mut Fixture, writers: &mut [Writer], rng: &mut Rng) -> Fault 
     fixture.wait_ready(node);
     for (n, number) in inside {
         let writer = &mut writers[n];
-        let told = || writer.verdict(number).is_some();
-        fixture.test.wait("a verdict on what was interrupted", told);
+        let outcomes = || writer.verdict(number).is_some();
+        fixture.test.wait("a verdict on what was interrupted", outcomes);
         writer.interrupted.insert(number);
     }
     fault
@@ -223,22 +223,22 @@ fn judge(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<Fault, usi
             fixture.test.cluster.nodes.iter().map(|node| fixture.check_file(&node.database(name))).collect();
         assert!(files.iter().all(|found| *found == files[0]), "{name}: the nodes differ");
         let found = &files[0];
-        let mut told = BTreeMap::<u64, String>::new();
+        let mut outcomes = BTreeMap::<u64, String>::new();
         for line in writer.app.lines() {
             if let Some((verdict, n)) = word_of(&line).filter(|(word, _)| *word != "sent") {
-                told.insert(n, verdict.to_owned());
+                outcomes.insert(n, verdict.to_owned());
             }
         }
-        for (n, verdict) in &told {
+        for (n, verdict) in &outcomes {
             match verdict.as_str() {
                 "ack" => assert!(found.contains(n), "{name}: {n} was acknowledged, and is lost"),
                 "busy" | "refused" => assert!(!found.contains(n), "{name}: {n} was {verdict}, and is there"),
                 _ => {}
             }
         }
-        let strange: Vec<_> = found.iter().filter(|n| !told.contains_key(n)).collect();
+        let strange: Vec<_> = found.iter().filter(|n| !outcomes.contains_key(n)).collect();
         assert!(strange.is_empty(), "{name} has {strange:?}, of which nobody was told");
-        for (n, Told { id, verdict, is_certain, says }) in &writer.told {
+        for (n, ReportedOutcome { id, verdict, is_certain, says }) in &writer.outcomes {
             let (is_there, is_logged) =
                 (found.contains(n), log.values().any(|entry| entry.contains(id.as_str())));
             let holds = match says["outcome"].as_str() {
@@ -252,7 +252,7 @@ fn judge(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<Fault, usi
             looked_up += 1;
         }
         for n in &writer.interrupted {
-            *classes.entry(told[n].clone()).or_default() += 1;
+            *classes.entry(outcomes[n].clone()).or_default() += 1;
         }
     }
     let commits: usize = classes.values().sum();

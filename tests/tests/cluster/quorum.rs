@@ -18,10 +18,10 @@ fn a_removal_that_leaves_no_quorum_is_refused() {
     test.cluster.forget(dead).unwrap();
     let http = test.node(leader).http.clone();
     for id in [healthy, leader] {
-        let said = quire_fails(&["remove", &id.to_string(), "--http-addr", &http]);
+        let output = quire_fails(&["remove", &id.to_string(), "--http-addr", &http]);
         assert!(
-            said.contains("without a quorum") && said.contains(&format!("node {dead} is down")),
-            "{said}"
+            output.contains("without a quorum") && output.contains(&format!("node {dead} is down")),
+            "{output}"
         );
         write(&test, "main", id);
     }
@@ -60,14 +60,14 @@ fn a_copy_of_a_running_member_stops() {
             &raft,
         ])
     };
-    let (said, why) = (start_copy(), format!("node 2 is already running at {}", member.raft));
-    assert!(said.contains(&why), "{said}");
+    let (output, why) = (start_copy(), format!("node 2 is already running at {}", member.raft));
+    assert!(output.contains(&why), "{output}");
     // It has not lent the member's vote either, as one of two voters does when it stops.
     assert_eq!(leader.store()["nodes"][1], json!({ "id": "2", "addr": member.raft, "suffrage": "voter" }));
     write(&test, "main", 2);
     test.kill(1);
-    let said = start_copy();
-    assert!(said.contains(&why), "{said}");
+    let output = start_copy();
+    assert!(output.contains(&why), "{output}");
 }
 
 #[test]

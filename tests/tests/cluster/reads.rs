@@ -225,8 +225,8 @@ fn pragmas(test: &TestCluster, hosts: &mut [Host]) {
         let position = one(host, "PRAGMA quire_index");
         assert_eq!(status["index"], position.parse::<u64>().unwrap());
         found.push((one(host, "PRAGMA quire_leader"), position, status["checksum"].clone()));
-        let said = host.sql("PRAGMA quire_positon").unwrap_err();
-        assert!(said.contains("quire_positon is not a Quire pragma; use one of quire_status"), "{said}");
+        let output = host.sql("PRAGMA quire_positon").unwrap_err();
+        assert!(output.contains("quire_positon is not a Quire pragma; use one of quire_status"), "{output}");
     }
     let leader = test.leader();
     let expected = format!("{leader} {}", test.node(leader).http);

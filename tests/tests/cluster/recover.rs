@@ -82,8 +82,8 @@ fn one_of_three_is_left() {
 
     // The one that was away comes back. It can't be elected, and asks whether it still is a member.
     fixture.test.start_node(2);
-    let told = || fixture.test.node(2).store()["removed"].is_string();
-    fixture.test.wait("the old member to learn that it is none", told);
+    let is_notified = || fixture.test.node(2).store()["removed"].is_string();
+    fixture.test.wait("the old member to learn that it is none", is_notified);
     let log = fixture.test.node(survivor).log();
     assert!(log.contains("recovered without that node"), "{log}");
     assert_eq!(fixture.test.node(survivor).raft()["term"], term, "undisturbed");

@@ -138,10 +138,10 @@ impl Running {
 
     /// Its exit status and what it said.
     fn end(mut self) -> (Option<i32>, String) {
-        let said = || std::fs::read_to_string(&self.errors).unwrap();
+        let text = || std::fs::read_to_string(&self.errors).unwrap();
         let status =
-            retry(|| self.child.0.try_wait()?.with_context(|| format!("it doesn't end: {}", said())));
-        (status.unwrap().code(), said())
+            retry(|| self.child.0.try_wait()?.with_context(|| format!("it doesn't end: {}", text())));
+        (status.unwrap().code(), text())
     }
 }
 
@@ -222,7 +222,7 @@ fn a_command_ends_as_its_app_does() {
         let output = machine.quire(machine.dir.path(), &["run", "--", "sh", "-c", script]).output().unwrap();
         assert_eq!(output.status.code(), Some(expected), "{}", String::from_utf8_lossy(&output.stderr));
     }
-    for (signal, script, expected, said) in [
+    for (signal, script, expected, text) in [
         (Signal::SIGTERM, "trap 'exit 7' TERM", 7, ""),
         (Signal::SIGUSR1, "trap 'exit 8' USR1", 8, ""),
         (Signal::SIGINT, "trap 'exit 9' INT", 9, ""),
@@ -233,7 +233,7 @@ fn a_command_ends_as_its_app_does() {
         app.signal(signal);
         let (code, errors) = app.end();
         assert_eq!(code, Some(expected), "{script}: {errors}");
-        assert!(errors.contains(said), "{errors}");
+        assert!(errors.contains(text), "{errors}");
     }
     node.signal(Signal::SIGTERM);
     assert_eq!(node.end().0, Some(143));
@@ -266,9 +266,9 @@ fn an_app_is_started_again_only_if_that_is_asked_for() {
     assert_eq!(run(&[]).status.code(), Some(1));
     std::fs::remove_file(place.join("tries")).unwrap();
     let output = run(&["--restart"]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{said}");
-    assert_eq!(said.matches("is started again").count(), 2, "{said}");
+    let text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{text}");
+    assert_eq!(text.matches("is started again").count(), 2, "{text}");
 }
 
 /// The one that has started the node ends, and stops it. The other one starts a node again, and its app goes on.
@@ -304,8 +304,8 @@ fn what_can_not_be_run_or_imported_changes_nothing() {
 
     // Somebody else has the node's port.
     let taken = std::net::TcpListener::bind((machine.ip, 4001)).unwrap();
-    let said = run(&[]);
-    assert!(said.contains(":4001 (TCP) is taken by another program"), "{said}");
+    let text = run(&[]);
+    assert!(text.contains(":4001 (TCP) is taken by another program"), "{text}");
     drop(taken);
 
     let node = machine.start(&[], "echo up; exec sleep 600");
@@ -325,10 +325,10 @@ fn what_can_not_be_run_or_imported_changes_nothing() {
     std::io::Write::write_all(other.stdin.as_mut().unwrap(), b"SELECT a FROM t;\n").unwrap();
     let mut line = String::new();
     BufReader::new(other.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-    let said = run(&["--db", "app.db"]);
+    let text = run(&["--db", "app.db"]);
     assert!(
-        said.contains(&format!("sqlite3 (process {}) has it open; stop that first", other.id())),
-        "{said}"
+        text.contains(&format!("sqlite3 (process {}) has it open; stop that first", other.id())),
+        "{text}"
     );
     other.kill().unwrap();
     other.wait().unwrap();
@@ -344,8 +344,8 @@ fn what_can_not_be_run_or_imported_changes_nothing() {
         assert_eq!(stock(&place.join("app.db"), "SELECT a FROM t").unwrap(), "1");
     }
     stock(&machine.place("else").join("app.db"), "CREATE TABLE other(a)").unwrap();
-    let said = run(&["--db", "../else/app.db", "--name", "app"]);
-    assert!(said.contains("both have content") && said.contains("--name"), "{said}");
+    let text = run(&["--db", "../else/app.db", "--name", "app"]);
+    assert!(text.contains("both have content") && text.contains("--name"), "{text}");
     node.signal(Signal::SIGTERM);
     node.end();
 }
@@ -360,13 +360,13 @@ fn apps_whose_files_have_one_name_do_not_share_a_database_unawares() {
         let mut command = machine.quire(place, &["run", "--db", "db.sqlite3"]);
         command.args(arguments).args(["--", "true"]).output().unwrap()
     };
-    let said = |output: &Output| {
+    let text = |output: &Output| {
         printed(output);
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     let database = |name: &str| machine.data().canonicalize().unwrap().join(format!("db/{name}.db"));
     stock(&shop.join("db.sqlite3"), "CREATE TABLE user(name); INSERT INTO user VALUES ('Ann')").unwrap();
-    said(&run(&shop, &[]));
+    text(&run(&shop, &[]));
 
     // Without a file, and with one.
     for sql in [None, Some("CREATE TABLE post(text)")] {
@@ -377,30 +377,30 @@ fn apps_whose_files_have_one_name_do_not_share_a_database_unawares() {
         assert!(why.contains("shop/db.sqlite3") && why.contains("--name blog"), "{why}");
         assert!(!blog.join("db.sqlite3").is_symlink());
     }
-    said(&run(&blog, &["--name", "blog"]));
+    text(&run(&blog, &["--name", "blog"]));
     assert_eq!(blog.join("db.sqlite3").canonicalize().unwrap(), database("blog"));
     // Both keep theirs.
-    assert!(!said(&run(&blog, &[])).contains("leads to"));
-    assert!(!said(&run(&shop, &[])).contains("leads to"));
+    assert!(!text(&run(&blog, &[])).contains("leads to"));
+    assert!(!text(&run(&shop, &[])).contains("leads to"));
 
     // The app's directory was moved, then replaced by one without the file.
     let moved = machine.dir.path().join("moved");
     std::fs::rename(&shop, &moved).unwrap();
-    assert!(!said(&run(&moved, &[])).contains("leads to"));
+    assert!(!text(&run(&moved, &[])).contains("leads to"));
     std::fs::remove_dir_all(&moved).unwrap();
     let shop = machine.place("shop");
-    assert!(said(&run(&shop, &[])).contains("leads to the cluster's database db"));
+    assert!(text(&run(&shop, &[])).contains("leads to the cluster's database db"));
     assert_eq!(stock(&shop.join("db.sqlite3"), "SELECT name FROM user").unwrap(), "Ann");
 
     // Released versions had the second app use the first one's database, and left no record.
     let wiki = machine.place("wiki");
     std::os::unix::fs::symlink(database("db"), wiki.join("db.sqlite3")).unwrap();
-    assert!(said(&run(&wiki, &[])).contains("shop/db.sqlite3 does"));
-    assert!(!said(&run(&wiki, &[])).contains("leads to"));
+    assert!(text(&run(&wiki, &[])).contains("shop/db.sqlite3 does"));
+    assert!(!text(&run(&wiki, &[])).contains("leads to"));
     // Two may share one.
     std::fs::remove_file(wiki.join("db.sqlite3")).unwrap();
     refused(&run(&wiki, &[]));
-    said(&run(&wiki, &["--name", "db"]));
+    text(&run(&wiki, &["--name", "db"]));
     assert_eq!(wiki.join("db.sqlite3").canonicalize().unwrap(), database("db"));
     node.signal(Signal::SIGTERM);
     node.end();
@@ -483,6 +483,6 @@ fn flags_for_a_node_that_already_runs_are_reported() {
         .quire(&machine.place("app"), &["run", "--archive", "./archive", "--", "true"])
         .output()
         .unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.contains("these flags have no effect: --archive."), "{said}");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && text.contains("these flags have no effect: --archive."), "{text}");
 }

@@ -146,8 +146,8 @@ fn a_rotation_needs_all_members_and_locks_removed_ones_out() {
     let mut test = TestCluster::start(3, &[]);
     let http = test.node(1).http.clone();
     test.kill(3);
-    let said = quire_fails(&["rotate-key", "--http-addr", &http]);
-    assert!(said.contains("node 3 didn't take part"), "{said}");
+    let output = quire_fails(&["rotate-key", "--http-addr", &http]);
+    assert!(output.contains("node 3 didn't take part"), "{output}");
     assert_eq!(test.node(1).store()["key_generation"], 0);
     test.start_node(3);
     let reaches_leader =

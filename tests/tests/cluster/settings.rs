@@ -81,8 +81,8 @@ fn a_flag_takes_effect_when_it_changes_and_is_reported_when_it_disagrees() {
         (&["unset", "archiv"], "is not a cluster setting"),
         (&["get", KEY], "is not set"),
     ] {
-        let said = quire_fails(&[&["config"], words, &["--http-addr", &test.node(1).http]].concat());
-        assert!(said.contains(why), "{words:?}: {said}");
+        let output = quire_fails(&[&["config"], words, &["--http-addr", &test.node(1).http]].concat());
+        assert!(output.contains(why), "{words:?}: {output}");
     }
 }
 
@@ -132,8 +132,8 @@ fn settings_wait_for_members_of_earlier_versions_and_then_keep_them_out() {
     let mut test = TestCluster::prepare(2, &[]);
     let new = std::mem::replace(&mut test.node_mut(2).program, old.quire.clone());
     test.cluster.start().unwrap();
-    let said = quire_fails(&["config", "set", "changes", "*", "--http-addr", &test.node(1).http]);
-    assert!(said.contains("node 2 runs an earlier version"), "{said}");
+    let output = quire_fails(&["config", "set", "changes", "*", "--http-addr", &test.node(1).http]);
+    assert!(output.contains("node 2 runs an earlier version"), "{output}");
     test.stop(2);
     test.node_mut(2).program = new;
     test.start_node(2);

@@ -104,10 +104,10 @@ fn errors_name_their_line_and_set_the_exit_code() {
     );
     // What is over with its statement is said to be so.
     let ran = shell(address, &[], "PRAGMA busy_timeout=5;\nCREATE TEMP TABLE gone(x);\n");
-    let said =
+    let output_text =
         ["a setting lasts as long as its statement", "what is temporary lasts as long as its statement"];
     assert_eq!((ran.status, ran.error.lines().count()), (0, 2), "{ran:?}");
-    assert!(said.iter().all(|said| ran.error.contains(said)), "{ran:?}");
+    assert!(output_text.iter().all(|output_text| ran.error.contains(output_text)), "{ran:?}");
     let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let ran = shell(&nobody, &["SELECT 1"], "");
     assert!(ran.status == 1 && ran.error.contains("does not answer"), "{ran:?}");
@@ -184,8 +184,8 @@ fn dot_commands_read_and_write_files() {
     prints(address, &[], "CREATE TABLE other(a); CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1);");
     let path = |name: &str| test.dir.path().join(name).to_str().unwrap().to_owned();
     let (backup, dump, out, script) = (path("b.db"), path("d.sql"), path("o.txt"), path("s.sql"));
-    let said = prints(address, &[&format!(".backup {backup}")], "");
-    assert!(said.starts_with("main: ") && said.contains(&backup), "{said}");
+    let output_text = prints(address, &[&format!(".backup {backup}")], "");
+    assert!(output_text.starts_with("main: ") && output_text.contains(&backup), "{output_text}");
     let ran = shell(address, &[&format!(".backup {backup}")], "");
     assert!(ran.status == 1 && ran.error.contains("--force"), "{ran:?}");
     let copy = rusqlite::Connection::open(&backup).unwrap();

@@ -33,8 +33,8 @@ fn active(fixture: &Fixture, all: &[Standby], last: Option<u64>) -> usize {
                 return Ok(at);
             }
         }
-        let said = all.iter().map(|standby| format!("{}: {}\n", standby.node, standby.said()));
-        bail!("the app doesn't run\n{}{}", said.collect::<String>(), fixture.test.cluster.logs(15))
+        let printed = all.iter().map(|standby| format!("{}: {}\n", standby.node, standby.stderr_text()));
+        bail!("the app doesn't run\n{}{}", printed.collect::<String>(), fixture.test.cluster.logs(15))
     });
     found.unwrap()
 }
@@ -129,10 +129,10 @@ fn a_command_stands_by_while_its_node_starts_again() {
         all.push(Standby::start(fixture.test.node(node), &["--restart"], &app));
         active(&fixture, &all, None);
     }
-    fixture.test.wait("a standby", || all[1].said().contains("standing by"));
+    fixture.test.wait("a standby", || all[1].stderr_text().contains("standing by"));
     fixture.test.stop(2);
     fixture.restart(2);
-    assert!(all[1].child.try_wait().unwrap().is_none(), "{}", all[1].said());
+    assert!(all[1].child.try_wait().unwrap().is_none(), "{}", all[1].stderr_text());
     fixture.test.kill(1);
     active(&fixture, &all, Some(1));
 }
@@ -169,7 +169,7 @@ fn an_app_that_keeps_failing_moves_and_every_node_shows_it() {
     for arguments in [&["--restart"][..], &[]] {
         let test = TestCluster::start(3, &[]);
         let broken = Standby::start(test.node(1), arguments, &["/bin/sh", "-c", "exit 3"]);
-        test.wait("a failure", || broken.said().contains("exit status: 3"));
+        test.wait("a failure", || broken.stderr_text().contains("exit status: 3"));
         let _sound = Standby::start(test.node(2), arguments, &["/bin/sh", "-c", "exec sleep 600"]);
         test.wait("the move", || healthy_app(test.node(3), 2)["exits"][0].is_object());
         let app = healthy_app(test.node(3), 2);
@@ -205,7 +205,7 @@ fn the_app_learns_the_address_of_a_standbys_client() {
     let _active = start(1);
     healthy_app(test.node(1), 1);
     let standby = start(2);
-    test.wait("a standby", || standby.said().contains("standing by") && standby.said().contains("console: "));
+    test.wait("a standby", || standby.stderr_text().contains("standing by") && standby.stderr_text().contains("console: "));
     let mut client = TcpStream::connect(listen(2)).unwrap();
     client.write_all(b"hello\n").unwrap();
     let mut lines = BufReader::new(app.accept().unwrap().0).lines().map(Result::unwrap);

@@ -32,10 +32,10 @@ fn wait_reported(test: &TestCluster, node: u64) {
     });
     assert!(get(http, "/metrics").body.contains("\nquire_disk_stalled 1\n"));
     let status = quire(&["status", "--http-addr", &test.node(3).http]);
-    let said = String::from_utf8_lossy(&status.stdout);
+    let output = String::from_utf8_lossy(&status.stdout);
     assert!(
-        !status.status.success() && said.contains(&format!("node {node}: the disk is stalled")),
-        "{said}"
+        !status.status.success() && output.contains(&format!("node {node}: the disk is stalled")),
+        "{output}"
     );
 }
 

@@ -70,10 +70,10 @@ struct Reader {
 impl Reader {
     fn start(path: &Path) -> Reader {
         let stop = Arc::new(AtomicBool::new(false));
-        let (told, path) = (stop.clone(), path.to_owned());
+        let (stop_flag, path) = (stop.clone(), path.to_owned());
         let thread = thread::spawn(move || {
             let mut reads = 0;
-            while !told.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
                 // A file that is being made anew, or is being completed, may refuse.
                 let Ok(connection) = Connection::open_with_flags(&path, flags) else { continue };
@@ -234,8 +234,8 @@ fn what_was_purged_comes_as_a_snapshot() {
     fill(&writer, 3);
     test.assert_identical(NAME, QUERIES);
     reader.end();
-    let said = log(&test, away);
-    assert!(said.contains("resumed=") && said.contains("completing a state of another node"), "{said}");
+    let output = log(&test, away);
+    assert!(output.contains("resumed=") && output.contains("completing a state of another node"), "{output}");
 
     step("identical");
     // A new member, which never saw those entries.
@@ -410,9 +410,9 @@ fn repair_under_load() {
     fill(&writer, 30);
     test.assert_identical(NAME, QUERIES);
     let stop = Arc::new(AtomicBool::new(false));
-    let told = stop.clone();
+    let stop_flag = stop.clone();
     let load = thread::spawn(move || {
-        while !told.load(Ordering::Relaxed) {
+        while !stop_flag.load(Ordering::Relaxed) {
             writer.execute("INSERT INTO t(b) VALUES (randomblob(500))", []).unwrap();
         }
     });

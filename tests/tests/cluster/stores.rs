@@ -132,8 +132,8 @@ impl S3 {
     }
 
     fn write(&self, sql: &str) {
-        let (done, said) = self.quire(&["shell", &self.http(), sql]);
-        assert!(done, "{said}");
+        let (done, printed) = self.quire(&["shell", &self.http(), sql]);
+        assert!(done, "{printed}");
     }
 
     fn status(&self, key: &str) -> Value {
@@ -147,8 +147,8 @@ impl S3 {
 
     /// The newest state, restored by Quire and, if it is there, by Litestream.
     fn restore(&self) -> Vec<PathBuf> {
-        let (done, said) = self.quire(&["restore", "--from", URL, "--force", "ours.db"]);
-        assert!(done && said.contains("checksum verified"), "{said}");
+        let (done, printed) = self.quire(&["restore", "--from", URL, "--force", "ours.db"]);
+        assert!(done && printed.contains("checksum verified"), "{printed}");
         let mut files = vec![self.dir.path().join("ours.db")];
         // It gives up when a connection breaks.
         self.tell("/faults", &json!({}));
@@ -164,8 +164,8 @@ impl S3 {
     fn restore_by(&self, litestream: &Path, url: &str) -> PathBuf {
         let file = self.dir.path().join("theirs.db");
         let _ = std::fs::remove_file(&file);
-        let (done, said) = run(self.with_key(litestream, "secret").args(["restore", "-o", "theirs.db", url]));
-        assert!(done, "{said}");
+        let (done, printed) = run(self.with_key(litestream, "secret").args(["restore", "-o", "theirs.db", url]));
+        assert!(done, "{printed}");
         file
     }
 }
@@ -198,13 +198,13 @@ fn an_archive_in_s3_is_as_one_in_a_directory() {
     store.write("INSERT INTO t(x) VALUES (1)");
     store.write("INSERT INTO t(x) VALUES (2)");
     store.write(&rows(300));
-    let (_, said) = store.quire(&["shell", "--at", "-0s", &store.http(), "SELECT count(*) FROM t"]);
-    assert_eq!(said, "302\n");
+    let (_, printed) = store.quire(&["shell", "--at", "-0s", &store.http(), "SELECT count(*) FROM t"]);
+    assert_eq!(printed, "302\n");
     store.await_archive();
     assert_rows(&store.restore(), 302);
     let mut list = store.with_key(&programs().quire, "wrong");
-    let (done, said) = run(list.args(["restore", "--from", URL, "--list"]));
-    assert!(!done && said.contains("SignatureDoesNotMatch"), "{said}");
+    let (done, printed) = run(list.args(["restore", "--from", URL, "--list"]));
+    assert!(!done && printed.contains("SignatureDoesNotMatch"), "{printed}");
 }
 
 /// Each part is repeated alone, and an upload that the store has forgotten begins anew.
@@ -272,8 +272,8 @@ fn a_node_that_dies_between_two_files_leaves_no_hole() {
     store.await_archive();
     wait("no error", || store.status("store.archive.error").is_null()).unwrap();
     assert_rows(&store.restore(), 3);
-    let (_, said) = store.quire(&["restore", "--from", URL, "--list", "--json"]);
-    let list: Value = serde_json::from_str(&said).unwrap();
+    let (_, printed) = store.quire(&["restore", "--from", URL, "--list", "--json"]);
+    let list: Value = serde_json::from_str(&printed).unwrap();
     assert_eq!(list["archive"][0]["gaps"], json!([]), "{list}");
 }
 
@@ -336,11 +336,11 @@ fn a_copied_archive_is_restored() {
     store.tell("/load", &json!({ "bucket": "own", "directory": own }));
     store.tell("/save", &json!({ "bucket": "again", "directory": copy }));
     for url in [&from, "s3://again/site/one", "s3://own"] {
-        let (done, said) = store.quire(&["restore", "--from", url, "--force", "copy.db"]);
-        assert!(done, "{url}: {said}");
+        let (done, printed) = store.quire(&["restore", "--from", url, "--force", "copy.db"]);
+        assert!(done, "{url}: {printed}");
         assert_rows(&[store.dir.path().join("copy.db")], 2);
-        let (done, said) = store.quire(&["restore", "--from", url, "--list"]);
-        assert!(done && said.contains("main"), "{url}: {said}");
+        let (done, printed) = store.quire(&["restore", "--from", url, "--list"]);
+        assert!(done && printed.contains("main"), "{url}: {printed}");
     }
 }
 
@@ -351,11 +351,11 @@ fn the_environment_is_followed_and_what_is_missing_is_named() {
         let mut quire = store.command(&programs().quire);
         run(quire.args(["restore", "--from", URL, "--list"]).envs(variables.iter().copied()))
     };
-    let (done, said) = list(&[("AWS_PROFILE", "backup")]);
-    assert!(!done && said.contains("AWS_ACCESS_KEY_ID") && said.contains("AWS_PROFILE"), "{said}");
+    let (done, printed) = list(&[("AWS_PROFILE", "backup")]);
+    assert!(!done && printed.contains("AWS_ACCESS_KEY_ID") && printed.contains("AWS_PROFILE"), "{printed}");
     let key = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
-    let (done, said) = list(&key);
-    assert!(done, "{said}");
-    let (done, said) = list(&[&key[..], &[("AWS_ALLOW_HTTP", "false")]].concat());
-    assert!(!done && said.contains("scheme is not allowed"), "{said}");
+    let (done, printed) = list(&key);
+    assert!(done, "{printed}");
+    let (done, printed) = list(&[&key[..], &[("AWS_ALLOW_HTTP", "false")]].concat());
+    assert!(!done && printed.contains("scheme is not allowed"), "{printed}");
 }

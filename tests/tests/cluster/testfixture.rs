@@ -75,7 +75,7 @@ struct Run {
 /// Runs a file of tests, through the VFS of a node whose directory `db/` is given.
 fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     let directory = tempfile::Builder::new().prefix("quire-fixture-").tempdir().unwrap();
-    let said = directory.path().join("said");
+    let output = directory.path().join("said");
     let script = source().unwrap().join("test").join(format!("{file}.test"));
     let mut command = Command::new(program);
     command.arg(here().join("fixture.tcl")).arg(script).current_dir(directory.path());
@@ -91,7 +91,7 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
         None if ["wal", "crash", "savepoint4"].iter().any(|kind| file.starts_with(kind)) => &mut command,
         None => command.env("QUIRE_FIXTURE_WAL", "1"),
     };
-    let out = File::create(&said).unwrap();
+    let out = File::create(&output).unwrap();
     let errors = File::create(directory.path().join("errors")).unwrap();
     // With all the children that it starts.
     command.process_group(0).stdin(Stdio::null()).stdout(out).stderr(errors);
@@ -105,7 +105,7 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     // It is left unreaped, so that the group's number stays its own until all of the group has been ended.
     let ended = || waitid(Id::Pid(group), WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
     while !is_cut && !hangs && ended().unwrap() == WaitStatus::StillAlive {
-        let now = fs::metadata(&said).unwrap().len();
+        let now = fs::metadata(&output).unwrap().len();
         if now != length {
             (length, heard) = (now, Instant::now());
         }
@@ -115,7 +115,7 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     }
     killpg(group, Signal::SIGKILL).unwrap();
     let status = child.wait().unwrap();
-    let text = fs::read(&said).unwrap();
+    let text = fs::read(&output).unwrap();
     let text = String::from_utf8_lossy(&text);
     assert!(!hangs, "{file} hangs, {node:?}: {:?}", text.lines().rev().take(5).collect::<Vec<_>>());
     let testdir = fs::canonicalize(directory.path()).unwrap().join("testdir");

@@ -47,10 +47,10 @@ impl Undoing {
         if answer.status != 200 {
             return Err(json["error"].as_str().unwrap().to_owned());
         }
-        let told = |table: &Value| {
+        let reported = |table: &Value| {
             format!("{}: {} {}", table["table"].as_str().unwrap(), table["rows"], table["kept"])
         };
-        Ok(json["tables"].as_array().unwrap().iter().map(told).collect())
+        Ok(json["tables"].as_array().unwrap().iter().map(reported).collect())
     }
 }
 

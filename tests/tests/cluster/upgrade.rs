@@ -6,7 +6,7 @@ use crate::integrity::{self, LargeCommit};
 use crate::membership::wait_addresses;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{App, DATABASE, Said, Fixture, have_app};
+use quire_tests::crash::{App, DATABASE, Verdicts, Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::released::released;
@@ -57,7 +57,7 @@ fn a_directory_of_an_earlier_build_opens() {
     test.stop(1);
 }
 
-/// Three databases had the name `again`, one after the other. Each line of `said` is what a client saw after a transaction.
+/// Three databases had the name `again`, one after the other. Each line of `recorded` is what a client saw after a transaction.
 #[test]
 fn every_state_of_an_archive_of_an_earlier_build_is_restored() {
     let dir = tempfile::tempdir().unwrap();
@@ -65,14 +65,14 @@ fn every_state_of_an_archive_of_an_earlier_build_is_restored() {
     unpack("archive-1.tar.xz", &unpacked);
     let (url, out) =
         (format!("file://{}", unpacked.join("archive").display()), dir.path().join("restored.db"));
-    let said = std::fs::read_to_string(unpacked.join("said")).unwrap();
-    let said: Vec<Value> = said.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    assert_eq!(said.len(), 20);
-    for (n, state) in said.iter().enumerate() {
+    let recorded = std::fs::read_to_string(unpacked.join("said")).unwrap();
+    let recorded: Vec<Value> = recorded.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!(recorded.len(), 20);
+    for (n, state) in recorded.iter().enumerate() {
         let (database, time) = (state["database"].as_str().unwrap(), state["time"].as_u64().unwrap());
         let mut moments = vec![state["entry"].to_string()];
         // That build's times are up to 0.1 s early.
-        if said.get(n + 1).is_none_or(|next| next["time"].as_u64().unwrap() > time + 200) {
+        if recorded.get(n + 1).is_none_or(|next| next["time"].as_u64().unwrap() > time + 200) {
             moments.push(format!("@{}.{:03}", time / 1000, time % 1000));
         }
         for at in moments {
@@ -106,9 +106,9 @@ fn a_cluster_of_the_released_build_that_was_killed_amid_work_opens() {
     for id in 1..=3 {
         test.start_node(id);
     }
-    let said = Said::from_lines(&std::fs::read_to_string(unpacked.join("said")).unwrap());
-    assert!(said.acked.len() > 20);
-    let mut fixture = Fixture::resume(test, said);
+    let recorded = Verdicts::from_lines(&std::fs::read_to_string(unpacked.join("said")).unwrap());
+    assert!(recorded.acked.len() > 20);
+    let mut fixture = Fixture::resume(test, recorded);
     // All have moved; whoever asks the cluster for its nodes is to find them.
     (1..=3).for_each(|id| wait_addresses(&fixture, id));
     println!("{} transactions", fixture.check());
@@ -212,7 +212,7 @@ fn the_released_build_leaves_a_cluster() {
     }
     [app, other, wide].into_iter().for_each(App::kill);
     let kept = tempfile::tempdir().unwrap().keep();
-    std::fs::write(fixture.test.dir.path().join("said"), fixture.said().lines()).unwrap();
+    std::fs::write(fixture.test.dir.path().join("said"), fixture.verdicts().lines()).unwrap();
     let mut tar = Command::new("tar");
     tar.arg("-cJf").arg(kept.join(KILLED)).args(["--exclude=quire.sock", "-C"]);
     tar.arg(fixture.test.dir.path()).args(["cluster.key", "said", "node1", "node2", "node3"]);
@@ -221,7 +221,7 @@ fn the_released_build_leaves_a_cluster() {
 }
 
 /// Writes transactions over HTTP, on one node after the other, as the apps of [`Fixture`] write theirs.
-fn write_over_http(addresses: &[String], journal: &Mutex<Said>, first: u64, is_over: &AtomicBool) {
+fn write_over_http(addresses: &[String], journal: &Mutex<Verdicts>, first: u64, is_over: &AtomicBool) {
     for (n, address) in (first..).zip(addresses.iter().cycle()) {
         if is_over.load(Ordering::Relaxed) {
             return;
@@ -242,7 +242,7 @@ fn write_over_http(addresses: &[String], journal: &Mutex<Said>, first: u64, is_o
 
 /// What was acknowledged over HTTP so far.
 fn acked_over_http(fixture: &Fixture, first: u64) -> usize {
-    fixture.said().acked.range(first..).count()
+    fixture.verdicts().acked.range(first..).count()
 }
 
 /// Three nodes of a released build, and the tables that the apps write.

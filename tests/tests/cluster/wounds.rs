@@ -92,9 +92,9 @@ fn one_of_many(test: &TestCluster) {
 
     let (ended, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let (told, counter) = (&ended, &rounds);
+        let (stop_flag, counter) = (&ended, &rounds);
         let writer = scope.spawn(move || {
-            while !told.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 for connection in &others {
                     connection.execute("INSERT INTO t(b) VALUES (randomblob(100))", []).unwrap();
                 }

@@ -14,7 +14,7 @@ single_node_tests!(refusals, bad_bodies, slow_clients, large_requests);
 fn other_sites() {
     let fixture = &Fixture::single();
     let address = &fixture.leader;
-    let said = |method: &str, path: &str, headers: &[&str], body: &str| {
+    let response = |method: &str, path: &str, headers: &[&str], body: &str| {
         let mut lines = vec!["Content-Type: text/plain"];
         lines.extend(headers);
         request(address, method, path, &lines, body.as_bytes()).unwrap()
@@ -29,15 +29,15 @@ fn other_sites() {
         &["Origin: null"],
     ] {
         for (method, path) in [("POST", "/db/execute"), ("POST", "/db/load"), ("DELETE", "/remove")] {
-            let answer = said(method, path, foreign, create);
+            let answer = response(method, path, foreign, create);
             assert_eq!(answer.status, 403, "{path} {foreign:?}: {answer:?}");
             assert!(answer.body.contains("another site"), "{answer:?}");
         }
-        assert_eq!(said("GET", "/db/query?q=SELECT%201", foreign, "").status, 200, "{foreign:?}");
+        assert_eq!(response("GET", "/db/query?q=SELECT%201", foreign, "").status, 200, "{foreign:?}");
     }
     assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 0);
     for own in [&["Sec-Fetch-Site: same-origin", &own][..], &["Sec-Fetch-Site: none"], &[&own], &[]] {
-        let answer = said("POST", "/db/execute", own, create);
+        let answer = response("POST", "/db/execute", own, create);
         assert!(answer.status == 200 && !answer.body.contains("error"), "{own:?}: {answer:?}");
     }
     assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 1);
@@ -48,7 +48,7 @@ fn other_sites() {
 fn allowed_sites() {
     let server = Server::start(&["--http-allow-origin", "https://app.example,http://localhost:5173"]);
     let at = &server.address;
-    let said = |method: &str, site: &str| {
+    let response = |method: &str, site: &str| {
         let mut stream = TcpStream::connect(at).unwrap();
         let lines = format!("Host: db.example:4001\r\nOrigin: {site}\r\nSec-Fetch-Site: cross-site\r\n");
         write!(stream, "{method} /db/request HTTP/1.0\r\n{lines}Content-Length: 12\r\n\r\n[\"SELECT 1\"]")
@@ -59,13 +59,13 @@ fn allowed_sites() {
     };
     for site in ["https://app.example", "http://localhost:5173"] {
         for method in ["OPTIONS", "POST"] {
-            let answer = said(method, site);
+            let answer = response(method, site);
             assert!(answer.starts_with("http/1.0 200"), "{method} {site}: {answer}");
             assert!(answer.contains(&format!("access-control-allow-origin: {site}\r\n")), "{answer}");
             assert!(answer.contains("access-control-allow-headers: authorization, content-type"), "{answer}");
         }
     }
-    let answer = said("POST", "https://evil.example");
+    let answer = response("POST", "https://evil.example");
     assert!(answer.starts_with("http/1.0 403") && !answer.contains("access-control"), "{answer}");
 }
 
@@ -74,7 +74,7 @@ fn allowed_sites() {
 fn rebound_names() {
     let fixture = &Fixture::single();
     assert_eq!(post(&fixture.leader, "/db/execute", r#"["CREATE TABLE rebound(a)"]"#).status, 200);
-    let said = |method: &str, path: &str, lines: &[&str]| {
+    let response = |method: &str, path: &str, lines: &[&str]| {
         let mut stream = TcpStream::connect(&fixture.leader).unwrap();
         let lines: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
         write!(stream, "{method} {path} HTTP/1.0\r\n{lines}Content-Length: 12\r\n\r\n[\"SELECT 1\"]")
@@ -97,7 +97,7 @@ fn rebound_names() {
             &[german],
         ];
         for browser in browsers {
-            let answer = said(method, path, browser);
+            let answer = response(method, path, browser);
             assert_eq!(answer.status, 403, "{path} {browser:?}: {answer:?}");
             assert!(answer.body.contains("--http-adv-addr"), "{answer:?}");
         }
@@ -110,7 +110,7 @@ fn rebound_names() {
             &[evil],
             &node_js,
         ] {
-            let answer = said(method, path, good);
+            let answer = response(method, path, good);
             assert_eq!(answer.status, 200, "{path} {good:?}: {answer:?}");
         }
     }
@@ -139,9 +139,9 @@ pub(super) fn refusals(fixture: &Fixture) {
         ] {
             let body = json!([sql, "SELECT 1"]).to_string();
             for path in ["/db/execute", "/db/request", "/db/execute?transaction"] {
-                let said = ok(address, path, &body);
+                let response = ok(address, path, &body);
                 let also = "cannot VACUUM from within a transaction";
-                assert!(said.contains(why) || said.contains(also), "{path} {sql}: {said}");
+                assert!(response.contains(why) || response.contains(also), "{path} {sql}: {response}");
             }
         }
     }

@@ -102,8 +102,8 @@ pub(super) fn bodies(fixture: &Fixture) {
             r#"{"results":[{"last_insert_id":0,"rows_affected":2},{"error":"near \"nonsense\": syntax error"}]}"#,
         ),
     ] {
-        let said = ok(at, path, body);
-        assert_eq!(said, expected, "{path} {body}");
+        let response = ok(at, path, body);
+        assert_eq!(response, expected, "{path} {body}");
     }
     assert_eq!(fixture.count("SELECT count(*) FROM doc"), 2);
 }
@@ -455,12 +455,12 @@ pub(super) fn texts(fixture: &Fixture) {
     assert_eq!(there.header("x-rqlite-served-by"), None);
     let body =
         r#"["INSERT INTO doc_text(x) VALUES(5)","SELECT x FROM doc_text WHERE id = 3","SELECT * FROM bar"]"#;
-    let said = ok(at, "/db/request?timings&raft_index", body);
-    let mut rest = said.as_str();
+    let response = ok(at, "/db/request?timings&raft_index", body);
+    let mut rest = response.as_str();
     let of_write = ["results", "last_insert_id", "rows_affected", "time"];
     let of_read = ["columns", "types", "values", "time"];
     for key in of_write.iter().chain(&of_read).chain(&["error", "time", "raft_index"]) {
-        let (_, after) = rest.split_once(&format!("\"{key}\":")).unwrap_or_else(|| panic!("{key}: {said}"));
+        let (_, after) = rest.split_once(&format!("\"{key}\":")).unwrap_or_else(|| panic!("{key}: {response}"));
         rest = after;
     }
     // Another writer has the database for longer than that.

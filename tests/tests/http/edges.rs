@@ -141,8 +141,8 @@ pub(super) fn whole_transactions(fixture: &Fixture) {
             3,
         ),
     ] {
-        let said = ok(at, path, &body.to_string());
-        assert_eq!(said.matches("\"error\"").count(), errors, "{path} {body}: {said}");
+        let response = ok(at, path, &body.to_string());
+        assert_eq!(response.matches("\"error\"").count(), errors, "{path} {body}: {response}");
         assert_eq!(fixture.rows("SELECT v FROM acct"), json!([[100], [200]]), "{path} {body}");
     }
     let lost =
@@ -160,8 +160,8 @@ pub(super) fn whole_transactions(fixture: &Fixture) {
         "INSERT INTO child VALUES(1)",
         "COMMIT",
     ];
-    let said = ok(at, "/db/execute", &json!(keys).to_string());
-    assert_eq!(said.matches("FOREIGN KEY constraint failed").count(), 1, "{said}");
+    let response = ok(at, "/db/execute", &json!(keys).to_string());
+    assert_eq!(response.matches("FOREIGN KEY constraint failed").count(), 1, "{response}");
     assert_eq!(fixture.rows("SELECT count(*) FROM child"), json!([[1]]));
 }
 

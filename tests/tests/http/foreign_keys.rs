@@ -49,8 +49,8 @@ fn foreign_keys_are_set_or_refused(enforced: bool) {
     let make = ["CREATE TABLE p(x PRIMARY KEY)", "CREATE TABLE c(x REFERENCES p ON DELETE CASCADE)"];
     ok(&at, "/db/execute", &json!(make).to_string());
     let errors = |path: &str, statements: &[&str]| -> Vec<String> {
-        let said = json_of(&ok(&at, path, &json!(statements).to_string()));
-        let results = said["results"].as_array().unwrap().iter();
+        let reply = json_of(&ok(&at, path, &json!(statements).to_string()));
+        let results = reply["results"].as_array().unwrap().iter();
         results.map(|result| result["error"].as_str().unwrap_or_default().to_owned()).collect()
     };
     let count = |table: &str| {
@@ -62,8 +62,8 @@ fn foreign_keys_are_set_or_refused(enforced: bool) {
 
     // By itself it would be over before it is of use.
     for path in ["/db/execute", "/db/request"] {
-        let said = errors(path, &[&turn]);
-        assert!(said[0].starts_with("PRAGMA foreign_keys ends with its request"), "{said:?}");
+        let reply = errors(path, &[&turn]);
+        assert!(reply[0].starts_with("PRAGMA foreign_keys ends with its request"), "{reply:?}");
         assert_eq!(errors(path, &[&same]), [""], "nothing changes");
     }
     assert!(errors("/db/query", &[&turn])[0].contains("can't be set here"));
@@ -75,16 +75,16 @@ fn foreign_keys_are_set_or_refused(enforced: bool) {
     let in_transactions =
         [("/db/execute?transaction", vec![&*turn, orphan]), ("/db/request", vec![&*returning])];
     for (path, statements) in in_transactions {
-        let said = errors(path, &statements).concat();
-        let is_refused = said.starts_with("FOREIGN KEY constraint failed");
-        assert_eq!((is_refused, said.is_empty()), (!enforced, enforced), "{path}: {said}");
+        let reply = errors(path, &statements).concat();
+        let is_refused = reply.starts_with("FOREIGN KEY constraint failed");
+        assert_eq!((is_refused, reply.is_empty()), (!enforced, enforced), "{path}: {reply}");
         errors("/db/execute", &["DELETE FROM c"]);
     }
     let within = ["BEGIN", &*turn, "COMMIT"];
     assert!(errors("/db/execute", &within)[1].contains("no effect within a transaction"));
     let id = json_of(&ok(&at, "/tx", ""))["id"].as_str().unwrap().to_owned();
-    let said = errors(&format!("/tx/{id}/execute"), &[&turn, orphan]).concat();
-    assert_eq!(said.is_empty(), enforced, "{said}");
+    let reply = errors(&format!("/tx/{id}/execute"), &[&turn, orphan]).concat();
+    assert_eq!(reply.is_empty(), enforced, "{reply}");
     assert_eq!(request(&at, "POST", &format!("/tx/{id}/rollback"), &[], b"").unwrap().status, 200);
     assert_eq!(count("c"), 0);
 

@@ -130,8 +130,8 @@ pub(super) fn numbers(fixture: &Fixture) {
         let body = format!(
             r#"[["INSERT INTO number VALUES('{sent}', ?) RETURNING typeof(stored), stored", {sent}]]"#
         );
-        let said = ok(at, "/db/execute", &body);
-        assert!(said.contains(&format!(r#"[["{kind}",{stored}]]"#)), "{sent}: {said}");
+        let response = ok(at, "/db/execute", &body);
+        assert!(response.contains(&format!(r#"[["{kind}",{stored}]]"#)), "{sent}: {response}");
     }
     // Whoever wants values as they are gets SQLite's literal.
     let exact = ok(at, "/db/query?exact", r#"["SELECT stored FROM number WHERE sent = '9e999'"]"#);
@@ -151,7 +151,7 @@ pub(super) fn loads(fixture: &Fixture) {
         assert_eq!((&loaded["kind"], &loaded["bytes"]), (&json!("script"), &json!(script.len())));
     }
     let failed = post(at, "/db/load?db=loaded", "INSERT INTO b VALUES(1);");
-    let said = failed.json();
-    assert_eq!((failed.status, &said["results"][0]["error"]), (400, &said["error"]));
-    assert!(said["error"].as_str().unwrap().contains("no such table: b"), "{said}");
+    let response = failed.json();
+    assert_eq!((failed.status, &response["results"][0]["error"]), (400, &response["error"]));
+    assert!(response["error"].as_str().unwrap().contains("no such table: b"), "{response}");
 }

@@ -215,9 +215,9 @@ pub(super) fn settings_end_with_their_request(fixture: &Fixture) {
         "PRAGMA foreign_keys=ON; INSERT INTO temperatures VALUES(2); INSERT INTO temperatures VALUES(2)";
     let value: Value =
         serde_json::from_str(&ok(at, "/db/execute?raft_index", &json!([text]).to_string())).unwrap();
-    let said = value["results"][0]["error"].as_str().unwrap();
+    let response = value["results"][0]["error"].as_str().unwrap();
     let committed = format!("is committed, up to index {}", value["raft_index"]);
-    assert!(said.starts_with("UNIQUE constraint failed") && said.ends_with(&committed), "{value}");
+    assert!(response.starts_with("UNIQUE constraint failed") && response.ends_with(&committed), "{value}");
     assert_eq!(fixture.rows("SELECT x FROM temperatures"), json!([[1], [2]]));
     let text = text.replace("PRAGMA foreign_keys=ON; ", "");
     let undone = ok(at, "/db/execute?transaction", &json!(["PRAGMA user_version=8", text]).to_string());

@@ -121,7 +121,7 @@ impl Shape {
 
 /// What the answer to a statement says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Said {
+enum Reported {
     Done,
     NotDone,
     Nothing,
@@ -150,28 +150,28 @@ fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Answer> {
 }
 
 /// What an answer says of each statement.
-fn said(call: &Call, answer: Option<&Answer>) -> Vec<Said> {
-    let all = |said| vec![said; call.statements.len()];
-    let Some(answer) = answer else { return all(Said::Nothing) };
+fn reported(call: &Call, answer: Option<&Answer>) -> Vec<Reported> {
+    let all = |reported| vec![reported; call.statements.len()];
+    let Some(answer) = answer else { return all(Reported::Nothing) };
     // One error for the whole request: a busy machine was too late with the results.
     if ["outcome unknown", "it is committed"].iter().any(|text| answer.body.contains(text)) {
-        return all(Said::Nothing);
+        return all(Reported::Nothing);
     }
     match answer.status {
         200 => {}
-        408 | 503 => return all(Said::NotDone),
+        408 | 503 => return all(Reported::NotDone),
         _ => panic!("{call:?}: {answer:?}"),
     }
     let document = answer.json();
     let results = document["results"].as_array().unwrap();
     let has_failed = !document["error"].is_null() || results.iter().any(|result| !result["error"].is_null());
     if call.transaction && has_failed {
-        return all(Said::NotDone);
+        return all(Reported::NotDone);
     }
     let of = |result: Option<&Value>| match result.map(|result| result["error"].as_str()) {
-        Some(None) => Said::Done,
-        Some(Some(error)) if error.contains("is committed") => Said::Nothing,
-        _ => Said::NotDone,
+        Some(None) => Reported::Done,
+        Some(Some(error)) if error.contains("is committed") => Reported::Nothing,
+        _ => Reported::NotDone,
     };
     (0..call.statements.len()).map(|i| of(results.get(i))).collect()
 }
@@ -193,11 +193,11 @@ fn answers_match_what_was_committed() {
             let call = call().new_tree(&mut runner).unwrap().current();
             let first = (number * REQUESTS + request) * 10;
             let answer = send(fixture, &call, first);
-            let said = said(&call, answer.as_ref());
+            let reported = reported(&call, answer.as_ref());
             heard.push((
                 call,
                 first,
-                said,
+                reported,
                 answer.map(|answer| answer.body.chars().take(500).collect::<String>()),
             ));
         }
@@ -218,21 +218,21 @@ fn answers_match_what_was_committed() {
         .filter_map(|row| Some((row[0].as_u64()?, row[1].as_u64()?)))
         .collect();
     let mut counts = HashMap::new();
-    for (call, first, said, answer) in &heard {
+    for (call, first, reported, answer) in &heard {
         let found: Vec<_> =
-            (*first..).take(said.len()).map(|n| there.get(&n).copied().unwrap_or(0)).collect();
+            (*first..).take(reported.len()).map(|n| there.get(&n).copied().unwrap_or(0)).collect();
         let context =
-            || format!("SEED={seed} {call:?}\n{found:?} rows, though it was said: {said:?}\n{answer:?}");
+            || format!("SEED={seed} {call:?}\n{found:?} rows, though it was said: {reported:?}\n{answer:?}");
         // With a connection to itself, a text may be committed in part.
         let may_be_in_part = call.statements.iter().any(|shape| matches!(shape, Shape::Alone));
-        for (said, rows) in said.iter().zip(&found) {
-            let is_true = match said {
-                Said::Done => *rows == 2,
-                Said::NotDone => *rows == 0,
-                Said::Nothing => *rows == 0 || *rows == 2 || may_be_in_part,
+        for (reported, rows) in reported.iter().zip(&found) {
+            let is_true = match reported {
+                Reported::Done => *rows == 2,
+                Reported::NotDone => *rows == 0,
+                Reported::Nothing => *rows == 0 || *rows == 2 || may_be_in_part,
             };
             assert!(is_true, "{}", context());
-            *counts.entry(format!("{said:?} {rows}")).or_insert(0) += 1;
+            *counts.entry(format!("{reported:?} {rows}")).or_insert(0) += 1;
         }
         let is_whole = !call.transaction || found.windows(2).all(|two| two[0] == two[1]);
         assert!(is_whole, "a part of a transaction: {}", context());

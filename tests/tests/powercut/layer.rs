@@ -160,14 +160,14 @@ fn nobody_is_told_of_what_a_cut_takes() {
     wait("the fuse to burn", || fixture.machine.is_off().unwrap()).unwrap();
     fixture.machine.cut().unwrap();
     child.kill().unwrap();
-    let told = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok).count();
+    let reported = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok).count();
     child.wait().unwrap();
-    assert!((10..70).contains(&told), "{told}");
+    assert!((10..70).contains(&reported), "{reported}");
     for image in images(&fixture.machine.recording().unwrap()) {
         let text = String::from_utf8(image.file("a").unwrap().to_vec()).unwrap();
         assert!(
-            text.lines().take(told).map(|line| line.trim().parse()).eq((0..told).map(Ok)),
-            "{told}: {text}"
+            text.lines().take(reported).map(|line| line.trim().parse()).eq((0..reported).map(Ok)),
+            "{reported}: {text}"
         );
     }
 }
@@ -175,7 +175,7 @@ fn nobody_is_told_of_what_a_cut_takes() {
 #[test]
 fn what_is_not_recorded_is_refused() {
     let before = "put('a', b'A' * 4096)";
-    for (script, said) in [
+    for (script, fragments) in [
         ("fd = os.open('a', os.O_RDWR)\nmmap.mmap(fd, 4096)[:3] = b'new'", "a: changed by an operation"),
         ("os.truncate('a', 10)", "a: changed by an operation"),
         (
@@ -187,6 +187,6 @@ fn what_is_not_recorded_is_refused() {
         ("os.symlink('a', 'b')", "neither a file nor a directory"),
     ] {
         let refused = Fixture::new().run(before, script).unwrap_err();
-        assert!(refused.to_string().contains(said), "{script}: {refused:#}");
+        assert!(refused.to_string().contains(fragments), "{script}: {refused:#}");
     }
 }

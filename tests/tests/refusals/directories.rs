@@ -37,24 +37,24 @@ pub(crate) fn run(dir: &Path, id: u64, key: &Path, flags: &[&str]) -> (Option<Ex
     (status.unwrap(), std::fs::read_to_string(&log).unwrap())
 }
 
-/// The node does not start, and what it says contains all of `said`.
-fn assert_refused(what: &str, dir: &Path, id: u64, key: &Path, said: &[&str]) {
+/// The node does not start, and what it says contains all of `expected`.
+fn assert_refused(what: &str, dir: &Path, id: u64, key: &Path, expected: &[&str]) {
     let (status, log) = run(dir, id, key, &[]);
     let status = status.unwrap_or_else(|| panic!("{what}: it starts\n{log}"));
     assert!(!status.success(), "{what}: it ends with success\n{log}");
     let last = log.lines().last().unwrap_or_default();
     println!("{what}: {last}");
-    for part in said {
+    for part in expected {
         assert!(log.contains(part), "{what}: {part:?} is not in\n{log}");
     }
     assert!(!log.contains("panicked"), "{what}: {log}");
 }
 
-/// The node starts, though a database's files are damaged, and what it says contains all of `said`.
-fn assert_started(what: &str, dir: &Path, id: u64, key: &Path, said: &[&str]) {
+/// The node starts, though a database's files are damaged, and what it says contains all of `expected`.
+fn assert_started(what: &str, dir: &Path, id: u64, key: &Path, expected: &[&str]) {
     let (status, log) = run(dir, id, key, &[]);
     assert!(status.is_none(), "{what}: it doesn't start\n{log}");
-    for part in said {
+    for part in expected {
         assert!(log.contains(part), "{what}: {part:?} is not in\n{log}");
     }
     assert!(!log.contains("panicked"), "{what}: {log}");
@@ -113,14 +113,14 @@ fn a_directory_serves_one_node_of_one_cluster_at_a_time() {
     // The key.
     let copied = test.dir.path().join("copied.key");
     let bytes = std::fs::read(&key).unwrap();
-    for (mode, contents, said) in [
+    for (mode, contents, expected) in [
         (0o644, &bytes[..], "0644"),
         (0o600, &bytes[..31], "31 bytes"),
         (0o600, &[bytes.as_slice(), b"\n"].concat(), "33 bytes"),
     ] {
         std::fs::write(&copied, contents).unwrap();
         std::fs::set_permissions(&copied, std::fs::Permissions::from_mode(mode)).unwrap();
-        assert_refused("the key", &dir, 1, &copied, &[copied.to_str().unwrap(), said]);
+        assert_refused("the key", &dir, 1, &copied, &[copied.to_str().unwrap(), expected]);
     }
     assert_refused("no key", &dir, 1, &test.dir.path().join("no.key"), &["no.key"]);
 
@@ -128,8 +128,8 @@ fn a_directory_serves_one_node_of_one_cluster_at_a_time() {
     for (path, mode) in [(dir.clone(), 0o777), (dir.join("db"), 0o770)] {
         let was = std::fs::metadata(&path).unwrap().permissions();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
-        let said = [path.to_str().unwrap(), &format!("{mode:04o}"), "run: chmod go-w"];
-        assert_refused("a loose directory", &dir, 1, &key, &said);
+        let expected = [path.to_str().unwrap(), &format!("{mode:04o}"), "run: chmod go-w"];
+        assert_refused("a loose directory", &dir, 1, &key, &expected);
         std::fs::set_permissions(&path, was).unwrap();
     }
 
@@ -247,21 +247,21 @@ fn damaged_files_are_named_with_the_place() {
         ),
         ("vote: cut", "raft/log/vote", |b| b.truncate(100), &["offset"]),
     ];
-    for (what, file, damage, said) in cases {
+    for (what, file, damage, expected) in cases {
         let scratch = test.dir.path().join("scratch");
         copy(&dir, &scratch);
         let path = scratch.join(file);
         let mut bytes = std::fs::read(&path).unwrap_or_else(|why| panic!("{}: {why}", path.display()));
         damage(&mut bytes);
         std::fs::write(&path, bytes).unwrap();
-        let said: Vec<&str> = said.iter().copied().chain([path.to_str().unwrap()]).collect();
+        let expected: Vec<&str> = expected.iter().copied().chain([path.to_str().unwrap()]).collect();
         let check = if file.starts_with("db/") { assert_started } else { assert_refused };
-        check(what, &scratch, 1, &key, &said);
+        check(what, &scratch, 1, &key, &expected);
         std::fs::remove_dir_all(&scratch).unwrap();
     }
 
     // Files that are missing.
-    for (file, said) in [
+    for (file, expected) in [
         (segment, "segment missing"),
         ("raft/log/vote", "vote"),
         ("db/app.db-quire", "app.db-quire"),
@@ -276,7 +276,7 @@ fn damaged_files_are_named_with_the_place() {
             copy(&segments[0], &scratch.join(segment));
         }
         let check = if file.starts_with("db/") { assert_started } else { assert_refused };
-        check(&format!("{file} is gone"), &scratch, 1, &key, &[said]);
+        check(&format!("{file} is gone"), &scratch, 1, &key, &[expected]);
         std::fs::remove_dir_all(&scratch).unwrap();
     }
 

@@ -93,8 +93,8 @@ fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
     // One that is well-behaved at first.
     let (mut host, opened) = host_of(vec![welcome(), outcome]);
     opened.unwrap();
-    let said = host.sql("PRAGMA quire_status").unwrap_err();
-    assert!(said.contains("in response to Status"), "{said}");
+    let printed = host.sql("PRAGMA quire_status").unwrap_err();
+    assert!(printed.contains("in response to Status"), "{printed}");
     host.sql("PRAGMA quire_reads = linearizable").unwrap();
     let refused = host.sql("SELECT * FROM t").unwrap_err();
     assert!(refused.contains("disk I/O error"), "{refused}\n{}", host.log());
@@ -133,10 +133,10 @@ fn who_may_not_use_the_socket_is_told_so() {
     sqlite.args(["-batch", ":memory:", ".log stderr", &format!(".load {}", extension.display())]);
     sqlite.arg(format!(".open {}", uri(&path))).stdin(Stdio::null()).current_dir("/");
     let output = sqlite.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).replace("\n(14) quire: ...", "");
-    if said.contains("Operation not permitted") {
+    let printed = String::from_utf8_lossy(&output.stderr).replace("\n(14) quire: ...", "");
+    if printed.contains("Operation not permitted") {
         return skip("another user can't be had here");
     }
     let why = format!("this user may not talk to the node at {}: Permission denied", socket.display());
-    assert!(said.contains(&why) && said.contains("--socket-group"), "{said}");
+    assert!(printed.contains(&why) && printed.contains("--socket-group"), "{printed}");
 }

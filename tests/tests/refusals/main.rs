@@ -216,11 +216,11 @@ fn an_id_that_is_taken_is_refused() {
         command.arg("--cluster-key").arg(&key).env("NO_COLOR", "1").stdin(Stdio::null()).output().unwrap()
     };
     let output = run(&stray);
-    let said = [output.stdout, output.stderr].concat();
-    let said = String::from_utf8_lossy(&said);
-    assert!(!output.status.success(), "{said}");
+    let printed = [output.stdout, output.stderr].concat();
+    let printed = String::from_utf8_lossy(&printed);
+    assert!(!output.status.success(), "{printed}");
     let expected = format!("node id 2 belongs to the member at {taken}; give the new node an id of its own");
-    assert!(said.contains(&expected), "{said}");
+    assert!(printed.contains(&expected), "{printed}");
     let members = |test: &TestCluster| test.node(1).voters();
     assert_eq!(members(&test), Some(vec![1, 2]));
 
@@ -253,9 +253,9 @@ fn a_node_with_another_key_never_joins() {
     let out = File::create(&log).unwrap();
     command.env("NO_COLOR", "1").stdin(Stdio::null()).stdout(out.try_clone().unwrap()).stderr(out);
     let mut stray = Stray(command.spawn().unwrap());
-    let said = || std::fs::read_to_string(&log).unwrap();
-    test.wait("the stray node to complain", || said().contains("can't join yet"));
-    let line = said().lines().find(|line| line.contains("can't join yet")).unwrap().to_owned();
+    let printed = || std::fs::read_to_string(&log).unwrap();
+    test.wait("the stray node to complain", || printed().contains("can't join yet"));
+    let line = printed().lines().find(|line| line.contains("can't join yet")).unwrap().to_owned();
     println!("{line}");
     let address = &test.cluster.nodes[0].raft;
     assert!(line.contains(address.as_str()) && line.contains("key"), "names the peer and the reason: {line}");

@@ -118,8 +118,8 @@ fn an_offline_change_does_not_undo_later_commits() {
     test.start_node(node);
     let command = format!("quire restore {} --db app --force", file.display());
     test.wait("`quire status` to name it", || {
-        let (is_healthy, said) = quire(&test, &["status"]);
-        is_healthy && said.contains(&command)
+        let (is_healthy, printed) = quire(&test, &["status"]);
+        is_healthy && printed.contains(&command)
     });
     let metrics = || http::request(&test.node(node).http, "GET", "/metrics", &[], b"").unwrap().body;
     assert!(metrics().contains("quire_db_kept_files{db=\"app\"} 1\n"));

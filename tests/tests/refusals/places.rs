@@ -97,8 +97,8 @@ fn root_leaves_nothing_in_a_service_users_directory() {
     chown(&dir, Some(NOBODY), Some(NOBODY)).unwrap();
     let (status, log) = run(&dir, 1, &key, &[]);
     assert!(status.is_some_and(|status| !status.success()), "{log}");
-    for said in [dir.to_str().unwrap(), "setpriv --reuid 65534", "chown -R root"] {
-        assert!(log.contains(said), "{said:?} is not in\n{log}");
+    for expected in [dir.to_str().unwrap(), "setpriv --reuid 65534", "chown -R root"] {
+        assert!(log.contains(expected), "{expected:?} is not in\n{log}");
     }
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "nothing is left there");
 

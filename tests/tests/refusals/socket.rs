@@ -322,7 +322,7 @@ fn parts_that_make_no_transaction_are_refused() {
     let refused = |raw: &mut Raw, message: &[u8], why: &str| {
         raw.send(message);
         match raw.receive() {
-            Some(Response::Outcome(Outcome::Refused(said))) => assert!(said.contains(why), "{why}: {said}"),
+            Some(Response::Outcome(Outcome::Refused(reason))) => assert!(reason.contains(why), "{why}: {reason}"),
             other => panic!("{why}: {other:?}"),
         }
     };

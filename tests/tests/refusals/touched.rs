@@ -519,20 +519,20 @@ fn a_backup_replaces_what_is_damaged_on_all_nodes() {
         create(&test, ["app".to_owned()].into_iter());
         let backup = test.dir.path().join("backup.db");
         let backup = backup.to_str().unwrap();
-        let (done, said) = quire(&test, &["backup", backup, "--db", "app"]);
-        assert!(done, "{said}");
+        let (done, printed) = quire(&test, &["backup", backup, "--db", "app"]);
+        assert!(done, "{printed}");
         // So that the files have it, and not just the WALs.
         assert!(verify(&test.cluster.nodes[0].http, true, false, default_timeout()).unwrap().identical);
         damage_all(&test, "app");
         let says = || {
-            let (healthy, said) = quire(&test, &["status"]);
-            !healthy && said.contains("page 4 ") && said.contains("quire restore FILE --db app --force")
+            let (healthy, printed) = quire(&test, &["status"]);
+            !healthy && printed.contains("page 4 ") && printed.contains("quire restore FILE --db app --force")
         };
         test.wait("the way out to be named", says);
         let alone = quire(&test, &["status"]).1.contains("there is no other node to get its pages from");
         assert_eq!(alone, nodes == 1);
-        let (done, said) = quire(&test, &["restore", backup, "--db", "app", "--force"]);
-        assert!(done, "{said}\n{}", test.cluster.logs(20));
+        let (done, printed) = quire(&test, &["restore", backup, "--db", "app", "--force"]);
+        assert!(done, "{printed}\n{}", test.cluster.logs(20));
         for node in 1..=nodes {
             wait_whole(&test, node, "app", "[2,200000,1]");
         }

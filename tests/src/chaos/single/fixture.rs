@@ -88,14 +88,14 @@ impl Fixture {
         let arguments = ["--restart", "--listen", &listen, "--app-addr", &address];
         let start = || Standby::start(node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
-        let before = before.map_or(0, |said| said.len());
+        let before = before.map_or(0, |output| output.len());
         let namespace = self.nodes.network.as_ref().and_then(|network| network.namespace(id as u8));
         let command = namespace.map_or_else(start, |namespace| namespace.within(start));
         let stands_by = || {
-            let said = command.said();
-            ["runs here now", "standing by"].iter().any(|state| said[before..].contains(state))
+            let output = command.stderr_text();
+            ["runs here now", "standing by"].iter().any(|state| output[before..].contains(state))
         };
-        wait("a command to stand by", stands_by).with_context(|| command.said()[before..].to_owned())?;
+        wait("a command to stand by", stands_by).with_context(|| command.stderr_text()[before..].to_owned())?;
         self.commands.insert(id, command);
         Ok(())
     }
@@ -136,8 +136,8 @@ impl Fixture {
     fn logs(&self) -> String {
         let mut logs = String::new();
         for command in self.commands.values() {
-            let said = command.said();
-            let lines: Vec<&str> = said.lines().collect();
+            let output = command.stderr_text();
+            let lines: Vec<&str> = output.lines().collect();
             let end = lines[lines.len().saturating_sub(10)..].join("\n");
             logs += &format!("--- command on node {}\n{end}\n", command.node);
         }
@@ -284,7 +284,7 @@ impl Fixture {
         let wrong = &mut self.nodes.wrong;
         self.commands.retain(|id, command| {
             let Ok(Some(status)) = command.child.try_wait() else { return true };
-            wrong.push(format!("the command on node {id} ended by itself: {status}\n{}", command.said()));
+            wrong.push(format!("the command on node {id} ended by itself: {status}\n{}", command.stderr_text()));
             false
         });
     }

@@ -93,8 +93,8 @@ impl<'a> Site<'a> {
         let mut command = Command::new(&programs().quire);
         command.args(args).args(["--http-addr", &self.test.node(self.test.leader()).http]);
         let done = command.envs(self.store.environment()).output()?;
-        let said = [&done.stdout[..], &done.stderr].concat();
-        ensure!(done.status.success(), "quire {args:?}: {}", String::from_utf8_lossy(&said));
+        let printed = [&done.stdout[..], &done.stderr].concat();
+        ensure!(done.status.success(), "quire {args:?}: {}", String::from_utf8_lossy(&printed));
         Ok(String::from_utf8(done.stdout)?)
     }
 }

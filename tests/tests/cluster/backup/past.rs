@@ -113,10 +113,10 @@ fn tables(address: &str, good: &str) {
         let rest = ["db", "revert", "shop", "--at", good, "--http-addr", address];
         rest.into_iter().chain(flags).map(str::to_owned).collect::<Vec<_>>()
     };
-    let refused = |tables: &[&str], said: &str| {
+    let refused = |tables: &[&str], expected: &str| {
         let arguments = revert(tables);
         let why = quire_fails(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
-        assert!(why.contains(said), "{why}");
+        assert!(why.contains(expected), "{why}");
     };
     refused(&["none"], "there was no table none");
     refused(&["words"], "virtual table");
@@ -195,10 +195,10 @@ fn site(address: &str, url: &str, dir: &Path) {
     let restore = ["restore", "--from", url, "--all", "--into", "--http-addr", &node];
     for passed_over in [false, true] {
         let output = quire(&restore);
-        let said = String::from_utf8(output.stderr).unwrap();
-        assert!(!output.status.success() && said.contains("not restored: taken"), "{said}");
-        assert!(said.contains("taken has other content") && said.contains("--force"), "{said}");
-        assert_eq!(said.contains("stays has that state already"), passed_over, "{said}");
+        let expected = String::from_utf8(output.stderr).unwrap();
+        assert!(!output.status.success() && expected.contains("not restored: taken"), "{expected}");
+        assert!(expected.contains("taken has other content") && expected.contains("--force"), "{expected}");
+        assert_eq!(expected.contains("stays has that state already"), passed_over, "{expected}");
     }
     quire_json(&[&restore[..], &["--force"]].concat());
     let list = quire_json(&["db", "list", "--http-addr", &node]);

@@ -59,9 +59,9 @@ fn without_an_archive_a_filter_fails_at_a_large_rename() {
         assert!(line["events"].is_null() && line["index"].as_u64() < Some(renamed), "{line}");
     }
     assert!(
-        shop.said().contains(&format!("entry {renamed} renames the table new to item")),
+        shop.stderr_text().contains(&format!("entry {renamed} renames the table new to item")),
         "{}",
-        shop.said()
+        shop.stderr_text()
     );
 }
 
@@ -73,8 +73,8 @@ fn a_table_that_does_not_exist_is_named() {
     let common = ["changes", DATABASE, "--http-addr", shop.address(1), "--tables", "ITEM,later"];
     let to = ["--to", &receiver.url];
     for how in [&["--follow"][..], &["--follow", "--from", "0"], &["--snapshot"], &["--from", &from], &to] {
-        let said = quire_fails(&[&common, how].concat());
-        assert!(said.contains("no table later"), "{how:?}: {said}");
+        let printed = quire_fails(&[&common, how].concat());
+        assert!(printed.contains("no table later"), "{how:?}: {printed}");
     }
     let diff = get(shop.address(1), &format!("/db/diff?db={DATABASE}&from={from}&paired&tables=later"));
     assert!(diff.status == 400 && diff.body.contains("no table later"), "{diff:?}");
@@ -141,5 +141,5 @@ fn a_webhook_divides_its_requests_after_413() {
     assert_eq!(ids(&parts), (1..=150).collect::<Vec<_>>());
     assert!(parts.iter().rev().skip(1).all(|part| part["more"] == true) && parts[149]["more"].is_null());
     assert!(receiver.requests().iter().all(|request| request.body.to_string().len() <= 100_000));
-    assert!(shop.said().contains(&format!("a single event of entry {index}")), "{}", shop.said());
+    assert!(shop.stderr_text().contains(&format!("a single event of entry {index}")), "{}", shop.stderr_text());
 }

@@ -99,8 +99,8 @@ fn a_page_updates_itself() {
     assert_eq!(get(&address, "/orders?customer=ann").body, r#"["tea"]"#);
     site.write("INSERT INTO orders VALUES (2, 'bob', 'milk')");
     site.write("INSERT INTO orders VALUES (3, 'ann', 'cake')");
-    let told = lines.find(|line| line.starts_with("data"));
-    assert_eq!(told.as_deref(), Some("data: changed"));
+    let reported = lines.find(|line| line.starts_with("data"));
+    assert_eq!(reported.as_deref(), Some("data: changed"));
     assert_eq!(get(&address, "/orders?customer=ann").body, r#"["tea", "cake"]"#);
 }
 

@@ -19,8 +19,8 @@ fn a_request_that_fails_says_so_wherever_clients_look() {
         "CREATE TABLE p(x PRIMARY KEY)",
         "CREATE TABLE c(x REFERENCES p(x) DEFERRABLE INITIALLY DEFERRED)",
     ] {
-        let said = ok(&leader, "/db/execute", &json!([statement]).to_string());
-        assert_eq!(said, r#"{"results":[{}]}"#);
+        let response = ok(&leader, "/db/execute", &json!([statement]).to_string());
+        assert_eq!(response, r#"{"results":[{}]}"#);
     }
     failures(&leader, true);
     failures(&others[0].http, false);
@@ -56,9 +56,9 @@ fn requests_without_a_quorum_say_so() {
 
 fn failures(at: &str, leads: bool) {
     // An error of one statement is its own.
-    let said = ok(at, "/db/execute", r#"["INSERT INTO t VALUES(1)","INSERT INTO missing VALUES(1)"]"#);
+    let response = ok(at, "/db/execute", r#"["INSERT INTO t VALUES(1)","INSERT INTO missing VALUES(1)"]"#);
     let second = r#"{"error":"no such table: missing"}]}"#;
-    assert!(said.ends_with(second) && said.matches("error").count() == 1, "{said}");
+    assert!(response.ends_with(second) && response.matches("error").count() == 1, "{response}");
     for path in ["/db/execute?", "/db/request?", "/db/execute?pretty&", "/db/execute?associative&timings&"] {
         let large = post(at, path, r#"["INSERT INTO t VALUES(randomblob(3000000))"]"#);
         let why = says_so(&large, 1);

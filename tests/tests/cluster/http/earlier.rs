@@ -89,9 +89,9 @@ fn an_earlier_leader_dies_with_a_forwarded_request() {
         sent.join().unwrap()
     });
     let value = answer.json();
-    let said = value["error"].as_str().unwrap_or_default();
-    assert!(answer.status == 200 && said.starts_with("outcome unknown"), "{answer:?}");
-    assert_eq!(value["results"], json!([{ "error": said }]));
+    let response = value["error"].as_str().unwrap_or_default();
+    assert!(answer.status == 200 && response.starts_with("outcome unknown"), "{answer:?}");
+    assert_eq!(value["results"], json!([{ "error": response }]));
 
     // The next leader is of the earlier version, too.
     test.leader();

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 /// The text of a path, whatever its status.
-fn said(client: &Client, path: &str) -> anyhow::Result<String> {
+fn response(client: &Client, path: &str) -> anyhow::Result<String> {
     Ok(client.fetch(path, default_timeout())?.body_mut().read_to_string()?)
 }
 
@@ -55,11 +55,11 @@ fn users_and_https() {
         Client::with(&args).unwrap()
     };
     let (ann, bob) = (client(Some("ann:se:cret")), client(Some("bob:plain")));
-    test.wait("the node to serve", || said(&ann, "/readyz").is_ok_and(|text| text.contains("[+]leader ok")));
+    test.wait("the node to serve", || response(&ann, "/readyz").is_ok_and(|text| text.contains("[+]leader ok")));
     let create = json!(["CREATE TABLE t(x)"]);
     assert_eq!(ann.post_json("/db/execute", &create).unwrap(), json!({ "results": [{}] }));
     assert!(bob.get("/db/query?q=SELECT%201").is_ok());
-    assert!(said(&client(None), "/readyz").unwrap().contains("[+]node ok"));
+    assert!(response(&client(None), "/readyz").unwrap().contains("[+]node ok"));
     for (who, path) in [(&bob, "/status"), (&bob, "/metrics"), (&client(None), "/db/query?q=SELECT%201")] {
         assert!(who.get(path).unwrap_err().to_string().contains("--user"), "{path}");
     }
@@ -76,7 +76,7 @@ fn users_and_https() {
     assert_eq!(quire_json(&args)["healthy"], true);
     let outcome = [&["tx", "00112233445566778899aabbccddeeff"], &args[1..]].concat();
     assert_eq!(quire_json(&outcome)["outcome"], "not in the log");
-    let metrics = said(&ann, "/metrics").unwrap();
+    let metrics = response(&ann, "/metrics").unwrap();
     assert!(
         metrics.contains("\nquire_raft_leader 1\n") && metrics.contains("quire_db_fenced{db=\"main\"} 0"),
         "{metrics}"

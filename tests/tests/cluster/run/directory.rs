@@ -117,8 +117,8 @@ fn other_machines_follow_renames_and_deletions_and_no_content_is_lost() {
         rm b.db; sql b.db 'CREATE TABLE t AS SELECT 6 AS a'";
     let output = machines.command(1, script).output().unwrap();
     printed(&output);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("quire db drop data.b\n") && !said.contains("drop data.a"), "{said}");
+    let text = String::from_utf8_lossy(&output.stderr);
+    assert!(text.contains("quire db drop data.b\n") && !text.contains("drop data.a"), "{text}");
 
     let read = "for db in renamed b c back moved/e; do sql $db.db 'SELECT a FROM t'; done";
     let all = "b.db back.db c.db moved/e.db renamed.db";
@@ -216,25 +216,25 @@ fn what_would_not_be_replicated_is_refused() {
     // As a SQLite does that copies the file's name before it opens it.
     let unrecognized =
         "import os; [os.open('data/a.db' + end, os.O_RDWR | os.O_CREAT) for end in ('', '-journal')]";
-    let said = refused(&run(&["--dir", "data", "--", "/usr/bin/python3", "-c", unrecognized]));
-    assert!(said.contains("a.db is not replicated"), "{said}");
+    let text = refused(&run(&["--dir", "data", "--", "/usr/bin/python3", "-c", unrecognized]));
+    assert!(text.contains("a.db is not replicated"), "{text}");
     std::fs::write(place.join("data/secret.db"), [7; 4096]).unwrap();
-    let said = refused(&run(&["--dir", "data", "--", "sqlite3", "data/secret.db", "CREATE TABLE t(a)"]));
-    assert!(said.contains("encrypted") && said.contains("--ignore"), "{said}");
+    let text = refused(&run(&["--dir", "data", "--", "sqlite3", "data/secret.db", "CREATE TABLE t(a)"]));
+    assert!(text.contains("encrypted") && text.contains("--ignore"), "{text}");
 
     // Another app's directory has the same name.
-    let said = refused(&run(&["--dir", "other/data", "--", "true"]));
-    assert!(said.contains("--name"), "{said}");
+    let text = refused(&run(&["--dir", "other/data", "--", "true"]));
+    assert!(text.contains("--name"), "{text}");
     // The name of a --db lifted that check.
-    let said = refused(&run(&["--db", "own.db", "--name", "own", "--dir", "other/data", "--", "true"]));
-    assert!(said.contains("the name data is that of"), "{said}");
+    let text = refused(&run(&["--db", "own.db", "--name", "own", "--dir", "other/data", "--", "true"]));
+    assert!(text.contains("the name data is that of"), "{text}");
     printed(&run(&["--dir", "other/data", "--name", "other", "--", "true"]));
 
     // The app must not begin with empty databases.
     printed(&run(&["--dir", "data", "--", "sqlite3", "data/b.db", "CREATE TABLE t(a)"]));
     std::fs::remove_dir_all(machine.data()).unwrap();
-    let said = refused(&run(&["--dir", "data", "--", "true"]));
-    assert!(said.contains("the cluster has no database data.b"), "{said}");
+    let text = refused(&run(&["--dir", "data", "--", "true"]));
+    assert!(text.contains("the cluster has no database data.b"), "{text}");
 }
 
 #[test]

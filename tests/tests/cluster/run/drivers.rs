@@ -33,8 +33,8 @@ fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
     for first in
         ["", "PRAGMA journal_mode = OFF", "PRAGMA journal_mode = WAL", "PRAGMA locking_mode = EXCLUSIVE"]
     {
-        let said = refused(&run(&machine, &app("0", first)));
-        assert!(said.contains("--supervise"), "{first}: {said}");
+        let text = refused(&run(&machine, &app("0", first)));
+        assert!(text.contains("--supervise"), "{first}: {text}");
         assert_eq!(machine.place("app").join("app.db").metadata().unwrap().len(), 0, "{first}");
     }
     // The refusals leave nothing that the app would take for its database.
@@ -44,8 +44,8 @@ fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
     let names = std::fs::read_dir(machine.data().join("db")).unwrap().map(|entry| entry.unwrap().file_name());
     assert_eq!(names.filter(|name| name.to_string_lossy().contains("aside")).count(), 0);
 
-    let said = refused(&run(&machine, &app("0", "")));
-    assert!(said.contains("--supervise"), "{said}");
+    let text = refused(&run(&machine, &app("0", "")));
+    assert!(text.contains("--supervise"), "{text}");
     // Below a shell, it has a supervisor anyway.
     printed(&run(&machine, &[&["--", "env"], &app("60000", "")[1..]].concat()));
     assert_eq!(rows(&machine), "2");
@@ -56,8 +56,8 @@ fn an_app_with_the_extension_gets_no_advice_when_it_fails() {
     let machine = Machine::new();
     let app = "import sqlite3; sqlite3.connect('app.db').execute('CREATE TABLE t(a)')";
     printed(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
-    let said = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
-    assert!(said.contains("already exists") && !said.contains("--supervise"), "{said}");
+    let text = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
+    assert!(text.contains("already exists") && !text.contains("--supervise"), "{text}");
 }
 
 /// Opens the database by each of these VFSs in turn, and prints whether that connection can write.
@@ -94,12 +94,12 @@ fn a_process_that_loads_the_extension_later_commits_through_the_node() {
         // SQLite doesn't support connections that cross a fork. Whatever they acknowledge has to be there.
         (&["unix", "fork", "quire", "unix?"], None),
     ] {
-        let said = printed(&run(
+        let text = printed(&run(
             &machine,
             &[&["--", "env", "/usr/bin/python3", "-I", "-c", MIXES_VFSS], order].concat(),
         ));
-        assert!(expected.is_none_or(|expected| said.replace('\n', " ") == expected), "{order:?}: {said}");
-        acknowledged += said.matches("written").count();
+        assert!(expected.is_none_or(|expected| text.replace('\n', " ") == expected), "{order:?}: {text}");
+        acknowledged += text.matches("written").count();
         assert_eq!(rows(&machine), acknowledged.to_string(), "{order:?}");
     }
 }
@@ -110,7 +110,7 @@ fn the_extension_refuses_a_file_that_has_replaced_the_link() {
     let machine = Machine::new();
     let app =
         "import os, sqlite3; os.remove('app.db'); sqlite3.connect('app.db').execute('CREATE TABLE t(a)')";
-    let said = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
-    assert!(said.contains("app.db is no longer a link to its replicated database"), "{said}");
+    let text = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
+    assert!(text.contains("app.db is no longer a link to its replicated database"), "{text}");
     assert!(!machine.place("app").join("app.db").exists());
 }

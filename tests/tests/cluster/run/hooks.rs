@@ -18,9 +18,9 @@ fn pages_of_php_need_nothing_of_the_hook() {
     let fence = format!("open_basedir={}", reachable.join(":"));
     let mut command = machine.quire(&place, &["run", "--db", "app.db", "--", "php", "-d", &fence]);
     let output = command.arg(APPS.source("php/main.php")).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(printed(&output), "1", "{said}");
-    assert!(!said.contains("PHP"), "{said}");
+    let output_text = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(printed(&output), "1", "{output_text}");
+    assert!(!output_text.contains("PHP"), "{output_text}");
     assert_eq!(stock(&machine.data().join("db/app.db"), "SELECT count(*) FROM visit").unwrap(), "1");
 }
 
@@ -117,16 +117,16 @@ fn an_app_says_on_its_standard_error_why_sqlite_has_failed() {
     let machine = Machine::new();
     let place = machine.place("app");
     let open = "import sqlite3; sqlite3.connect('file:app.db?vfs=quire&page_size=3', uri=True)";
-    let said = |log: Option<&str>| {
+    let output_text = |log: Option<&str>| {
         let mut command =
             machine.quire(&place, &["run", "--db", "app.db", "--", "/usr/bin/python3", "-c", open]);
         command.env_remove("QUIRE_VFS_LOG").envs(log.map(|log| ("QUIRE_VFS_LOG", log)));
         refused(&command.output().unwrap())
     };
     let reason = "must be a power of two from 512 to 65536";
-    let told = said(None);
-    assert!(told.contains("unable to open") && told.contains(reason), "{told}");
+    let logged = output_text(None);
+    assert!(logged.contains("unable to open") && logged.contains(reason), "{logged}");
     // Whoever has set it has his reasons.
-    let told = said(Some(""));
-    assert!(told.contains("unable to open") && !told.contains(reason), "{told}");
+    let logged = output_text(Some(""));
+    assert!(logged.contains("unable to open") && !logged.contains(reason), "{logged}");
 }

@@ -80,6 +80,6 @@ fn a_process_that_loses_its_node_is_named() {
     let database = File::open(place.join("app.db")).unwrap();
     let other = Owned(Command::new("sleep").arg("600").stdin(database).spawn().unwrap());
     let output = machine.quire(&place, &["run", "--", "true"]).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success() && said.contains(&format!("(process {})", other.0.id())), "{said}");
+    let printed = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && printed.contains(&format!("(process {})", other.0.id())), "{printed}");
 }

@@ -60,8 +60,8 @@ fn a_database_that_was_created_without_the_extension_is_told_of_and_imported() {
     stock(&place.join("app.db"), create).unwrap_err();
     stock(&place.join("template.db"), create).unwrap();
     std::fs::copy(place.join("template.db"), place.join("app.db")).unwrap();
-    let said = || std::fs::read_to_string(&running.errors).unwrap().contains("created without the extension");
-    wait("a word about it", said).unwrap();
+    let text = || std::fs::read_to_string(&running.errors).unwrap().contains("created without the extension");
+    wait("a word about it", text).unwrap();
     running.signal(Signal::SIGTERM);
     running.end();
     printed(&machine.quire(&place, &["run", "--db", "app.db", "--", "true"]).output().unwrap());
@@ -85,24 +85,24 @@ fn a_database_that_is_replaced_is_told_of_and_can_be_used() {
 
     // Quire's own commands don't do that.
     let quire = |arguments: &[&str]| machine.quire(&place, arguments).output().unwrap();
-    let said = refused(&quire(&["backup", "app.db", "--db", "app", "--force"]));
-    assert!(said.contains("leads to the replicated database app"), "{said}");
+    let text = refused(&quire(&["backup", "app.db", "--db", "app", "--force"]));
+    assert!(text.contains("leads to the replicated database app"), "{text}");
     let archive = format!("file://{}", place.join("archive").display());
     std::fs::create_dir(place.join("archive")).unwrap();
-    let said = refused(&quire(&["restore", "--from", &archive, "--force", "app.db"]));
-    assert!(said.contains("--into --db app"), "{said}");
+    let text = refused(&quire(&["restore", "--from", &archive, "--force", "app.db"]));
+    assert!(text.contains("--into --db app"), "{text}");
 
     stock(&place.join("restored.db"), "CREATE TABLE t(a); INSERT INTO t VALUES (2)").unwrap();
     std::fs::rename(place.join("restored.db"), &app).unwrap();
-    let said = || std::fs::read_to_string(&running.errors).unwrap();
-    wait("a word about it", || said().contains("NOT REPLICATED")).unwrap();
+    let text = || std::fs::read_to_string(&running.errors).unwrap();
+    wait("a word about it", || text().contains("NOT REPLICATED")).unwrap();
     running.signal(Signal::SIGTERM);
     running.end();
 
     // Both have content, and the way out is in the message.
     let start = || quire(&["run", "--db", "app.db", "--", "true"]);
-    let said = refused(&start());
-    assert!(said.contains("app.db --db app --force"), "{said}");
+    let text = refused(&start());
+    assert!(text.contains("app.db --db app --force"), "{text}");
     let program = quire_tests::programs().quire.to_str().unwrap();
     printed(&quire(&["run", "--", program, "restore", "app.db", "--db", "app", "--force"]));
     printed(&start());
@@ -136,12 +136,12 @@ fn a_database_becomes_a_file_on_each_of_two_machines() {
         Owned(command.stderr(errors).spawn().unwrap())
     };
     let mut undone = undo(&one);
-    let said = |machine: &Machine| std::fs::read_to_string(machine.log()).unwrap();
-    wait("a word about the majority", || said(&one).contains("on the other machines, too")).unwrap();
-    assert!(undone.0.try_wait().unwrap().is_none(), "{}", said(&one));
+    let text = |machine: &Machine| std::fs::read_to_string(machine.log()).unwrap();
+    wait("a word about the majority", || text(&one).contains("on the other machines, too")).unwrap();
+    assert!(undone.0.try_wait().unwrap().is_none(), "{}", text(&one));
     // It needs the other node, whoever has it run.
     let other = two.start(&[], "echo up; exec sleep 600");
-    assert!(undone.0.wait().unwrap().success(), "{}", said(&one));
+    assert!(undone.0.wait().unwrap().success(), "{}", text(&one));
     let app = one.place("app").join("app.db");
     assert!(!app.is_symlink());
     assert_eq!(stock(&app, "SELECT a FROM t").unwrap(), "1");

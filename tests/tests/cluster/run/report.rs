@@ -127,11 +127,11 @@ while True:
 
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(child.0.id() as i32), Signal::SIGTERM).unwrap();
     assert!(child.0.wait().unwrap().success());
-    let said = read(&errors);
+    let output_text = read(&errors);
     for (text, times) in [("budget.sqlite", 1), (&index, 1), ("uploads/", 1), ("last.txt", 1), ("app.log", 0)]
     {
-        assert_eq!(said.matches(text).count(), times, "{text}: {said}");
+        assert_eq!(output_text.matches(text).count(), times, "{text}: {output_text}");
     }
-    let line = said.lines().find(|line| line.contains("budget.sqlite")).unwrap();
+    let line = output_text.lines().find(|line| line.contains("budget.sqlite")).unwrap();
     assert!(line.contains("ATTENTION") && line.contains("--dir"), "{line}");
 }

@@ -380,8 +380,8 @@ fn nothing_is_lost_when_supervisors_programs_and_nodes_are_killed() {
     let looked: u64 = readers.iter().map(|(_, log)| last(log)).sum();
     drop(readers);
     test.assert_identical("app", &["SELECT count(*) FROM log", "SELECT min(n), max(n) FROM state"]);
-    let told: u64 = acknowledged.iter().map(|(_, count)| count).sum();
-    println!("{} kills, {told} acknowledged transactions, {looked} read", acknowledged.len() / 2);
+    let reported: u64 = acknowledged.iter().map(|(_, count)| count).sum();
+    println!("{} kills, {reported} acknowledged transactions, {looked} read", acknowledged.len() / 2);
     for (name, count) in acknowledged {
         let sql = format!("SELECT count(*) FROM log WHERE writer = '{name}'");
         let found: u64 = stock(&test.node(1).database("app"), &sql).unwrap().parse().unwrap();
@@ -516,8 +516,8 @@ fn no_write_passes_the_node_when_quire_run_has_too_many_files() {
     // SAFETY: between fork and exec, it makes one system call.
     unsafe { command.pre_exec(|| Ok(setrlimit(Resource::RLIMIT_NOFILE, 300, 300)?)) };
     let output = command.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("LimitNOFILE"), "{said}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert!(output_text.contains("LimitNOFILE"), "{output_text}");
     printed(&output);
 }
 
@@ -562,10 +562,10 @@ fn an_ordinary_file_in_the_place_of_the_database_is_not_opened() {
     let place = machine.place("app");
     let script = "sqlite3 app.db 'CREATE TABLE t(a)' && sqlite3 new.db 'CREATE TABLE t(a)' && mv new.db app.db && \
                   sqlite3 app.db 'INSERT INTO t VALUES (1)'";
-    let said = refused(
+    let output_text = refused(
         &machine.quire(&place, &["run", "--db", "app.db", "--", "sh", "-c", script]).output().unwrap(),
     );
-    assert!(said.contains("app.db is no longer a link to its replicated database"), "{said}");
+    assert!(output_text.contains("app.db is no longer a link to its replicated database"), "{output_text}");
     assert_eq!(stock(&place.join("app.db"), "SELECT count(*) FROM t").unwrap(), "0");
 }
 
@@ -629,9 +629,9 @@ fn no_way_of_copying_a_file_changes_the_database() {
         let run =
             [&["run", "--db", "app.db", "--", "env", "/usr/bin/python3"], options, &[COPIES, name]].concat();
         let output = machine.quire(&place, &run).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(said.contains("`quire restore FILE --db app`"), "{said}");
-        assert_eq!(printed(&output), "1", "{said}");
+        let output_text = String::from_utf8_lossy(&output.stderr);
+        assert!(output_text.contains("`quire restore FILE --db app`"), "{output_text}");
+        assert_eq!(printed(&output), "1", "{output_text}");
     }
 }
 
@@ -648,8 +648,8 @@ fn a_file_that_is_copied_over_the_database_is_refused_with_the_way_out() {
         "cat new.db >app.db || \"$QUIRE\" restore new.db --db app >&2 && sqlite3 app.db 'SELECT a FROM t'";
     let mut command = machine.quire(&place, &["run", "--db", "app.db", "--", "sh", "-c", script]);
     let output = command.env("QUIRE", &programs().quire).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(said.contains("`quire restore FILE --db app`"), "{said}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert!(output_text.contains("`quire restore FILE --db app`"), "{output_text}");
     assert_eq!(printed(&output), "1");
 }
 
@@ -668,10 +668,10 @@ fn a_program_that_is_watched_already_is_told_of() {
     };
     // The outer command's supervisor is that of both, and knows no claim of the inner one's.
     assert_eq!(printed(&nested("", "CREATE TABLE t(a); SELECT count(*) FROM t")), "0");
-    let said = nested("--single", "SELECT 1");
-    let said = String::from_utf8_lossy(&said.stderr).into_owned();
+    let output_text = nested("--single", "SELECT 1");
+    let output_text = String::from_utf8_lossy(&output_text.stderr).into_owned();
     assert!(
-        said.contains("another program already intercepts system calls") && said.contains("libquire_vfs.so"),
-        "{said}"
+        output_text.contains("another program already intercepts system calls") && output_text.contains("libquire_vfs.so"),
+        "{output_text}"
     );
 }

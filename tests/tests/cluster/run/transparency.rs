@@ -262,9 +262,9 @@ fn a_daemon_that_drops_root_is_told_why_it_finds_no_database() {
     }
     let machine = Machine::new();
     let script = "/usr/bin/python3 -c 'import os; os.setuid(65534)' && echo up";
-    let (code, said) = Running::end(machine.start(&["--db", "app.db"], script));
+    let (code, text) = Running::end(machine.start(&["--db", "app.db"], script));
     assert!(
-        code == Some(0) && said.contains("switches to user 65534") && said.contains("--socket-group"),
-        "{said}"
+        code == Some(0) && text.contains("switches to user 65534") && text.contains("--socket-group"),
+        "{text}"
     );
 }

@@ -96,9 +96,9 @@ fn a_shell_over_https() {
     says("INSERT INTO t VALUES(2); SELECT count(*) FROM t;", "2");
     drop(input);
     assert!(child.wait().unwrap().success());
-    let mut said = String::new();
-    std::io::Read::read_to_string(&mut child.stderr.take().unwrap(), &mut said).unwrap();
-    assert!(said.contains("now at https://"), "{said}");
+    let mut printed = String::new();
+    std::io::Read::read_to_string(&mut child.stderr.take().unwrap(), &mut printed).unwrap();
+    assert!(printed.contains("now at https://"), "{printed}");
 }
 
 /// `quire bench http` on such a node.
