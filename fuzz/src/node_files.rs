@@ -21,15 +21,15 @@ const ID: DbId = DbId(9);
 
 /// One run.
 pub fn run(data: &[u8]) {
-    let Some((&[what, mend], body)) = data.split_first_chunk::<2>() else { return };
+    let Some((&[what, fix_checksums], body)) = data.split_first_chunk::<2>() else { return };
     let mut bytes = body.to_vec();
-    let mend = mend % 2 == 1;
+    let fix_checksums = fix_checksums % 2 == 1;
     match what % 5 {
-        0 => manifest(&mut bytes, mend),
-        1 => side(&mut bytes, mend),
-        2 => incoming(&mut bytes, mend),
+        0 => manifest(&mut bytes, fix_checksums),
+        1 => side(&mut bytes, fix_checksums),
+        2 => incoming(&mut bytes, fix_checksums),
         3 => identity(&bytes),
-        _ => recoveries(bytes, mend),
+        _ => recoveries(bytes, fix_checksums),
     }
 }
 
@@ -42,9 +42,9 @@ fn seal(bytes: &mut [u8], from: usize, to: usize) {
     }
 }
 
-fn manifest(bytes: &mut Vec<u8>, mend: bool) {
+fn manifest(bytes: &mut Vec<u8>, fix_checksums: bool) {
     let len = bytes.len();
-    if mend {
+    if fix_checksums {
         seal(bytes, 0, len);
     }
     let Ok(manifest) = Manifest::decode(bytes) else { return };
@@ -58,15 +58,15 @@ fn manifest(bytes: &mut Vec<u8>, mend: bool) {
         assert!(Manifest::decode(&again[..at]).is_err(), "cut at {at}");
     }
     bytes.push(0);
-    if mend {
+    if fix_checksums {
         let len = bytes.len();
         seal(bytes, 0, len);
     }
     assert!(Manifest::decode(bytes).is_err(), "something follows");
 }
 
-fn side(bytes: &mut [u8], mend: bool) {
-    if mend {
+fn side(bytes: &mut [u8], fix_checksums: bool) {
+    if fix_checksums {
         seal(bytes, 0, 40);
         let slot = if bytes.get(8) == Some(&2) { 76 } else { 120 };
         seal(bytes, 512, 512 + slot);
@@ -84,9 +84,9 @@ fn side(bytes: &mut [u8], mend: bool) {
     }
 }
 
-fn incoming(bytes: &mut Vec<u8>, mend: bool) {
+fn incoming(bytes: &mut Vec<u8>, fix_checksums: bool) {
     let size = PageSize::new(512).expect("it is one");
-    if mend {
+    if fix_checksums {
         let len = bytes.len();
         let at = bytes.get(24..32).and_then(|b| b.first_chunk()).map_or(0, |b| u64::from_le_bytes(*b));
         seal(bytes, 0, 48);
@@ -143,8 +143,8 @@ fn identity(bytes: &[u8]) {
     }
 }
 
-fn recoveries(mut bytes: Vec<u8>, mend: bool) {
-    if mend {
+fn recoveries(mut bytes: Vec<u8>, fix_checksums: bool) {
+    if fix_checksums {
         let body = bytes.windows(6).rposition(|word| word == b"crc32 ").unwrap_or(bytes.len());
         bytes.truncate(body);
         bytes.extend(format!("crc32 {:08x}\n", crc32fast::hash(&bytes)).as_bytes());

@@ -24,7 +24,7 @@ const FILE: usize = 8 << 10;
 struct Log {
     first: Option<u64>,
     segments: Vec<Segment>,
-    harm: Vec<Harm>,
+    corruptions: Vec<Corruption>,
     cut: Option<u16>,
 }
 
@@ -58,7 +58,7 @@ struct Record {
 }
 
 #[derive(Debug, Arbitrary)]
-struct Harm {
+struct Corruption {
     segment: u8,
     at: u16,
     mask: u8,
@@ -135,7 +135,7 @@ fn try_out(log: &Log) {
         disk.create(&name, FILE as u64).expect("there is room");
         disk.corrupt(&name, |file| *file = bytes);
     }
-    for Harm { segment, at, mask } in log.harm.iter().take(3) {
+    for Corruption { segment, at, mask } in log.corruptions.iter().take(3) {
         let n = u64::from(*segment) % log.segments.len().clamp(1, 4) as u64;
         let name = file_name(first.wrapping_add(n));
         if disk.contents().contains_key(&name) {
@@ -149,7 +149,7 @@ fn try_out(log: &Log) {
         disk.corrupt(name, |file| file.truncate(usize::from(cut)));
     }
     disk.sync_names().expect("it is a disk in memory");
-    look(&disk, &model);
+    check_inspect(&disk, &model);
 }
 
 fn put(bytes: &mut Vec<u8>, seed: u64, record: &Record, model: &mut Model) {
@@ -244,7 +244,7 @@ fn show(log: &LogStore) -> (Option<LogPosition>, Option<LogPosition>, Vec<LogPos
     (purged, last, entries)
 }
 
-fn look(disk: &SimDisk, model: &Model) {
+fn check_inspect(disk: &SimDisk, model: &Model) {
     let log = match open(disk) {
         Ok(log) => log,
         Err(why) => {

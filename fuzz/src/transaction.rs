@@ -18,7 +18,7 @@ struct Sound {
     spare: u32,
     steps: Vec<u8>,
     fills: u8,
-    harm: (u16, u8),
+    corruption: (u16, u8),
 }
 
 /// One run.
@@ -86,7 +86,7 @@ fn structured(sound: &Sound) {
     assert!(txn.pages().map(|(page, _)| page).eq(numbers.iter().copied()));
     assert!(again(&bytes));
 
-    let (at, mask) = sound.harm;
+    let (at, mask) = sound.corruption;
     let cut = usize::from(at) % bytes.len();
     assert!(Transaction::decode(&bytes[..cut]).is_err(), "cut at {cut}");
     bytes.push(0);

@@ -18,7 +18,7 @@ const STRIDE: usize = 4096;
 struct Votes {
     saved: Vec<(u64, u64, bool)>,
     /// Which slot, which byte, which bits.
-    harm: Vec<(bool, u8, u8)>,
+    corruptions: Vec<(bool, u8, u8)>,
     length: Option<u16>,
 }
 
@@ -33,9 +33,9 @@ pub fn run(data: &[u8]) {
 }
 
 fn slot(data: &[u8]) {
-    let Some((&mend, bytes)) = data.split_first() else { return };
+    let Some((&fix_checksums, bytes)) = data.split_first() else { return };
     let mut bytes = bytes.to_vec();
-    if mend % 2 == 1 && bytes.len() >= SLOT {
+    if fix_checksums % 2 == 1 && bytes.len() >= SLOT {
         let mut crc = crc32fast::Hasher::new();
         crc.update(&bytes[..12]);
         crc.update(&bytes[16..SLOT]);
@@ -69,7 +69,7 @@ fn file(votes: &Votes) {
     drop(open);
     let mut harmed = [false; 2];
     disk.corrupt(FILE_NAME, |bytes| {
-        for (second, at, mask) in votes.harm.iter().take(4) {
+        for (second, at, mask) in votes.corruptions.iter().take(4) {
             let before = bytes.clone();
             bytes[usize::from(*second) * STRIDE + usize::from(*at) % SLOT] ^= mask;
             harmed[usize::from(*second)] |= *bytes != before;

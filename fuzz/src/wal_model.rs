@@ -42,7 +42,7 @@ enum Step {
     EndRead {
         which: u8,
     },
-    Look,
+    Check,
 }
 
 #[derive(Debug, Arbitrary)]
@@ -83,7 +83,7 @@ impl World {
         self.replica.as_mut().expect("it is open")
     }
 
-    fn look(&self) {
+    fn check(&self) {
         let reader = Connection::open(&self.path).expect("SQLite opens it");
         assert_eq!(rows(&reader), self.rows, "what SQLite reads");
         for (reader, expected) in &self.readers {
@@ -116,7 +116,7 @@ fn follow(home: &std::path::Path, run: &Run) {
     for step in run.steps.iter().take(24) {
         take(&mut world, step);
     }
-    world.look();
+    world.check();
     world.readers.clear();
     let World { origin, replica, path, .. } = world;
     drop((origin, replica));
@@ -202,6 +202,6 @@ fn take(world: &mut World, step: &Step) {
                 assert_eq!(rows(&reader), expected, "what a reader saw stays");
             }
         }
-        Step::Look => world.look(),
+        Step::Check => world.check(),
     }
 }

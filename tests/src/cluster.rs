@@ -261,12 +261,12 @@ impl TestCluster {
             let first = found.next();
             assert!(found.all(|other| Some(other) == first), "{query} of {name} differs between nodes");
         }
-        prove_same(&self.cluster, &[name]).unwrap();
+        verify_identical(&self.cluster, &[name]).unwrap();
     }
 }
 
 /// Proves that all nodes, which must run, have the same in these databases, and that their files are sound.
-pub fn prove_same(cluster: &LocalCluster, databases: &[&str]) -> anyhow::Result<()> {
+pub fn verify_identical(cluster: &LocalCluster, databases: &[&str]) -> anyhow::Result<()> {
     for name in databases {
         cluster.wait_applied(name)?;
     }
@@ -276,8 +276,8 @@ pub fn prove_same(cluster: &LocalCluster, databases: &[&str]) -> anyhow::Result<
     for name in databases {
         ensure!(report.databases.contains_key(*name), "there is no {name}: {report:#?}");
         for node in &cluster.nodes {
-            let whole = rows(&node.database(name), "PRAGMA integrity_check");
-            ensure!(whole == ["ok"], "{name} on node {}: {whole:?}", node.id);
+            let integrity = rows(&node.database(name), "PRAGMA integrity_check");
+            ensure!(integrity == ["ok"], "{name} on node {}: {integrity:?}", node.id);
         }
     }
     Ok(())

@@ -9,7 +9,7 @@
 
 use crate::breakpoint;
 use crate::chaos::net::Network;
-use crate::cluster::{NodeState as _, TestCluster, prove_same};
+use crate::cluster::{NodeState as _, TestCluster, verify_identical};
 use crate::hosts::{self, Program, rows};
 use crate::{default_timeout, programs, retry};
 use anyhow::{Context as _, bail};
@@ -70,7 +70,7 @@ impl Verdicts {
     }
 
     /// What is wrong with these being there.
-    pub fn judge(&self, found: &BTreeSet<u64>) -> Result<(), String> {
+    pub fn check_outcomes(&self, found: &BTreeSet<u64>) -> Result<(), String> {
         let sets = [
             ("acknowledged transactions are lost", self.acked.difference(found).collect::<Vec<_>>()),
             ("refused transactions are there", self.refused.intersection(found).collect()),
@@ -445,15 +445,15 @@ impl Fixture {
     /// have been started. Returns how many transactions there are.
     pub fn check(&self) -> usize {
         // First, as everything that was proposed comes before it in the log or never.
-        if let Err(error) = prove_same(&self.test.cluster, &[DATABASE]) {
+        if let Err(error) = verify_identical(&self.test.cluster, &[DATABASE]) {
             let stores: Vec<_> = self.test.cluster.nodes.iter().map(|node| node.store()).collect();
             panic!("{error:#}\n{stores:#?}");
         }
         let verdicts = self.verdicts();
         let mut files = self.test.cluster.nodes.iter().map(|node| {
             let found = self.check_file(&node.database(DATABASE));
-            let judged = verdicts.judge(&found);
-            judged.unwrap_or_else(|why| panic!("node {}: {why}\n{}", node.id, self.test.cluster.logs(30)));
+            let checked = verdicts.check_outcomes(&found);
+            checked.unwrap_or_else(|why| panic!("node {}: {why}\n{}", node.id, self.test.cluster.logs(30)));
             found
         });
         let first = files.next().unwrap();

@@ -60,9 +60,9 @@ pub fn step(name: &str, body: impl FnOnce()) {
 
 /// Tells threads of a scope that it is over: also where a test fails, which would wait for them else.
 #[derive(Debug)]
-pub struct Ends<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }

@@ -4,7 +4,7 @@
 
 use super::Visit;
 use super::files::Files;
-use super::judge::Attempt;
+use super::checker::Attempt;
 use super::ledger;
 use super::pairs::State;
 use super::world::{COMMIT_DEADLINE, World, note};
@@ -64,7 +64,7 @@ struct Ready {
 impl App {
     /// Lives and dies until the judge wants no more.
     pub(crate) async fn run(self) {
-        while !self.world.judge.is_over() {
+        while !self.world.checker.is_over() {
             let lived = tokio::select! {
                 biased;
                 () = self.world.apps_end(self.node) => Err(End::Died),
@@ -91,7 +91,7 @@ impl App {
         let Some((stream, files)) = self.open().await? else { return Ok(()) };
         let mut stream = Some(stream);
         let mut attempts = 0;
-        while !self.world.judge.is_over() {
+        while !self.world.checker.is_over() {
             if self.world.is_lull() {
                 sleep(self.world.rng(|rng| rng.millis(20, 100))).await;
                 continue;
@@ -277,10 +277,10 @@ impl App {
             app: (self.node, self.slot),
             began: clock::now(),
         };
-        self.world.judge.begin(attempt);
+        self.world.checker.begin(attempt);
         let outcome = self.commit(stream, files, &ready, token, base, target).await?;
         note!(self.world, "app {}.{}: {} {outcome:?}", self.node, self.slot, ready.id);
-        self.world.judge.end(&self.world, ready.id, &outcome, (self.node, self.slot, self.name));
+        self.world.checker.end(&self.world, ready.id, &outcome, (self.node, self.slot, self.name));
         if matches!(&outcome, Outcome::Refused(why) if why.contains("lease has expired")) {
             self.world.saw(Visit::GaveWay);
         }
@@ -381,7 +381,7 @@ impl App {
         let mut id = TxnId::default();
         id.0[..8].copy_from_slice(&word.to_le_bytes());
         id.0[8..].copy_from_slice(&count.to_le_bytes());
-        self.world.judge.saw(self.name, &known, &self.world);
+        self.world.checker.saw(self.name, &known, &self.world);
 
         let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.how.flags));
         let pages =

@@ -34,7 +34,7 @@ pub(super) fn entry(world: &World, entry: &Entry) {
     let [before, after] = history.since(at.index - 1) else {
         unreachable!("the entry made the newest version")
     };
-    if after.txn.is_some_and(|txn| world.judge.knows(txn)) {
+    if after.txn.is_some_and(|txn| world.checker.knows(txn)) {
         return;
     }
     match world.injuries().explain(before, after) {

@@ -47,8 +47,8 @@ struct Feed {
 }
 
 impl World {
-    fn kept<T>(&self, id: u64, look: impl FnOnce(&mut Kept) -> T) -> T {
-        look(self.feeds.lock().unwrap().entry(id).or_default())
+    fn kept<T>(&self, id: u64, access: impl FnOnce(&mut Kept) -> T) -> T {
+        access(self.feeds.lock().unwrap().entry(id).or_default())
     }
 
     /// The feed's files were restored with the rest of a node's directory, to a state that isn't recorded.
@@ -122,8 +122,8 @@ impl Feed {
             };
             let follower =
                 self.followers.entry(id).or_insert_with(|| Follower::new(database.stored().position.index));
-            let looked = match follower.take(&self.world, node, at, &command) {
-                Effect::Change(parts) if !self.may_have_gap(id) => self.look(database, at.index, &parts),
+            let checked = match follower.take(&self.world, node, at, &command) {
+                Effect::Change(parts) if !self.may_have_gap(id) => self.check_change(database, at.index, &parts),
                 Effect::Gap if !self.may_have_gap(id) => Err("it lacks an earlier entry".into()),
                 Effect::Gap => {
                     self.followers.remove(&id);
@@ -131,7 +131,7 @@ impl Feed {
                 }
                 Effect::Change(_) | Effect::Nothing => Ok(()),
             };
-            if let Err(why) = looked {
+            if let Err(why) = checked {
                 self.world
                     .fail_early(format!("GAP: the feed of node {}, at entry {}: {why}", self.id, at.index));
             }
@@ -150,7 +150,7 @@ impl Feed {
     }
 
     /// Looks at the pages before a transaction.
-    fn look(&mut self, database: &Database, index: u64, parts: &[u64]) -> Result<(), String> {
+    fn check_change(&mut self, database: &Database, index: u64, parts: &[u64]) -> Result<(), String> {
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let images = &self.images;
         let read = self.world.kept(self.id, |kept| kept.index);

@@ -118,7 +118,7 @@ impl World {
     }
 
     /// Opens all logs once more, of nodes that are down.
-    pub(super) fn look_at_logs(&self) {
+    pub(super) fn check_logs(&self) {
         let (mut found, all) = (Vec::new(), self.first(u64::MAX));
         for (id, member) in &mut self.inner().members {
             found.extend(self.recover(*id, member, &all).err().map(|why| format!("node {id}: {why}")));

@@ -17,7 +17,7 @@
 //! | [`restore`] | directories that are restored from older copies |
 //! | [`model`] | what each database must contain after each entry |
 //! | [`check`] | what must be true after each step |
-//! | [`judge`] | what must be true of the outcomes, and at the end of a run |
+//! | [`checker`] | what must be true of the outcomes, and at the end of a run |
 //! | [`pairs`] | which rare states occurred together |
 //! | [`logs`] | the log store of each node, on a disk in memory |
 //! | [`disk`] | what a power cut leaves of the files of databases |
@@ -32,7 +32,7 @@
 //! | [`threads`] | threads that block, one at a time |
 //!
 //! Each run draws which accidents happen, and how often. At its end all faults are healed and the cluster has to settle. Then
-//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides what [`judge`]
+//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides what [`checker`]
 //! says of the databases, this must hold:
 //!
 //! - Every request of an app is answered within its deadline. After healing, each app can write again within a minute, and all
@@ -51,7 +51,7 @@ mod feed;
 mod files;
 mod follower;
 mod idle;
-mod judge;
+mod checker;
 mod ledger;
 mod lifecycle;
 mod logs;
@@ -73,7 +73,7 @@ mod world;
 
 use crate::core::clock;
 use app::App;
-use judge::Sum;
+use checker::Sum;
 use nemesis::{Fault, Nemesis};
 use quire_raft::rng::Rng;
 use std::cell::{Cell, RefCell};
@@ -131,7 +131,7 @@ impl Hooks {
                 .spawn(async move {
                     tokio::time::sleep(delay).await;
                     let waits = || {
-                        world.look_at_power();
+                        world.poll_power();
                         check::step(&world, node);
                     };
                     threads::drive(work, waits).await;
@@ -416,14 +416,14 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         how.large,
         how.flags
     );
-    let judge = &world.judge;
+    let checker = &world.checker;
     let mut sum = Sum::default();
     let mut steps = 0;
     {
         let run = async {
             play(&world, nemesis, weather, &mut steps).await;
             if world.failure().is_none() {
-                sum = judge.judge(&world);
+                sum = checker.verify(&world);
             }
         };
         tokio::pin!(run);
@@ -433,14 +433,14 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
             () = world.until_failed() => {}
         }
     }
-    judge.finish();
+    checker.finish();
     let virtual_time = clock::since(start);
     let (failure, fingerprint) = (world.failure(), world.fingerprint());
     for id in world.nodes() {
         world.crash(id, false).await;
     }
     if failure.is_none() {
-        world.look_at_logs();
+        world.check_logs();
     }
     let visits = world.visits();
     let combinations = world.combinations.lock().unwrap().iter().copied().collect();
@@ -458,7 +458,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
 /// A run: a cluster comes up, has apps and accidents, and must come to rest.
 async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
     const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
-    let (ids, judge) = (world.nodes(), &world.judge);
+    let (ids, checker) = (world.nodes(), &world.checker);
     ids.iter().for_each(|id| world.start(*id));
     tokio::spawn(world.clone().tick());
     tokio::spawn(check::audit(world.clone()));
@@ -499,11 +499,11 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mu
     heal(world, HEAL_TIMEOUT).await;
     world.end_lull();
     // Everybody can write again, and nobody has to be told of it.
-    let before: Vec<_> = names.iter().map(|app| judge.commits(*app)).collect();
-    let moved = |n: usize| names[n].2 != MAIN || judge.commits(names[n]) > before[n];
+    let before: Vec<_> = names.iter().map(|app| checker.commits(*app)).collect();
+    let moved = |n: usize| names[n].2 != MAIN || checker.commits(names[n]) > before[n];
     until(world, HEAL_TIMEOUT, "an app can't write", || (0..names.len()).all(moved)).await;
     idle::fall_asleep(world).await;
-    judge.finish();
+    checker.finish();
     for app in running {
         if tokio::time::timeout(HEAL_TIMEOUT, app).await.is_err() {
             world.fail("an app does not end");

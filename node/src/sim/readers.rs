@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 /// A reader without the VFS, which needs no node: it has a database open now and then.
 pub(crate) async fn read(world: Arc<World>, node: u64) {
-    while !world.judge.is_over() {
+    while !world.checker.is_over() {
         sleep(world.rng(|rng| rng.millis(5, 800))).await;
         let name = if world.rng(|rng| rng.chance(500)) { super::MAIN } else { super::OTHER };
         let path = world.database_path(node, name);
@@ -31,12 +31,12 @@ pub(crate) async fn read(world: Arc<World>, node: u64) {
 
 /// Asks nodes what became of transactions, as `/outcome` does.
 pub(crate) async fn ask(world: Arc<World>) {
-    while !world.judge.is_over() {
+    while !world.checker.is_over() {
         sleep(world.rng(|rng| rng.millis(2, 200))).await;
         let (which, node, with_base) = world.rng(|rng| (rng.number(), rng.number(), rng.chance(500)));
         let nodes = world.live_nodes();
         let live = nodes.get(node as usize % nodes.len().max(1)).and_then(|id| world.live(*id));
-        let (Some(attempt), Some(live)) = (world.judge.some_attempt(which), live) else { continue };
+        let (Some(attempt), Some(live)) = (world.checker.some_attempt(which), live) else { continue };
         let (node, database) = (live.node.clone(), live.node.registry().id_of(attempt.name));
         drop(live);
         if database.is_none() {
@@ -49,13 +49,13 @@ pub(crate) async fn ask(world: Arc<World>) {
             note!(world, "node {} says of {}: {reported:?}", node.id(), attempt.id);
             match reported {
                 Found::Logged { index, is_committed, .. } => {
-                    world.judge.answered(attempt.id, node.id(), is_committed.then_some(index));
+                    world.checker.answered(attempt.id, node.id(), is_committed.then_some(index));
                 }
                 Found::Absent(Absent { seen, doubt: None }) => {
                     // Without a base, it speaks of the entries from there on.
                     let since = seen.first().and_then(|(_, since)| *since);
                     if with_base || since.is_some_and(|since| since <= attempt.base + 1) {
-                        world.judge.answered(attempt.id, node.id(), None);
+                        world.checker.answered(attempt.id, node.id(), None);
                     }
                 }
                 Found::Absent(_) => {}
@@ -67,7 +67,7 @@ pub(crate) async fn ask(world: Arc<World>) {
 impl App {
     /// Makes linearizable reads until the run is over.
     pub(super) async fn read_fresh(self) {
-        while !self.world.judge.is_over() {
+        while !self.world.checker.is_over() {
             sleep(self.world.rng(|rng| rng.millis(20, 500))).await;
             tokio::select! {
                 biased;
@@ -83,7 +83,7 @@ impl App {
         let path = self.world.database_path(self.node, self.name);
         let Ok(Some((id, _))) = SideFile::identify(&path) else { return Ok(()) };
         let request = Request::Read { goal: ReadGoal::Newest, wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
-        while !self.world.judge.is_over() && self.world.rng(|rng| rng.chance(900)) {
+        while !self.world.checker.is_over() && self.world.rng(|rng| rng.chance(900)) {
             let least = self.world.model().history(id).newest().index;
             let reading = self.world.enter(self.node, self.name, State::FreshRead);
             let answer = self.ask(&mut stream, &request, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Read").await?;

@@ -2,7 +2,7 @@
 //! Raft, network and clock; their files are in memory (`/dev/shm`).
 
 use super::damage::Injuries;
-use super::judge::Judge;
+use super::checker::Checker;
 use super::model::Model;
 use super::pairs::State;
 use super::raft::{Entry, Replica, Role};
@@ -151,7 +151,7 @@ pub(crate) struct World {
     dir: PathBuf,
     pub(super) start: Instant,
     pub(super) how: How,
-    pub(super) judge: Judge,
+    pub(super) checker: Checker,
     model: Mutex<Model>,
     injuries: Mutex<Injuries>,
     /// Each combination of rare states that a copy was in.
@@ -191,7 +191,7 @@ impl World {
             dir: dir.to_owned(),
             start: now,
             how,
-            judge: Judge::default(),
+            checker: Checker::default(),
             model: Mutex::default(),
             injuries: Mutex::default(),
             combinations: Mutex::default(),

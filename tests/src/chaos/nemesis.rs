@@ -268,7 +268,7 @@ impl<'a> Nemesis<'a> {
                 Begun::PausedApp(app) => drop(signal(&app, Signal::SIGCONT)),
                 Begun::Disk { id, kind, before } => {
                     if self.nodes.disk(id).is_some_and(|disk| disk.injected() == before) {
-                        self.tally.in_vain(kind, "no operation met it");
+                        self.tally.record_ineffective(kind, "no operation met it");
                     }
                 }
                 Begun::Large(large) => {

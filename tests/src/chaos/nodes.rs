@@ -6,7 +6,7 @@ use super::disk::{self, Disk};
 use super::links::Link;
 use super::net::{HARNESS, Network};
 use super::store::Store;
-use crate::cluster::{Members as _, NodeState as _, own_address, prove_same};
+use crate::cluster::{Members as _, NodeState as _, own_address, verify_identical};
 use crate::hosts::skip;
 use crate::http::{self, Answer};
 use crate::{default_timeout, poll, retry};
@@ -346,7 +346,7 @@ impl Nodes {
 
     /// Looks in the logs, also of nodes that are gone, for databases that were fenced for another reason than a fault that
     /// fences them rightly.
-    fn look_for_strange_fences(&mut self) -> std::io::Result<()> {
+    fn check_unexpected_fences(&mut self) -> std::io::Result<()> {
         const RIGHTLY: [&str; 7] = [
             "changed or damaged",
             "changed while the node was down",
@@ -406,9 +406,9 @@ impl Nodes {
     pub fn prove(&mut self, databases: &[&str]) -> anyhow::Result<()> {
         self.until("all nodes to be ready", |nodes| nodes.cluster.nodes.iter().all(LocalNode::is_ready))?;
         self.scrub()?;
-        prove_same(&self.cluster, databases)?;
+        verify_identical(&self.cluster, databases)?;
         self.reap();
-        Ok(self.look_for_strange_fences()?)
+        Ok(self.check_unexpected_fences()?)
     }
 
     /// Has all nodes find and repair damaged pages that no read has touched, until their checksums agree.

@@ -241,7 +241,7 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
             let shared = &shared;
             scope.spawn(move || clients::run(shared, client, via));
         }
-        harm(config, &shared, &mut nemesis);
+        inject_faults(config, &shared, &mut nemesis);
         shared.ends.store(true, Ordering::Relaxed);
         (counts.join().unwrap_or_default(), idle_reads.join().unwrap_or_default())
     });
@@ -300,7 +300,7 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
 }
 
 /// Faults, as the plan says, until the time is over.
-fn harm(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
+fn inject_faults(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
     let until = Instant::now() + config.lasts;
     for (number, step) in plan(config.seed).enumerate() {
         shared.phase.store(number as u64 / 2, Ordering::Relaxed);

@@ -25,7 +25,7 @@ impl Tally {
     }
 
     /// A fault that was begun has met nothing: it doesn't count.
-    pub fn in_vain(&mut self, kind: &'static str, why: &str) {
+    pub fn record_ineffective(&mut self, kind: &'static str, why: &str) {
         if let Some(count) = self.counts.get_mut(kind) {
             *count -= 1;
         }

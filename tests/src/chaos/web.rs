@@ -20,7 +20,7 @@ pub fn run(place: &Place, request: &Request, several: bool) -> Outcome {
     };
     let path = format!("/db/{path}?db={}&timeout={TIMEOUT_S}s&{options}", request.database);
     match post(place, &path, &body) {
-        Ok(answer) => judge(answer.status, &answer.body),
+        Ok(answer) => classify(answer.status, &answer.body),
         Err(outcome) => outcome,
     }
 }
@@ -39,7 +39,7 @@ fn transaction(place: &Place, database: &str, body: &str) -> Result<Outcome, Out
         return Err(Outcome::Refused(format!("/tx: {}: {}", begun.status, begun.body.trim_end())));
     };
     let answer = post(place, &format!("/tx/{id}/request"), body).map_err(definite)?;
-    let done = definite(judge(answer.status, &answer.body));
+    let done = definite(classify(answer.status, &answer.body));
     if !matches!(done, Outcome::Done(_)) {
         // If this doesn't get through, it is rolled back when its time is over.
         let _ = post(place, &format!("/tx/{id}/rollback"), "");
@@ -65,7 +65,7 @@ pub(super) fn post(place: &Place, path: &str, body: &str) -> Result<Answer, Outc
 }
 
 /// What an answer with results means.
-fn judge(status: u16, body: &str) -> Outcome {
+fn classify(status: u16, body: &str) -> Outcome {
     match status {
         200 => {}
         400..500 | 503 => return Outcome::Refused(format!("{status}: {}", body.trim_end())),
@@ -103,9 +103,9 @@ mod tests {
     #[test]
     fn answers_are_judged_as_documented() {
         let done = r#"{"results":[{"values":[[1]]},{}]}"#;
-        assert_eq!(judge(200, done), Outcome::Done(vec![vec![vec![json!(1)]], vec![]]));
+        assert_eq!(classify(200, done), Outcome::Done(vec![vec![vec![json!(1)]], vec![]]));
         let garbage = r#"{"results":[{"values":"x"}]}"#;
-        assert_eq!(judge(200, garbage), Outcome::Done(vec![vec![vec![json!("x")]]]), "not an empty result");
+        assert_eq!(classify(200, garbage), Outcome::Done(vec![vec![vec![json!("x")]]]), "not an empty result");
         for (status, body, name) in [
             (200, r#"{"results":[{"error":"UNIQUE constraint failed"}]}"#, "refused"),
             (200, r#"{"results":[],"error":"outcome unknown: gone; look"}"#, "unknown"),
@@ -115,7 +115,7 @@ mod tests {
             (503, "leader not found", "refused"),
             (500, "?", "unknown"),
         ] {
-            assert_eq!(judge(status, body).name(), name, "{status} {body}");
+            assert_eq!(classify(status, body).name(), name, "{status} {body}");
         }
     }
 }

@@ -20,7 +20,7 @@
 //! The time at which an inode was changed can't be put back. So each database file looks touched to a node that starts, which
 //! then reads all of it: pages that a checkpoint lost show at once, and not only in a scrub.
 
-use super::luck::{Fate, Luck};
+use super::loss::{Fate, DataLoss};
 use super::tree::{Contents, Entry, Tree};
 use anyhow::{Context as _, bail, ensure};
 use std::collections::{BTreeMap, HashMap};
@@ -245,13 +245,13 @@ impl Recording {
     }
 
     /// What is there after the cut, by luck.
-    pub fn image(&self, luck: &mut Luck) -> anyhow::Result<Tree> {
-        let first_lost = luck.first_lost(self.floor, self.ops.len());
+    pub fn image(&self, loss: &mut DataLoss) -> anyhow::Result<Tree> {
+        let first_lost = loss.first_lost(self.floor, self.ops.len());
         let mut tree = Tree::default();
         for (name, file) in self.names(first_lost)? {
             let entry = match file {
                 Named::Dir(mode) => Entry::Dir(mode),
-                Named::File(file) => Entry::File(self.contents(&self.files[file], first_lost, luck)),
+                Named::File(file) => Entry::File(self.contents(&self.files[file], first_lost, loss)),
             };
             if !name.as_os_str().as_encoded_bytes().ends_with(b"-shm") {
                 tree.0.insert(name, entry);
@@ -262,7 +262,7 @@ impl Recording {
 
     /// Fails if nothing lost makes other files than there are: something was done that isn't recorded.
     pub fn check(&self, root: &Path) -> anyhow::Result<()> {
-        let (expected, found) = (self.image(&mut Luck::good())?, Tree::scan(root)?);
+        let (expected, found) = (self.image(&mut DataLoss::none())?, Tree::scan(root)?);
         let is_kept = |name: &&PathBuf| !name.as_os_str().as_encoded_bytes().ends_with(b"-shm");
         let found_names: Vec<_> = found.0.keys().filter(is_kept).collect();
         let names: Vec<_> = expected.0.keys().collect();
@@ -320,7 +320,7 @@ impl Recording {
         Ok(names)
     }
 
-    fn contents(&self, log: &Log, first_lost: usize, luck: &mut Luck) -> Arc<Contents> {
+    fn contents(&self, log: &Log, first_lost: usize, loss: &mut DataLoss) -> Arc<Contents> {
         if let (Some(base), true) = (&log.base, log.events.is_empty()) {
             return base.clone();
         }
@@ -328,9 +328,9 @@ impl Recording {
         out.mode = log.mode;
         let mut state = State::of(out.bytes.len());
         let mut pages = self.versions(log);
-        luck.next_file();
+        loss.next_file();
         let fates: HashMap<usize, Fate> =
-            pages.iter().map(|(page, versions)| (*page, luck.page(versions))).collect();
+            pages.iter().map(|(page, versions)| (*page, loss.page(versions))).collect();
         pages.values_mut().for_each(Vec::clear);
         // Behind here all is as it was before a truncation that is lost.
         let mut lost_end = usize::MAX;

@@ -11,7 +11,7 @@
 
 use super::disk::Recording;
 use super::load::{DATABASES, FOUND, Ledger, Life, Load, Site, schema};
-use super::luck::Luck;
+use super::loss::DataLoss;
 use super::recorder::{self, Machine};
 use crate::chaos::clients::Place;
 use crate::cluster::{Members as _, create, own_address};
@@ -238,8 +238,8 @@ impl World {
     }
 
     /// A machine that was off is switched on with these files.
-    pub(super) fn power(&mut self, id: u64, recording: &Recording, mut luck: Luck) -> anyhow::Result<()> {
-        let image = recording.image(&mut luck)?;
+    pub(super) fn power(&mut self, id: u64, recording: &Recording, mut loss: DataLoss) -> anyhow::Result<()> {
+        let image = recording.image(&mut loss)?;
         let sync = Duration::from_micros(self.rng.pick(&[0, 200, 2000, 6000]));
         let machine = self.machine(id)?;
         image.restore(&machine.dir)?;
@@ -249,14 +249,14 @@ impl World {
         env.push(("QUIRE_BOOTED".into(), now.to_string()));
         self.cluster.node_mut(id)?.env = env;
         if self.rng.chance(300) {
-            self.look_into(id)?;
+            self.open_with_stock_sqlite(id)?;
         }
         self.cluster.start_node(id)
     }
 
     /// Somebody looks into the databases before the node runs. SQLite copies what is left of the WALs into the files, which may
     /// be lost as well.
-    fn look_into(&mut self, id: u64) -> anyhow::Result<()> {
+    fn open_with_stock_sqlite(&mut self, id: u64) -> anyhow::Result<()> {
         *self.report.moments.entry("somebody looks first").or_default() += 1;
         let environment = self.machines[&id].environment();
         for name in DATABASES {
@@ -276,14 +276,14 @@ impl World {
 
     /// Works until the power goes, and tries several cuts of that moment.
     fn round(&mut self, cuts: u64) -> anyhow::Result<()> {
-        let beside = self.choose();
-        *self.report.moments.entry(beside.name()).or_default() += 1;
+        let activity = self.choose();
+        *self.report.moments.entry(activity.name()).or_default() += 1;
         let sites = self.cluster.ids().into_iter().map(|id| Ok((id, self.site(id)?)));
         let sites = sites.collect::<anyhow::Result<_>>()?;
         let load = Load::new(&self.root, self.rng.below(1 << 40), std::mem::take(&mut self.ledger), sites);
         let worked = std::thread::scope(|scope| {
             load.start(scope);
-            let worked = self.work(beside, &load);
+            let worked = self.work(activity, &load);
             let all = self.cluster.ids();
             let cut = self.cut(&all, Some(&load));
             load.end();
@@ -291,7 +291,7 @@ impl World {
         });
         self.ledger = load.ledger().clone();
         self.report.transactions = self.ledger.outcomes.clone();
-        worked.with_context(|| format!("beside {}", beside.name()))?;
+        worked.with_context(|| format!("beside {}", activity.name()))?;
         let mut recordings = BTreeMap::new();
         for id in self.cluster.ids() {
             recordings.insert(id, self.machine(id)?.recording()?);
@@ -299,7 +299,7 @@ impl World {
         self.report.operations += recordings.values().map(Recording::operations).sum::<usize>();
         for number in 1..=cuts {
             let seed = self.rng.below(1 << 40);
-            let what = format!("cut {seed} beside {}", beside.name());
+            let what = format!("cut {seed} beside {}", activity.name());
             if let Err(why) = self.come_back(&recordings, seed, number == cuts) {
                 let kept = self.keep(&recordings, seed)?;
                 return Err(why.context(format!("{what}; the files as it left them: {}", kept.display())));
@@ -323,8 +323,8 @@ impl World {
         (kind, ids.into_iter().take(count).collect())
     }
 
-    fn luck(losers: &BTreeSet<u64>, seed: u64, id: u64) -> Luck {
-        if losers.contains(&id) { Luck::seeded(seed.wrapping_mul(64).wrapping_add(id)) } else { Luck::good() }
+    fn loss(losers: &BTreeSet<u64>, seed: u64, id: u64) -> DataLoss {
+        if losers.contains(&id) { DataLoss::seeded(seed.wrapping_mul(64).wrapping_add(id)) } else { DataLoss::none() }
     }
 
     /// One cut: the machines come back, and all is as it must be.
@@ -340,10 +340,10 @@ impl World {
         let logs: BTreeMap<u64, usize> =
             self.cluster.nodes.iter().map(|node| (node.id, node.log().len())).collect();
         for (id, recording) in moment {
-            self.power(*id, recording, World::luck(&losers, seed, *id))?;
+            self.power(*id, recording, World::loss(&losers, seed, *id))?;
         }
         let leader = self.settled().with_context(|| format!("{kind} lost power: {losers:?}"))?;
-        self.judge(leader, is_last).with_context(|| format!("{kind} lost power: {losers:?}"))?;
+        self.check_outcomes(leader, is_last).with_context(|| format!("{kind} lost power: {losers:?}"))?;
         for node in &self.cluster.nodes {
             let log = node.log();
             let mut lines = log[logs[&node.id]..].lines();
@@ -366,7 +366,7 @@ impl World {
         let (_, losers) = self.losers(&mut Rng::new(seed), &ids);
         let dir = self.root.join(format!("cut{seed}"));
         for (id, recording) in moment {
-            recording.image(&mut World::luck(&losers, seed, *id))?.restore(&dir.join(format!("node{id}")))?;
+            recording.image(&mut World::loss(&losers, seed, *id))?.restore(&dir.join(format!("node{id}")))?;
         }
         Ok(dir)
     }
@@ -433,7 +433,7 @@ impl World {
     }
 
     /// What was acknowledged is there, what was refused isn't, and all nodes hold the same.
-    fn judge(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
+    fn check_outcomes(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
         let address = self.cluster.node(leader)?.http.clone();
         // What was damaged is found, and repaired.
         let mut faults = Vec::new();
@@ -455,12 +455,12 @@ impl World {
             for id in &members {
                 let file = self.cluster.node(*id)?.database(database);
                 let found = rows(&file, FOUND);
-                let (is_whole, numbers) = found[0].split_once('|').context("two columns")?;
-                ensure!(is_whole == "1", "{}: half a transaction is there", file.display());
+                let (is_intact, numbers) = found[0].split_once('|').context("two columns")?;
+                ensure!(is_intact == "1", "{}: half a transaction is there", file.display());
                 let found: BTreeSet<u64> = numbers.split(',').filter_map(|n| n.parse().ok()).collect();
-                let feed = judge_feed(self.cluster.node(*id)?, database, &found);
+                let feed = check_feed(self.cluster.node(*id)?, database, &found);
                 feed.with_context(|| format!("the feed of {database} on node {id}"))?;
-                verdicts.judge(&found).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
+                verdicts.check_outcomes(&found).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
                 last = found;
             }
             let file = self.cluster.node(leader)?.database(database);
@@ -469,10 +469,10 @@ impl World {
                 verdicts.settle(&last);
             }
         }
-        self.judge_lives(leader, is_last)
+        self.check_lifecycles(leader, is_last)
     }
 
-    fn judge_lives(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
+    fn check_lifecycles(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
         let list: Value = serde_json::from_str(&self.ask(leader, "GET", "/db/list", "")?)?;
         let there: BTreeSet<&str> =
             list["databases"].as_array().into_iter().flatten().filter_map(|db| db["name"].as_str()).collect();
@@ -519,7 +519,7 @@ fn is_amid_checkpoint(database: &Path, target: u64) -> anyhow::Result<bool> {
 }
 
 /// The change feed has all that was written since its database was created, or says from where on it has all.
-fn judge_feed(node: &LocalNode, database: &str, found: &BTreeSet<u64>) -> anyhow::Result<()> {
+fn check_feed(node: &LocalNode, database: &str, found: &BTreeSet<u64>) -> anyhow::Result<()> {
     let last = node.database_status(database)["index"].as_u64().context("no index")?;
     let mut lines = match Lines::open(&node.http, &format!("db={database}&from=0&tables=log"), &[])? {
         Ok(lines) => lines,

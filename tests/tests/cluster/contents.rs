@@ -291,7 +291,7 @@ fn logs_are_checkpointed_under_many_small_commits() {
         let restarts = wal.get(12..16).map(|bytes| u32::from_be_bytes(bytes.try_into().unwrap()));
         (restarts, wal.len())
     };
-    let all_began_anew =
+    let all_restarted =
         |name: &str| (1..=3).all(|node| restarts(name, node).0.is_none_or(|restarts| restarts > 0));
     std::thread::scope(|scope| {
         for (is_older, name) in [(true, "older"), (false, "bundled")] {
@@ -303,7 +303,7 @@ fn logs_are_checkpointed_under_many_small_commits() {
                 for n in 1..=MOST {
                     writer.sql(&format!("INSERT INTO t VALUES ({n}, 'text {n}', randomblob({n} % 3000))"));
                     if n % 100 == 0 {
-                        if n >= COMMITS && all_began_anew(name) {
+                        if n >= COMMITS && all_restarted(name) {
                             break;
                         }
                         writer.sql(&format!("DELETE FROM t WHERE id % 3 = 0 AND id < {n}"));

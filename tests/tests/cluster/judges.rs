@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The programs, built from the distribution's source of SQLite, once.
-struct Judges {
+struct TestPrograms {
     speedtest: PathBuf,
     mptester: PathBuf,
     scripts: PathBuf,
@@ -53,7 +53,7 @@ pub(crate) fn source() -> Result<PathBuf, String> {
     Ok(source)
 }
 
-fn build() -> Result<Judges, String> {
+fn build() -> Result<TestPrograms, String> {
     let (place, source) = (place(), source()?);
     let compile = |file: PathBuf| {
         let program = place.join(file.file_stem().unwrap());
@@ -66,7 +66,7 @@ fn build() -> Result<Judges, String> {
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
     let mptester = compile(with_long_timeouts(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
-    Ok(Judges { speedtest, mptester, scripts: source.join("mptest") })
+    Ok(TestPrograms { speedtest, mptester, scripts: source.join("mptest") })
 }
 
 /// mptester's source, which waits here until its other processes have added what they counted to the sum: as it is, it
@@ -132,8 +132,8 @@ fn verdict(printed: &str, what: &str) -> String {
 
 #[test]
 fn they_judge_as_on_plain_files() {
-    let judges = match build() {
-        Ok(judges) => judges,
+    let test_programs = match build() {
+        Ok(test_programs) => test_programs,
         Err(why) => return skip(&format!("SQLite's judges: {why}")),
     };
     // Test sets, each with its size; that of rtree grows with the square.
@@ -154,9 +154,9 @@ fn they_judge_as_on_plain_files() {
         Place::Extension(leading.clone()),
         Place::Supervised(leading),
     ];
-    let everywhere = |judge: &(dyn Fn(&Place) -> String + Sync), what: &str| {
+    let everywhere = |run_at: &(dyn Fn(&Place) -> String + Sync), what: &str| {
         let verdicts: Vec<_> = std::thread::scope(|scope| {
-            let running: Vec<_> = places.iter().map(|place| scope.spawn(move || judge(place))).collect();
+            let running: Vec<_> = places.iter().map(|place| scope.spawn(move || run_at(place))).collect();
             running.into_iter().map(|thread| verdict(&thread.join().unwrap(), what)).collect()
         });
         assert!(verdicts.iter().all(|verdict| *verdict == verdicts[0]), "{what}: {verdicts:?}");
@@ -164,13 +164,13 @@ fn they_judge_as_on_plain_files() {
     };
     for (testset, size) in testsets {
         let arguments = ["--verify", "--journal", "wal", "--size", size, "--testset", testset];
-        let judge = |place: &Place| run(&judges.speedtest, place, &format!("speed-{testset}"), &arguments);
-        println!("{testset}: {}", everywhere(&judge, "Verification Hash"));
+        let run_at = |place: &Place| run(&test_programs.speedtest, place, &format!("speed-{testset}"), &arguments);
+        println!("{testset}: {}", everywhere(&run_at, "Verification Hash"));
     }
     for script in ["multiwrite01", "crash01"] {
-        let path = judges.scripts.join(format!("{script}.test"));
+        let path = test_programs.scripts.join(format!("{script}.test"));
         let arguments = ["--journalmode", "wal", "--repeat", repeat, path.to_str().unwrap()];
-        let found = everywhere(&|place| run(&judges.mptester, place, script, &arguments), "Summary:");
+        let found = everywhere(&|place| run(&test_programs.mptester, place, script, &arguments), "Summary:");
         println!("{script}: {found}");
         assert!(found.contains("Summary: 0 errors out of"), "{found}");
     }

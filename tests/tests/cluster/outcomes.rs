@@ -132,7 +132,7 @@ fn interrupted_commits_came_to_what_was_told() {
     }
     let nodes = addresses(&fixture);
     writers.iter_mut().for_each(|writer| writer.look_up(&nodes));
-    judge(&mut fixture, &writers, &faults);
+    check_outcomes(&mut fixture, &writers, &faults);
 }
 
 /// The leader's address, then the others'.
@@ -207,7 +207,7 @@ fn entries(records: &[u8]) -> BTreeMap<u64, String> {
 }
 
 /// What was told is what the files and the log have.
-fn judge(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<Fault, usize>) {
+fn check_outcomes(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<Fault, usize>) {
     for writer in writers {
         fixture.test.wait_applied(&writer.database);
     }

@@ -10,7 +10,7 @@ use quire_tests::crash::{App, DATABASE, Verdicts, Fixture, have_app};
 use quire_tests::hosts::rows;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::released::released;
-use quire_tests::{Ends, Programs, programs};
+use quire_tests::{StopOnDrop, Programs, programs};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
@@ -297,7 +297,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
     let addresses: Vec<String> = fixture.test.cluster.nodes.iter().map(|node| node.http.clone()).collect();
     let (journal, first, is_over) = (fixture.journal(), fixture.numbers(), AtomicBool::new(false));
     std::thread::scope(|scope| {
-        let _ends = Ends(&is_over);
+        let _ends = StopOnDrop(&is_over);
         let writer = scope.spawn(|| write_over_http(&addresses, &journal, first, &is_over));
         let more = |fixture: &Fixture| {
             let goal = acked_over_http(fixture, first) + 3;

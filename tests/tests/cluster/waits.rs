@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
-use quire_tests::Ends;
+use quire_tests::StopOnDrop;
 use quire_tests::admin::quire;
 use quire_tests::cluster::TestCluster;
 use quire_tests::crash::{App, Fixture, have_app};
@@ -172,7 +172,7 @@ fn requests_that_each_open_the_database_go_on_through_an_upgrade() {
         let mut apps = [(); 2].map(|()| fixture.idle_app());
         let (is_over, served) = (AtomicBool::new(false), AtomicU32::new(0));
         std::thread::scope(|scope| {
-            let _ends = Ends(&is_over);
+            let _ends = StopOnDrop(&is_over);
             for app in &mut apps {
                 scope.spawn(|| {
                     while !is_over.load(Ordering::SeqCst) {

@@ -48,7 +48,7 @@ fn others(test: &TestCluster) -> (u64, [u64; 2]) {
 }
 
 /// Changes some bytes of a page as a disk that rots does: nothing but the page tells.
-fn wound(path: &Path, page: u64) {
+fn corrupt_page(path: &Path, page: u64) {
     let file = File::options().write(true).open(path).unwrap();
     let before = file.metadata().unwrap().modified().unwrap();
     file.write_all_at(&[0xa5; 64], (page - 1) * 4096 + 40).unwrap();
@@ -83,8 +83,8 @@ fn wait_repaired(test: &TestCluster, node: u64, name: &str) {
 fn one_of_many(test: &TestCluster) {
     let count = if is_long("QUIRE_STORAGE") { 100 } else { 12 };
     let (_, [node, _]) = others(test);
-    let wounded = create(test, "wounded", 1000);
-    drop(wounded);
+    let connection_to_corrupt = create(test, "wounded", 1000);
+    drop(connection_to_corrupt);
     let others: Vec<_> = (1..count).map(|n| create(test, &format!("sound-{n}"), 3)).collect();
     test.assert_identical("wounded", QUERIES);
     let pages = test.node(node).database_status("wounded")["pages"].as_u64().unwrap();
@@ -108,7 +108,7 @@ fn one_of_many(test: &TestCluster) {
             assert!(!writer.is_finished(), "a commit failed");
         };
         more("commits before");
-        wound(&test.node(node).database("wounded"), 150);
+        corrupt_page(&test.node(node).database("wounded"), 150);
         // The background scrub may be faster.
         let report = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
         println!("identical: {}", report.identical);
@@ -149,12 +149,12 @@ fn several_nodes(test: &TestCluster) {
         drop(create(test, name, 200));
         test.assert_identical(name, QUERIES);
     }
-    let wounds = [(one, "left", 20), (other, "right", 30), (one, "both", 10), (other, "both", 25)];
-    for (node, name, page) in wounds {
-        wound(&test.node(node).database(name), page);
+    let corruptions = [(one, "left", 20), (other, "right", 30), (one, "both", 10), (other, "both", 25)];
+    for (node, name, page) in corruptions {
+        corrupt_page(&test.node(node).database(name), page);
     }
     let _ = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
-    for (node, name, _) in wounds {
+    for (node, name, _) in corruptions {
         wait_repaired(test, node, name);
     }
     for name in ["left", "right", "both"] {
@@ -192,7 +192,7 @@ fn scrub_goes_on(test: &mut TestCluster) {
     test.wait("the node to be back", there);
     let goes_on = found["scrub_page"].as_u64() > Some(1) || found["scrubbed_at"].as_u64() > ended;
     assert!(goes_on, "{found}");
-    wound(&test.node(node).database("cold"), pages - 1);
+    corrupt_page(&test.node(node).database("cold"), pages - 1);
     wait_repaired(test, node, "cold");
     assert_fenced_for(test, node, "cold", pages - 1);
     test.assert_identical("cold", QUERIES);

@@ -234,8 +234,8 @@ fn answers_match_what_was_committed() {
             assert!(is_true, "{}", context());
             *counts.entry(format!("{reported:?} {rows}")).or_insert(0) += 1;
         }
-        let is_whole = !call.transaction || found.windows(2).all(|two| two[0] == two[1]);
-        assert!(is_whole, "a part of a transaction: {}", context());
+        let is_intact = !call.transaction || found.windows(2).all(|two| two[0] == two[1]);
+        assert!(is_intact, "a part of a transaction: {}", context());
     }
     println!("{counts:?}");
 }

@@ -1,7 +1,7 @@
 //! The layer alone: small programs that sync or don't, and what a power cut may leave of their files.
 
 use quire_tests::powercut::disk::{Change, Op, Recording};
-use quire_tests::powercut::luck::Luck;
+use quire_tests::powercut::loss::DataLoss;
 use quire_tests::powercut::recorder::{Machine, build};
 use quire_tests::powercut::tree::Tree;
 use quire_tests::wait;
@@ -59,7 +59,7 @@ impl Fixture {
 }
 
 fn images(recording: &Recording) -> Vec<Tree> {
-    (0..SEEDS).map(|seed| recording.image(&mut Luck::seeded(seed)).unwrap()).collect()
+    (0..SEEDS).map(|seed| recording.image(&mut DataLoss::seeded(seed)).unwrap()).collect()
 }
 
 /// What a name has in the images, each once.
@@ -86,8 +86,8 @@ fn what_was_synced_is_there_and_the_rest_may_be() {
     assert!(firsts.contains(&bytes("A", 4096).unwrap()) && firsts.contains(&bytes("B", 4096).unwrap()));
     assert!(firsts.len() > 10, "torn in many ways");
     for first in &firsts {
-        let is_whole = |sector: &[u8]| sector.iter().all(|byte| *byte == sector[0]);
-        assert!(first.chunks(512).all(is_whole), "torn within a sector");
+        let is_intact = |sector: &[u8]| sector.iter().all(|byte| *byte == sector[0]);
+        assert!(first.chunks(512).all(is_intact), "torn within a sector");
     }
     assert!(images.iter().all(|image| image.file("a").unwrap()[4096..] == bytes("A", 4096).unwrap()));
     // Its creation came before that of `c`, which was synced.

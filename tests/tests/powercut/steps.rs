@@ -2,7 +2,7 @@
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::{get, ok};
-use quire_tests::powercut::luck::Luck;
+use quire_tests::powercut::loss::DataLoss;
 use quire_tests::powercut::recorder::{Machine, build};
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ fn a_database_can_be_created_and_dropped_after_a_cut_at_each_step_of_that() {
         let steps = (0..).map_while(|step| recording.up_to(step, names));
         let count = steps
             .inspect(|cut| {
-                cut.image(&mut Luck::empty_files()).unwrap().restore(&machine.dir).unwrap();
+                cut.image(&mut DataLoss::empty_files()).unwrap().restore(&machine.dir).unwrap();
                 machine.switch_on(Duration::ZERO).unwrap();
                 test.start_node(1);
                 test.leader();

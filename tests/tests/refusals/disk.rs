@@ -119,8 +119,8 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     }
     for node in 2..=3 {
         assert_eq!(stock(&test.node(node).database("app"), &rows).unwrap(), expected, "node {node}");
-        let whole = stock(&test.node(node).database("app"), "PRAGMA integrity_check");
-        assert_eq!(whole.unwrap(), "ok", "node {node}");
+        let integrity = stock(&test.node(node).database("app"), "PRAGMA integrity_check");
+        assert_eq!(integrity.unwrap(), "ok", "node {node}");
     }
     drop(elsewhere);
 
@@ -216,8 +216,8 @@ fn a_full_disk_of_the_databases_alone_is_told() {
     );
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1"]);
     std::fs::remove_file(&ballast).unwrap();
-    let has_room = || test.node(1).store()["disk_full"].is_null() && metrics("\nquire_disk_full 0\n");
-    test.wait("the node to find room again", has_room);
+    let has_space = || test.node(1).store()["disk_full"].is_null() && metrics("\nquire_disk_full 0\n");
+    test.wait("the node to find room again", has_space);
     host.sql("INSERT INTO t VALUES (3)").unwrap();
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1", "3"]);
 

@@ -128,13 +128,13 @@ fn read(test: &TestCluster, node: u64, database: &str, sql: &str) -> String {
 }
 
 /// Waits until a database is served by a node, with these rows.
-fn wait_whole(test: &TestCluster, node: u64, name: &str, rows: &str) {
+fn wait_intact(test: &TestCluster, node: u64, name: &str, rows: &str) {
     let what = format!("{name} to be whole on node {node}");
-    let is_whole = || {
+    let is_intact = || {
         test.node(node).database_status(name)["fenced"].is_null()
             && read(test, node, name, ROWS).contains(rows)
     };
-    test.wait(&what, is_whole);
+    test.wait(&what, is_intact);
 }
 
 /// The leader, and a follower.
@@ -215,7 +215,7 @@ fn whatever_is_done_to_files_is_found_and_mended() {
             }
             let writer = test.node(1 + n as u64 % 3).http.clone();
             execute(&writer, name, "INSERT INTO t VALUES (3, zeroblob(5))");
-            wait_whole(&test, node, name, "[3,200005,1]");
+            wait_intact(&test, node, name, "[3,200005,1]");
             let mut again = Host::open(Program::Cli, &test.node(node).database(name));
             write_again(&mut again, "INSERT INTO t VALUES (4, zeroblob(5))");
             assert_eq!(again.sql(ROWS).unwrap(), ["4|200010|1"], "{name}");
@@ -257,7 +257,7 @@ fn whatever_is_done_to_files_is_found_and_mended() {
         execute(&address, "witness", "UPDATE t SET a = a");
         for (name, ..) in &cases {
             execute(&address, name, "INSERT INTO t VALUES (3, zeroblob(5))");
-            wait_whole(&test, node, name, "[3,200005,1]");
+            wait_intact(&test, node, name, "[3,200005,1]");
         }
         for (name, app) in &mut apps {
             // Some state of the database, or an error; never pages of several.
@@ -309,7 +309,7 @@ fn a_replaced_database_file_does_not_end_the_node() {
         is_replaced(&path, &old)
     };
     test.wait("new files", has_new_files);
-    wait_whole(&test, 1, "main", "[1,500000,1]");
+    wait_intact(&test, 1, "main", "[1,500000,1]");
     execute(&address, "main", "INSERT INTO t VALUES (2, zeroblob(5))");
     // Nor is it when it is removed, with all that belongs to it.
     let old = File::open(&path).unwrap();
@@ -317,7 +317,7 @@ fn a_replaced_database_file_does_not_end_the_node() {
         std::fs::remove_file(beside(&path, suffix)).unwrap();
     }
     test.wait("new files again", || is_replaced(&path, &old));
-    wait_whole(&test, 1, "main", "[2,500005,1]");
+    wait_intact(&test, 1, "main", "[2,500005,1]");
     execute(&address, "main", "INSERT INTO t VALUES (3, zeroblob(5))");
     assert_eq!(stock(&path, "PRAGMA integrity_check").as_deref(), Ok("ok"));
     assert!(test.cluster.nodes[0].answers());
@@ -338,7 +338,7 @@ fn an_emptied_database_of_the_leader_is_written_by_all_nodes_again() {
             execute(&address, "app", &format!("INSERT INTO t VALUES ({n}, zeroblob(1))"));
         }
         test.wait("new files", || is_replaced(&path, &old));
-        wait_whole(&test, leader, "app", &format!("[{},{},0]", 5 + 3 * n, 200_003 + 3 * n));
+        wait_intact(&test, leader, "app", &format!("[{},{},0]", 5 + 3 * n, 200_003 + 3 * n));
     }
     if Program::Cli.is_here() {
         test.assert_identical("app", &[ROWS]);
@@ -368,13 +368,13 @@ fn one_bad_database_keeps_no_node_from_starting() {
     };
     test.wait("the node to say what is wrong", says);
     for name in ["good", "bad", "worse"] {
-        wait_whole(&test, node, name, "[2,200000,1]");
+        wait_intact(&test, node, name, "[2,200000,1]");
     }
     let report = verify(&test.cluster.nodes[0].http, false, false, default_timeout()).unwrap();
     let is_it = |fault: &String| fault.contains("worst") && fault.contains(&format!("node {node}"));
     assert!(report.faults.iter().any(is_it), "{report:#?}");
     std::fs::remove_dir(&worst).unwrap();
-    wait_whole(&test, node, "worst", "[2,200000,1]");
+    wait_intact(&test, node, "worst", "[2,200000,1]");
 }
 
 /// What a stock writer that was killed left beside a database kept that copy from being opened for ever, though it was said to
@@ -399,7 +399,7 @@ fn a_journal_that_was_left_does_not_keep_a_database_closed() {
     let output = Command::new(Program::Python.path()).args(["-c", killed]).arg(&path).output().unwrap();
     assert!(!output.status.success() && beside(&path, "-journal").exists(), "{output:?}");
     test.start_node(node);
-    wait_whole(&test, node, "app", "[2,200000,1]");
+    wait_intact(&test, node, "app", "[2,200000,1]");
     let mut app = Host::start(Program::Python, Load::Vfs);
     app.connect(&uri(&path)).unwrap();
     assert_eq!(app.sql(ROWS).unwrap(), ["2|200000|1"]);
@@ -430,7 +430,7 @@ fn a_change_with_an_old_date_is_found_at_the_start() {
     assert_eq!(std::fs::metadata(&path).unwrap().len(), size);
     test.start_node(node);
     // Nothing shows that the file was written, so the difference is corruption.
-    wait_whole(&test, node, "app", "[2,200000,1]");
+    wait_intact(&test, node, "app", "[2,200000,1]");
     assert!(verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap().identical);
     for node in 1..=3 {
         assert!(read(&test, node, "app", "SELECT x FROM small").contains("written"), "node {node}");
@@ -443,7 +443,7 @@ fn a_change_with_an_old_date_is_found_at_the_start() {
     let count = reads(&test);
     for _ in 0..2 {
         test.start_node(node);
-        wait_whole(&test, node, "app", "[2,200000,1]");
+        wait_intact(&test, node, "app", "[2,200000,1]");
         test.kill(node);
     }
     assert_eq!(reads(&test), count + 1, "{}", test.node(node).log());
@@ -464,16 +464,16 @@ fn a_lone_node_says_what_is_missing_and_takes_it_back() {
     says(&test, "emptied", emptied.to_str().unwrap());
     says(&test, "emptied", "a restart of the node reads it from the log");
     says(&test, "emptied", "there is no other node to get its pages from");
-    wait_whole(&test, 1, "moved", "[2,200000,1]");
+    wait_intact(&test, 1, "moved", "[2,200000,1]");
     test.stop(1);
     let moved = test.node(1).database("moved");
     std::fs::rename(&moved, beside(&moved, ".old")).unwrap();
     test.start_node(1);
     test.leader();
-    wait_whole(&test, 1, "emptied", "[2,200000,1]");
+    wait_intact(&test, 1, "emptied", "[2,200000,1]");
     says(&test, "moved", &format!("{} was removed or renamed", moved.display()));
     std::fs::rename(beside(&moved, ".old"), &moved).unwrap();
-    wait_whole(&test, 1, "moved", "[2,200000,1]");
+    wait_intact(&test, 1, "moved", "[2,200000,1]");
     execute(&test.cluster.nodes[0].http, "moved", "INSERT INTO t VALUES (3, zeroblob(5))");
 }
 
@@ -489,7 +489,7 @@ fn a_node_that_dies_before_new_files_are_in_their_place_has_them_at_its_next_sta
         test.dies(1);
         assert!(!test.node(1).database("app").exists(), "{point}");
         test.start_with(1, None);
-        wait_whole(&test, 1, "app", "[2,200000,1]");
+        wait_intact(&test, 1, "app", "[2,200000,1]");
         execute(&test.cluster.nodes[0].http, "app", "INSERT INTO t VALUES (3, zeroblob(5))");
     }
 }
@@ -534,7 +534,7 @@ fn a_backup_replaces_what_is_damaged_on_all_nodes() {
         let (done, printed) = quire(&test, &["restore", backup, "--db", "app", "--force"]);
         assert!(done, "{printed}\n{}", test.cluster.logs(20));
         for node in 1..=nodes {
-            wait_whole(&test, node, "app", "[2,200000,1]");
+            wait_intact(&test, node, "app", "[2,200000,1]");
         }
         execute(&test.cluster.nodes[0].http, "app", "INSERT INTO t VALUES (3, zeroblob(5))");
         assert!(verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap().identical);

@@ -155,7 +155,7 @@ fn generate(rng: &mut Rng, count: u64) -> (Vec<Txn>, Lists) {
 #[test]
 fn what_has_an_order_is_accepted_and_what_is_spoilt_is_rejected() {
     let mut rng = Rng::new(11);
-    let mut spoilt = 0;
+    let mut corrupted = 0;
     for round in 0..300 {
         let (mut txns, mut end) = generate(&mut rng, 40);
         let errors = check(&txns, &end);
@@ -171,10 +171,10 @@ fn what_has_an_order_is_accepted_and_what_is_spoilt_is_rejected() {
             (Step::Append(key, value), _) => end.entry(*key).or_default().retain(|v| v != value),
             _ => continue,
         }
-        spoilt += 1;
+        corrupted += 1;
         assert!(!check(&txns, &end).is_empty(), "round {round}: {victim}");
     }
-    assert!(spoilt > 50, "{spoilt}");
+    assert!(corrupted > 50, "{corrupted}");
 }
 
 /// What could not be read as a list was taken for a read that nothing is known of.

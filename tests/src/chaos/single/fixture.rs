@@ -270,7 +270,7 @@ impl Fixture {
             let Some(mut command) = self.commands.remove(&id) else { continue };
             wait("a command to end", || matches!(command.child.try_wait(), Ok(Some(_))))?;
         }
-        self.look_for_ended();
+        self.reap_exited();
         for id in self.nodes.cluster.ids() {
             if !self.commands.contains_key(&id) {
                 self.start_command(id)?;
@@ -280,7 +280,7 @@ impl Fixture {
     }
 
     /// No command ends without being told to. One that has is forgotten.
-    fn look_for_ended(&mut self) {
+    fn reap_exited(&mut self) {
         let wrong = &mut self.nodes.wrong;
         self.commands.retain(|id, command| {
             let Ok(Some(status)) = command.child.try_wait() else { return true };

@@ -28,7 +28,7 @@ const SLOWEST: usize = 5;
 
 /// Faults, and when they were.
 #[derive(Clone, Debug)]
-struct Harm {
+struct Injection {
     step: Step,
     began: Duration,
     ended: Duration,
@@ -49,25 +49,25 @@ pub struct Outage {
 
 impl Outage {
     /// All of them; the journal is in the order of time.
-    fn all(harms: &[Harm], acks: &[Ack]) -> Vec<Outage> {
-        let until = |at: usize| harms.get(at + 1).map_or(Duration::MAX, |next| next.began);
-        harms.iter().enumerate().filter_map(|(at, harm)| Outage::new(harm, until(at), acks)).collect()
+    fn all(injections: &[Injection], acks: &[Ack]) -> Vec<Outage> {
+        let until = |at: usize| injections.get(at + 1).map_or(Duration::MAX, |next| next.began);
+        injections.iter().enumerate().filter_map(|(at, injection)| Outage::new(injection, until(at), acks)).collect()
     }
 
-    fn new(harm: &Harm, until: Duration, acks: &[Ack]) -> Option<Outage> {
-        let first = acks.partition_point(|ack| ack.ended < harm.began);
+    fn new(injection: &Injection, until: Duration, acks: &[Ack]) -> Option<Outage> {
+        let first = acks.partition_point(|ack| ack.ended < injection.began);
         let last = acks.partition_point(|ack| ack.ended < until);
         let before = acks.get(first.checked_sub(1)?)?;
         let writes = &acks[first..acks.len().min(last + 1)];
-        let starts = std::iter::once(harm.began).chain(writes.iter().map(|ack| ack.ended));
+        let starts = std::iter::once(injection.began).chain(writes.iter().map(|ack| ack.ended));
         // What begins after these faults and ends after the next ones came is the doing of those.
-        let outages = starts.zip(writes).filter(|(start, ack)| *start <= harm.ended || ack.ended < until);
+        let outages = starts.zip(writes).filter(|(start, ack)| *start <= injection.ended || ack.ended < until);
         let (start, next) = outages.max_by_key(|(start, next)| next.ended - *start)?;
         Some(Outage {
             time: next.ended - start,
-            after: (next.ended < until).then(|| next.ended.saturating_sub(start.max(harm.ended))),
+            after: (next.ended < until).then(|| next.ended.saturating_sub(start.max(injection.ended))),
             has_moved: next.node != before.node,
-            step: harm.step.clone(),
+            step: injection.step.clone(),
         })
     }
 }
@@ -139,8 +139,8 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE]))?;
     let mut fixture = Fixture::start(dir.path(), nodes)?;
-    let mut harms = Vec::new();
-    let survived = harm(config, &mut fixture, &mut harms);
+    let mut injections = Vec::new();
+    let survived = inject_faults(config, &mut fixture, &mut injections);
     let proven = fixture.prove();
     // Before the database is read: what was acknowledged by now is there.
     let mut acks = fixture.journal.acks().to_vec();
@@ -161,7 +161,7 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     Ok(Report {
         config: config.clone(),
         faults,
-        outages: Outage::all(&harms, &acks),
+        outages: Outage::all(&injections, &acks),
         writes: history.len(),
         runs: runs.len(),
         moves: places.len().saturating_sub(1),
@@ -171,14 +171,14 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
 }
 
 /// Faults, as the plan says, until the time is over. Ends with an app that writes.
-fn harm(config: &Config, fixture: &mut Fixture, harms: &mut Vec<Harm>) -> anyhow::Result<()> {
+fn inject_faults(config: &Config, fixture: &mut Fixture, injections: &mut Vec<Injection>) -> anyhow::Result<()> {
     let start = Instant::now();
     for step in plan(config.seed) {
         let is_last = start.elapsed() >= config.lasts;
         println!("{:7.1?} {step:?}", start.elapsed());
         let began = now();
         if fixture.step(&step).with_context(|| format!("in {step:?}"))? {
-            harms.push(Harm { step: step.clone(), began, ended: now() });
+            injections.push(Injection { step: step.clone(), began, ended: now() });
         }
         if step.settle || is_last {
             let settled =
@@ -215,18 +215,18 @@ mod tests {
             let write = Write { run: node.to_string(), n: time };
             Ack { node, write, began: at(time), ended: at(time) }
         };
-        let harm = |(began, ended)| {
+        let injection = |(began, ended)| {
             let step = Step {
                 faults: vec![Fault::Transfer],
                 lasts: Lasts::For(at(1)),
                 rest: Duration::ZERO,
                 settle: false,
             };
-            Harm { step, began: at(began), ended: at(ended) }
+            Injection { step, began: at(began), ended: at(ended) }
         };
         // The app moves, and writes until the second faults; the third come before it writes again.
         let acks = [(1, 1), (1, 2), (2, 9), (2, 10), (2, 20), (2, 21)].map(ack);
-        let outages = Outage::all(&[(3, 7), (11, 12), (15, 16)].map(harm), &acks);
+        let outages = Outage::all(&[(3, 7), (11, 12), (15, 16)].map(injection), &acks);
         let found: Vec<_> = outages.iter().map(|o| (o.time, o.after, o.has_moved)).collect();
         let expected = [(at(6), Some(at(2)), true), (at(9), None, false), (at(5), Some(at(4)), false)];
         assert_eq!(found, expected);

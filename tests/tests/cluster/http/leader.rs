@@ -4,7 +4,7 @@ use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::http::{Answer, ok, post, request};
-use quire_tests::{Ends, default_timeout, step, was_killed};
+use quire_tests::{StopOnDrop, default_timeout, step, was_killed};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -133,7 +133,7 @@ fn write_through(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut Local
             let value = post(&addresses[0], "/db/query?level=none", &body).json();
             value["results"][0]["values"][0][0].as_u64().unwrap_or(0)
         };
-        let ends = Ends(stop);
+        let ends = StopOnDrop(stop);
         cluster.wait("100 rows", default_timeout(), |_| written() >= 100).unwrap();
         end(cluster);
         drop(ends);

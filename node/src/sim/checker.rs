@@ -50,7 +50,7 @@ struct Book {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Judge {
+pub(crate) struct Checker {
     book: Mutex<Book>,
     over: AtomicBool,
 }
@@ -65,7 +65,7 @@ pub(crate) struct Sum {
     pub(crate) entries: u64,
 }
 
-impl Judge {
+impl Checker {
     pub(crate) fn begin(&self, attempt: Attempt) {
         let mut book = self.book.lock().unwrap();
         book.sent.push(attempt.id);
@@ -130,7 +130,7 @@ impl Judge {
     }
 
     /// Judges a run that has come to rest.
-    pub(crate) fn judge(&self, world: &World) -> Sum {
+    pub(crate) fn verify(&self, world: &World) -> Sum {
         let book = self.book.lock().unwrap();
         let model = world.model();
         for (id, history) in model.histories() {

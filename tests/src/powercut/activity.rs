@@ -1,7 +1,7 @@
 //! What goes on beside the writes when the power goes, and the moment at which it does.
 
 use super::load::Load;
-use super::luck::Luck;
+use super::loss::DataLoss;
 use super::run::World;
 use crate::cluster::NodeState as _;
 use crate::http::request;
@@ -14,7 +14,7 @@ const POWER_CUT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What goes on beside the writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Beside {
+pub(super) enum Activity {
     Nothing,
     Lagging,
     Repair,
@@ -25,43 +25,43 @@ pub(super) enum Beside {
     Outage,
 }
 
-impl Beside {
+impl Activity {
     pub(super) fn name(self) -> &'static str {
         match self {
-            Beside::Nothing => "writes, checkpoints and purges alone",
-            Beside::Lagging => "a member that lags",
-            Beside::Repair => "a damaged page",
-            Beside::Joining => "a member that joins",
-            Beside::Leaving => "a member that leaves",
-            Beside::HandOver => "the lead handed over",
-            Beside::Outage => "a machine that comes back",
+            Activity::Nothing => "writes, checkpoints and purges alone",
+            Activity::Lagging => "a member that lags",
+            Activity::Repair => "a damaged page",
+            Activity::Joining => "a member that joins",
+            Activity::Leaving => "a member that leaves",
+            Activity::HandOver => "the lead handed over",
+            Activity::Outage => "a machine that comes back",
         }
     }
 }
 
 impl World {
-    pub(super) fn choose(&mut self) -> Beside {
+    pub(super) fn choose(&mut self) -> Activity {
         let members = self.cluster.ids().len();
         match self.rng.below(10) {
-            0..2 => Beside::Nothing,
-            2..4 => Beside::Lagging,
-            4 => Beside::Repair,
-            5..7 if members == 3 => Beside::Joining,
-            5..7 => Beside::Leaving,
-            7 => Beside::HandOver,
-            _ => Beside::Outage,
+            0..2 => Activity::Nothing,
+            2..4 => Activity::Lagging,
+            4 => Activity::Repair,
+            5..7 if members == 3 => Activity::Joining,
+            5..7 => Activity::Leaving,
+            7 => Activity::HandOver,
+            _ => Activity::Outage,
         }
     }
 
     /// Works until the power of a machine goes.
-    pub(super) fn work(&mut self, beside: Beside, load: &Load) -> anyhow::Result<()> {
+    pub(super) fn work(&mut self, activity: Activity, load: &Load) -> anyhow::Result<()> {
         let writes = self.rng.pick(&[10, 30, 150]);
         self.progress(load, writes)?;
         let ids = self.cluster.ids();
         let id = self.pick(&ids);
-        match beside {
-            Beside::Nothing => {}
-            Beside::Lagging => {
+        match activity {
+            Activity::Nothing => {}
+            Activity::Lagging => {
                 let last = self.raft(id)["last_log_index"].as_u64();
                 self.cut(&[id], Some(load))?;
                 // What it needs next is no longer in the log of who leads.
@@ -72,7 +72,7 @@ impl World {
                 })?;
                 self.resume(id, load)?;
             }
-            Beside::Repair => {
+            Activity::Repair => {
                 self.cut(&[id], Some(load))?;
                 let file = self.cluster.node(id)?.database("main");
                 self.damaged |= self.machine(id)?.damage(&file)?;
@@ -82,25 +82,25 @@ impl World {
                 })?;
                 self.tell(id, "POST", "/verify?scrub", "");
             }
-            Beside::Joining => {
+            Activity::Joining => {
                 let new = self.add()?;
                 self.cluster.start_node(new)?;
                 load.add(new, self.site(new)?);
             }
-            Beside::Leaving => {
+            Activity::Leaving => {
                 let others: Vec<u64> = ids.iter().copied().filter(|other| *other != id).collect();
                 let other = self.pick(&others);
                 self.leaving = Some(id);
                 self.tell(other, "DELETE", "/remove", &json!({ "id": id.to_string() }).to_string());
             }
-            Beside::HandOver => self.tell(id, "POST", "/leader", ""),
-            Beside::Outage => {
+            Activity::HandOver => self.tell(id, "POST", "/leader", ""),
+            Activity::Outage => {
                 self.burn(id)?;
                 self.cut(&[id], Some(load))?;
                 let recording = self.machine(id)?.recording()?;
                 let seed = self.rng.below(1 << 40);
                 self.count_outage(&recording);
-                self.power(id, &recording, Luck::seeded(seed))?;
+                self.power(id, &recording, DataLoss::seeded(seed))?;
                 load.add(id, self.site(id)?);
                 let more = self.rng.index(40);
                 self.progress(load, more)?;

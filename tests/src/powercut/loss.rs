@@ -34,26 +34,26 @@ impl Fate {
 
 /// Decides for one image.
 #[derive(Debug)]
-pub struct Luck {
+pub struct DataLoss {
     rng: Rng,
     keeps_names: bool,
     data: Data,
     file: Data,
 }
 
-impl Luck {
+impl DataLoss {
     /// Nothing is lost.
-    pub fn good() -> Luck {
-        Luck { rng: Rng::new(0), keeps_names: true, data: Data::Kept, file: Data::Kept }
+    pub fn none() -> DataLoss {
+        DataLoss { rng: Rng::new(0), keeps_names: true, data: Data::Kept, file: Data::Kept }
     }
 
     /// All names are there, and none of the data that wasn't synced.
-    pub fn empty_files() -> Luck {
-        Luck { data: Data::Lost, ..Luck::good() }
+    pub fn empty_files() -> DataLoss {
+        DataLoss { data: Data::Lost, ..DataLoss::none() }
     }
 
     /// What a seed says.
-    pub fn seeded(seed: u64) -> Luck {
+    pub fn seeded(seed: u64) -> DataLoss {
         let mut rng = Rng::new(seed);
         let data = match rng.below(8) {
             0 => Data::Lost,
@@ -62,7 +62,7 @@ impl Luck {
             3 | 4 => Data::ByFile,
             _ => Data::ByPage,
         };
-        Luck { rng, keeps_names: false, data, file: data }
+        DataLoss { rng, keeps_names: false, data, file: data }
     }
 
     /// The first change of names, sizes and times that isn't there, of those from `floor` to `end`.
