@@ -1,4 +1,4 @@
-//! Files of an archive, as a damaged store may give them: an LTX file, its index of pages, or a journal, by the first byte.
+//! Files of an archive, as a corrupt store may return them: an LTX file, its index of pages, or a journal, by the first byte.
 //!
 //! An LTX file that is accepted has ascending pages within its size, and each is again what its place in the file gives.
 

@@ -1,10 +1,10 @@
 //! What SQLite writes to the WAL from one grant of the write lock to its release, by the rules of `sqlite3WalFrames`: frames
 //! before the commit (spills), pages of its own frames written again in place, `ROLLBACK TO` a lower frame, a log that starts
-//! anew, checksums mended after the commit. A frame's header is written before its page, as until SQLite 3.54, or after it.
+//! from its start, checksums rewritten after the commit. A frame's header is written before its page, as until SQLite 3.54, or after it.
 //! Capture's answers are carried out on a model of the file.
 //!
 //! At the commit frame, the pages that Capture names are the last image of each page in the file. Until its header is let through,
-//! no reader of the file can find a commit; afterwards, once SQLite has mended the checksums, the file is a sound log with
+//! no reader of the file can find a commit; afterwards, once SQLite has rewritten the checksums, the file is a valid log with
 //! that commit as its last. Of writes that SQLite would not make, none passes that changes a published frame.
 
 use arbitrary::{Arbitrary, Unstructured};
@@ -25,7 +25,7 @@ enum Step {
     Again { frame: u8, fill: u8 },
     /// Back to a frame after those that were there when the savepoint began.
     RollBackTo { frame: u8 },
-    /// The log anew; SQLite does so only before its first frame.
+    /// Restarts the log; SQLite does so only before its first frame.
     Restart,
     /// The last frame.
     Commit { page: u8, fill: u8, size: u8 },
@@ -246,7 +246,7 @@ impl Writer<'_> {
     }
 }
 
-/// Lets the commit through, and mends checksums as `walRewriteChecksums` does.
+/// Lets the commit through, and rewrites checksums as `walRewriteChecksums` does.
 fn publish(capture: &mut Capture, file: &mut File, base: u32, frames: &[(u32, [u8; SIZE])], size: u32) {
     let (at, header) = capture.take_held().expect("it was held");
     assert_eq!(at, offset(base + frames.len() as u32));

@@ -1,4 +1,4 @@
-//! Files in a node's directory. The first byte chooses the file; an odd second byte has checksums mended first, so that what
+//! Files in a node's directory. The first byte chooses the file; an odd second byte has checksums corrected first, so that what
 //! they guard is reached too.
 //!
 //! - **Manifest**: what is read is written as the same bytes; a flipped bit anywhere, a cut and a byte more are refused.

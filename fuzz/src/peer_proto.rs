@@ -1,7 +1,7 @@
 //! What nodes ask of each other above Raft: requests of writers (`node/src/cluster/leases/message.rs`), SQL that is sent on
 //! (`node/src/sql/forward.rs`), frames of a transfer (`node/src/transfer/frames.rs`), abridged commands
 //! (`node/src/core/abridged.rs`). The first byte chooses. What decodes
-//! encodes to the same bytes, or reads as the same where text was mended; the first byte of a request tells its kind apart from
+//! encodes to the same bytes, or reads as the same where text was repaired; the first byte of a request tells its kind apart from
 //! the others; pages of a frame are exactly as many as the frame is long.
 
 use crate::core::abridged;

@@ -1,8 +1,8 @@
 //! A log directory: segments and a vote file on a disk in memory, opened as at a start. The segments are made of records with
-//! right checksums, in an order and with fields that may be wrong, and are then harmed here and there.
+//! right checksums, in an order and with fields that may be wrong, and are then corrupted here and there.
 //!
 //! An open log shows entries without a gap, each of which is read with its own position; what it shows survives a power cut and
-//! a further start. A sound log opens and shows exactly what was put there. Refusals name a file. Memory is taken for what is on
+//! a further start. A valid log opens and shows exactly what was put there. Refusals name a file. Memory is taken for what is on
 //! the disk, not for what a field says.
 
 use crate::LogPosition;
@@ -149,7 +149,7 @@ fn try_out(log: &Log) {
         disk.corrupt(name, |file| file.truncate(usize::from(cut)));
     }
     disk.sync_names().expect("it is a disk in memory");
-    check_inspect(&disk, &model);
+    check_open(&disk, &model);
 }
 
 fn put(bytes: &mut Vec<u8>, seed: u64, record: &Record, model: &mut Model) {
@@ -244,7 +244,7 @@ fn show(log: &LogStore) -> (Option<LogPosition>, Option<LogPosition>, Vec<LogPos
     (purged, last, entries)
 }
 
-fn check_inspect(disk: &SimDisk, model: &Model) {
+fn check_open(disk: &SimDisk, model: &Model) {
     let log = match open(disk) {
         Ok(log) => log,
         Err(why) => {

@@ -1,4 +1,4 @@
-//! Pages of a database, as a damaged disk or archive may give them: 512 bytes each, then what the other state has otherwise, three
+//! Pages of a database, as a corrupt disk or archive may return them: 512 bytes each, then what the other state has otherwise, three
 //! bytes each (place, value). Both states are compared, in both directions. That ends, and takes little memory.
 
 use crate::core::rows::{Comparison, Go, Pages, Parents, RowsError, Side, TablesAt};

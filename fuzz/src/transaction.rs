@@ -1,5 +1,5 @@
 //! Transactions and pieces of them. Even first byte: any bytes, and what decodes is put together again from what its
-//! methods say, byte for byte. Odd: a sound piece, which comes back as it went in; every cut of it, a byte more, and
+//! methods say, byte for byte. Odd: a valid piece, which comes back as it went in; every cut of it, a byte more, and
 //! each change of its fixed part that makes it mean something else than it is long are refused.
 
 use arbitrary::{Arbitrary, Unstructured};

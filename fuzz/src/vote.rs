@@ -1,5 +1,5 @@
-//! The vote file. Even first byte: any bytes as a slot, with the checksum mended when the second byte is odd; what is
-//! read encodes to what reads the same. Odd: a sound file and harm done to it. A flip in one slot is never believed, and never
+//! The vote file. Even first byte: any bytes as a slot, with the checksum corrected when the second byte is odd; what is
+//! read encodes to what reads the same. Odd: a valid file that is then corrupted. A flip in one slot is never believed, and never
 //! loses the vote; flips in both are a refusal or one of the votes; what an open file shows survives a power cut and stays.
 
 use crate::log::disk::Disk;

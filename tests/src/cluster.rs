@@ -1,4 +1,4 @@
-//! Clusters of real nodes, each in a directory of its own, and the proof that all nodes have the same.
+//! Clusters of real nodes, each in a directory of its own, and the check that all replicas are identical.
 
 use crate::hosts::{rows, uri};
 use crate::http::request;
@@ -43,11 +43,11 @@ fn node_args(flags: &[&str]) -> Vec<String> {
     args.into_iter().chain(defaults.into_iter().flatten()).map(str::to_owned).collect()
 }
 
-/// What tests ask of a node's process, and give it.
+/// Status queries and flags of a node's process.
 pub trait NodeState {
-    /// What it says of its Raft; null if it doesn't answer.
+    /// Its Raft status; null if it doesn't answer.
     fn raft(&self) -> Value;
-    /// What it says of the change feed of its first database; null if it doesn't answer.
+    /// The status of the change feed of its first database; null if it doesn't answer.
     fn feed(&self) -> Value;
     /// Whether it answers.
     fn answers(&self) -> bool;
@@ -110,7 +110,7 @@ impl Members for LocalCluster {
     }
 }
 
-/// A cluster that goes with its directory. What fails or takes longer than [`default_timeout`] fails the test.
+/// A cluster in a temporary directory. An operation that fails or takes longer than [`default_timeout`] fails the test.
 #[derive(Debug)]
 pub struct TestCluster {
     /// The nodes.
@@ -171,7 +171,7 @@ impl TestCluster {
         self.cluster.kill(id).unwrap();
     }
 
-    /// Ends a node with SIGTERM, which it must survive for as long as it takes to end in order.
+    /// Stops a node with SIGTERM, and requires a clean shutdown.
     pub fn stop(&mut self, id: u64) {
         self.wait_stoppable(id);
         let status = self.cluster.stop(id).unwrap();
@@ -232,7 +232,7 @@ impl TestCluster {
         (leader, others.map(|node| node.id).collect())
     }
 
-    /// Has `node` lead. Every node runs before and after.
+    /// Transfers leadership to `node`. Every node runs before and after.
     pub fn make_leader(&self, node: u64) {
         self.wait(&format!("node {node} to lead"), || {
             let leader = self.leader();
@@ -253,7 +253,7 @@ impl TestCluster {
         connection
     }
 
-    /// Stock SQLite reads the same on all nodes; the files are whole, and identical once all is in them.
+    /// Stock SQLite reads the same on all nodes; the files are intact, and identical once all is in them.
     pub fn assert_identical(&self, name: &str, queries: &[&str]) {
         self.wait_applied(name);
         for query in queries {
@@ -265,7 +265,7 @@ impl TestCluster {
     }
 }
 
-/// Proves that all nodes, which must run, have the same in these databases, and that their files are sound.
+/// Verifies that these databases are identical on all nodes, which must be running, and that their files are intact.
 pub fn verify_identical(cluster: &LocalCluster, databases: &[&str]) -> anyhow::Result<()> {
     for name in databases {
         cluster.wait_applied(name)?;

@@ -1,11 +1,11 @@
-//! Crash scenarios: a cluster, stock apps that write numbered transactions and say what came of each, a
-//! journal of what they said, and the comparison of that with what the nodes' files hold in the end.
+//! Crash scenarios: a cluster, stock apps that write numbered transactions and report the outcome of each, a
+//! record of those verdicts, and the comparison of that with what the nodes' files hold in the end.
 //!
 //! What must hold, whatever was killed:
 //! - every acknowledged transaction is in every node's file, and no definitely refused one is;
 //! - every transaction is there as a whole or not at all: it has as many rows as it wrote, and a counter on
 //!   another page agrees with the number of transactions;
-//! - the files are sound, read by stock SQLite without the extension, and identical.
+//! - the files are intact, read by stock SQLite without the extension, and identical.
 
 use crate::breakpoint;
 use crate::chaos::net::Network;
@@ -40,10 +40,10 @@ pub fn have_app() -> bool {
     [Program::Python, Program::Cli].iter().all(|program| program.is_here())
 }
 
-/// What the apps said of their transactions.
+/// The outcomes that apps reported for their transactions.
 #[derive(Clone, Debug, Default)]
 pub struct Verdicts {
-    /// Begun; most of them said more later.
+    /// Begun; most of them also have an outcome.
     pub tried: BTreeSet<u64>,
     /// COMMIT returned success.
     pub acked: BTreeSet<u64>,
@@ -55,7 +55,7 @@ pub struct Verdicts {
 }
 
 impl Verdicts {
-    /// What apps said in another run: their lines, as [`Verdicts::lines`] gives them.
+    /// Verdicts of another run, as [`Verdicts::lines`] gives them.
     pub fn from_lines(lines: &str) -> Verdicts {
         let mut verdicts = Verdicts::default();
         lines.lines().for_each(|line| verdicts.hear(line));
@@ -69,7 +69,7 @@ impl Verdicts {
         all.iter().flat_map(|(word, numbers)| numbers.iter().map(move |n| format!("{word} {n}\n"))).collect()
     }
 
-    /// What is wrong with these being there.
+    /// Checks the transactions found in a database against the verdicts.
     pub fn check_outcomes(&self, found: &BTreeSet<u64>) -> Result<(), String> {
         let sets = [
             ("acknowledged transactions are lost", self.acked.difference(found).collect::<Vec<_>>()),

@@ -11,7 +11,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-/// How long a feed may be silent: it says something every ten seconds.
+/// How long a feed may be silent: it sends a heartbeat every ten seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The lines of a feed as they come.

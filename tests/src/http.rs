@@ -1,4 +1,4 @@
-//! A client that says exactly what a test wants it to say.
+//! An HTTP client that sends exactly what a test specifies.
 
 use crate::default_timeout;
 use serde_json::Value;

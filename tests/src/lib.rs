@@ -45,20 +45,20 @@ pub struct Programs {
     pub extension: PathBuf,
 }
 
-/// Whether a test is to run in its long form: `QUIRE_LONG=1` says so of all that have one, `VARIABLE=long` of this one.
+/// Whether a test is to run in its long form: `QUIRE_LONG=1` selects it for all tests, `VARIABLE=long` for this one.
 pub fn is_long(variable: &str) -> bool {
     let all = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     all || std::env::var_os(variable).is_some_and(|form| form == "long")
 }
 
-/// A step of a long test, which says how long it took.
+/// A step of a long test, which prints its duration.
 pub fn step(name: &str, body: impl FnOnce()) {
     let began = Instant::now();
     body();
     println!("{name}: {:.1} s", began.elapsed().as_secs_f64());
 }
 
-/// Tells threads of a scope that it is over: also where a test fails, which would wait for them else.
+/// Sets a stop flag when dropped, so that a failing test does not wait forever for its scoped threads.
 #[derive(Debug)]
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
@@ -99,7 +99,7 @@ pub fn programs() -> &'static Programs {
     })
 }
 
-/// A process that ends with its owner.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Owned(pub Child);
 
@@ -115,7 +115,7 @@ pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(SIGKILL)
 }
 
-/// Tries again until it succeeds. The error is that of the last attempt, once [`default_timeout`] is over.
+/// Retries until it succeeds. After [`default_timeout`], returns the error of the last attempt.
 pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
     poll(default_timeout(), || Ok(attempt().ok()))?.map_or_else(attempt, Ok)
 }

@@ -1,4 +1,4 @@
-//! Scenes whose nodes can be cut off from each other: each in a network namespace of its own ([`crate::chaos::net`]), which
+//! Fixtures whose nodes can be cut off from each other: each in a network namespace of its own ([`crate::chaos::net`]), which
 //! needs root and /dev/net/tun. Apps and harness reach every node all the same.
 
 use crate::chaos::links::Link;
@@ -42,12 +42,12 @@ impl Fixture {
 
     /// Moves the nodes: a packet takes this long between them from now on.
     pub fn spread(&self, delay: Duration) {
-        self.network.as_ref().expect("Scene::can_cut").links().spread(&places(&self.test), delay);
+        self.network.as_ref().expect("Fixture::can_cut").links().spread(&places(&self.test), delay);
     }
 
     /// Nothing gets from this node to the others, nor from them to it, until [`Fixture::heal`].
     pub fn cut(&self, node: u64) {
-        let mut links = self.network.as_ref().expect("Scene::can_cut").links();
+        let mut links = self.network.as_ref().expect("Fixture::can_cut").links();
         for other in places(&self.test).into_iter().filter(|other| u64::from(*other) != node) {
             let cut = Link { cut: true, ..Link::default() };
             links.set(node as u8, other, cut);

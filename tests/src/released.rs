@@ -162,7 +162,7 @@ fn is_of_library(name: &str) -> bool {
     name.starts_with("lib") || name.ends_with(".d")
 }
 
-/// Copies what is wanted of a directory, with the times by which cargo judges.
+/// Copies what is wanted of a directory, with the times that cargo compares.
 fn copy(from: &Path, to: &Path, is_wanted: &dyn Fn(&str) -> bool) -> io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {

@@ -1,12 +1,12 @@
-//! What SQLite's `testfixture` says of its cases, and where it says something else through Quire than on plain files.
+//! Parses the output of SQLite's `testfixture`, and compares its results through Quire with those on plain files.
 //!
 //! `tests/judges/differences.txt` has every difference with its reason, a line for a file of tests and a reason:
 //! `FILE REASON CASE…`. In a case's name `*` stands for anything. Each must happen in that file; `~` before it says that
-//! it may as well not, for it depends on counts or on the moment. The head of the list explains the reasons.
+//! it is optional, as it depends on counts or timing. The head of the list explains the reasons.
 
 use std::collections::BTreeMap;
 
-/// What became of the cases of one run, by name. A name that comes again is told by its number.
+/// The outcomes of one run, by case name. A repeated name gets a number.
 pub type Outcomes = BTreeMap<String, String>;
 
 /// A case that passed.
@@ -47,7 +47,7 @@ pub fn outcomes(output: &str, directory: &str) -> Outcomes {
     found
 }
 
-/// A case that came out another way.
+/// A case whose outcome differs.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Difference {
     /// Its name.
@@ -58,7 +58,7 @@ pub struct Difference {
     pub quire: String,
 }
 
-/// Compares two runs. Of one that was cut short only what it came to is compared.
+/// Compares two runs. If one was cut short, only the cases that it reached are compared.
 pub fn compare(plain: &Outcomes, quire: &Outcomes, is_cut: bool) -> Vec<Difference> {
     let names = plain.keys().chain(quire.keys().filter(|name| !plain.contains_key(*name)));
     let of = |run: &Outcomes, name| run.get(name).map_or(MISSING, String::as_str).to_owned();

@@ -120,7 +120,7 @@ pub fn needs(program: &str, arguments: &[&str]) -> Result<(), String> {
     step(Command::new(program).args(arguments)).map_err(|why| format!("there is no usable {program}: {why}"))
 }
 
-/// Cargo, without what it tells a test of its package: dependencies would be built anew for the difference.
+/// Cargo, without what it tells a test of its package: dependencies would be rebuilt for the difference.
 pub(crate) fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     let inherited = std::env::vars_os().map(|(name, _)| name).filter(|name| {

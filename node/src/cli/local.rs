@@ -31,16 +31,16 @@ fn timeout_at_load(load: f64) -> Duration {
     Duration::from_secs(((40.0 * load) as u64).max(120)).min(MAX_DEFAULT_TIMEOUT)
 }
 
-/// Polls until `look` finds something, and fails if it fails. `None` once `default_timeout` is over. Long waits poll less often,
+/// Polls until `look` finds something, and fails if it fails. `None` once `patience` is over. Long waits poll less often,
 /// which leaves the processors to the nodes.
 pub fn poll<T>(
-    default_timeout: Duration,
+    patience: Duration,
     mut look: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<Option<T>> {
     let began = Instant::now();
     loop {
         let found = look()?;
-        if found.is_some() || began.elapsed() >= default_timeout {
+        if found.is_some() || began.elapsed() >= patience {
             return Ok(found);
         }
         sleep((began.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_millis(100)));
@@ -278,11 +278,11 @@ impl LocalCluster {
     }
 
     /// Waits for a node's process to end by itself.
-    pub fn wait_exit(&mut self, id: u64, default_timeout: Duration) -> anyhow::Result<ExitStatus> {
+    pub fn wait_exit(&mut self, id: u64, patience: Duration) -> anyhow::Result<ExitStatus> {
         let node = self.node_mut(id)?;
         let child = node.child.as_mut().with_context(|| format!("node {id} is not running"))?;
-        let status = poll(default_timeout, || Ok(child.try_wait()?))?;
-        let status = status.with_context(|| format!("node {id} still runs after {default_timeout:?}"))?;
+        let status = poll(patience, || Ok(child.try_wait()?))?;
+        let status = status.with_context(|| format!("node {id} still runs after {patience:?}"))?;
         node.child = None;
         Ok(status)
     }
@@ -321,11 +321,11 @@ impl LocalCluster {
     pub fn wait(
         &self,
         what: &str,
-        default_timeout: Duration,
+        patience: Duration,
         mut condition: impl FnMut(&LocalCluster) -> bool,
     ) -> anyhow::Result<()> {
-        poll(default_timeout, || Ok(condition(self).then_some(())))?
-            .with_context(|| format!("waited {default_timeout:?} for {what}\n{}", self.logs(15)))
+        poll(patience, || Ok(condition(self).then_some(())))?
+            .with_context(|| format!("waited {patience:?} for {what}\n{}", self.logs(15)))
     }
 
     /// The last lines of all logs.

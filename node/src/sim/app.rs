@@ -1,5 +1,5 @@
 //! Apps: what SQLite and the VFS do for one, in their order, on the node's real files and with the real messages of the
-//! gate. At each step an app may die, or stand still for a while.
+//! gate. At each step an app may die, or pause for a while.
 //! They write a [ledger].
 
 use super::Visit;
@@ -22,11 +22,11 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
 
-/// How long it queues for the lease.
+/// How long an app waits for the lease.
 pub(super) const LEASE_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How much later than that, or than the commit's deadline, an answer may come.
 pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// For an open.
+/// How long opening a database may take.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why an app goes no further.
@@ -62,7 +62,7 @@ struct Ready {
 }
 
 impl App {
-    /// Lives and dies until the judge wants no more.
+    /// Runs, crashes and restarts until the checker ends the run.
     pub(crate) async fn run(self) {
         while !self.world.checker.is_over() {
             let lived = tokio::select! {
@@ -409,7 +409,7 @@ impl App {
         Ready { id, is_listed, pages, db_size, frames, first, header }
     }
 
-    /// Starts the WAL anew if all of it is in the file and nobody reads it (`walRestartLog`).
+    /// Restarts the WAL if it is fully checkpointed and nobody reads it (`walRestartLog`).
     fn restart(&self, files: &Files, header: IndexHeader) -> IndexHeader {
         let region0 = files.holder.region(0).unwrap();
         let is_filled = header.max_frame.0 > 0 && wal_index::backfilled(region0) == header.max_frame;

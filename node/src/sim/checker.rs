@@ -1,6 +1,6 @@
-//! What must be true of a run.
+//! The invariants of a run.
 //!
-//! The judge records what apps have sent and were told, and compares that with the [model](super::model):
+//! The checker records what apps sent and which outcomes they received, and compares that with the [model](super::model):
 //! - every acknowledged transaction took effect, at the index that its app was told; no refused one did;
 //! - the ledger of each database lists exactly the transactions that took effect, and each node's files have it;
 //! - one that began after another was acknowledged comes after it;
@@ -41,7 +41,7 @@ struct ReportedOutcome {
 struct Book {
     attempts: BTreeMap<[u8; 16], Attempt>,
     outcomes: BTreeMap<[u8; 16], ReportedOutcome>,
-    /// The longest ledger that was seen of each database: what was read once is there for ever.
+    /// The longest ledger that was seen of each database: what was read once must never disappear.
     seen: BTreeMap<&'static str, Vec<u64>>,
     committed: BTreeMap<(u64, u64, &'static str), u64>,
     sent: Vec<TxnId>,
@@ -55,7 +55,7 @@ pub(crate) struct Checker {
     over: AtomicBool,
 }
 
-/// What became of all, in numbers.
+/// Totals of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sum {
     pub(crate) committed: u64,
@@ -129,7 +129,7 @@ impl Checker {
         self.over.load(Ordering::Relaxed)
     }
 
-    /// Judges a run that has come to rest.
+    /// Checks a run that has settled.
     pub(crate) fn verify(&self, world: &World) -> Sum {
         let book = self.book.lock().unwrap();
         let model = world.model();

@@ -1,7 +1,7 @@
-//! What a power cut makes of the files of databases. What a program writes is on the disk once the file was synced; until
+//! The effect of a power cut on database files. What a program writes is on the disk once the file was synced; until
 //! then each write, by itself, may be there, or not, or in part, sector by sector.
 //!
-//! The files are real ones, in memory. Here stands, for each that has unsynced changes, what it was like when it was last
+//! The files are real ones, in memory. For each one with unsynced changes, this records its content when it was last
 //! synced, and what was done to it since. For that, the functions of libc by which this test program's SQLite and standard
 //! library write files are taken the place of; they do the same, and take it down.
 //!

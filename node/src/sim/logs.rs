@@ -1,5 +1,5 @@
 //! The nodes' logs: the product's log store, over a disk in memory. The simulated Raft ([`super::raft`]) is the model that
-//! it is held against: what it is given is what it must have after a crash, at least as far as it said that it was synced.
+//! it is compared with: what it is given is what it must have after a crash, at least as far as it said that it was synced.
 
 use super::raft::{Entry, Output};
 use super::world::{Member, World, note};

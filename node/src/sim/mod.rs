@@ -8,11 +8,11 @@
 //! | [`lifecycle`] | how they start and how they crash |
 //! | [`net`] | what connects them |
 //! | [`raft`] | a small Raft, as adverse as Raft may be |
-//! | [`app`] | what SQLite and the VFS do for an app, with accidents |
+//! | [`app`] | what SQLite and the VFS do for an app, with faults |
 //! | [`readers`] | apps that only read, or ask for outcomes |
 //! | [`files`] | the files that an app has open |
 //! | [`ledger`] | what apps write |
-//! | [`nemesis`] | accidents of nodes and of the network |
+//! | [`nemesis`] | faults of nodes and of the network |
 //! | [`damage`] | corruption, removed files, and changes while a node is down |
 //! | [`restore`] | directories that are restored from older copies |
 //! | [`model`] | what each database must contain after each entry |
@@ -27,11 +27,11 @@
 //! | [`feed`] | a change feed, which checkpoints wait for |
 //! | [`transfer`] | snapshots, and the streams that databases' states come by |
 //! | [`idle`] | nodes that recover while nobody writes |
-//! | [`rest`] | whether the nodes have come to rest |
+//! | [`rest`] | whether the nodes have settled |
 //! | [`random`] | random numbers of the system |
 //! | [`threads`] | threads that block, one at a time |
 //!
-//! Each run draws which accidents happen, and how often. At its end all faults are healed and the cluster has to settle. Then
+//! Each run draws which faults happen, and how often. At its end all faults are healed and the cluster has to settle. Then
 //! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides what [`checker`]
 //! says of the databases, this must hold:
 //!
@@ -300,12 +300,12 @@ impl Visit {
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) broken: Vec<Rule>,
-    /// Only these accidents; if there are none, the seed chooses.
+    /// Only these faults; if there are none, the seed chooses.
     pub(crate) faults: Vec<Fault>,
     pub(crate) verbose: bool,
     /// See [`How::checks_at_end`].
     pub(crate) checks_at_end: bool,
-    /// No more accidents than this.
+    /// No more faults than this.
     pub(crate) steps: u64,
 }
 
@@ -327,7 +327,7 @@ pub(crate) struct Report {
     pub(crate) failure: Option<String>,
     pub(crate) fingerprint: u64,
     pub(crate) sum: Sum,
-    /// Accidents that happened.
+    /// Faults that happened.
     pub(crate) steps: u64,
     pub(crate) visits: Vec<Visit>,
     /// The combinations of rare states that copies were in.
@@ -455,7 +455,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     }
 }
 
-/// A run: a cluster comes up, has apps and accidents, and must come to rest.
+/// A run: a cluster comes up, has apps and faults, and must settle.
 async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
     const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
     let (ids, checker) = (world.nodes(), &world.checker);

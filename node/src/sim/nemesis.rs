@@ -1,6 +1,6 @@
-//! Accidents: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go, damaged files.
+//! Faults: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go, damaged files.
 //!
-//! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: an accident
+//! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: a fault
 //! often waits until some copy is in one of them, and then strikes there.
 
 use super::pairs::State;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How long an accident waits for a rare state.
+/// How long a fault waits for a rare state.
 const AIM_TIMEOUT: Duration = Duration::from_millis(700);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Fault {
     }
 }
 
-/// The accidents of a run. They have random numbers of their own, so that fewer of them are the first of the same.
+/// The faults of a run. They have their own random generator, so a shorter run has a prefix of the same faults.
 #[derive(Debug)]
 pub(crate) struct Nemesis {
     rng: Rng,

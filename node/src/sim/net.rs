@@ -436,7 +436,7 @@ impl World {
 
     /// Carries a request to another node, and the answer back.
     async fn carry(self: Arc<Self>, from: u64, to: u64, request: Bytes, answer: oneshot::Sender<Bytes>) {
-        // Whoever waits for what was lost learns of it by the connection's end, or only by its own patience.
+        // Whoever waits for what was lost learns of it by the connection's end, or only by its own timeout.
         let lost = async |answer: oneshot::Sender<Bytes>| {
             let wait =
                 self.rng(|rng| if rng.chance(500) { rng.millis(10, 500) } else { Duration::from_secs(60) });

@@ -1,6 +1,6 @@
 //! A small Raft, sans-io: terms, votes, a log of which the end may be unsynced, leaders that are deposed without
 //! knowing it. It exists to hand the product every order of events that Raft allows, and more often than the real one
-//! would: it has no pre-vote, and its elections are as impatient as the seed wants them. The real one has tests of its own.
+//! would: it has no pre-vote, and its elections are as frequent as the seed chooses. The real one has tests of its own.
 
 use quire_raft::rng::Rng;
 use quire_raft::{LogPosition, Payload, Peer, RaftStatus, ServerState};

@@ -1,4 +1,4 @@
-//! Random numbers that come from the system: of a process that runs one seed, they are always the same sequence. What is random
+//! Deterministic system randomness: a process that runs one seed always gets the same sequence. What is random
 //! in the standard library (the order of a `HashMap`) and in tokio (the order in which those who wait for a `watch`
 //! are woken) follows from them.
 

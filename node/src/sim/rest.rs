@@ -1,4 +1,4 @@
-//! Tells whether the nodes have come to rest, and how things stand if they don't.
+//! Detects whether the nodes have settled, and describes their state if not.
 
 use super::world::{World, note};
 use super::{MAIN, Visit};

@@ -118,7 +118,7 @@ impl World {
         };
         let path = self.database_path(id, MAIN);
         let is_its = |file: &Path| file.to_string_lossy().starts_with(&*path.to_string_lossy());
-        // Files as a power cut has left them can't be told from damaged ones without the record of that boot.
+        // Files as a power cut has left them can't be distinguished from corrupt ones without the record of that boot.
         let is_torn =
             backup.files.iter().any(|(path, bytes, _)| path.ends_with(".boot") && bytes.starts_with(b"cut"));
         if is_torn || !backup.files.iter().any(|file| file.0 == path) {

@@ -36,7 +36,7 @@ fn names(of: &[impl std::fmt::Debug]) -> String {
     of.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(",")
 }
 
-/// What the process of a seed says of it.
+/// The result that a seed's process reports.
 #[derive(Clone, Debug, Default)]
 struct SeedResult {
     failure: Option<String>,
@@ -50,7 +50,7 @@ struct SeedResult {
     text: String,
 }
 
-/// Runs a seed in a process of its own, with these accidents at most; `verbose` for all that happens.
+/// Runs a seed in a process of its own, with these faults at most; `verbose` for all that happens.
 fn run_seed(seed: u64, steps: Option<u64>, verbose: bool) -> SeedResult {
     run_seed_with(seed, steps, (&[], &[]), verbose)
 }
@@ -89,11 +89,11 @@ fn run_seed_with(seed: u64, steps: Option<u64>, (broken, faults): (&[Rule], &[Fa
     SeedResult { failure, steps, committed, millis, fingerprint, visits, combinations, text }
 }
 
-/// Says what became of a failed seed, with the smallest number of accidents that still shows a failure.
+/// Reports a failed seed, with the smallest number of faults that still shows a failure.
 fn explain(seed: u64, faults: &[Fault]) -> String {
     let result = run_seed_with(seed, None, (&[], faults), true);
     let (mut low, mut high, mut worst) = (0, result.steps, result);
-    // Fewer accidents are the first of the same, so that the search may halve.
+    // A shorter run has a prefix of the same faults, so binary search works.
     while low < high {
         let middle = (low + high) / 2;
         let again = run_seed_with(seed, Some(middle), (&[], faults), true);
@@ -145,7 +145,7 @@ fn replay(seed: u64) {
 }
 
 /// Runs seeds until one fails; in the suite a few, which are always the same. `SEED=n` replays one and prints what happens,
-/// with `STEPS=m` only its first accidents; `SIM_SECONDS=s` goes on for so long, `QUIRE_SIM=long` for ten minutes, from
+/// with `STEPS=m` only its first faults; `SIM_SECONDS=s` goes on for so long, `QUIRE_SIM=long` for ten minutes, from
 /// `SIM_FROM=n` on, with `SIM_GO_ON=1` also after failures. `SIM_AT_END=1` checks copies only at the end of a seed.
 #[test]
 fn seeds() {

@@ -97,7 +97,7 @@ pub(crate) fn next<T>(from: &mut mpsc::Receiver<T>) -> Option<T> {
     }
 }
 
-/// Sends to a task, once there is room.
+/// Sends to a task, once the channel has capacity.
 pub(crate) fn send<T>(to: &mpsc::Sender<T>, message: T) -> bool {
     loop {
         match to.try_reserve() {

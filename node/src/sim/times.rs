@@ -1,4 +1,4 @@
-//! The times of files. A node tells by them whether another program has changed a database. The kernel's times advance in
+//! The times of files. A node uses them to detect whether another program has changed a database. The kernel's times advance in
 //! steps of some real milliseconds, in which many virtual seconds pass, so a seed wouldn't repeat with them. Here each change
 //! gets a time of its own.
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// As that of the real streams.
+/// The same as for real streams.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Frames under way.
 const WINDOW: usize = 4;

@@ -1,8 +1,8 @@
 //! The clients: apps that use the VFS, each on one node, and HTTP clients, which go to any. Every client does one
-//! thing at a time, and says of each what came of it.
+//! thing at a time, and records the outcome of each.
 //!
 //! A client waits for [`HANG_TIMEOUT`]: more than all deadlines of the product and all that a fault may add to them on a slow
-//! machine. What takes longer hangs.
+//! machine. An operation that takes longer counts as hung.
 
 use super::history::{Outcome, Record, Rows};
 use super::run::Shared;
@@ -19,7 +19,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
-/// What takes longer hangs.
+/// An operation that takes longer counts as hung.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(90);
 /// An app's busy timeout.
 const BUSY_S: u64 = 4;

@@ -1,4 +1,4 @@
-//! What was done and what came of it: one record for each operation, with the times between which it took effect
+//! The history of a run: one record for each operation, with the times between which it took effect
 //! if it did, and a verdict that is definite or unknown.
 
 use super::work::Op;

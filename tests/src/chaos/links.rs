@@ -22,7 +22,7 @@ pub struct Link {
     pub jitter: Duration,
 }
 
-/// How much later a packet comes that others overtake.
+/// The extra delay of a reordered packet.
 const REORDER_DELAY: Duration = Duration::from_millis(15);
 
 /// All directions that aren't perfect.

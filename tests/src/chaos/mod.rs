@@ -3,9 +3,9 @@
 //! One seed gives the schedule of faults ([`plan`]) and what each client does ([`work`]). The nodes ([`nodes`]) live in
 //! a network of our own ([`net`], [`links`]), on disks and by clocks that obey a preloaded library ([`disk`]). The
 //! clients ([`clients`], [`web`]) use the VFS and HTTP together and record what they did ([`history`]); the nemesis
-//! ([`nemesis`]) does the harm; [`run`] ends with all healed, and has the history checked ([`check`]).
+//! ([`nemesis`]) injects the faults; [`run`] ends with all healed, and has the history checked ([`check`]).
 //!
-//! The nemesis also harms a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
+//! The nemesis also corrupts a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
 //!
 //! [`archive`] restores states of the past in the end, from a [`store`] that failed at times. [`feed`] has copied a database from its changes.
 //!

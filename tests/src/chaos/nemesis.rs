@@ -1,4 +1,4 @@
-//! Brings the faults of a [`Step`] about, and heals them.
+//! Injects the faults of a [`Step`], and heals them.
 
 use super::clients::Process;
 use super::files::{self, OfflineChange};
@@ -16,9 +16,9 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long a node may end by a disk's fault, unless the fault goes sooner.
+/// How long a node may exit because of a disk fault, unless the fault is healed sooner.
 const DISK_FAULT_EXIT_WINDOW: Duration = Duration::from_secs(120);
-/// After a disk's fault has gone, its node may still end by what it met.
+/// How long a node may still exit after its disk fault is healed.
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -49,7 +49,7 @@ enum Begun {
     },
 }
 
-/// Who does the harm.
+/// Injects faults.
 #[derive(Debug)]
 pub struct Nemesis<'a> {
     shared: &'a Shared,
@@ -64,7 +64,7 @@ pub struct Nemesis<'a> {
 }
 
 impl<'a> Nemesis<'a> {
-    /// One who harms these nodes, these apps, and the archive's store.
+    /// A nemesis for these nodes, these apps, and the archive's store.
     pub fn new(shared: &'a Shared, nodes: Nodes, apps: Vec<Process>, store: &'a Store) -> Nemesis<'a> {
         Nemesis { shared, nodes, apps, store, tally: Tally::default(), large_commits: 0 }
     }

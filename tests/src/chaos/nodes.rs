@@ -402,7 +402,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Proves that these databases are sound and the same on all nodes, once they have healed. No app may write.
+    /// Proves that these databases are intact and identical on all nodes, once they have healed. No app may write.
     pub fn prove(&mut self, databases: &[&str]) -> anyhow::Result<()> {
         self.until("all nodes to be ready", |nodes| nodes.cluster.nodes.iter().all(LocalNode::is_ready))?;
         self.scrub()?;

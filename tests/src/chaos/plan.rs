@@ -1,5 +1,5 @@
 //! The schedule of a run: which faults, when, for how long, together with which others. It comes from the seed and
-//! nothing else; who leads at that moment is the cluster's affair.
+//! nothing else; the cluster decides who leads at that time.
 
 use super::idle::IDLE;
 use super::work::MAIN;

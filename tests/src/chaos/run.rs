@@ -1,4 +1,4 @@
-//! A run: a cluster, its clients, faults for so long, and then the proof.
+//! A run: starts a cluster and its clients, injects faults for a given time, then checks the result.
 
 use super::archive::{self, COUNTED};
 use super::check::{self, Last};

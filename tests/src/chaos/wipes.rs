@@ -4,7 +4,7 @@
 //! Commits may be lost here, so the clients' record is a [`ledger`], and the promises are those of the archive:
 //!
 //! - A restored cluster has all commits before any `complete_until` that a node has reported.
-//! - No node reports a sound archive while that lacks an old commit.
+//! - No node reports a healthy archive while that lacks an old commit.
 //! - A restore by entry or time is right, or refused. It isn't refused for a moment before `complete_until`.
 
 pub mod ledger;

@@ -1,4 +1,4 @@
-//! What the clients do: operations, chosen by chance, and the SQL that each is. The same SQL goes over the VFS and
+//! What the clients do: operations, chosen at random, and the SQL that each is. The same SQL goes over the VFS and
 //! over HTTP, to the same databases.
 //!
 //! | operation | database | must hold |

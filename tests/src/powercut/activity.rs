@@ -1,4 +1,4 @@
-//! What goes on beside the writes when the power goes, and the moment at which it does.
+//! Cluster activity that runs concurrently with the writes, and the timing of the power cut.
 
 use super::load::Load;
 use super::loss::DataLoss;
@@ -9,10 +9,10 @@ use quire_node::cli::local::LocalNode;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// How long the power stays on at most, once the fuse burns.
+/// How long the power stays on at most once the cut is armed.
 const POWER_CUT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What goes on beside the writes.
+/// An activity that runs concurrently with the writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Activity {
     Nothing,

@@ -244,7 +244,7 @@ impl Recording {
         Some(Recording::new(self.base.clone(), self.ops[..=number].to_vec(), self.journal.clone()))
     }
 
-    /// What is there after the cut, by luck.
+    /// What is there after the cut, with this loss.
     pub fn image(&self, loss: &mut DataLoss) -> anyhow::Result<Tree> {
         let first_lost = loss.first_lost(self.floor, self.ops.len());
         let mut tree = Tree::default();

@@ -1,4 +1,4 @@
-//! What the cluster is busy with when the power goes, and what its clients were told.
+//! The workload during a power cut, and the outcomes that its clients received.
 //!
 //! Apps with the extension and clients over HTTP write numbered transactions into two databases: `main`, with large ones
 //! in between, is checkpointed all the time, `side` hardly ever. Each transaction adds a row, counts it in another table, and

@@ -1,9 +1,9 @@
-//! What becomes of what wasn't synced: chosen by a seed. Some images lose all of it or keep all of it, in others each file
-//! or each page has its own luck, or a moment splits what is there from what isn't; faults differ in what they need.
+//! Which unsynced data a power cut loses, chosen by a seed. Some images lose all of it or keep all of it, in others each file
+//! or each page is decided separately, or everything after one operation is lost; faults differ in what they need.
 
 use quire_raft::rng::Rng;
 
-/// How a whole image is.
+/// The loss policy of an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Data {
     Kept,
@@ -18,21 +18,21 @@ enum Data {
 /// What is there of a page.
 #[derive(Clone, Copy, Debug)]
 pub struct Fate {
-    /// So many writes to it came with the last whole write-back.
+    /// How many writes the last complete write-back included.
     pub whole: usize,
-    /// So many came with a later one, of which only some sectors are there.
+    /// How many a later, torn write-back included.
     torn: usize,
     sectors: u8,
 }
 
 impl Fate {
-    /// Whether a sector has the so many-th write, counted from 1.
+    /// Whether a sector has this write, counted from 1.
     pub fn has(&self, version: usize, sector: usize) -> bool {
         version <= if self.sectors >> sector & 1 == 1 { self.torn } else { self.whole }
     }
 }
 
-/// Decides for one image.
+/// Decides what one disk image loses.
 #[derive(Debug)]
 pub struct DataLoss {
     rng: Rng,
@@ -52,7 +52,7 @@ impl DataLoss {
         DataLoss { data: Data::Lost, ..DataLoss::none() }
     }
 
-    /// What a seed says.
+    /// A random loss.
     pub fn seeded(seed: u64) -> DataLoss {
         let mut rng = Rng::new(seed);
         let data = match rng.below(8) {

@@ -1,7 +1,7 @@
 //! Cuts: a cluster at work, the power gone, and what must hold once it is back.
 //!
 //! A *moment* is recorded on all machines at once. Each *cut* then says which of them lost power (one, a majority, all) and
-//! with what luck; on the others only the processes were killed. The nodes are started on the files that this gives, and must
+//! what each loses; on the others only the processes were killed. The nodes are started on the files that this gives, and must
 //! come to the same state without a write: every acknowledged transaction on every node, no refused one, and `quire verify
 //! --files --scrub` finds nothing. The next cut of the moment begins where it did; after the last one the cluster works on.
 //! In some rounds one machine loses power, and comes back, while the others go on.
@@ -254,7 +254,7 @@ impl World {
         self.cluster.start_node(id)
     }
 
-    /// Somebody looks into the databases before the node runs. SQLite copies what is left of the WALs into the files, which may
+    /// Opens the databases with stock SQLite before the node starts. SQLite copies what is left of the WALs into the files, which may
     /// be lost as well.
     fn open_with_stock_sqlite(&mut self, id: u64) -> anyhow::Result<()> {
         *self.report.moments.entry("somebody looks first").or_default() += 1;
@@ -311,7 +311,7 @@ impl World {
         Ok(())
     }
 
-    /// Which machines lose power, and the luck of each.
+    /// Which machines lose power, and what each loses.
     fn losers(&self, rng: &mut Rng, ids: &[u64]) -> (&'static str, BTreeSet<u64>) {
         let mut ids = ids.to_vec();
         rng.shuffle(&mut ids);
@@ -523,7 +523,7 @@ fn check_feed(node: &LocalNode, database: &str, found: &BTreeSet<u64>) -> anyhow
     let last = node.database_status(database)["index"].as_u64().context("no index")?;
     let mut lines = match Lines::open(&node.http, &format!("db={database}&from=0&tables=log"), &[])? {
         Ok(lines) => lines,
-        // It has begun anew, as the node had missed something.
+        // It has restarted, as the node had missed something.
         Err((410 | 503, _)) => return Ok(()),
         Err((status, why)) => bail!("{status}: {why}"),
     };

@@ -221,7 +221,7 @@ fn an_archive_that_is_away_when_the_nodes_start_is_waited_for() {
     archived.test.stop(1);
     assert_eq!(archived.restored(), 15);
 
-    // One that doesn't come back is begun anew.
+    // One that doesn't come back is started again.
     std::fs::remove_dir_all(&folder).unwrap();
     archived.test.start_node(1);
     assert!(!folder.exists());

@@ -42,7 +42,7 @@ fn of_file(path: &Path) -> String {
     contents(&connection)
 }
 
-/// A hash of a sound file's schema and rows, for files whose script would be large.
+/// A hash of a valid file's schema and rows, for files whose script would be large.
 fn hash_of(path: &Path) -> Vec<String> {
     assert_eq!(rows(path, "PRAGMA integrity_check"), ["ok"], "{}", path.display());
     [rows(path, ".sha3sum --schema"), rows(path, "PRAGMA user_version")].concat()

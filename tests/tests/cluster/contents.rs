@@ -285,7 +285,7 @@ fn logs_are_checkpointed_under_many_small_commits() {
     const MOST: u32 = 10 * COMMITS;
     let test = &TestCluster::start(3, &["--checkpoint-mib", "1", "--log-segment-mib", "1"]);
     let leader = test.leader();
-    // The header counts how often SQLite has started the log anew, which it does when all of it was checkpointed.
+    // The header counts how often SQLite has restarted the log, which it does when all of it was checkpointed.
     let restarts = |name: &str, node: u64| {
         let wal = std::fs::read(format!("{}-wal", test.node(node).database(name).display())).unwrap();
         let restarts = wal.get(12..16).map(|bytes| u32::from_be_bytes(bytes.try_into().unwrap()));

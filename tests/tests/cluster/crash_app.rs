@@ -94,7 +94,7 @@ fn paused(fixture: &Fixture, watcher: &mut App) {
     let held = fixture.number();
     app.ask(&format!("hold {held}"), &["held"]);
     app.signal(Signal::SIGSTOP);
-    // Others wait in vain for this database, and for this one only.
+    // Others time out on this database, and for this one only.
     let mut hasty = fixture.app_with(fixture.leader(), &[], 1);
     let verdict = fixture.write(&mut hasty);
     assert!(verdict.starts_with("busy "), "{verdict}");

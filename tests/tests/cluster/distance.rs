@@ -15,7 +15,7 @@ use quire_tests::{MAX_DEFAULT_TIMEOUT, http, is_long, default_timeout, retry, st
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
-/// Of a packet between two nodes; a round trip takes twice that.
+/// The delay of a packet between two nodes; a round trip takes twice that.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(150);
 
 fn term(fixture: &Fixture) -> u64 {

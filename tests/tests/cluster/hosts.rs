@@ -142,7 +142,7 @@ fn interactive_transactions_and_writers_that_are_refused() {
             let refused = stock(&file, sql).unwrap_err();
             assert!(refused.contains("database is locked"), "node {node}: {sql}: {refused}");
         }
-        // It checkpoints nothing either, and does no harm by trying.
+        // It checkpoints nothing either, and trying changes nothing.
         assert!(stock(&file, "PRAGMA wal_checkpoint(TRUNCATE)").unwrap().starts_with("1|"), "node {node}");
         assert!(stock(&file, "PRAGMA journal_mode = DELETE").is_err(), "node {node}");
     }

@@ -1,4 +1,4 @@
-//! SQLite's own judges: `speedtest1`, whose results are hashed, and `mptester`, many processes on one database, some of
+//! SQLite's own test programs: `speedtest1`, whose results are hashed, and `mptester`, many processes on one database, some of
 //! which die. On plain files, through the VFS, and under `quire run` without the extension, they must come to the same. The
 //! long form: `QUIRE_JUDGES=long cargo test -p quire-tests --test cluster judges`.
 //!
@@ -21,7 +21,7 @@ struct TestPrograms {
     scripts: PathBuf,
 }
 
-/// Where a judge finds its databases.
+/// Where a test program finds its databases.
 enum Place {
     Plain(PathBuf),
     /// Those of a node, by the extension.
@@ -30,12 +30,12 @@ enum Place {
     Supervised(PathBuf),
 }
 
-/// Where this directory's own part of the judges is.
+/// This repository's files for SQLite's test programs.
 pub(crate) fn here() -> PathBuf {
     quire_tests::package_file("judges")
 }
 
-/// Where the judges are built.
+/// Where the test programs are built.
 pub(crate) fn place() -> PathBuf {
     programs().extension.parent().and_then(Path::parent).unwrap().join("judges")
 }
@@ -97,19 +97,19 @@ fn with_long_timeouts(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
     Ok(patched)
 }
 
-/// Runs a judge on a database; what it printed.
-fn run(judge: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
+/// Runs a test program on a database and returns its output.
+fn run(executable: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
     let (mut command, database) = match place {
         Place::Plain(directory) => {
-            (Command::new(judge), directory.join(format!("{name}.db")).display().to_string())
+            (Command::new(executable), directory.join(format!("{name}.db")).display().to_string())
         }
-        Place::Extension(directory) => (Command::new(judge), uri(&directory.join(format!("{name}.db")))),
+        Place::Extension(directory) => (Command::new(executable), uri(&directory.join(format!("{name}.db")))),
         Place::Supervised(directory) => {
             let mut command = Command::new(&programs().quire);
             command.env("XDG_CACHE_HOME", self::place());
             command.args(["run", "--data-dir"]).arg(directory.parent().unwrap());
             // It would load the extension.
-            command.args(["--", "env", "-u", "QUIRE_EXTENSION"]).arg(judge);
+            command.args(["--", "env", "-u", "QUIRE_EXTENSION"]).arg(executable);
             (command, format!("file:{}", directory.join(format!("{name}-supervised.db")).display()))
         }
     };
@@ -124,7 +124,7 @@ fn run(judge: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
     printed
 }
 
-/// The line of what a judge printed that tells the result.
+/// The line of a test program's output that has the result.
 fn verdict(printed: &str, what: &str) -> String {
     let line = printed.lines().find(|line| line.contains(what));
     line.unwrap_or_else(|| panic!("no {what:?} in: {printed}")).to_owned()

@@ -50,7 +50,7 @@ fn nodes_in_no_cluster_are_no_hindrance_to_a_join() {
     test.wait("the lonely node", || test.node(3).answers());
     test.node_mut(2).set_flags(&["--join", &founder]);
     test.start_node(2);
-    // Asking the lonely one in vain took 65 s.
+    // A request to the isolated node timed out after 65 s.
     let votes = |c: &LocalCluster| c.node(2).unwrap().voters().is_some_and(|voters| voters == [1, 2]);
     test.cluster.wait("the node to be taken in", default_timeout() / 2, votes).unwrap();
 }

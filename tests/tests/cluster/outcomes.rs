@@ -21,7 +21,7 @@ use std::time::Instant;
 const APPS: u64 = 9;
 const VERDICTS: [&str; 4] = ["ack", "busy", "refused", "unknown"];
 
-/// What was told of a transaction of which the app got to know the id.
+/// The reported outcome of a transaction whose id the app learned.
 struct ReportedOutcome {
     id: String,
     verdict: String,

@@ -36,7 +36,7 @@ fn write(test: &TestCluster, n: u32) -> Host {
     write_without(test, n, 0)
 }
 
-/// As [`write`], while one node is stopped: it would be asked in vain.
+/// As [`write`], while one node is stopped: requests to it would time out.
 fn write_without(test: &TestCluster, n: u32, stopped: u64) -> Host {
     let others = || test.cluster.nodes.iter().filter(|node| node.id != stopped);
     let written = retry(|| {
@@ -234,7 +234,7 @@ fn pragmas(test: &TestCluster, hosts: &mut [Host]) {
         assert_eq!(here.0, expected);
         assert_eq!((&here.1, &here.2), (&found[0].1, &found[0].2), "one state has one checksum");
     }
-    // Hosts keep statements; each run is answered anew.
+    // Hosts keep statements; each run gets a fresh result.
     let before = one(&mut hosts[0], "PRAGMA quire_index");
     drop(write(test, 0));
     one(&mut hosts[0], "PRAGMA quire_barrier");

@@ -1,5 +1,5 @@
 //! Members that lack purged entries, files that were damaged or changed behind a node's back, nodes that die while
-//! they get a state from another one: in the end all hold the same, and nobody had to be there.
+//! they get a state from another one: in the end all hold the same, and no operator is needed.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -75,7 +75,7 @@ impl Reader {
             let mut reads = 0;
             while !stop_flag.load(Ordering::Relaxed) {
                 let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
-                // A file that is being made anew, or is being completed, may refuse.
+                // A file that is being rebuilt, or is being completed, may refuse.
                 let Ok(connection) = Connection::open_with_flags(&path, flags) else { continue };
                 let sql = "SELECT (SELECT n FROM total), (SELECT count(*) FROM t)";
                 let row =
@@ -334,7 +334,7 @@ fn damaged_pages_are_found_and_fetched() {
         let before = installs(&test, node);
         rot(&test.node(node).database(NAME), page);
         let report = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
-        // A running node looks at its files every two seconds: it may have mended it by now.
+        // A running node checks its files every two seconds: it may have repaired it by now.
         let is_named = report.faults.iter().any(|f| f.contains(&format!("node {node}: page {page} ")));
         let was_found = || last_fence(&test, node).contains(&format!("page {page} is not what it was"));
         assert!(is_named || was_found(), "{report:#?}");

@@ -207,7 +207,7 @@ fn an_archive_in_s3_is_as_one_in_a_directory() {
     assert!(!done && printed.contains("SignatureDoesNotMatch"), "{printed}");
 }
 
-/// Each part is repeated alone, and an upload that the store has forgotten begins anew.
+/// Each part is repeated alone, and an upload that the store has forgotten starts over.
 #[test]
 fn a_large_file_gets_through_to_a_store_that_fails() {
     let faults = json!({ "refuse": 4, "drop": 5, "cut": 6, "silence": 17, "deaf": 5, "forget": 3 });

@@ -46,7 +46,7 @@ const FILES: &str = "
     walpersist walshared walslow walvfs writecrash incrvacuum_ioerr savepoint6 savepointfault vacuum3";
 /// What is run in the short form, on a node alone.
 const SHORT: &str = "savepoint savepoint2 vacuum incrvacuum wal2 wal6 wal8 walmode";
-/// A run that says nothing for so long hangs.
+/// A run without output for this long counts as hung.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A run is cut short after this, or `QUIRE_FIXTURE_SECONDS`; some files have thousands of cases, each on a database of
 /// its own.

@@ -288,7 +288,7 @@ for_each_release!(
 fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs) {
     let mut fixture =
         start_released(released, &[QUICK_ELECTIONS, "--commit-timeout-ms 5000 --checkpoint-mib 1"]);
-    // Apps are upgraded when they are started anew, before their node or after it.
+    // Apps are upgraded when they are restarted, before their node or after it.
     let mut apps: Vec<App> = (1..=3)
         .flat_map(|node| [(node, &released.extension), (node, &programs().extension)])
         .map(|(node, extension)| fixture.app_by(extension, node))

@@ -1,5 +1,5 @@
 //! Every SQLite that apps may bring writes through the extension what it writes to a plain file: random transactions that
-//! spill, go back to savepoints and are rolled back, databases that grow and shrink, logs that start anew. `SEED` replays
+//! spill, go back to savepoints and are rolled back, databases that grow and shrink, logs that restart. `SEED` replays
 //! the statements.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
@@ -160,7 +160,7 @@ fn open(sqlite: &Sqlite, load: Load, database: &str) -> Host {
     host
 }
 
-/// How often SQLite has started the log anew, which its header counts.
+/// How often SQLite has restarted the log, which its header counts.
 fn restarts(database: &Path) -> u32 {
     let wal = std::fs::read(format!("{}-wal", database.display())).unwrap();
     wal.get(12..16).map_or(0, |bytes| u32::from_be_bytes(bytes.try_into().unwrap()))

@@ -1,5 +1,5 @@
-//! Many databases of which one is wounded, several nodes that are wounded at once, pages that rot, a node that was away
-//! for long: only what is wounded stands still, only what differs is sent, and nobody had to be there.
+//! Many databases of which one is corrupt, several nodes that are corrupt at once, pages that rot, a node that was away
+//! for long: only the corrupt database stops, only what differs is sent, and no operator is needed.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -79,12 +79,12 @@ fn wait_repaired(test: &TestCluster, node: u64, name: &str) {
     test.wait(&format!("the repair of {name} on node {node}"), healed);
 }
 
-/// One page of one database is wounded on one node: the others go on committing there and everywhere.
+/// One page of one database is corrupt on one node: the others go on committing there and everywhere.
 fn one_of_many(test: &TestCluster) {
     let count = if is_long("QUIRE_STORAGE") { 100 } else { 12 };
     let (_, [node, _]) = others(test);
-    let connection_to_corrupt = create(test, "wounded", 1000);
-    drop(connection_to_corrupt);
+    let victim = create(test, "wounded", 1000);
+    drop(victim);
     let others: Vec<_> = (1..count).map(|n| create(test, &format!("sound-{n}"), 3)).collect();
     test.assert_identical("wounded", QUERIES);
     let pages = test.node(node).database_status("wounded")["pages"].as_u64().unwrap();
@@ -165,7 +165,7 @@ fn several_nodes(test: &TestCluster) {
     assert!(sound.identical, "{sound:#?}");
 }
 
-/// A node that dies in the middle of a scrub doesn't begin anew, and finds what has rotted by itself.
+/// A node that dies in the middle of a scrub doesn't start over, and finds what has rotted by itself.
 fn scrub_goes_on(test: &mut TestCluster) {
     let (_, [node, _]) = others(test);
     let cold = create(test, "cold", 1);

@@ -420,7 +420,7 @@ pub(super) fn codes(fixture: &Fixture) {
     }
 }
 
-/// `text/plain`, the order of keys, who served, and a queue that waits in vain.
+/// `text/plain`, the order of keys, who served, and a queue that times out.
 pub(super) fn texts(fixture: &Fixture) {
     let plain = |at: &str, path: &str, sql: &str| {
         let answer = request(at, "POST", path, &["Content-Type: text/plain"], sql.as_bytes()).unwrap();

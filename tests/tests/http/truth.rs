@@ -119,7 +119,7 @@ impl Shape {
     }
 }
 
-/// What the answer to a statement says.
+/// The outcome that a response reports for a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reported {
     Done,

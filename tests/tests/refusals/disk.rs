@@ -1,5 +1,5 @@
 //! A full disk under the leader, which then isn't the leader any more, under a follower, and under a node that gets a
-//! state: writes are refused clearly there and go on elsewhere, reads go on; with room again, all is as before.
+//! state: writes are refused clearly there and go on elsewhere, reads go on; with free space again, all is as before.
 
 use quire_node::cli::local::LocalNode;
 use quire_tests::admin::quire;
@@ -64,7 +64,7 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     host.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, b)").unwrap();
     host.sql("PRAGMA busy_timeout = 500").unwrap();
     let mut reader = Host::open(Program::Cli, &path);
-    // The database grows, so that neither a checkpoint nor a purge of the log makes room for long.
+    // The database grows, so that neither a checkpoint nor a purge of the log frees space for long.
     let write = |host: &mut Host, n: u32| {
         host.sql(&format!("INSERT OR REPLACE INTO t VALUES ({n}, randomblob(60000))")).map(drop)
     };
@@ -99,7 +99,7 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
         answer.status == 503 && answer.body.contains("[-]disk ")
     };
     test.wait("the node to say that its disk is full", is_full);
-    // A backup would replace the sound copies of the others.
+    // A backup would replace the intact replicas of the others.
     let ready = get(&test.node(1).http, "/readyz").body;
     assert!(!ready.contains("quire restore"), "{ready}");
     for node in 1..=3 {
@@ -231,7 +231,7 @@ fn a_full_disk_of_the_databases_alone_is_told() {
     assert!(refused.status == 503 && refused.body.contains("disk is full"), "{refused:?}");
 }
 
-/// What was received on a disk that is too small is kept; the rest comes once there is room, and meanwhile the source
+/// What was received on a disk that is too small is kept; the rest comes once there is space, and meanwhile the source
 /// goes on committing.
 #[test]
 fn a_transfer_waits_for_room() {

@@ -1,4 +1,4 @@
-//! An app whose node is none, is of another version, or is not for this user: a clear line, and no harm.
+//! An app whose socket isn't a node's, or whose node has another version or user: a clear error, and nothing changes.
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, skip, uri};

@@ -1,4 +1,4 @@
-//! What Quire refuses, how it says so, and that nobody else is harmed: hosts without a node that answers,
+//! What Quire refuses, how it says so, and that nobody else is affected: hosts without a node that answers,
 //! apps that break the gate's protocol, pragmas that would end replication, directories that belong to
 //! somebody else, damaged files, a full disk.
 

@@ -402,7 +402,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
     }
 }
 
-/// The checkpoint at the stop stamped the file as sound, so the next start didn't read it.
+/// The checkpoint at the stop stamped the file as valid, so the next start didn't read it.
 #[test]
 fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
     if !Program::Cli.is_here() {

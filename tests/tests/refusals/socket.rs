@@ -352,7 +352,7 @@ fn parts_that_make_no_transaction_are_refused() {
     taken(&mut raw, &part(0, 3, token), 0);
     drop(raw);
 
-    // What is no part, or more than one.
+    // Not a valid part, or more than one.
     for what in ["a whole transaction as a part", "a part as a commit", "too long a part", "a part too early"]
     {
         let mut raw = Raw::greeted(directory);

@@ -103,7 +103,7 @@ fn whoever_writes_past_the_gate_is_found_out() {
     heals(&test, node, "app", "is not what it was at entry", forgeries.len() + 1);
     goes_on(&mut reader);
 
-    // The file: touched, which is no harm, and changed. (The verification before has brought it up to date.)
+    // The file: touched, which is harmless, and changed. (The verification before has brought it up to date.)
     test.assert_identical("app", &[]);
     let file = File::options().read(true).write(true).open(&path).unwrap();
     file.set_modified(std::time::SystemTime::now()).unwrap();

@@ -511,7 +511,7 @@ pub(crate) fn quire(test: &TestCluster, args: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// With damage on all nodes a backup is the way out, and was refused because of the damage.
+/// With damage on all nodes a backup is the remedy, and was refused because of the damage.
 #[test]
 fn a_backup_replaces_what_is_damaged_on_all_nodes() {
     for nodes in [1, 3] {

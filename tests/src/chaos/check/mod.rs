@@ -1,4 +1,4 @@
-//! Whether a history is what the databases promise.
+//! Checks a history against the guarantees of the databases.
 //!
 //! | what | how |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Judges what an app that runs on one node at a time has written. Each of its runs reads the last number, and counts on in
+//! Checks what an app that runs on one node at a time has written. Each of its runs reads the last number, and counts on in
 //! memory. So two that write at the same time, one that writes after the next has begun, and one that began without all that
 //! was written before show in the database alone.
 

@@ -1,4 +1,4 @@
-//! The machines of a run: on each a node, `quire run --single` and, on one of them, the app. Brings their faults about, and
+//! The machines of a run: on each a node, `quire run --single` and, on one of them, the app. Injects their faults, and
 //! heals them.
 
 use super::super::links::Link;

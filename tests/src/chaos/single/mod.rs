@@ -26,7 +26,7 @@ const TABLE: &str = "CREATE TABLE history(id INTEGER PRIMARY KEY, run TEXT, n IN
 /// So many of the longest outages are named.
 const SLOWEST: usize = 5;
 
-/// Faults, and when they were.
+/// The faults of one step, with their start and end times.
 #[derive(Clone, Debug)]
 struct Injection {
     step: Step,

@@ -1,5 +1,5 @@
 //! The schedule of faults for an app that runs on one node at a time. It comes from the seed and nothing else; where the app
-//! runs at that moment is the cluster's affair.
+//! runs at that time is up to the cluster.
 
 use super::super::plan::{self, Bag};
 use quire_raft::rng::Rng;

@@ -1,4 +1,4 @@
-//! What people do with past states when something went wrong: look, save, put back a table, or begin anew elsewhere.
+//! What people do with past states when something went wrong: query, save, restore a table, or start over elsewhere.
 
 use super::{of_file, text};
 use quire_node::beside;

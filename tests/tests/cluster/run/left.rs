@@ -31,7 +31,7 @@ fn the_node_stays_for_a_server_in_the_background() {
     let hint =
         || std::fs::read_to_string(&command.errors).unwrap().contains("in the background. The node stays");
     wait("the command to say what it waits for", hint).unwrap();
-    // Many servers read their settings anew then.
+    // Many servers reload their settings then.
     command.signal(Signal::SIGHUP);
     File::create(place.join("go")).unwrap();
     let (code, errors) = command.end();
