@@ -75,7 +75,7 @@ impl World {
             let _ = context.fed.set(FeedWatermark::new(vec!["*".into()]));
         }
         let context = Arc::new(context);
-        self.check_files(&dir.join("db"));
+        self.inspect_files(&dir.join("db"));
         let text = |error: &dyn std::fmt::Display| error.to_string();
         let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), KEEP).map_err(|e| text(&e))?);
         let machine = Machine::open(dir, registry.clone(), context.clone()).map_err(|e| text(&e))?;
@@ -151,7 +151,7 @@ impl World {
     }
 
     /// What a node is about to find.
-    fn check_files(&self, dir: &Path) {
+    fn inspect_files(&self, dir: &Path) {
         let entries =
             std::fs::read_dir(dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
         for path in entries.filter(|path| path.extension().is_some_and(|it| it == "db")) {
@@ -230,7 +230,7 @@ impl World {
         }
     }
 
-    /// Work of a node has come to wait, or to its end: if its machine has lost power meanwhile, nothing else happens there.
+    /// Called when a node's work blocks or ends: crashes the node if its machine has lost power meanwhile.
     pub(super) fn poll_power(&self) {
         let Some(id) = disk::is_cut() else { return };
         if let Some(gone) = self.fall(id, true) {
