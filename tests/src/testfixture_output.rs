@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn cases_that_differ_or_did_not_run_are_told() {
+    fn cases_that_differ_or_did_not_run_are_reported() {
         let plain = outcomes(SAID, "/tmp/x");
         let quire = outcomes("wal-1.1... Ok\nwal-1.2... Ok\nwal-1.4... Ok\n", "/tmp/x");
         let cases = |is_cut| -> Vec<String> {

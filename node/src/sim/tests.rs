@@ -244,7 +244,7 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
 
 /// All nodes end after the last commit. Until they have a leader again, they lack it alike: such a run isn't at its end.
 #[test]
-fn nodes_without_a_leader_are_not_judged() {
+fn nodes_without_a_leader_are_not_checked() {
     passes_by(16, &[Fault::Checkpoint], Visit::LackingAlike);
 }
 

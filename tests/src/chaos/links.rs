@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_lost_doubled_and_late_as_often_as_was_said() {
+    fn packets_are_lost_duplicated_and_delayed_at_the_configured_rates() {
         let lossy = arrivals(Link { loss: 200, ..Link::default() });
         let lost = lossy.iter().filter(|copies| copies.is_empty()).count();
         assert!((150..250).contains(&lost), "{lost}");

@@ -101,7 +101,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn answers_are_judged_as_documented() {
+    fn responses_are_classified_as_documented() {
         let done = r#"{"results":[{"values":[[1]]},{}]}"#;
         assert_eq!(classify(200, done), Outcome::Done(vec![vec![vec![json!(1)]], vec![]]));
         let garbage = r#"{"results":[{"values":"x"}]}"#;

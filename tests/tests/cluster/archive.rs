@@ -420,7 +420,7 @@ fn an_archive_that_is_away_gets_what_it_missed() {
 
 /// Files that somebody removes, and a directory that is away for a moment, as an unmounted disk is.
 #[test]
-fn what_is_gone_from_an_archive_is_missed_and_archived_anew() {
+fn files_missing_from_an_archive_are_detected_and_archived_again() {
     let archived = Archived::start(&["--log-retain-mib", "1"]);
     let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)");

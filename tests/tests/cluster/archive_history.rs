@@ -173,7 +173,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
 
 /// The last archived state was returned as that of a later commit.
 #[test]
-fn moments_that_a_restore_may_have_lost_are_refused() {
+fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     let site = Site::new();
     let mut test = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
     write(&test, "main", 1);

@@ -159,7 +159,7 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
 }
 
 #[test]
-fn a_reader_that_reads_nothing_holds_up_nobody_and_is_told_what_is_gone() {
+fn a_stalled_reader_blocks_nobody_and_is_notified_of_the_gap() {
     let test = TestCluster::start(1, &["--changes main --changes-mib 1 --checkpoint-mib 1"]);
     let address = &test.node(1).http;
     let first = write(address, "CREATE TABLE t(a)");

@@ -131,7 +131,7 @@ fn verdict(printed: &str, what: &str) -> String {
 }
 
 #[test]
-fn they_judge_as_on_plain_files() {
+fn sqlite_test_programs_pass_as_on_plain_files() {
     let test_programs = match build() {
         Ok(test_programs) => test_programs,
         Err(why) => return skip(&format!("SQLite's judges: {why}")),

@@ -106,7 +106,7 @@ fn word_of(line: &str) -> Option<(&str, u64)> {
 }
 
 #[test]
-fn interrupted_commits_came_to_what_was_told() {
+fn interrupted_commits_have_their_reported_outcome() {
     if !have_app() {
         return;
     }

@@ -184,7 +184,7 @@ fn what_triggers_did_is_undone_with_a_part_and_with_all() {
 
 /// All kinds of tables, and whatever happens to them.
 #[test]
-fn whatever_was_changed_since_a_moment_can_be_undone() {
+fn changes_since_a_point_in_time_can_be_undone() {
     let undoing = Undoing::start();
     let mut rng = Rng::new(seed());
     undoing.write(&[

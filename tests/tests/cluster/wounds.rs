@@ -20,7 +20,7 @@ const FLAGS: &str = "--heartbeat-ms 200 --election-timeout-ms 2500 --log-segment
 const QUERIES: &[&str] = &["SELECT count(*), sum(id), sum(length(b)) FROM t"];
 
 #[test]
-fn only_what_is_wounded_stands_still() {
+fn only_the_corrupt_database_stops() {
     let mut test = TestCluster::start(3, &[FLAGS]);
     step("one of many databases", || one_of_many(&test));
     step("several nodes", || several_nodes(&test));

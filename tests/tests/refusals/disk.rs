@@ -135,7 +135,7 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
 /// Followers on full disks whose leader is gone: the log accepts no entries, and Raft's core for the log, to save a vote. That
 /// must not keep a node from stopping, and whoever asks the core meanwhile must get an answer.
 #[test]
-fn nodes_stop_while_a_vote_waits_for_room() {
+fn nodes_stop_while_a_vote_waits_for_disk_space() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -174,7 +174,7 @@ fn nodes_stop_while_a_vote_waits_for_room() {
 
 /// The databases are on a disk of their own, and only that is full.
 #[test]
-fn a_full_disk_of_the_databases_alone_is_told() {
+fn a_full_database_disk_is_reported() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -234,7 +234,7 @@ fn a_full_disk_of_the_databases_alone_is_told() {
 /// What was received on a disk that is too small is kept; the rest comes once there is space, and meanwhile the source
 /// goes on committing.
 #[test]
-fn a_transfer_waits_for_room() {
+fn a_transfer_waits_for_disk_space() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -52,7 +52,7 @@ fn welcome() -> Vec<u8> {
 }
 
 #[test]
-fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
+fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -108,7 +108,7 @@ fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
 }
 
 #[test]
-fn who_may_not_use_the_socket_is_told_so() {
+fn missing_permission_for_the_socket_is_reported() {
     if !Program::Cli.is_here() {
         return;
     }

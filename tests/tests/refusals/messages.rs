@@ -92,7 +92,7 @@ fn a_node_that_cannot_start_names_the_flag() {
 
 /// Three machines were three clusters, each healthy: whoever began one alone was told to join the others, and did nothing.
 #[test]
-fn a_node_with_a_cluster_of_its_own_is_not_told_to_join_another_in_vain() {
+fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     let other = TestCluster::start(1, &[]);
     let mut test = TestCluster::start(1, &[]);
     let (own, member) = (test.node(1).raft.clone(), other.node(1).raft.clone());
@@ -170,7 +170,7 @@ assert why() == "", why()
 
 /// A user who may not open a node's databases was told `lstat(…)`, or nothing.
 #[test]
-fn who_may_not_enter_the_directory_is_told_so() {
+fn missing_permission_for_the_directory_is_reported() {
     if !Program::Cli.is_here() || !nix::unistd::geteuid().is_root() {
         return;
     }

@@ -90,7 +90,7 @@ fn commit(token: u64) -> Vec<u8> {
 }
 
 #[test]
-fn whoever_breaks_the_protocol_harms_only_himself() {
+fn a_protocol_violation_affects_only_its_client() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -169,7 +169,7 @@ fn create_all(test: &TestCluster, cases: &[(String, &'static str, Touch)]) {
 
 /// Every file, every touch, on a leader and on a follower, while they run and while they don't.
 #[test]
-fn whatever_is_done_to_files_is_found_and_mended() {
+fn external_changes_to_files_are_detected_and_repaired() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -153,7 +153,7 @@ fn generate(rng: &mut Rng, count: u64) -> (Vec<Txn>, Lists) {
 }
 
 #[test]
-fn what_has_an_order_is_accepted_and_what_is_spoilt_is_rejected() {
+fn serializable_histories_are_accepted_and_corrupted_ones_rejected() {
     let mut rng = Rng::new(11);
     let mut corrupted = 0;
     for round in 0..300 {

@@ -49,7 +49,7 @@ fn an_app_finds_no_database_until_it_has_created_one() {
 /// A program that `quire run` hasn't started can't create the database. It can copy an ordinary file there, which
 /// the next start imports.
 #[test]
-fn a_database_that_was_created_without_the_extension_is_told_of_and_imported() {
+fn a_database_created_without_the_extension_is_reported_and_imported() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -73,7 +73,7 @@ fn a_database_that_was_created_without_the_extension_is_told_of_and_imported() {
 
 /// Apps restore their database by renaming a file to its path. What they wrote from then on was on one machine only.
 #[test]
-fn a_database_that_is_replaced_is_told_of_and_can_be_used() {
+fn a_replaced_database_is_reported_and_usable() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -655,7 +655,7 @@ fn a_file_that_is_copied_over_the_database_is_refused_with_the_way_out() {
 
 /// A kernel lets one program watch another's calls. Without that, the user learns how the program can load the extension.
 #[test]
-fn a_program_that_is_watched_already_is_told_of() {
+fn an_already_supervised_program_is_reported() {
     if !Program::Cli.is_here() {
         return;
     }

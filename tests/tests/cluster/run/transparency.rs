@@ -256,7 +256,7 @@ ctypes.CDLL(None).pthread_exit(0)
 
 /// It was told that its database doesn't exist.
 #[test]
-fn a_daemon_that_drops_root_is_told_why_it_finds_no_database() {
+fn a_daemon_that_drops_root_gets_an_error_that_explains_the_missing_database() {
     if !geteuid().is_root() {
         return quire_tests::hosts::skip("only root can switch users");
     }
