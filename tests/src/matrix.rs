@@ -2,8 +2,8 @@
 //!
 //! SQLite is compiled without optimisation where a host brings it as source: that takes a third of the time.
 
-use crate::hosts::Program;
 use crate::default_timeout;
+use crate::hosts::Program;
 use crate::toolchains::{self, Sort, need, npm, step};
 use std::collections::BTreeMap;
 use std::fs::File;

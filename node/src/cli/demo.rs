@@ -3,7 +3,7 @@
 
 use super::app::StockApp;
 use super::client::{list, text};
-use super::local::{LocalCluster, LocalNode, find_extension, default_timeout};
+use super::local::{LocalCluster, LocalNode, default_timeout, find_extension};
 use super::progress::style;
 use super::say;
 use super::verify;

@@ -3,8 +3,8 @@
 //! They write a [ledger].
 
 use super::Visit;
-use super::files::Files;
 use super::checker::Attempt;
+use super::files::Files;
 use super::ledger;
 use super::pairs::State;
 use super::world::{COMMIT_DEADLINE, World, note};
@@ -201,7 +201,8 @@ impl App {
             Ok(Err(_)) => Err(End::Cut),
             Err(_) => {
                 let (node, slot) = (self.node, self.slot);
-                self.world.fail(format!("app {node}.{slot} hangs: no answer to {what} within {time_limit:?}"));
+                self.world
+                    .fail(format!("app {node}.{slot} hangs: no answer to {what} within {time_limit:?}"));
                 Err(End::Cut)
             }
         }
@@ -226,7 +227,10 @@ impl App {
         // Some have their turn reserved, and read first.
         if self.world.rng(|rng| rng.chance(300)) {
             let reserve = Request::Reserve { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
-            let token = match self.ask(stream, &reserve, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Reserve").await? {
+            let token = match self
+                .ask(stream, &reserve, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Reserve")
+                .await?
+            {
                 Response::Granted { token, .. } => Some(token),
                 Response::Refused(_) => None,
                 other => return self.odd("Reserve", &other),
@@ -239,11 +243,12 @@ impl App {
         }
         let snapshot = wal_index::raw_header(region0);
         let acquire = Request::Acquire { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
-        let (token, base, pages) = match self.ask(stream, &acquire, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Acquire").await? {
-            Response::Granted { token, base, pages } => (token, base, pages),
-            Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
-            other => return self.odd("Acquire", &other),
-        };
+        let (token, base, pages) =
+            match self.ask(stream, &acquire, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Acquire").await? {
+                Response::Granted { token, base, pages } => (token, base, pages),
+                Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
+                other => return self.odd("Acquire", &other),
+            };
         self.step().await?;
         if !files.lock.try_lock().unwrap() && !super::is_broken(super::Rule::GateLock) {
             self.release(stream, files, token, false).await?;
@@ -324,7 +329,15 @@ impl App {
         let (mut rest, mut before) = (&ready.pages[..], Before::default());
         while rest.len() > per_part {
             let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
-            match self.ask(stream, &proto::finish_part(part, token), COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Part").await {
+            match self
+                .ask(
+                    stream,
+                    &proto::finish_part(part, token),
+                    COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD,
+                    "Part",
+                )
+                .await
+            {
                 Ok(Response::PartAccepted { .. }) => {}
                 Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
                 Ok(other) => return self.odd("Part", &other),

@@ -123,7 +123,9 @@ impl Feed {
             let follower =
                 self.followers.entry(id).or_insert_with(|| Follower::new(database.stored().position.index));
             let checked = match follower.take(&self.world, node, at, &command) {
-                Effect::Change(parts) if !self.may_have_gap(id) => self.check_change(database, at.index, &parts),
+                Effect::Change(parts) if !self.may_have_gap(id) => {
+                    self.check_change(database, at.index, &parts)
+                }
                 Effect::Gap if !self.may_have_gap(id) => Err("it lacks an earlier entry".into()),
                 Effect::Gap => {
                     self.followers.remove(&id);

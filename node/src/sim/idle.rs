@@ -117,8 +117,9 @@ async fn demand_reads(world: &Arc<World>) {
         }
         if clock::now() >= deadline {
             rest::describe(world);
-            return world
-                .fail(format!("can't be read after {READABLE_TIMEOUT:?}, though a quorum runs: {missing:?}"));
+            return world.fail(format!(
+                "can't be read after {READABLE_TIMEOUT:?}, though a quorum runs: {missing:?}"
+            ));
         }
         sleep(Duration::from_millis(50)).await;
     }

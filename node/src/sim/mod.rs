@@ -45,13 +45,13 @@
 
 mod app;
 mod check;
+mod checker;
 mod damage;
 mod disk;
 mod feed;
 mod files;
 mod follower;
 mod idle;
-mod checker;
 mod ledger;
 mod lifecycle;
 mod logs;

@@ -1,6 +1,6 @@
 //! Apps that don't write: readers with and without the VFS, and clients that ask for outcomes.
 
-use super::app::{App, End, RESPONSE_GRACE_PERIOD, LEASE_WAIT_TIMEOUT};
+use super::app::{App, End, LEASE_WAIT_TIMEOUT, RESPONSE_GRACE_PERIOD};
 use super::check;
 use super::files::Files;
 use super::pairs::State;
@@ -82,11 +82,13 @@ impl App {
         let Some((mut stream, files)) = self.open().await? else { return Ok(()) };
         let path = self.world.database_path(self.node, self.name);
         let Ok(Some((id, _))) = SideFile::identify(&path) else { return Ok(()) };
-        let request = Request::Read { goal: ReadGoal::Newest, wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
+        let request =
+            Request::Read { goal: ReadGoal::Newest, wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
         while !self.world.checker.is_over() && self.world.rng(|rng| rng.chance(900)) {
             let least = self.world.model().history(id).newest().index;
             let reading = self.world.enter(self.node, self.name, State::FreshRead);
-            let answer = self.ask(&mut stream, &request, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Read").await?;
+            let answer =
+                self.ask(&mut stream, &request, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Read").await?;
             drop(reading);
             match answer {
                 Response::Reached { .. } => {

@@ -56,7 +56,12 @@ fn run_seed(seed: u64, steps: Option<u64>, verbose: bool) -> SeedResult {
 }
 
 /// The same without some rules, and with only some faults.
-fn run_seed_with(seed: u64, steps: Option<u64>, (broken, faults): (&[Rule], &[Fault]), verbose: bool) -> SeedResult {
+fn run_seed_with(
+    seed: u64,
+    steps: Option<u64>,
+    (broken, faults): (&[Rule], &[Fault]),
+    verbose: bool,
+) -> SeedResult {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command.args(["--exact", "sim::tests::seeds", "--nocapture"]).env("SEED", seed.to_string());
     for (name, list) in [("SIM_BROKEN", names(broken)), ("SIM_FAULTS", names(faults))] {
@@ -152,7 +157,8 @@ fn seeds() {
     if let Some(seed) = variable("SEED") {
         return replay(seed);
     }
-    let time_limit = variable("SIM_SECONDS").map(Duration::from_secs).or(is_long().then_some(LONG_RUN_DURATION));
+    let time_limit =
+        variable("SIM_SECONDS").map(Duration::from_secs).or(is_long().then_some(LONG_RUN_DURATION));
     let (first, goes_on) = (variable("SIM_FROM").unwrap_or(1), variable("SIM_GO_ON").is_some());
     let began = Instant::now();
     let (next, ends) = (AtomicU64::new(first), AtomicBool::new(false));

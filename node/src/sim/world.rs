@@ -1,8 +1,8 @@
 //! The world: nodes and what connects them. Real nodes, as far as leases, commits and databases go, over a simulated
 //! Raft, network and clock; their files are in memory (`/dev/shm`).
 
-use super::damage::Injuries;
 use super::checker::Checker;
+use super::damage::Injuries;
 use super::model::Model;
 use super::pairs::State;
 use super::raft::{Entry, Replica, Role};

@@ -169,7 +169,8 @@ fn vfs(shared: &Shared, app: &mut Option<App>, process: &Process, client: usize,
     let Some(running) = app else { return Outcome::Refused("no app".into()) };
     // It may have been killed between two operations.
     let sent = writeln!(running.stdin, "{request}").is_ok();
-    let line = if sent { running.lines.recv_timeout(HANG_TIMEOUT) } else { Err(RecvTimeoutError::Disconnected) };
+    let line =
+        if sent { running.lines.recv_timeout(HANG_TIMEOUT) } else { Err(RecvTimeoutError::Disconnected) };
     match line {
         Ok(line) => answer(&line).unwrap_or_else(|why| {
             shared.violation(format!("an app's answer: {why}: {line}"));

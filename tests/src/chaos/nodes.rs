@@ -418,7 +418,8 @@ impl Nodes {
             let Some(leader) = nodes.leader() else { return false };
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
             let time_limit = default_timeout() / 6;
-            let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, time_limit));
+            let found =
+                nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, time_limit));
             let is_same = found.as_ref().is_ok_and(|found| found.identical);
             report = Some(found);
             is_same

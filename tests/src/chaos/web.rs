@@ -105,7 +105,11 @@ mod tests {
         let done = r#"{"results":[{"values":[[1]]},{}]}"#;
         assert_eq!(classify(200, done), Outcome::Done(vec![vec![vec![json!(1)]], vec![]]));
         let garbage = r#"{"results":[{"values":"x"}]}"#;
-        assert_eq!(classify(200, garbage), Outcome::Done(vec![vec![vec![json!("x")]]]), "not an empty result");
+        assert_eq!(
+            classify(200, garbage),
+            Outcome::Done(vec![vec![vec![json!("x")]]]),
+            "not an empty result"
+        );
         for (status, body, name) in [
             (200, r#"{"results":[{"error":"UNIQUE constraint failed"}]}"#, "refused"),
             (200, r#"{"results":[],"error":"outcome unknown: gone; look"}"#, "unknown"),

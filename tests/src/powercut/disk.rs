@@ -20,7 +20,7 @@
 //! The time at which an inode was changed can't be put back. So each database file looks touched to a node that starts, which
 //! then reads all of it: pages that a checkpoint lost show at once, and not only in a scrub.
 
-use super::loss::{Fate, DataLoss};
+use super::loss::{DataLoss, Fate};
 use super::tree::{Contents, Entry, Tree};
 use anyhow::{Context as _, bail, ensure};
 use std::collections::{BTreeMap, HashMap};

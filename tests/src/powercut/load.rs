@@ -220,7 +220,8 @@ impl Load {
         };
         let sent = writeln!(running.stdin, "{}", ask(&place, request, false, 0));
         let line = sent.map_err(|error| error.to_string());
-        let line = line.and_then(|()| running.lines.recv_timeout(HANG_TIMEOUT).map_err(|error| error.to_string()));
+        let line =
+            line.and_then(|()| running.lines.recv_timeout(HANG_TIMEOUT).map_err(|error| error.to_string()));
         match line {
             Ok(line) => answer(&line).unwrap_or_else(Outcome::Unknown),
             Err(why) => {

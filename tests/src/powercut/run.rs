@@ -324,7 +324,11 @@ impl World {
     }
 
     fn loss(losers: &BTreeSet<u64>, seed: u64, id: u64) -> DataLoss {
-        if losers.contains(&id) { DataLoss::seeded(seed.wrapping_mul(64).wrapping_add(id)) } else { DataLoss::none() }
+        if losers.contains(&id) {
+            DataLoss::seeded(seed.wrapping_mul(64).wrapping_add(id))
+        } else {
+            DataLoss::none()
+        }
     }
 
     /// One cut: the machines come back, and all is as it must be.
@@ -460,7 +464,9 @@ impl World {
                 let found: BTreeSet<u64> = numbers.split(',').filter_map(|n| n.parse().ok()).collect();
                 let feed = check_feed(self.cluster.node(*id)?, database, &found);
                 feed.with_context(|| format!("the feed of {database} on node {id}"))?;
-                verdicts.check_outcomes(&found).map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
+                verdicts
+                    .check_outcomes(&found)
+                    .map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
                 last = found;
             }
             let file = self.cluster.node(leader)?.database(database);

@@ -169,7 +169,9 @@ fn look_up(fixture: &Fixture, apps: &[(u64, App)], outcomes: &mut BTreeMap<u64, 
         let id = line.split("transaction ").nth(1).and_then(|rest| rest.split(' ').next());
         let n = line.split(' ').nth(1).and_then(|n| n.parse().ok());
         if let (Some(id), Some(n)) = (id, n) {
-            outcomes.entry(n).or_insert_with(|| quire_json(&["tx", id, "--db", DATABASE, "--http-addr", &http]));
+            outcomes
+                .entry(n)
+                .or_insert_with(|| quire_json(&["tx", id, "--db", DATABASE, "--http-addr", &http]));
         }
     }
 }

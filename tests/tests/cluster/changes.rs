@@ -148,7 +148,10 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
             test.stop(id)
         }
         test.start_node(id);
-        assert!(all(&addresses[id as usize - 1]) == received, "node {id} says something else after a restart");
+        assert!(
+            all(&addresses[id as usize - 1]) == received,
+            "node {id} says something else after a restart"
+        );
     }
     let mut live = feed(address, &format!("from={last}"));
     let next = write(address, "INSERT INTO t VALUES (2, NULL)");

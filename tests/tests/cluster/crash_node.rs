@@ -65,7 +65,12 @@ fn random_nodes_are_killed_under_load() {
     }
     println!("{} transactions", fixture.check());
     let verdicts = fixture.verdicts();
-    println!("acked {}, refused {}, unknown {}", verdicts.acked.len(), verdicts.refused.len(), verdicts.unknown.len());
+    println!(
+        "acked {}, refused {}, unknown {}",
+        verdicts.acked.len(),
+        verdicts.refused.len(),
+        verdicts.unknown.len()
+    );
 }
 
 /// Has each of these apps write, and returns the first that is told of its commit, with its node.

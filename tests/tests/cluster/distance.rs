@@ -11,7 +11,7 @@ use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Fixture, have_app};
-use quire_tests::{MAX_DEFAULT_TIMEOUT, http, is_long, default_timeout, retry, step};
+use quire_tests::{MAX_DEFAULT_TIMEOUT, default_timeout, http, is_long, retry, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -136,7 +136,9 @@ fn default_flags_serve_nodes_that_are_far_apart() {
     // Too far for heartbeats, and not yet for a connection, without which nothing could be measured.
     fixture.spread(ONE_WAY_DELAY * 7 / 3);
     let says_so = || {
-        fixture.test.node(leader).store()["too_far"].as_str().is_some_and(|why| why.contains("a round trip to"))
+        fixture.test.node(leader).store()["too_far"]
+            .as_str()
+            .is_some_and(|why| why.contains("a round trip to"))
     };
     fixture.test.wait("the node to say that the others are too far away", says_so);
     app.quit();

@@ -272,7 +272,11 @@ fn a_webhook_gets_each_change_though_it_fails_and_the_command_is_killed() {
     let body = &requests[2].body;
     assert_eq!((&body["service_id"], &body["node_id"]), (&json!(DATABASE), &json!("1")));
     assert!(requests.iter().all(|request| request.head.contains("\r\nx-quire-signature: sha256=")));
-    assert!(shop.stderr_text().contains("answers 302") && !shop.stderr_text().contains("/hook"), "{}", shop.stderr_text());
+    assert!(
+        shop.stderr_text().contains("answers 302") && !shop.stderr_text().contains("/hook"),
+        "{}",
+        shop.stderr_text()
+    );
 }
 
 #[test]
@@ -292,7 +296,8 @@ fn a_webhook_is_served_by_one_node_at_a_time() {
         let errors = File::create(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
         commands.insert(node, Owned(command.stdout(Stdio::null()).stderr(errors).spawn().unwrap()));
     }
-    let printed = |node: u64| std::fs::read_to_string(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
+    let printed =
+        |node: u64| std::fs::read_to_string(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
     let runs = || (1..=3).find(|node| printed(*node).contains("hook runs here now"));
     wait("one to run", || runs().is_some()).unwrap();
     let first = runs().unwrap();

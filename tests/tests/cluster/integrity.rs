@@ -307,7 +307,9 @@ fn an_archive_that_begins_amid_a_large_transaction_has_the_commit() {
     let large = LargeCommit::begin(&fixture, 1);
     let files = dir.path().join("archive").join(DATABASE);
     std::fs::rename(&files, dir.path().join("lost")).unwrap();
-    fixture.test.wait("the archive to begin again", || archive()["gaps"].as_u64() > Some(0) && files.exists());
+    fixture
+        .test
+        .wait("the archive to begin again", || archive()["gaps"].as_u64() > Some(0) && files.exists());
     large.finish();
     wait_archived();
 

@@ -65,7 +65,8 @@ fn build() -> Result<TestPrograms, String> {
         step(gcc.args(["-lsqlite3", "-lpthread"])).map(|()| program)
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
-    let mptester = compile(with_long_timeouts(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
+    let mptester =
+        compile(with_long_timeouts(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
     Ok(TestPrograms { speedtest, mptester, scripts: source.join("mptest") })
 }
 
@@ -164,7 +165,8 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
     };
     for (testset, size) in testsets {
         let arguments = ["--verify", "--journal", "wal", "--size", size, "--testset", testset];
-        let run_at = |place: &Place| run(&test_programs.speedtest, place, &format!("speed-{testset}"), &arguments);
+        let run_at =
+            |place: &Place| run(&test_programs.speedtest, place, &format!("speed-{testset}"), &arguments);
         println!("{testset}: {}", everywhere(&run_at, "Verification Hash"));
     }
     for script in ["multiwrite01", "crash01"] {

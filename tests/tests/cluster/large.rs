@@ -36,7 +36,8 @@ fn unfinished(fixture: &Fixture, node: u64) -> Option<u64> {
 
 /// Waits until no running node has anything of an unfinished transaction.
 fn nothing_remains(fixture: &Fixture) {
-    let running: Vec<_> = fixture.test.cluster.nodes.iter().filter(|n| n.is_running()).map(|n| n.id).collect();
+    let running: Vec<_> =
+        fixture.test.cluster.nodes.iter().filter(|n| n.is_running()).map(|n| n.id).collect();
     let done = || running.iter().all(|&node| unfinished(fixture, node) == Some(0));
     fixture.test.wait("unfinished transactions to be gone", done);
 }
@@ -401,7 +402,11 @@ fn leader_points(fixture: &mut Fixture, batch: &mut u64) {
         nothing_remains(fixture);
         fixture.check();
         for node in 1..=3 {
-            assert_eq!(on_node(fixture, node, *batch), if committed { 30 } else { 0 }, "{fault}: node {node}");
+            assert_eq!(
+                on_node(fixture, node, *batch),
+                if committed { 30 } else { 0 },
+                "{fault}: node {node}"
+            );
         }
     }
     next_works(fixture, batch);

@@ -8,7 +8,7 @@ use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, stock};
 use quire_tests::http::{ok, post};
-use quire_tests::{is_long, default_timeout, step};
+use quire_tests::{default_timeout, is_long, step};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;

@@ -10,8 +10,8 @@ use nix::sys::signal::Signal;
 use quire_node::cli::verify::verify;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::admin::quire;
-use quire_tests::crash::{App, SCHEMA, Fixture, have_app};
-use quire_tests::{is_long, default_timeout};
+use quire_tests::crash::{App, Fixture, SCHEMA, have_app};
+use quire_tests::{default_timeout, is_long};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -75,7 +75,9 @@ impl Writer {
         for (_, line) in heard {
             let Some((verdict @ ("refused" | "unknown"), n)) = word_of(&line) else { continue };
             let after = |mark: &str| Some(line.split(mark).nth(1)?.split(' ').next()?.to_owned());
-            let Some(id) = after("transaction ").filter(|_| !self.outcomes.contains_key(&n)) else { continue };
+            let Some(id) = after("transaction ").filter(|_| !self.outcomes.contains_key(&n)) else {
+                continue;
+            };
             // SQLite's lines are short: it may have been broken before the number.
             let base = line.split("--base ").nth(1).and_then(|rest| {
                 rest.split(' ').map(|word| word.trim_matches('`')).find(|word| word.parse::<u64>().is_ok())

@@ -4,8 +4,8 @@
 use crate::archive_history::{Site, write};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::http::{self, post};
 use quire_tests::default_timeout;
+use quire_tests::http::{self, post};
 use quire_tests::released::released;
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader};

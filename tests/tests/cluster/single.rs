@@ -205,7 +205,9 @@ fn the_app_learns_the_address_of_a_standbys_client() {
     let _active = start(1);
     healthy_app(test.node(1), 1);
     let standby = start(2);
-    test.wait("a standby", || standby.stderr_text().contains("standing by") && standby.stderr_text().contains("console: "));
+    test.wait("a standby", || {
+        standby.stderr_text().contains("standing by") && standby.stderr_text().contains("console: ")
+    });
     let mut client = TcpStream::connect(listen(2)).unwrap();
     client.write_all(b"hello\n").unwrap();
     let mut lines = BufReader::new(app.accept().unwrap().0).lines().map(Result::unwrap);

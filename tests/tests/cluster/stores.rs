@@ -164,7 +164,8 @@ impl S3 {
     fn restore_by(&self, litestream: &Path, url: &str) -> PathBuf {
         let file = self.dir.path().join("theirs.db");
         let _ = std::fs::remove_file(&file);
-        let (done, printed) = run(self.with_key(litestream, "secret").args(["restore", "-o", "theirs.db", url]));
+        let (done, printed) =
+            run(self.with_key(litestream, "secret").args(["restore", "-o", "theirs.db", url]));
         assert!(done, "{printed}");
         file
     }

@@ -6,7 +6,7 @@
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::get;
-use quire_tests::{is_long, default_timeout, step, was_killed};
+use quire_tests::{default_timeout, is_long, step, was_killed};
 use rusqlite::Connection;
 use serde_json::Value;
 use std::fs::File;

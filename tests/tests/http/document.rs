@@ -306,7 +306,11 @@ pub(super) fn readiness(fixture: &Fixture) {
 
 /// `/db/backup`: `fmt`, `tables`, `compress`, `vacuum`, `noleader`, `redirect`; `/db/load` takes what it gives.
 pub(super) fn backups(fixture: &Fixture) {
-    fixture.execute(&["CREATE TABLE saved(x)", "INSERT INTO saved VALUES(1), (2)", "CREATE TABLE omitted(x)"]);
+    fixture.execute(&[
+        "CREATE TABLE saved(x)",
+        "INSERT INTO saved VALUES(1), (2)",
+        "CREATE TABLE omitted(x)",
+    ]);
     let at = &fixture.followers[0];
     let backup = |query: &str| {
         let answer = get(at, &format!("/db/backup?{query}"));
@@ -449,7 +453,10 @@ pub(super) fn texts(fixture: &Fixture) {
         assert_eq!(plain(at, path, sql).body, expected, "{path} {sql}");
     }
     let write = plain(at, "/db/execute", "UPDATE doc_text SET x = 3");
-    assert_eq!(write.header("x-rqlite-served-by"), (*at != fixture.leader).then_some(fixture.leader.as_str()));
+    assert_eq!(
+        write.header("x-rqlite-served-by"),
+        (*at != fixture.leader).then_some(fixture.leader.as_str())
+    );
     assert!(write.header("x-rqlite-version").is_some_and(|version| version.starts_with("v10.")), "{write:?}");
     let there = plain(&fixture.leader, "/db/execute", "UPDATE doc_text SET x = 4");
     assert_eq!(there.header("x-rqlite-served-by"), None);
@@ -460,7 +467,8 @@ pub(super) fn texts(fixture: &Fixture) {
     let of_write = ["results", "last_insert_id", "rows_affected", "time"];
     let of_read = ["columns", "types", "values", "time"];
     for key in of_write.iter().chain(&of_read).chain(&["error", "time", "raft_index"]) {
-        let (_, after) = rest.split_once(&format!("\"{key}\":")).unwrap_or_else(|| panic!("{key}: {response}"));
+        let (_, after) =
+            rest.split_once(&format!("\"{key}\":")).unwrap_or_else(|| panic!("{key}: {response}"));
         rest = after;
     }
     // Another writer has the database for longer than that.

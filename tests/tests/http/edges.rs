@@ -3,7 +3,7 @@
 
 use super::{ENDLESS, Fixture, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
-use quire_tests::{http, default_timeout};
+use quire_tests::{default_timeout, http};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpStream;

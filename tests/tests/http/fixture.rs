@@ -2,8 +2,8 @@
 
 use crate::server::Server;
 use quire_tests::cluster::TestCluster;
-use quire_tests::http::{self, get, ok, post, read};
 use quire_tests::default_timeout;
+use quire_tests::http::{self, get, ok, post, read};
 use serde_json::{Value, json};
 use std::path::Path;
 use std::thread;

@@ -24,10 +24,10 @@ macro_rules! single_node_tests {
 mod bad_input;
 mod document;
 mod edges;
+mod fixture;
 mod foreign_keys;
 mod parameters;
 mod rqlite;
-mod fixture;
 mod server;
 mod statements;
 mod three_nodes;

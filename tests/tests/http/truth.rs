@@ -10,7 +10,7 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quire_raft::rng::seed;
 use quire_tests::http::{Answer, ok, read};
-use quire_tests::{http, default_timeout};
+use quire_tests::{default_timeout, http};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::thread;

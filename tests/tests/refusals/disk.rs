@@ -105,7 +105,10 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     for node in 1..=3 {
         let status = quire(&["status", "--http-addr", &test.node(node).http]);
         let printed = String::from_utf8_lossy(&status.stdout);
-        assert!(status.status.code() == Some(1) && printed.contains("the disk is full"), "node {node}: {printed}");
+        assert!(
+            status.status.code() == Some(1) && printed.contains("the disk is full"),
+            "node {node}: {printed}"
+        );
     }
     let why = host.sql("INSERT INTO t VALUES (20000, 1)").unwrap_err();
     assert!(why.contains("full"), "{why}\n{}", host.log());

@@ -6,7 +6,7 @@ use crate::touched::quire;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Program, stock};
-use quire_tests::{http, default_timeout, programs, retry};
+use quire_tests::{default_timeout, http, programs, retry};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::FileExt;

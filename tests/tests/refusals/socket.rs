@@ -3,9 +3,9 @@
 use crate::assert_locked;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
+use quire_tests::default_timeout;
 use quire_tests::hosts::{Host, Program};
 use quire_tests::http::{get, ok};
-use quire_tests::default_timeout;
 use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_head, encode_piece};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
@@ -322,7 +322,9 @@ fn parts_that_make_no_transaction_are_refused() {
     let refused = |raw: &mut Raw, message: &[u8], why: &str| {
         raw.send(message);
         match raw.receive() {
-            Some(Response::Outcome(Outcome::Refused(reason))) => assert!(reason.contains(why), "{why}: {reason}"),
+            Some(Response::Outcome(Outcome::Refused(reason))) => {
+                assert!(reason.contains(why), "{why}: {reason}")
+            }
             other => panic!("{why}: {other:?}"),
         }
     };

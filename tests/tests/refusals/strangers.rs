@@ -2,8 +2,8 @@
 
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
-use quire_tests::hosts::{Host, Program};
 use quire_tests::default_timeout;
+use quire_tests::hosts::{Host, Program};
 use quire_vfs::format::wal::{ByteOrder, Checksum};
 use std::fs::File;
 use std::os::unix::fs::FileExt;

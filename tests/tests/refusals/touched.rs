@@ -6,7 +6,7 @@ use crate::write_again;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, stock, uri};
-use quire_tests::{http, default_timeout};
+use quire_tests::{default_timeout, http};
 use rusqlite::Connection;
 use std::fs::File;
 use std::io::Write;

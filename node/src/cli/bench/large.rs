@@ -64,5 +64,7 @@ fn await_checkpoints(testbed: &Testbed) -> anyhow::Result<()> {
         let _ = node.client().post(&format!("/snapshot?trailing_logs={}", u64::MAX));
         node.database_status(DATABASE)["durable_index"].as_u64() >= last
     };
-    testbed.cluster.wait("the checkpoints", 10 * default_timeout(), |cluster| cluster.nodes.iter().all(is_done))
+    testbed
+        .cluster
+        .wait("the checkpoints", 10 * default_timeout(), |cluster| cluster.nodes.iter().all(is_done))
 }

@@ -95,7 +95,8 @@ impl Fixture {
             let output = command.stderr_text();
             ["runs here now", "standing by"].iter().any(|state| output[before..].contains(state))
         };
-        wait("a command to stand by", stands_by).with_context(|| command.stderr_text()[before..].to_owned())?;
+        wait("a command to stand by", stands_by)
+            .with_context(|| command.stderr_text()[before..].to_owned())?;
         self.commands.insert(id, command);
         Ok(())
     }
@@ -284,7 +285,10 @@ impl Fixture {
         let wrong = &mut self.nodes.wrong;
         self.commands.retain(|id, command| {
             let Ok(Some(status)) = command.child.try_wait() else { return true };
-            wrong.push(format!("the command on node {id} ended by itself: {status}\n{}", command.stderr_text()));
+            wrong.push(format!(
+                "the command on node {id} ended by itself: {status}\n{}",
+                command.stderr_text()
+            ));
             false
         });
     }

@@ -3,8 +3,8 @@
 //! (`check.rs`), and the app writes again soon.
 
 pub mod check;
-pub mod plan;
 pub mod fixture;
+pub mod plan;
 
 use super::nodes::Nodes;
 use super::run::{Config, apart, verdict};
@@ -13,8 +13,8 @@ use crate::cluster::create;
 use crate::hosts::rows;
 use anyhow::Context as _;
 use check::{Ack, Write, check};
-use plan::{Step, plan};
 use fixture::{Fixture, now};
+use plan::{Step, plan};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -51,7 +51,11 @@ impl Outage {
     /// All of them; the journal is in the order of time.
     fn all(injections: &[Injection], acks: &[Ack]) -> Vec<Outage> {
         let until = |at: usize| injections.get(at + 1).map_or(Duration::MAX, |next| next.began);
-        injections.iter().enumerate().filter_map(|(at, injection)| Outage::new(injection, until(at), acks)).collect()
+        injections
+            .iter()
+            .enumerate()
+            .filter_map(|(at, injection)| Outage::new(injection, until(at), acks))
+            .collect()
     }
 
     fn new(injection: &Injection, until: Duration, acks: &[Ack]) -> Option<Outage> {
@@ -61,7 +65,8 @@ impl Outage {
         let writes = &acks[first..acks.len().min(last + 1)];
         let starts = std::iter::once(injection.began).chain(writes.iter().map(|ack| ack.ended));
         // What begins after these faults and ends after the next ones came is the doing of those.
-        let outages = starts.zip(writes).filter(|(start, ack)| *start <= injection.ended || ack.ended < until);
+        let outages =
+            starts.zip(writes).filter(|(start, ack)| *start <= injection.ended || ack.ended < until);
         let (start, next) = outages.max_by_key(|(start, next)| next.ended - *start)?;
         Some(Outage {
             time: next.ended - start,
@@ -171,7 +176,11 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
 }
 
 /// Faults, as the plan says, until the time is over. Ends with an app that writes.
-fn inject_faults(config: &Config, fixture: &mut Fixture, injections: &mut Vec<Injection>) -> anyhow::Result<()> {
+fn inject_faults(
+    config: &Config,
+    fixture: &mut Fixture,
+    injections: &mut Vec<Injection>,
+) -> anyhow::Result<()> {
     let start = Instant::now();
     for step in plan(config.seed) {
         let is_last = start.elapsed() >= config.lasts;

@@ -141,5 +141,9 @@ fn a_webhook_divides_its_requests_after_413() {
     assert_eq!(ids(&parts), (1..=150).collect::<Vec<_>>());
     assert!(parts.iter().rev().skip(1).all(|part| part["more"] == true) && parts[149]["more"].is_null());
     assert!(receiver.requests().iter().all(|request| request.body.to_string().len() <= 100_000));
-    assert!(shop.stderr_text().contains(&format!("a single event of entry {index}")), "{}", shop.stderr_text());
+    assert!(
+        shop.stderr_text().contains(&format!("a single event of entry {index}")),
+        "{}",
+        shop.stderr_text()
+    );
 }

@@ -3,7 +3,7 @@
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::ok;
 use quire_tests::memory::Peak;
-use quire_tests::{http, default_timeout};
+use quire_tests::{default_timeout, http};
 use serde_json::json;
 use std::io::{BufRead, BufReader, Read};
 

@@ -55,7 +55,9 @@ fn users_and_https() {
         Client::with(&args).unwrap()
     };
     let (ann, bob) = (client(Some("ann:se:cret")), client(Some("bob:plain")));
-    test.wait("the node to serve", || response(&ann, "/readyz").is_ok_and(|text| text.contains("[+]leader ok")));
+    test.wait("the node to serve", || {
+        response(&ann, "/readyz").is_ok_and(|text| text.contains("[+]leader ok"))
+    });
     let create = json!(["CREATE TABLE t(x)"]);
     assert_eq!(ann.post_json("/db/execute", &create).unwrap(), json!({ "results": [{}] }));
     assert!(bob.get("/db/query?q=SELECT%201").is_ok());

@@ -112,7 +112,10 @@ fn the_node_of_another_user_is_for_that_user_to_start() {
     command.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]).arg(quire.get_program());
     command.args(quire.get_args()).envs(quire.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let printed = refused(&command.env("HOME", "/nonexistent").output().unwrap());
-    assert!(printed.contains("may not open the databases") && printed.contains("--socket-group"), "{printed}");
+    assert!(
+        printed.contains("may not open the databases") && printed.contains("--socket-group"),
+        "{printed}"
+    );
     node.signal(Signal::SIGTERM);
     node.end();
 }

@@ -671,7 +671,8 @@ fn an_already_supervised_program_is_reported() {
     let output_text = nested("--single", "SELECT 1");
     let output_text = String::from_utf8_lossy(&output_text.stderr).into_owned();
     assert!(
-        output_text.contains("another program already intercepts system calls") && output_text.contains("libquire_vfs.so"),
+        output_text.contains("another program already intercepts system calls")
+            && output_text.contains("libquire_vfs.so"),
         "{output_text}"
     );
 }
