@@ -2,7 +2,7 @@
 
 use crate::hosts::{rows, uri};
 use crate::http::request;
-use crate::{default_timeout, programs};
+use crate::{programs, scaled_timeout};
 use anyhow::ensure;
 use nix::libc::SIGTERM;
 use quire_node::cli::host;
@@ -110,7 +110,7 @@ impl Members for LocalCluster {
     }
 }
 
-/// A cluster in a temporary directory. An operation that fails or takes longer than [`default_timeout`] fails the test.
+/// A cluster in a temporary directory. An operation that fails or takes longer than [`scaled_timeout`] fails the test.
 #[derive(Debug)]
 pub struct TestCluster {
     /// The nodes.
@@ -191,7 +191,7 @@ impl TestCluster {
 
     /// Waits for a node to end by itself.
     pub fn wait_exit(&mut self, id: u64) -> ExitStatus {
-        self.cluster.wait_exit(id, default_timeout()).unwrap()
+        self.cluster.wait_exit(id, scaled_timeout()).unwrap()
     }
 
     /// Waits until a node has died at its fault point.
@@ -202,7 +202,7 @@ impl TestCluster {
 
     /// Waits for a condition.
     pub fn wait(&self, what: &str, mut condition: impl FnMut() -> bool) {
-        self.cluster.wait(what, default_timeout(), |_| condition()).unwrap();
+        self.cluster.wait(what, scaled_timeout(), |_| condition()).unwrap();
     }
 
     /// Waits until all running nodes have applied what the leader has.
@@ -249,7 +249,7 @@ impl TestCluster {
     pub fn open(&self, node: u64, name: &str) -> Connection {
         let connection = host::open(Some(&programs().extension), &uri(&self.node(node).database(name)));
         let connection = connection.unwrap();
-        connection.busy_timeout(default_timeout()).unwrap();
+        connection.busy_timeout(scaled_timeout()).unwrap();
         connection
     }
 
@@ -271,7 +271,7 @@ pub fn verify_identical(cluster: &LocalCluster, databases: &[&str]) -> anyhow::R
         cluster.wait_applied(name)?;
     }
     let leader = cluster.wait_leader()?;
-    let report = verify(&cluster.node(leader)?.http, true, false, default_timeout())?;
+    let report = verify(&cluster.node(leader)?.http, true, false, scaled_timeout())?;
     ensure!(report.identical, "{databases:?}: {report:#?}\n{}", cluster.logs(30));
     for name in databases {
         ensure!(report.databases.contains_key(*name), "there is no {name}: {report:#?}");

@@ -11,7 +11,7 @@ use crate::breakpoint;
 use crate::chaos::net::Network;
 use crate::cluster::{NodeState as _, TestCluster, verify_identical};
 use crate::hosts::{self, Program, rows};
-use crate::{default_timeout, programs, retry};
+use crate::{programs, retry, scaled_timeout};
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -157,7 +157,7 @@ impl App {
     /// Waits for a line that begins with one of `words` (space included), and returns it with its time of
     /// arrival. Lines before it are passed over. `None` if the app ended first.
     pub fn hear(&mut self, words: &[&str]) -> Option<(Instant, String)> {
-        let deadline = Instant::now() + default_timeout();
+        let deadline = Instant::now() + scaled_timeout();
         let mut lines = self.lines.lines.lock().unwrap();
         loop {
             while let Some((at, line)) = lines.0.get(self.seen) {
@@ -334,7 +334,7 @@ impl Fixture {
     pub fn app_stopped_at(&self, node: u64, point: &str, sql: &str) -> App {
         let env = breakpoint::environment(point).unwrap();
         let env: Vec<_> = env.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        let mut app = self.app_with(node, &env, default_timeout().as_secs());
+        let mut app = self.app_with(node, &env, scaled_timeout().as_secs());
         app.tell(&format!("sql {sql}"));
         self.test.wait(&format!("the app to stop at {point}"), || {
             let lines = app.lines();

@@ -5,7 +5,7 @@
 //! the Python hosts run `host.py` and speak JSON lines. Every answer has a deadline. A host that is not on
 //! this machine makes its test print why it is skipped; with `CI=true` it is a failure.
 
-use crate::{default_timeout, programs};
+use crate::{programs, scaled_timeout};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -208,7 +208,7 @@ impl Host {
         let mut error = None;
         let mark = format!("--- {}", self.marks);
         loop {
-            let line = self.lines.recv_timeout(default_timeout());
+            let line = self.lines.recv_timeout(scaled_timeout());
             let line = line.unwrap_or_else(|why| panic!("{:?} does not answer: {why}", self.program));
             if self.program == Program::Cli {
                 let is_log = line.split_once(") ").is_some_and(|(code, _)| {
@@ -289,7 +289,7 @@ impl Host {
     /// Ends the host as its user would: it closes its databases.
     pub fn close(mut self) {
         drop(self.stdin.take());
-        while self.lines.recv_timeout(default_timeout()) != Err(RecvTimeoutError::Disconnected) {}
+        while self.lines.recv_timeout(scaled_timeout()) != Err(RecvTimeoutError::Disconnected) {}
         // The shell's exit status tells of errors that it was told to make.
         let status = self.child.wait().unwrap();
         assert!(status.code().is_some(), "{:?} crashed at its end: {status}", self.program);

@@ -1,6 +1,6 @@
 //! An HTTP client that sends exactly what a test specifies.
 
-use crate::default_timeout;
+use crate::scaled_timeout;
 use serde_json::Value;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -73,7 +73,7 @@ pub fn read(stream: &mut TcpStream) -> io::Result<Answer> {
 
 /// One request; the error is of the connection.
 pub fn request(address: &str, method: &str, path: &str, headers: &[&str], body: &[u8]) -> io::Result<Answer> {
-    let mut stream = connect(address, default_timeout())?;
+    let mut stream = connect(address, scaled_timeout())?;
     send(&mut stream, method, path, headers, body)?;
     read(&mut stream)
 }

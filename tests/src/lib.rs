@@ -25,7 +25,7 @@ pub mod terminal;
 pub mod testfixture_output;
 pub mod toolchains;
 
-pub use quire_node::cli::local::{MAX_DEFAULT_TIMEOUT, default_timeout, poll};
+pub use quire_node::cli::local::{MAX_SCALED_TIMEOUT, poll, scaled_timeout};
 
 use anyhow::Context as _;
 use nix::libc::SIGKILL;
@@ -115,13 +115,13 @@ pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(SIGKILL)
 }
 
-/// Retries until it succeeds. After [`default_timeout`], returns the error of the last attempt.
+/// Retries until it succeeds. After [`scaled_timeout`], returns the error of the last attempt.
 pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    poll(default_timeout(), || Ok(attempt().ok()))?.map_or_else(attempt, Ok)
+    poll(scaled_timeout(), || Ok(attempt().ok()))?.map_or_else(attempt, Ok)
 }
 
 /// Waits for a condition.
 pub fn wait(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let limit = default_timeout();
+    let limit = scaled_timeout();
     poll(limit, || Ok(condition().then_some(())))?.with_context(|| format!("waited {limit:?} for {what}"))
 }

@@ -2,8 +2,8 @@
 //!
 //! SQLite is compiled without optimisation where a host brings it as source: that takes a third of the time.
 
-use crate::default_timeout;
 use crate::hosts::Program;
+use crate::scaled_timeout;
 use crate::toolchains::{self, Sort, need, npm, step};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -146,7 +146,7 @@ pub fn until(
     what: &str,
     mut is_enough: impl FnMut(&BTreeMap<&'static str, Vec<String>>) -> bool,
 ) -> BTreeMap<&'static str, Vec<String>> {
-    let deadline = Instant::now() + 2 * default_timeout();
+    let deadline = Instant::now() + 2 * scaled_timeout();
     let mut found: BTreeMap<_, Vec<String>> = programs.iter().map(|program| (program.name, vec![])).collect();
     while !is_enough(&found) {
         match lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {

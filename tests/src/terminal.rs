@@ -1,6 +1,6 @@
 //! A command at a terminal of its own.
 
-use crate::default_timeout;
+use crate::scaled_timeout;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -32,7 +32,7 @@ impl Terminal {
 
     /// Reads more output; false at its end.
     fn read(&mut self) -> bool {
-        let timeout = PollTimeout::try_from(default_timeout()).unwrap();
+        let timeout = PollTimeout::try_from(scaled_timeout()).unwrap();
         let ready = poll(&mut [PollFd::new(self.master.as_fd(), PollFlags::POLLIN)], timeout).unwrap();
         assert!(ready > 0, "no more output after: {}", self.text());
         let mut buffer = [0; 4096];

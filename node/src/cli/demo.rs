@@ -3,7 +3,7 @@
 
 use super::app::StockApp;
 use super::client::{list, text};
-use super::local::{LocalCluster, LocalNode, default_timeout, find_extension};
+use super::local::{LocalCluster, LocalNode, find_extension, scaled_timeout};
 use super::progress::style;
 use super::say;
 use super::verify;
@@ -141,7 +141,7 @@ impl<'a> Demo<'a> {
     /// Checks that all nodes have identical files with every acknowledged order.
     fn prove(&self) -> anyhow::Result<()> {
         let leader = self.cluster.wait_leader()?;
-        let report = verify::verify(&self.cluster.node(leader)?.http, true, false, default_timeout())?;
+        let report = verify::verify(&self.cluster.node(leader)?.http, true, false, scaled_timeout())?;
         ensure!(report.identical, "the nodes differ: {}", report.faults.join("; "));
         for found in report.databases.get("shop").into_iter().flatten() {
             let (id, checksum, sha256) =

@@ -16,19 +16,19 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// The longest [`default_timeout`].
-pub const MAX_DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The longest [`scaled_timeout`].
+pub const MAX_SCALED_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long a wait that begins now may take. It grows with the load of the machine.
-pub fn default_timeout() -> Duration {
+pub fn scaled_timeout() -> Duration {
     let loads = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = loads.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0);
-    timeout_at_load(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
+    timeout_for_load(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
 }
 
 /// 40 s for each process that wants a processor; two minutes at least.
-fn timeout_at_load(load: f64) -> Duration {
-    Duration::from_secs(((40.0 * load) as u64).max(120)).min(MAX_DEFAULT_TIMEOUT)
+fn timeout_for_load(load: f64) -> Duration {
+    Duration::from_secs(((40.0 * load) as u64).max(120)).min(MAX_SCALED_TIMEOUT)
 }
 
 /// Polls until `look` finds something, and fails if it fails. `None` once `patience` is over. Long waits poll less often,
@@ -213,7 +213,7 @@ impl LocalCluster {
 
     /// Waits until all running nodes see exactly these voters.
     pub fn wait_voters(&self, ids: &[u64]) -> anyhow::Result<()> {
-        self.wait(&format!("{ids:?} to vote"), default_timeout(), |cluster| {
+        self.wait(&format!("{ids:?} to vote"), scaled_timeout(), |cluster| {
             let mut running = cluster.nodes.iter().filter(|node| node.is_running());
             running.all(|node| node.voters().is_some_and(|voters| voters == ids))
         })
@@ -291,7 +291,7 @@ impl LocalCluster {
     /// id.
     pub fn wait_leader(&self) -> anyhow::Result<u64> {
         let mut found = 0;
-        self.wait("a leader", default_timeout(), |cluster| {
+        self.wait("a leader", scaled_timeout(), |cluster| {
             let leads = |store: &Value| store["raft"]["state"] == "Leader" && store["ready"] == true;
             let leader = cluster.nodes.iter().find(|node| leads(&node.store()));
             let Some(leader) = leader else { return false };
@@ -305,7 +305,7 @@ impl LocalCluster {
 
     /// Waits until all running nodes have applied what the leader has.
     pub fn wait_applied(&self, name: &str) -> anyhow::Result<()> {
-        self.wait("all nodes to catch up", default_timeout(), |cluster| {
+        self.wait("all nodes to catch up", scaled_timeout(), |cluster| {
             let running = cluster.nodes.iter().filter(|node| node.is_running());
             let states: Vec<_> = running.map(|node| node.database_status(name)).collect();
             let is_recovering = |why: &str| why.starts_with("is incomplete") || why.starts_with(IS_COMPARED);
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn patience_grows_with_the_load_within_bounds() {
         assert_eq!(
-            [0.0, 3.0, 6.0, 1000.0, f64::NAN].map(|load| timeout_at_load(load).as_secs()),
+            [0.0, 3.0, 6.0, 1000.0, f64::NAN].map(|load| timeout_for_load(load).as_secs()),
             [120, 120, 240, 600, 120]
         );
     }

@@ -143,7 +143,7 @@ impl Checker {
         }
         let mut sum = Sum { entries: world.last_committed().map_or(0, |index| index + 1), ..Sum::default() };
         for (id, attempt) in &book.attempts {
-            let outcome = book.outcomes.get(id).map(|outcomes| &outcomes.outcome);
+            let outcome = book.outcomes.get(id).map(|reported| &reported.outcome);
             if let Some(why) = outcome.and_then(|outcome| lie(attempt, outcome, model.index_of(attempt.id))) {
                 world.fail(why);
             }

@@ -9,7 +9,7 @@ use super::store::Store;
 use crate::cluster::{Members as _, NodeState as _, own_address, verify_identical};
 use crate::hosts::skip;
 use crate::http::{self, Answer};
-use crate::{default_timeout, poll, retry};
+use crate::{poll, retry, scaled_timeout};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use quire_node::cli::local::{LocalCluster, LocalNode};
@@ -300,7 +300,7 @@ impl Nodes {
 
     /// Waits for a condition, and starts nodes meanwhile that end by what a disk did to them.
     pub fn until(&mut self, what: &str, mut condition: impl FnMut(&Nodes) -> bool) -> anyhow::Result<()> {
-        let limit = default_timeout();
+        let limit = scaled_timeout();
         let met = poll(limit, || {
             if condition(self) {
                 return Ok(Some(()));
@@ -417,7 +417,7 @@ impl Nodes {
         let same = self.until("damage to be repaired", |nodes| {
             let Some(leader) = nodes.leader() else { return false };
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
-            let time_limit = default_timeout() / 6;
+            let time_limit = scaled_timeout() / 6;
             let found =
                 nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, time_limit));
             let is_same = found.as_ref().is_ok_and(|found| found.identical);

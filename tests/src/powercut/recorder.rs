@@ -19,7 +19,7 @@
 
 use super::disk::{Change, Op, Recording};
 use super::tree::Tree;
-use crate::default_timeout;
+use crate::scaled_timeout;
 use anyhow::{Context as _, bail, ensure};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -113,7 +113,7 @@ impl Machine {
     pub fn cut(&self) -> anyhow::Result<()> {
         self.control.write_all_at(&1u32.to_ne_bytes(), 4)?;
         fence(Ordering::SeqCst);
-        let deadline = Instant::now() + default_timeout();
+        let deadline = Instant::now() + scaled_timeout();
         while self.word(0)? != 0 {
             ensure!(Instant::now() < deadline, "{}: an operation doesn't end", self.dir.display());
             std::thread::yield_now();

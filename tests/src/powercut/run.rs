@@ -18,7 +18,7 @@ use crate::cluster::{Members as _, create, own_address};
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
 use crate::http::request;
-use crate::{default_timeout, poll};
+use crate::{poll, scaled_timeout};
 use anyhow::{Context as _, bail, ensure};
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_node::cli::verify::verify;
@@ -381,7 +381,7 @@ impl World {
         what: &str,
         mut condition: impl FnMut(&World) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let limit = default_timeout();
+        let limit = scaled_timeout();
         let found = poll(limit, || {
             if let Some(found) = condition(self) {
                 return Ok(Some(found));
@@ -441,8 +441,8 @@ impl World {
         let address = self.cluster.node(leader)?.http.clone();
         // What was damaged is found, and repaired.
         let mut faults = Vec::new();
-        let identical = poll(if self.damaged { default_timeout() } else { Duration::ZERO }, || {
-            let report = verify(&address, true, true, default_timeout())?;
+        let identical = poll(if self.damaged { scaled_timeout() } else { Duration::ZERO }, || {
+            let report = verify(&address, true, true, scaled_timeout())?;
             faults = report.faults;
             Ok(report.identical.then_some(()))
         })?;

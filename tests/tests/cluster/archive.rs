@@ -11,7 +11,7 @@ use quire_tests::crash::Fixture;
 use quire_tests::hosts::{skip, stock, uri};
 use quire_tests::http::{get, ok, post, snapshot};
 use quire_tests::toolchains::litestream;
-use quire_tests::{default_timeout, retry, wait};
+use quire_tests::{retry, scaled_timeout, wait};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
@@ -496,10 +496,10 @@ fn a_database_that_can_not_be_read_costs_the_others_nothing() {
         await_entry(write(database, "CREATE TABLE t AS SELECT randomblob(90000) AS x"));
     }
     // So that the file has it, and not just the WAL.
-    assert!(verify(address, true, false, default_timeout()).unwrap().identical);
+    assert!(verify(address, true, false, scaled_timeout()).unwrap().identical);
     let file = File::options().write(true).open(test.node(1).database("bad")).unwrap();
     file.write_all_at(&[0xa5; 4096], 3 * 4096).unwrap();
-    let _ = verify(address, true, true, default_timeout());
+    let _ = verify(address, true, true, scaled_timeout());
     test.wait("the damage to be found", || test.node(1).database_status("bad")["fenced"].is_string());
     std::fs::remove_dir_all(folder.join("bad")).unwrap();
     let names_it = || archive()["error"].as_str().is_some_and(|why| why.starts_with("bad: page 4 "));

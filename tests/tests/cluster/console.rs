@@ -6,7 +6,7 @@ use quire_tests::hosts::skip;
 use quire_tests::http::request;
 use quire_tests::matrix::{MatrixHost, until};
 use quire_tests::toolchains::{Sort, need};
-use quire_tests::{default_timeout, programs};
+use quire_tests::{programs, scaled_timeout};
 use serde_json::json;
 use std::process::Command;
 use std::sync::mpsc::channel;
@@ -18,7 +18,7 @@ fn driver() -> Result<Command, String> {
     need(CHROMIUM, "--version")?;
     let mut command = Sort("").node("console", |_| Ok(()))?;
     command.env("QUIRE", &programs().quire).env("CHROMIUM", CHROMIUM);
-    command.env("PATIENCE", default_timeout().as_millis().to_string());
+    command.env("PATIENCE", scaled_timeout().as_millis().to_string());
     Ok(command)
 }
 

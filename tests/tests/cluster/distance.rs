@@ -11,7 +11,7 @@ use quire_tests::chaos::disk;
 use quire_tests::chaos::disk::Disk;
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS};
 use quire_tests::crash::{App, Fixture, have_app};
-use quire_tests::{MAX_DEFAULT_TIMEOUT, default_timeout, http, is_long, retry, step};
+use quire_tests::{MAX_SCALED_TIMEOUT, http, is_long, retry, scaled_timeout, step};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -58,7 +58,7 @@ fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, most: f6
     let insert = "INSERT INTO wire(body) VALUES (hex(randomblob(50)))";
     // What is sent first has no history.
     app.rows(insert).unwrap();
-    let deadline = Instant::now() + default_timeout();
+    let deadline = Instant::now() + scaled_timeout();
     loop {
         let (bytes, seconds) = measure(&mut || (0..COMMITS).for_each(|_| drop(app.rows(insert).unwrap())));
         let (idle, pause) = measure(&mut || std::thread::sleep(Duration::from_secs(1)));
@@ -151,7 +151,7 @@ fn a_killed_leader_is_replaced_before_its_time_is_over() {
     if !have_app() {
         return;
     }
-    let silence = (2 * MAX_DEFAULT_TIMEOUT).as_millis().to_string();
+    let silence = (2 * MAX_SCALED_TIMEOUT).as_millis().to_string();
     let mut fixture = Fixture::start(&["--election-timeout-ms", &silence]);
     for _ in 0..2 {
         let leader = fixture.leader();

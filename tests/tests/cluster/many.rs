@@ -8,7 +8,7 @@ use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, stock};
 use quire_tests::http::{ok, post};
-use quire_tests::{default_timeout, is_long, step};
+use quire_tests::{is_long, scaled_timeout, step};
 use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
@@ -106,7 +106,7 @@ fn more_databases_than_are_kept_open() {
     report(&test, "idle", &before, &size);
     step("apps", || apps(&test, &size));
     step("verify", || {
-        let time_limit = default_timeout() * if is_long("QUIRE_MANY") { 10 } else { 1 };
+        let time_limit = scaled_timeout() * if is_long("QUIRE_MANY") { 10 } else { 1 };
         let found = verify(&address(&test, 1), true, false, time_limit).unwrap();
         assert!(found.identical, "{:?}\n{}", found.faults, test.cluster.logs(20));
         assert!(found.databases.len() >= size.databases, "{}", found.databases.len());
@@ -147,7 +147,7 @@ fn a_member_with_few_descriptors_joins_many_databases() {
 
     let id = test.cluster.add().unwrap();
     test.node_mut(id).flags = test.node(1).flags.clone();
-    let time_limit = default_timeout() * if is_long("QUIRE_MANY") { 10 } else { 2 };
+    let time_limit = scaled_timeout() * if is_long("QUIRE_MANY") { 10 } else { 2 };
     let mut most = 0;
     // Killed when it has some of them, it goes on.
     for (what, least) in [("some", databases / 4), ("all", databases)] {

@@ -9,7 +9,7 @@ use quire_tests::crash::{Fixture, have_app};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, ok, post, request};
 use quire_tests::toolchains::needs;
-use quire_tests::{MAX_DEFAULT_TIMEOUT, default_timeout, step, was_killed};
+use quire_tests::{MAX_SCALED_TIMEOUT, scaled_timeout, step, was_killed};
 use std::os::unix::fs::PermissionsExt;
 
 /// At least as long as any wait of a test.
@@ -52,7 +52,7 @@ fn nodes_in_no_cluster_are_no_hindrance_to_a_join() {
     test.start_node(2);
     // A request to the isolated node timed out after 65 s.
     let votes = |c: &LocalCluster| c.node(2).unwrap().voters().is_some_and(|voters| voters == [1, 2]);
-    test.cluster.wait("the node to be taken in", default_timeout() / 2, votes).unwrap();
+    test.cluster.wait("the node to be taken in", scaled_timeout() / 2, votes).unwrap();
 }
 
 #[test]
@@ -492,7 +492,7 @@ fn a_leader_that_is_stopped_hands_over() {
     if !have_app() {
         return;
     }
-    let ms = (2 * MAX_DEFAULT_TIMEOUT).as_millis().to_string();
+    let ms = (2 * MAX_SCALED_TIMEOUT).as_millis().to_string();
     let mut fixture = Fixture::start(&["--heartbeat-ms", "200", "--election-timeout-ms", &ms]);
     for _ in 0..2 {
         let leader = fixture.leader();

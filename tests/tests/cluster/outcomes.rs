@@ -11,7 +11,7 @@ use quire_node::cli::verify::verify;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::admin::quire;
 use quire_tests::crash::{App, Fixture, SCHEMA, have_app};
-use quire_tests::{default_timeout, is_long};
+use quire_tests::{is_long, scaled_timeout};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
@@ -213,7 +213,7 @@ fn check_outcomes(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<F
     for writer in writers {
         fixture.test.wait_applied(&writer.database);
     }
-    let report = verify(&fixture.test.cluster.nodes[0].http, true, false, default_timeout()).unwrap();
+    let report = verify(&fixture.test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap();
     assert!(report.identical, "{:?}\n{}", report.faults, fixture.test.cluster.logs(30));
     let log = fixture.test.cluster.nodes[0].dir.join("raft");
     let log = entries(&quire(&["inspect", "log", log.to_str().unwrap(), "--json"]).stdout);

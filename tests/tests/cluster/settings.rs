@@ -4,9 +4,9 @@
 use crate::archive_history::{Site, write};
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::default_timeout;
 use quire_tests::http::{self, post};
 use quire_tests::released::released;
+use quire_tests::scaled_timeout;
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader};
 
@@ -92,7 +92,7 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
     let address = &test.node(1).http;
     write(&test, "main", 1);
     let follow = |from: &str| {
-        let mut stream = http::connect(address, default_timeout()).unwrap();
+        let mut stream = http::connect(address, scaled_timeout()).unwrap();
         http::send(&mut stream, "GET", &format!("/db/changes{from}"), &[], b"").unwrap();
         let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
         (lines.next().unwrap(), lines)

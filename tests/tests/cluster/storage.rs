@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::{post, snapshot};
-use quire_tests::{default_timeout, retry};
+use quire_tests::{retry, scaled_timeout};
 use rusqlite::{Connection, OpenFlags};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -324,7 +324,7 @@ fn damaged_pages_are_found_and_fetched() {
     create(&writer);
     fill(&writer, 10);
     test.assert_identical(NAME, QUERIES);
-    let sound = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+    let sound = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     assert!(sound.identical, "{sound:#?}");
 
     // Behind the backs of running nodes: a page of rows, one of an index's root, the header, on the leader too.
@@ -333,7 +333,7 @@ fn damaged_pages_are_found_and_fetched() {
     for (node, page) in [(others[0], 50), (others[1], 1), (leader, 77), (others[0], 2)] {
         let before = installs(&test, node);
         rot(&test.node(node).database(NAME), page);
-        let report = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+        let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
         // A running node checks its files every two seconds: it may have repaired it by now.
         let is_named = report.faults.iter().any(|f| f.contains(&format!("node {node}: page {page} ")));
         let was_found = || last_fence(&test, node).contains(&format!("page {page} is not what it was"));
@@ -341,14 +341,14 @@ fn damaged_pages_are_found_and_fetched() {
         wait_repaired(&test, node, before + 1);
         fill(&writer, 1);
         test.assert_identical(NAME, QUERIES);
-        let sound = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+        let sound = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
         assert!(sound.identical, "{sound:#?}");
     }
 
     // A repair at the entry that the file already had: nothing is written after it, and the node is killed.
     let before = installs(&test, others[1]);
     rot(&test.node(others[1]).database(NAME), 33);
-    verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+    verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     wait_repaired(&test, others[1], before + 1);
     test.kill(others[1]);
     test.start_node(others[1]);
@@ -358,7 +358,7 @@ fn damaged_pages_are_found_and_fetched() {
         status["queued"] == 0 && status["fenced"].is_null()
     };
     test.wait("the node to serve it", is_served);
-    let sound = verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap();
+    let sound = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
     assert!(sound.identical, "{sound:#?}\n{}", test.cluster.logs(20));
 
     // While a node is down: flipped bytes, and an honest change by stock SQLite.
@@ -418,7 +418,7 @@ fn repair_under_load() {
     });
     damage(&test.node(others[0]).database(NAME), 90);
     // The node may have noticed by itself, and be done with the repair before this.
-    verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+    verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     wait_repaired(&test, others[0], 1);
     let index = || test.node(leader).raft()["last_log_index"].as_u64().unwrap();
     let repaired = index();

@@ -17,7 +17,7 @@ use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::skip;
 use quire_tests::testfixture_output::{Differences, Outcomes, compare, outcomes};
 use quire_tests::toolchains::step;
-use quire_tests::{default_timeout, http, programs};
+use quire_tests::{http, programs, scaled_timeout};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -151,7 +151,7 @@ impl Place {
     /// All nodes have the same. Then it goes: a file of tests makes hundreds.
     fn check_and_clear(&self, file: &str) {
         let address = &self.test.cluster.nodes[0].http;
-        let report = verify(address, false, false, default_timeout()).unwrap();
+        let report = verify(address, false, false, scaled_timeout()).unwrap();
         assert!(report.identical, "{file}: {report:#?}\n{}", self.test.cluster.logs(30));
         for name in report.databases.keys().filter(|name| name.starts_with('f')) {
             http::ok(address, &format!("/db/drop?db={name}"), "");

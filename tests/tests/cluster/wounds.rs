@@ -6,7 +6,7 @@
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::get;
-use quire_tests::{default_timeout, is_long, step, was_killed};
+use quire_tests::{is_long, scaled_timeout, step, was_killed};
 use rusqlite::Connection;
 use serde_json::Value;
 use std::fs::File;
@@ -110,7 +110,7 @@ fn one_of_many(test: &TestCluster) {
         more("commits before");
         corrupt_page(&test.node(node).database("wounded"), 150);
         // The background scrub may be faster.
-        let report = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+        let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
         println!("identical: {}", report.identical);
         wait_repaired(test, node, "wounded");
         more("commits after");
@@ -153,7 +153,7 @@ fn several_nodes(test: &TestCluster) {
     for (node, name, page) in corruptions {
         corrupt_page(&test.node(node).database(name), page);
     }
-    let _ = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+    let _ = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     for (node, name, _) in corruptions {
         wait_repaired(test, node, name);
     }
@@ -161,7 +161,7 @@ fn several_nodes(test: &TestCluster) {
         fill(&test.open(leader, name), 10, 900);
         test.assert_identical(name, QUERIES);
     }
-    let sound = verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap();
+    let sound = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
     assert!(sound.identical, "{sound:#?}");
 }
 

@@ -3,7 +3,7 @@
 
 use super::{ENDLESS, Fixture, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
-use quire_tests::{default_timeout, http};
+use quire_tests::{http, scaled_timeout};
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -288,7 +288,7 @@ fn slow_readers() {
     let body = json!([format!("{ENDLESS} SELECT hex(zeroblob(4000)) FROM c LIMIT 1000")]).to_string();
     // Long enough for a busy machine to make all 128 MB of them.
     let ask = |_| {
-        let mut stream = http::connect(at, default_timeout()).unwrap();
+        let mut stream = http::connect(at, scaled_timeout()).unwrap();
         let path = "/db/query?timeout=15s&level=none";
         http::send(&mut stream, "POST", path, &[], body.as_bytes()).unwrap();
         stream

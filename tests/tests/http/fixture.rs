@@ -2,8 +2,8 @@
 
 use crate::server::Server;
 use quire_tests::cluster::TestCluster;
-use quire_tests::default_timeout;
 use quire_tests::http::{self, get, ok, post, read};
+use quire_tests::scaled_timeout;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::thread;
@@ -101,7 +101,7 @@ impl Fixture {
         thread::scope(|scope| {
             let lock = WriteLock::take(&self.leader);
             // The writer thread takes this request, and then leaves the queue alone until it has the lock.
-            let mut first = http::connect(&self.leader, default_timeout()).unwrap();
+            let mut first = http::connect(&self.leader, scaled_timeout()).unwrap();
             let body = br#"["CREATE TABLE IF NOT EXISTS before_batch(x)"]"#;
             http::send(&mut first, "POST", "/db/execute?timeout=1h", &[], body).unwrap();
             self.wait_for_blocked_writer();

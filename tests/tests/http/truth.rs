@@ -10,7 +10,7 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quire_raft::rng::seed;
 use quire_tests::http::{Answer, ok, read};
-use quire_tests::{default_timeout, http};
+use quire_tests::{http, scaled_timeout};
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::thread;
@@ -136,7 +136,7 @@ fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Answer> {
     for (name, is_set) in [("transaction", call.transaction), ("associative", call.associative)] {
         query += &if is_set { format!("&{name}") } else { String::new() };
     }
-    let mut stream = http::connect(at, default_timeout()).unwrap();
+    let mut stream = http::connect(at, scaled_timeout()).unwrap();
     http::send(&mut stream, "POST", &format!("{path}?{query}"), &[], body.as_bytes()).unwrap();
     match call.client {
         Client::Reads => {}

@@ -7,8 +7,8 @@ use crate::write_again;
 use quire_node::cli::verify::verify;
 use quire_raft::rng::{self, Rng};
 use quire_tests::cluster::TestCluster;
-use quire_tests::default_timeout;
 use quire_tests::hosts::{Host, Program, stock};
+use quire_tests::scaled_timeout;
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,7 @@ fn goes_on(test: &mut TestCluster, first: u64, (sql, expected): (&str, &str)) {
     assert_eq!(app.sql("PRAGMA integrity_check").unwrap(), ["ok"]);
     assert_eq!(app.sql("PRAGMA journal_mode").unwrap(), ["wal"]);
     app.close();
-    let report = verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap();
+    let report = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
     assert!(report.identical, "{:#?}\n{}", report.faults, test.cluster.logs(30));
     test.assert_identical("app", &[sql]);
     assert!(kept(test, first).is_empty());

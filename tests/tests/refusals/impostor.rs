@@ -2,7 +2,7 @@
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, skip, uri};
-use quire_tests::{default_timeout, programs};
+use quire_tests::{programs, scaled_timeout};
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::proto::{MAX_SMALL, Outcome, Request, Response, Welcome, message_length};
 use std::fs::Permissions;
@@ -24,7 +24,7 @@ fn impostor(socket: &Path, answers: Vec<Vec<u8>>) {
 }
 
 fn serve(mut stream: UnixStream, answers: &[Vec<u8>]) {
-    stream.set_read_timeout(Some(default_timeout())).unwrap();
+    stream.set_read_timeout(Some(scaled_timeout())).unwrap();
     for answer in answers {
         let mut prefix = [0; 4];
         if stream.read_exact(&mut prefix).is_err() {

@@ -13,9 +13,9 @@ use std::process::{Command, Stdio};
 
 /// What a command says that must fail; all of it, if it is one line without colours.
 fn output_of(args: &[&str]) -> String {
-    let output_of = quire_fails(args);
-    assert!(output_of.lines().count() == 1 && !output_of.contains('\x1b'), "{args:?}: {output_of:?}");
-    output_of
+    let printed = quire_fails(args);
+    assert!(printed.lines().count() == 1 && !printed.contains('\x1b'), "{args:?}: {printed:?}");
+    printed
 }
 
 #[test]
@@ -56,8 +56,8 @@ fn commands_say_what_to_do() {
         (&["inspect", "log", &data], "is a data directory: give its log"),
         (&["inspect", "db", &missing], "No such file"),
     ] {
-        let output_of = output_of(args);
-        assert!(output_of.contains(expected), "{args:?}: {output_of}");
+        let printed = output_of(args);
+        assert!(printed.contains(expected), "{args:?}: {printed}");
     }
 }
 
@@ -83,10 +83,10 @@ fn a_node_that_cannot_start_names_the_flag() {
         command.args(["node", "--node-id", "1", "--http-addr", http_addr, "--raft-addr", raft_addr]);
         let output =
             command.arg("--data-dir").arg(data_dir).args(more).stdin(Stdio::null()).output().unwrap();
-        let output_of = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(!output.status.success() && !output_of.contains('\x1b'), "{output_of}");
-        let last = output_of.lines().last().unwrap();
-        assert!(last.starts_with("quire: ") && last.contains(&expected), "{expected}: {output_of}");
+        let printed = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(!output.status.success() && !printed.contains('\x1b'), "{printed}");
+        let last = printed.lines().last().unwrap();
+        assert!(last.starts_with("quire: ") && last.contains(&expected), "{expected}: {printed}");
     }
 }
 
@@ -104,8 +104,8 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     test.node_mut(1).set_flags(&["--join", &member]);
     test.start_node(1);
     assert!(!test.wait_exit(1).success());
-    let output_of = test.node(1).log();
-    assert!(output_of.contains("already has a cluster, and that is a node of another one"), "{output_of}");
+    let printed = test.node(1).log();
+    assert!(printed.contains("already has a cluster, and that is a node of another one"), "{printed}");
 }
 
 /// Python shows nothing of SQLite's error log. Nine of thirteen wrong opens said "unable to open database file" alone.
@@ -188,7 +188,7 @@ fn missing_permission_for_the_directory_is_reported() {
     sqlite.arg(format!(".open file:{}?vfs=quire", path.display()));
     let output =
         sqlite.env("QUIRE_VFS_LOG", "stderr").stdin(Stdio::null()).current_dir("/").output().unwrap();
-    let output_of = String::from_utf8_lossy(&output.stderr);
+    let printed = String::from_utf8_lossy(&output.stderr);
     let why = format!("this user may not access {}: Permission denied", path.display());
-    assert!(output_of.contains(&why) && output_of.contains("--socket-group"), "{output_of}");
+    assert!(printed.contains(&why) && printed.contains("--socket-group"), "{printed}");
 }

@@ -6,7 +6,7 @@ use crate::touched::quire;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Program, stock};
-use quire_tests::{default_timeout, http, programs, retry};
+use quire_tests::{http, programs, retry, scaled_timeout};
 use serde_json::{Value, json};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -35,7 +35,7 @@ fn bank(nodes: u64) -> (TestCluster, u64) {
     }
     execute(&test, "INSERT INTO account VALUES ('balance=1000')");
     execute(&test, "INSERT INTO flag VALUES (5)");
-    assert!(verify(&test.node(1).http, true, false, default_timeout()).unwrap().identical);
+    assert!(verify(&test.node(1).http, true, false, scaled_timeout()).unwrap().identical);
     let node = test.followers().first().copied().unwrap_or(1);
     (test, node)
 }
@@ -155,7 +155,7 @@ fn detected_corruption_is_not_committed_after_a_restart() {
     assert_everywhere(&test, node, BALANCE, "balance=1000");
 
     // The repair clears the mark, so a migration is adopted again.
-    assert!(verify(&test.node(1).http, true, true, default_timeout()).unwrap().identical);
+    assert!(verify(&test.node(1).http, true, true, scaled_timeout()).unwrap().identical);
     test.stop(node);
     stock(&path, "INSERT INTO note VALUES ('migrated')").unwrap();
     test.start_node(node);
@@ -187,7 +187,7 @@ fn corruption_is_not_committed_after_chown_or_a_copy_of_the_directory() {
         test.start_node(node);
         assert_everywhere(&test, node, BALANCE, "balance=1000");
         assert_eq!(kept(&test, node).len(), kept_files, "{copy:?}");
-        assert!(verify(&test.node(1).http, true, true, default_timeout()).unwrap().identical);
+        assert!(verify(&test.node(1).http, true, true, scaled_timeout()).unwrap().identical);
     }
 }
 

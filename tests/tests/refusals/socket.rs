@@ -3,9 +3,9 @@
 use crate::assert_locked;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::default_timeout;
 use quire_tests::hosts::{Host, Program};
 use quire_tests::http::{get, ok};
+use quire_tests::scaled_timeout;
 use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_head, encode_piece};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
@@ -24,8 +24,8 @@ struct Raw(UnixStream);
 impl Raw {
     fn connect(directory: &Path) -> Raw {
         let stream = UnixStream::connect(directory.join("quire.sock")).unwrap();
-        stream.set_read_timeout(Some(default_timeout())).unwrap();
-        stream.set_write_timeout(Some(default_timeout())).unwrap();
+        stream.set_read_timeout(Some(scaled_timeout())).unwrap();
+        stream.set_write_timeout(Some(scaled_timeout())).unwrap();
         Raw(stream)
     }
 

@@ -2,8 +2,8 @@
 
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
-use quire_tests::default_timeout;
 use quire_tests::hosts::{Host, Program};
+use quire_tests::scaled_timeout;
 use quire_vfs::format::wal::{ByteOrder, Checksum};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -98,7 +98,7 @@ fn whoever_writes_past_the_gate_is_found_out() {
     wal.read_exact_at(&mut page, last).unwrap();
     page[2000..2100].fill(0xee);
     wal.write_all_at(&page, last).unwrap();
-    let report = verify(&test.cluster.nodes[0].http, false, true, default_timeout()).unwrap();
+    let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     assert!(!report.identical && report.faults.iter().any(|fault| fault.contains("page")), "{report:?}");
     heals(&test, node, "app", "is not what it was at entry", forgeries.len() + 1);
     goes_on(&mut reader);

@@ -6,7 +6,7 @@ use crate::write_again;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, stock, uri};
-use quire_tests::{default_timeout, http};
+use quire_tests::{http, scaled_timeout};
 use rusqlite::Connection;
 use std::fs::File;
 use std::io::Write;
@@ -162,7 +162,7 @@ fn create_all(test: &TestCluster, cases: &[(String, &'static str, Touch)]) {
         some.map(|(name, ..)| name.clone())
     };
     create(test, of(true));
-    let report = verify(&test.cluster.nodes[0].http, true, false, default_timeout()).unwrap();
+    let report = verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap();
     assert!(report.identical, "{:#?}", report.faults);
     create(test, of(false));
 }
@@ -272,7 +272,7 @@ fn external_changes_to_files_are_detected_and_repaired() {
         apps.into_iter().for_each(|(_, app)| app.close());
     }
     println!("stopped: done");
-    let report = verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap();
+    let report = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
     assert!(report.identical, "{:#?}\n{}", report.faults, test.cluster.logs(30));
     for (name, ..) in ["leader", "follower"].iter().flat_map(|role| cases(role)) {
         for node in 1..=3 {
@@ -370,7 +370,7 @@ fn one_bad_database_keeps_no_node_from_starting() {
     for name in ["good", "bad", "worse"] {
         wait_intact(&test, node, name, "[2,200000,1]");
     }
-    let report = verify(&test.cluster.nodes[0].http, false, false, default_timeout()).unwrap();
+    let report = verify(&test.cluster.nodes[0].http, false, false, scaled_timeout()).unwrap();
     let is_it = |fault: &String| fault.contains("worst") && fault.contains(&format!("node {node}"));
     assert!(report.faults.iter().any(is_it), "{report:#?}");
     std::fs::remove_dir(&worst).unwrap();
@@ -418,7 +418,7 @@ fn a_change_with_an_old_date_is_found_at_the_start() {
     execute(&address, "app", "CREATE TABLE small(x)");
     execute(&address, "app", "INSERT INTO small VALUES ('written')");
     // All of it is in the file.
-    assert!(verify(&test.cluster.nodes[0].http, true, false, default_timeout()).unwrap().identical);
+    assert!(verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap().identical);
     test.stop(node);
     let path = test.node(node).database("app");
     let before = std::fs::metadata(&path).unwrap().modified().unwrap();
@@ -431,7 +431,7 @@ fn a_change_with_an_old_date_is_found_at_the_start() {
     test.start_node(node);
     // Nothing shows that the file was written, so the difference is corruption.
     wait_intact(&test, node, "app", "[2,200000,1]");
-    assert!(verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap().identical);
+    assert!(verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap().identical);
     for node in 1..=3 {
         assert!(read(&test, node, "app", "SELECT x FROM small").contains("written"), "node {node}");
     }
@@ -522,7 +522,7 @@ fn a_backup_replaces_what_is_damaged_on_all_nodes() {
         let (done, printed) = quire(&test, &["backup", backup, "--db", "app"]);
         assert!(done, "{printed}");
         // So that the files have it, and not just the WALs.
-        assert!(verify(&test.cluster.nodes[0].http, true, false, default_timeout()).unwrap().identical);
+        assert!(verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap().identical);
         damage_all(&test, "app");
         let says = || {
             let (healthy, printed) = quire(&test, &["status"]);
@@ -537,6 +537,6 @@ fn a_backup_replaces_what_is_damaged_on_all_nodes() {
             wait_intact(&test, node, "app", "[2,200000,1]");
         }
         execute(&test.cluster.nodes[0].http, "app", "INSERT INTO t VALUES (3, zeroblob(5))");
-        assert!(verify(&test.cluster.nodes[0].http, true, true, default_timeout()).unwrap().identical);
+        assert!(verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap().identical);
     }
 }

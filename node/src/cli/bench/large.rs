@@ -4,7 +4,7 @@
 //! measurement waits until they are done.
 
 use super::{CREATE, Testbed, median_of, plain, say_unless};
-use crate::cli::local::{LocalNode, default_timeout};
+use crate::cli::local::{LocalNode, scaled_timeout};
 use crate::config::args::BenchLargeArgs;
 use rusqlite::Connection;
 use serde_json::{Value, json};
@@ -66,5 +66,5 @@ fn await_checkpoints(testbed: &Testbed) -> anyhow::Result<()> {
     };
     testbed
         .cluster
-        .wait("the checkpoints", 10 * default_timeout(), |cluster| cluster.nodes.iter().all(is_done))
+        .wait("the checkpoints", 10 * scaled_timeout(), |cluster| cluster.nodes.iter().all(is_done))
 }

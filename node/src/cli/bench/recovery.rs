@@ -1,7 +1,7 @@
 //! How long an app's commits stop when the leader is killed, and how soon the restarted node is up to date.
 
 use super::{Testbed, median_of, millis, say_unless, sorted};
-use crate::cli::local::default_timeout;
+use crate::cli::local::scaled_timeout;
 use crate::config::args::BenchRecoveryArgs;
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
@@ -16,7 +16,7 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
     let leader = testbed.open(testbed.leader, NAME)?;
     leader.execute_batch("CREATE TABLE t(n INTEGER PRIMARY KEY); CREATE TABLE big(body)")?;
     drop(leader);
-    let (mut rows, limit) = (Vec::new(), default_timeout());
+    let (mut rows, limit) = (Vec::new(), scaled_timeout());
     for _ in 0..args.turns {
         let (killed, other) = (testbed.leader, testbed.follower().context("no other node")?);
         let app = testbed.open(other, NAME)?;

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use quire_tests::hosts::stock;
 use quire_tests::http::{connect, get, ok, send};
 use quire_tests::toolchains::Sort;
-use quire_tests::{Owned, default_timeout, programs, retry};
+use quire_tests::{Owned, programs, retry, scaled_timeout};
 use serde_json::json;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -42,7 +42,7 @@ impl Site {
         let site = Site { machine, _process: Owned(child) };
         let is_up = || -> anyhow::Result<()> {
             let log = std::fs::read_to_string(site.machine.log())?;
-            ensure!(connect(&site.machine.site(), default_timeout()).is_ok(), "{log}");
+            ensure!(connect(&site.machine.site(), scaled_timeout()).is_ok(), "{log}");
             Ok(())
         };
         retry(is_up).unwrap();
@@ -91,7 +91,7 @@ fn a_page_updates_itself() {
     );
     let address = site.machine.site();
     assert!(get(&address, "/?customer=ann").body.contains("EventSource"));
-    let mut browser = connect(&address, default_timeout()).unwrap();
+    let mut browser = connect(&address, scaled_timeout()).unwrap();
     send(&mut browser, "GET", "/changes?customer=ann", &[], b"").unwrap();
     let mut lines = BufReader::new(browser).lines().map(Result::unwrap);
     let head: Vec<String> = lines.by_ref().take_while(|line| !line.is_empty()).collect();

@@ -4,7 +4,7 @@ use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Fixture, have_app};
 use quire_tests::http::{Answer, ok, post, request};
-use quire_tests::{StopOnDrop, default_timeout, step, was_killed};
+use quire_tests::{StopOnDrop, scaled_timeout, step, was_killed};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -41,7 +41,7 @@ fn the_leader_dies_at_each_step_of_a_commit() {
             fixture.restart_with(leader, fault);
             fixture.test.make_leader(leader);
             write_through(&mut fixture, table, |cluster| {
-                assert!(was_killed(cluster.wait_exit(leader, default_timeout()).unwrap()));
+                assert!(was_killed(cluster.wait_exit(leader, scaled_timeout()).unwrap()));
             });
             fixture.restart(leader);
         });
@@ -54,7 +54,7 @@ fn the_leader_is_paused_and_resumed() {
     let leader = fixture.leader();
     write_through(&mut fixture, "stopped", |cluster| {
         cluster.node(leader).unwrap().signal(SIGSTOP).unwrap();
-        cluster.wait("another leader", default_timeout(), |cluster| leads_another(cluster, leader)).unwrap();
+        cluster.wait("another leader", scaled_timeout(), |cluster| leads_another(cluster, leader)).unwrap();
         cluster.node(leader).unwrap().signal(SIGCONT).unwrap();
     });
     fixture.wait_ready(leader);
@@ -134,7 +134,7 @@ fn write_through(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut Local
             value["results"][0]["values"][0][0].as_u64().unwrap_or(0)
         };
         let ends = StopOnDrop(stop);
-        cluster.wait("100 rows", default_timeout(), |_| written() >= 100).unwrap();
+        cluster.wait("100 rows", scaled_timeout(), |_| written() >= 100).unwrap();
         end(cluster);
         drop(ends);
         for (id, fate) in writers.into_iter().flat_map(|writer| writer.join().unwrap()) {

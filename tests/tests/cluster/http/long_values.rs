@@ -3,7 +3,7 @@
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::ok;
 use quire_tests::memory::Peak;
-use quire_tests::{default_timeout, http};
+use quire_tests::{http, scaled_timeout};
 use serde_json::json;
 use std::io::{BufRead, BufReader, Read};
 
@@ -14,7 +14,7 @@ const MOST: u64 = 250 << 10;
 
 /// Reads the value as base64, without keeping it. Returns how many digits came, and the last of the document.
 fn read(address: &str, sql: &str) -> (u64, String) {
-    let mut stream = http::connect(address, default_timeout()).unwrap();
+    let mut stream = http::connect(address, scaled_timeout()).unwrap();
     let body = json!([sql]).to_string();
     http::send(&mut stream, "POST", "/db/query?level=none&timeout=10m", &[], body.as_bytes()).unwrap();
     let mut answer = BufReader::with_capacity(1 << 20, stream);

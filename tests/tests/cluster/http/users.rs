@@ -6,7 +6,7 @@ use quire_node::cli::client::Client;
 use quire_tests::admin::quire_json;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::http::request;
-use quire_tests::{default_timeout, programs};
+use quire_tests::{programs, scaled_timeout};
 use serde_json::json;
 use std::io::Write;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 
 /// The text of a path, whatever its status.
 fn response(client: &Client, path: &str) -> anyhow::Result<String> {
-    Ok(client.fetch(path, default_timeout())?.body_mut().read_to_string()?)
+    Ok(client.fetch(path, scaled_timeout())?.body_mut().read_to_string()?)
 }
 
 #[test]

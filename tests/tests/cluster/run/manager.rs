@@ -5,7 +5,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::toolchains::needs;
-use quire_tests::{Owned, default_timeout};
+use quire_tests::{Owned, scaled_timeout};
 use std::io::Read;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
@@ -32,7 +32,7 @@ fn the_service_manager_hears_that_the_app_is_ready() {
     let machine = Machine::new();
     let place = machine.place("app");
     let manager = UnixDatagram::bind(place.join("notify")).unwrap();
-    manager.set_read_timeout(Some(default_timeout())).unwrap();
+    manager.set_read_timeout(Some(scaled_timeout())).unwrap();
     let mut command = machine.quire(&place, &["run", "--", "/usr/bin/python3", "-c", READY]);
     let mut app =
         Owned(command.env("NOTIFY_SOCKET", place.join("notify")).stdout(Stdio::piped()).spawn().unwrap());
