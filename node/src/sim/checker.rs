@@ -184,9 +184,9 @@ impl Checker {
                 world.fail(format!("{at} was written under token {}, {last} under {token}", attempt.token));
             }
             before = Some((at, attempt.token));
-            if let Some(outcomes) = book.outcomes.get(&txn.0)
-                && matches!(outcomes.outcome, Outcome::Committed(_))
-                && latest_start.is_some_and(|start| start > outcomes.at)
+            if let Some(reported) = book.outcomes.get(&txn.0)
+                && matches!(reported.outcome, Outcome::Committed(_))
+                && latest_start.is_some_and(|start| start > reported.at)
             {
                 world.fail(format!("{txn} at {at} was acknowledged before one that precedes it began"));
             }

@@ -186,8 +186,8 @@ fn fault(fixture: &mut Fixture, writers: &mut [Writer], rng: &mut Rng) -> Fault 
     fixture.wait_ready(node);
     for (n, number) in inside {
         let writer = &mut writers[n];
-        let outcomes = || writer.verdict(number).is_some();
-        fixture.test.wait("a verdict on what was interrupted", outcomes);
+        let has_verdict = || writer.verdict(number).is_some();
+        fixture.test.wait("a verdict on what was interrupted", has_verdict);
         writer.interrupted.insert(number);
     }
     fault
