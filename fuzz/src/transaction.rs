@@ -1,5 +1,5 @@
 //! Transactions and pieces of them. Even first byte: any bytes, and what decodes is put together again from what its
-//! methods say, byte for byte. Odd: a sound piece, which comes back as it went in; every cut of it, a byte more, and
+//! methods say, byte for byte. Odd: a valid piece, which comes back as it went in; every cut of it, a byte more, and
 //! each change of its fixed part that makes it mean something else than it is long are refused.
 
 use arbitrary::{Arbitrary, Unstructured};
@@ -18,7 +18,7 @@ struct Sound {
     spare: u32,
     steps: Vec<u8>,
     fills: u8,
-    harm: (u16, u8),
+    corruption: (u16, u8),
 }
 
 /// One run.
@@ -86,7 +86,7 @@ fn structured(sound: &Sound) {
     assert!(txn.pages().map(|(page, _)| page).eq(numbers.iter().copied()));
     assert!(again(&bytes));
 
-    let (at, mask) = sound.harm;
+    let (at, mask) = sound.corruption;
     let cut = usize::from(at) % bytes.len();
     assert!(Transaction::decode(&bytes[..cut]).is_err(), "cut at {cut}");
     bytes.push(0);

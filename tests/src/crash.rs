@@ -1,15 +1,15 @@
-//! Crash scenarios: a cluster, stock apps that write numbered transactions and say what came of each, a
-//! journal of what they said, and the comparison of that with what the nodes' files hold in the end.
+//! Crash scenarios: a cluster, stock apps that write numbered transactions and report the outcome of each, a
+//! record of those verdicts, and the comparison of that with what the nodes' files hold in the end.
 //!
 //! What must hold, whatever was killed:
 //! - every acknowledged transaction is in every node's file, and no definitely refused one is;
 //! - every transaction is there as a whole or not at all: it has as many rows as it wrote, and a counter on
 //!   another page agrees with the number of transactions;
-//! - the files are sound, read by stock SQLite without the extension, and identical.
+//! - the files are intact, read by stock SQLite without the extension, and identical.
 
 use crate::breakpoint;
 use crate::chaos::net::Network;
-use crate::cluster::{NodeState as _, TestCluster, prove_same};
+use crate::cluster::{NodeState as _, TestCluster, verify_identical};
 use crate::hosts::{self, Program, rows};
 use crate::{programs, retry, scaled_timeout};
 use anyhow::{Context as _, bail};
@@ -40,10 +40,10 @@ pub fn have_app() -> bool {
     [Program::Python, Program::Cli].iter().all(|program| program.is_here())
 }
 
-/// What the apps said of their transactions.
+/// The outcomes that apps reported for their transactions.
 #[derive(Clone, Debug, Default)]
-pub struct Said {
-    /// Begun; most of them said more later.
+pub struct Verdicts {
+    /// Begun; most of them also have an outcome.
     pub tried: BTreeSet<u64>,
     /// COMMIT returned success.
     pub acked: BTreeSet<u64>,
@@ -54,13 +54,13 @@ pub struct Said {
     next: u64,
 }
 
-impl Said {
-    /// What apps said in another run: their lines, as [`Said::lines`] gives them.
-    pub fn from_lines(lines: &str) -> Said {
-        let mut said = Said::default();
-        lines.lines().for_each(|line| said.hear(line));
-        said.next = said.tried.last().copied().unwrap_or_default();
-        said
+impl Verdicts {
+    /// Verdicts of another run, as [`Verdicts::lines`] gives them.
+    pub fn from_lines(lines: &str) -> Verdicts {
+        let mut verdicts = Verdicts::default();
+        lines.lines().for_each(|line| verdicts.hear(line));
+        verdicts.next = verdicts.tried.last().copied().unwrap_or_default();
+        verdicts
     }
 
     /// All but the unknown outcomes, a line each.
@@ -69,8 +69,8 @@ impl Said {
         all.iter().flat_map(|(word, numbers)| numbers.iter().map(move |n| format!("{word} {n}\n"))).collect()
     }
 
-    /// What is wrong with these being there.
-    pub fn judge(&self, found: &BTreeSet<u64>) -> Result<(), String> {
+    /// Checks the transactions found in a database against the verdicts.
+    pub fn check_outcomes(&self, found: &BTreeSet<u64>) -> Result<(), String> {
         let sets = [
             ("acknowledged transactions are lost", self.acked.difference(found).collect::<Vec<_>>()),
             ("refused transactions are there", self.refused.intersection(found).collect()),
@@ -121,7 +121,7 @@ pub struct App {
 
 impl App {
     /// Starts one; it isn't connected yet.
-    fn start(extension: &Path, journal: &Arc<Mutex<Said>>, env: &[(&str, &str)]) -> App {
+    fn start(extension: &Path, journal: &Arc<Mutex<Verdicts>>, env: &[(&str, &str)]) -> App {
         let mut child = hosts::app("crash_app.py", extension).envs(env.iter().copied()).spawn().unwrap();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take().unwrap());
         let lines = Arc::new(Lines::default());
@@ -271,34 +271,34 @@ impl Drop for App {
 
 /// A cluster, its apps, and their journal.
 #[derive(Debug)]
-pub struct Scene {
+pub struct Fixture {
     /// The cluster.
     pub test: TestCluster,
     /// Where its nodes live, if they can be cut off ([`crate::partition`]).
     pub(crate) network: Option<Network>,
-    journal: Arc<Mutex<Said>>,
+    journal: Arc<Mutex<Verdicts>>,
 }
 
-impl Scene {
+impl Fixture {
     /// Three nodes with further flags, and the tables that the apps write.
-    pub fn start(flags: &[&str]) -> Scene {
-        Scene::on(TestCluster::start(3, flags))
+    pub fn start(flags: &[&str]) -> Fixture {
+        Fixture::on(TestCluster::start(3, flags))
     }
 
     /// A running cluster, and the tables that the apps write.
-    pub fn on(test: TestCluster) -> Scene {
-        let scene = Scene::resume(test, Said::default());
-        let mut app = scene.app(scene.leader());
+    pub fn on(test: TestCluster) -> Fixture {
+        let fixture = Fixture::resume(test, Verdicts::default());
+        let mut app = fixture.app(fixture.leader());
         for statement in SCHEMA.split(';') {
             app.rows(statement).unwrap();
         }
         app.quit();
-        scene
+        fixture
     }
 
     /// A cluster that has the tables, and what was said of the transactions in them.
-    pub fn resume(test: TestCluster, said: Said) -> Scene {
-        Scene { test, network: None, journal: Arc::new(Mutex::new(said)) }
+    pub fn resume(test: TestCluster, verdicts: Verdicts) -> Fixture {
+        Fixture { test, network: None, journal: Arc::new(Mutex::new(verdicts)) }
     }
 
     /// The leader, once there is one.
@@ -368,25 +368,25 @@ impl Scene {
 
     /// A number for a transaction.
     pub fn number(&self) -> u64 {
-        let mut said = self.said();
-        said.next += 1;
-        said.next
+        let mut verdicts = self.verdicts();
+        verdicts.next += 1;
+        verdicts.next
     }
 
     /// The first of many numbers, for a `load`.
     pub fn numbers(&self) -> u64 {
-        let mut said = self.said();
-        said.next = said.next.next_multiple_of(BLOCK) + BLOCK;
-        said.next - BLOCK + 1
+        let mut verdicts = self.verdicts();
+        verdicts.next = verdicts.next.next_multiple_of(BLOCK) + BLOCK;
+        verdicts.next - BLOCK + 1
     }
 
     /// The journal.
-    pub fn said(&self) -> std::sync::MutexGuard<'_, Said> {
+    pub fn verdicts(&self) -> std::sync::MutexGuard<'_, Verdicts> {
         self.journal.lock().unwrap()
     }
 
     /// The journal, for writers beside the apps.
-    pub fn journal(&self) -> Arc<Mutex<Said>> {
+    pub fn journal(&self) -> Arc<Mutex<Verdicts>> {
         self.journal.clone()
     }
 
@@ -418,8 +418,8 @@ impl Scene {
 
     /// Waits until the apps have been told of `count` more commits.
     pub fn wait_acks(&self, count: usize) {
-        let goal = self.said().acked.len() + count;
-        self.test.wait(&format!("{count} more commits"), || self.said().acked.len() >= goal);
+        let goal = self.verdicts().acked.len() + count;
+        self.test.wait(&format!("{count} more commits"), || self.verdicts().acked.len() >= goal);
     }
 
     /// Starts a node again and waits until it serves.
@@ -445,15 +445,15 @@ impl Scene {
     /// have been started. Returns how many transactions there are.
     pub fn check(&self) -> usize {
         // First, as everything that was proposed comes before it in the log or never.
-        if let Err(error) = prove_same(&self.test.cluster, &[DATABASE]) {
+        if let Err(error) = verify_identical(&self.test.cluster, &[DATABASE]) {
             let stores: Vec<_> = self.test.cluster.nodes.iter().map(|node| node.store()).collect();
             panic!("{error:#}\n{stores:#?}");
         }
-        let said = self.said();
+        let verdicts = self.verdicts();
         let mut files = self.test.cluster.nodes.iter().map(|node| {
             let found = self.check_file(&node.database(DATABASE));
-            let judged = said.judge(&found);
-            judged.unwrap_or_else(|why| panic!("node {}: {why}\n{}", node.id, self.test.cluster.logs(30)));
+            let checked = verdicts.check_outcomes(&found);
+            checked.unwrap_or_else(|why| panic!("node {}: {why}\n{}", node.id, self.test.cluster.logs(30)));
             found
         });
         let first = files.next().unwrap();

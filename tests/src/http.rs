@@ -1,4 +1,4 @@
-//! A client that says exactly what a test wants it to say.
+//! An HTTP client that sends exactly what a test specifies.
 
 use crate::scaled_timeout;
 use serde_json::Value;
@@ -36,11 +36,11 @@ impl Answer {
 }
 
 /// A connection on which nothing takes longer than this.
-pub fn connect(address: &str, patience: Duration) -> io::Result<TcpStream> {
+pub fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let address: SocketAddr = address.parse().map_err(io::Error::other)?;
-    let stream = TcpStream::connect_timeout(&address, patience)?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+    let stream = TcpStream::connect_timeout(&address, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     Ok(stream)
 }
 

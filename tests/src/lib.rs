@@ -11,7 +11,6 @@ pub mod chaos;
 pub mod cluster;
 pub mod crash;
 pub mod feed;
-pub mod fixture;
 pub mod hosts;
 pub mod http;
 pub mod matrix;
@@ -23,6 +22,7 @@ pub mod released;
 pub mod sqlite;
 pub mod standby;
 pub mod terminal;
+pub mod testfixture_output;
 pub mod toolchains;
 
 pub use quire_node::cli::local::{MAX_SCALED_TIMEOUT, poll, scaled_timeout};
@@ -45,24 +45,24 @@ pub struct Programs {
     pub extension: PathBuf,
 }
 
-/// Whether a test is to run in its long form: `QUIRE_LONG=1` says so of all that have one, `VARIABLE=long` of this one.
+/// Whether a test is to run in its long form: `QUIRE_LONG=1` selects it for all tests, `VARIABLE=long` for this one.
 pub fn is_long(variable: &str) -> bool {
     let all = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     all || std::env::var_os(variable).is_some_and(|form| form == "long")
 }
 
-/// A step of a long test, which says how long it took.
+/// A step of a long test, which prints its duration.
 pub fn step(name: &str, body: impl FnOnce()) {
     let began = Instant::now();
     body();
     println!("{name}: {:.1} s", began.elapsed().as_secs_f64());
 }
 
-/// Tells threads of a scope that it is over: also where a test fails, which would wait for them else.
+/// Sets a stop flag when dropped, so that a failing test does not wait forever for its scoped threads.
 #[derive(Debug)]
-pub struct Ends<'a>(pub &'a AtomicBool);
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -99,7 +99,7 @@ pub fn programs() -> &'static Programs {
     })
 }
 
-/// A process that ends with its owner.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub struct Owned(pub Child);
 
@@ -115,7 +115,7 @@ pub fn was_killed(status: ExitStatus) -> bool {
     status.signal() == Some(SIGKILL)
 }
 
-/// Tries again until it succeeds. The error is that of the last attempt, once [`scaled_timeout`] is over.
+/// Retries until it succeeds. After [`scaled_timeout`], returns the error of the last attempt.
 pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
     poll(scaled_timeout(), || Ok(attempt().ok()))?.map_or_else(attempt, Ok)
 }

@@ -1,10 +1,10 @@
 //! Apps: what SQLite and the VFS do for one, in their order, on the node's real files and with the real messages of the
-//! gate. At each step an app may die, or stand still for a while.
+//! gate. At each step an app may die, or pause for a while.
 //! They write a [ledger].
 
 use super::Visit;
+use super::checker::Attempt;
 use super::files::Files;
-use super::judge::Attempt;
 use super::ledger;
 use super::pairs::State;
 use super::world::{COMMIT_DEADLINE, World, note};
@@ -22,12 +22,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::time::{sleep, timeout};
 
-/// How long it queues for the lease.
-pub(super) const WAIT: Duration = Duration::from_millis(1500);
+/// How long an app waits for the lease.
+pub(super) const LEASE_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
 /// How much later than that, or than the commit's deadline, an answer may come.
-pub(super) const GRACE: Duration = Duration::from_secs(2);
-/// For an open.
-const OPEN: Duration = Duration::from_secs(30);
+pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// How long opening a database may take.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why an app goes no further.
 #[derive(Debug)]
@@ -62,9 +62,9 @@ struct Ready {
 }
 
 impl App {
-    /// Lives and dies until the judge wants no more.
+    /// Runs, crashes and restarts until the checker ends the run.
     pub(crate) async fn run(self) {
-        while !self.world.judge.is_over() {
+        while !self.world.checker.is_over() {
             let lived = tokio::select! {
                 biased;
                 () = self.world.apps_end(self.node) => Err(End::Died),
@@ -91,7 +91,7 @@ impl App {
         let Some((stream, files)) = self.open().await? else { return Ok(()) };
         let mut stream = Some(stream);
         let mut attempts = 0;
-        while !self.world.judge.is_over() {
+        while !self.world.checker.is_over() {
             if self.world.is_lull() {
                 sleep(self.world.rng(|rng| rng.millis(20, 100))).await;
                 continue;
@@ -158,7 +158,7 @@ impl App {
             directory: (directory.dev(), directory.ino()),
             name: self.name.into(),
         };
-        match self.ask(&mut stream, &Request::Hello(hello).encode(), OPEN, "open").await? {
+        match self.ask(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),
             Response::Refused(refusal) => Err(End::Refused(refusal.code)),
             other => self.odd("Hello", &other),
@@ -174,18 +174,18 @@ impl App {
         &self,
         stream: &mut DuplexStream,
         message: &[u8],
-        patience: Duration,
+        time_limit: Duration,
         what: &str,
     ) -> Result<Response, End> {
         stream.write_all(message).await.map_err(|_| End::Cut)?;
-        self.answer(stream, patience, what).await
+        self.answer(stream, time_limit, what).await
     }
 
     /// The answer; one that doesn't come within its time is a violation.
     async fn answer(
         &self,
         stream: &mut DuplexStream,
-        patience: Duration,
+        time_limit: Duration,
         what: &str,
     ) -> Result<Response, End> {
         let read = async {
@@ -196,12 +196,13 @@ impl App {
             stream.read_exact(&mut body).await?;
             std::io::Result::Ok(body)
         };
-        match timeout(patience, read).await {
+        match timeout(time_limit, read).await {
             Ok(Ok(body)) => Ok(Response::decode(&body).expect("an answer that makes sense")),
             Ok(Err(_)) => Err(End::Cut),
             Err(_) => {
                 let (node, slot) = (self.node, self.slot);
-                self.world.fail(format!("app {node}.{slot} hangs: no answer to {what} within {patience:?}"));
+                self.world
+                    .fail(format!("app {node}.{slot} hangs: no answer to {what} within {time_limit:?}"));
                 Err(End::Cut)
             }
         }
@@ -225,8 +226,11 @@ impl App {
         let region0 = files.holder.region(0).unwrap();
         // Some have their turn reserved, and read first.
         if self.world.rng(|rng| rng.chance(300)) {
-            let reserve = Request::Reserve { wait_ms: WAIT.as_millis() as u32 }.encode();
-            let token = match self.ask(stream, &reserve, WAIT + GRACE, "Reserve").await? {
+            let reserve = Request::Reserve { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
+            let token = match self
+                .ask(stream, &reserve, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Reserve")
+                .await?
+            {
                 Response::Granted { token, .. } => Some(token),
                 Response::Refused(_) => None,
                 other => return self.odd("Reserve", &other),
@@ -238,12 +242,13 @@ impl App {
             }
         }
         let snapshot = wal_index::raw_header(region0);
-        let acquire = Request::Acquire { wait_ms: WAIT.as_millis() as u32 }.encode();
-        let (token, base, pages) = match self.ask(stream, &acquire, WAIT + GRACE, "Acquire").await? {
-            Response::Granted { token, base, pages } => (token, base, pages),
-            Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
-            other => return self.odd("Acquire", &other),
-        };
+        let acquire = Request::Acquire { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
+        let (token, base, pages) =
+            match self.ask(stream, &acquire, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Acquire").await? {
+                Response::Granted { token, base, pages } => (token, base, pages),
+                Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
+                other => return self.odd("Acquire", &other),
+            };
         self.step().await?;
         if !files.lock.try_lock().unwrap() && !super::is_broken(super::Rule::GateLock) {
             self.release(stream, files, token, false).await?;
@@ -277,10 +282,10 @@ impl App {
             app: (self.node, self.slot),
             began: clock::now(),
         };
-        self.world.judge.begin(attempt);
+        self.world.checker.begin(attempt);
         let outcome = self.commit(stream, files, &ready, token, base, target).await?;
         note!(self.world, "app {}.{}: {} {outcome:?}", self.node, self.slot, ready.id);
-        self.world.judge.end(&self.world, ready.id, &outcome, (self.node, self.slot, self.name));
+        self.world.checker.end(&self.world, ready.id, &outcome, (self.node, self.slot, self.name));
         if matches!(&outcome, Outcome::Refused(why) if why.contains("lease has expired")) {
             self.world.saw(Visit::GaveWay);
         }
@@ -324,7 +329,15 @@ impl App {
         let (mut rest, mut before) = (&ready.pages[..], Before::default());
         while rest.len() > per_part {
             let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
-            match self.ask(stream, &proto::finish_part(part, token), COMMIT_DEADLINE + GRACE, "Part").await {
+            match self
+                .ask(
+                    stream,
+                    &proto::finish_part(part, token),
+                    COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD,
+                    "Part",
+                )
+                .await
+            {
                 Ok(Response::PartAccepted { .. }) => {}
                 Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
                 Ok(other) => return self.odd("Part", &other),
@@ -343,7 +356,7 @@ impl App {
         let deadline = clock::now() + COMMIT_DEADLINE;
         if stream.write_all(&message).await.is_ok() {
             self.step().await?;
-            match self.answer(stream, COMMIT_DEADLINE + GRACE, "Commit").await {
+            match self.answer(stream, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Commit").await {
                 Ok(Response::Outcome(outcome)) => return Ok(outcome),
                 Ok(other) => return self.odd("Commit", &other),
                 Err(End::Cut) => {}
@@ -363,7 +376,7 @@ impl App {
                 return Ok(Outcome::Unknown("another database has taken its place".into()));
             }
             *stream = open;
-            match self.ask(stream, &question, COMMIT_DEADLINE + GRACE, "Resolve").await {
+            match self.ask(stream, &question, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Resolve").await {
                 Ok(Response::Outcome(outcome)) => return Ok(outcome),
                 Ok(Response::Refused(_)) | Err(End::Cut) => {}
                 Ok(other) => return self.odd("Resolve", &other),
@@ -381,7 +394,7 @@ impl App {
         let mut id = TxnId::default();
         id.0[..8].copy_from_slice(&word.to_le_bytes());
         id.0[8..].copy_from_slice(&count.to_le_bytes());
-        self.world.judge.saw(self.name, &known, &self.world);
+        self.world.checker.saw(self.name, &known, &self.world);
 
         let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.how.flags));
         let pages =
@@ -409,7 +422,7 @@ impl App {
         Ready { id, is_listed, pages, db_size, frames, first, header }
     }
 
-    /// Starts the WAL anew if all of it is in the file and nobody reads it (`walRestartLog`).
+    /// Restarts the WAL if it is fully checkpointed and nobody reads it (`walRestartLog`).
     fn restart(&self, files: &Files, header: IndexHeader) -> IndexHeader {
         let region0 = files.holder.region(0).unwrap();
         let is_filled = header.max_frame.0 > 0 && wal_index::backfilled(region0) == header.max_frame;

@@ -1,5 +1,5 @@
 //! The nodes' logs: the product's log store, over a disk in memory. The simulated Raft ([`super::raft`]) is the model that
-//! it is held against: what it is given is what it must have after a crash, at least as far as it said that it was synced.
+//! it is compared with: what it is given is what it must have after a crash, at least as far as it said that it was synced.
 
 use super::raft::{Entry, Output};
 use super::world::{Member, World, note};
@@ -118,7 +118,7 @@ impl World {
     }
 
     /// Opens all logs once more, of nodes that are down.
-    pub(super) fn look_at_logs(&self) {
+    pub(super) fn check_logs(&self) {
         let (mut found, all) = (Vec::new(), self.first(u64::MAX));
         for (id, member) in &mut self.inner().members {
             found.extend(self.recover(*id, member, &all).err().map(|why| format!("node {id}: {why}")));

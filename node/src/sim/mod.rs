@@ -8,16 +8,16 @@
 //! | [`lifecycle`] | how they start and how they crash |
 //! | [`net`] | what connects them |
 //! | [`raft`] | a small Raft, as adverse as Raft may be |
-//! | [`app`] | what SQLite and the VFS do for an app, with accidents |
+//! | [`app`] | what SQLite and the VFS do for an app, with faults |
 //! | [`readers`] | apps that only read, or ask for outcomes |
 //! | [`files`] | the files that an app has open |
 //! | [`ledger`] | what apps write |
-//! | [`nemesis`] | accidents of nodes and of the network |
+//! | [`nemesis`] | faults of nodes and of the network |
 //! | [`damage`] | corruption, removed files, and changes while a node is down |
 //! | [`restore`] | directories that are restored from older copies |
 //! | [`model`] | what each database must contain after each entry |
 //! | [`check`] | what must be true after each step |
-//! | [`judge`] | what must be true of the outcomes, and at the end of a run |
+//! | [`checker`] | what must be true of the outcomes, and at the end of a run |
 //! | [`pairs`] | which rare states occurred together |
 //! | [`logs`] | the log store of each node, on a disk in memory |
 //! | [`disk`] | what a power cut leaves of the files of databases |
@@ -27,12 +27,12 @@
 //! | [`feed`] | a change feed, which checkpoints wait for |
 //! | [`transfer`] | snapshots, and the streams that databases' states come by |
 //! | [`idle`] | nodes that recover while nobody writes |
-//! | [`rest`] | whether the nodes have come to rest |
+//! | [`rest`] | whether the nodes have settled |
 //! | [`random`] | random numbers of the system |
 //! | [`threads`] | threads that block, one at a time |
 //!
-//! Each run draws which accidents happen, and how often. At its end all faults are healed and the cluster has to settle. Then
-//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides what [`judge`]
+//! Each run draws which faults happen, and how often. At its end all faults are healed and the cluster has to settle. Then
+//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides what [`checker`]
 //! says of the databases, this must hold:
 //!
 //! - Every request of an app is answered within its deadline. After healing, each app can write again within a minute, and all
@@ -45,13 +45,13 @@
 
 mod app;
 mod check;
+mod checker;
 mod damage;
 mod disk;
 mod feed;
 mod files;
 mod follower;
 mod idle;
-mod judge;
 mod ledger;
 mod lifecycle;
 mod logs;
@@ -73,7 +73,7 @@ mod world;
 
 use crate::core::clock;
 use app::App;
-use judge::Sum;
+use checker::Sum;
 use nemesis::{Fault, Nemesis};
 use quire_raft::rng::Rng;
 use std::cell::{Cell, RefCell};
@@ -131,7 +131,7 @@ impl Hooks {
                 .spawn(async move {
                     tokio::time::sleep(delay).await;
                     let waits = || {
-                        world.look_at_power();
+                        world.poll_power();
                         check::step(&world, node);
                     };
                     threads::drive(work, waits).await;
@@ -142,9 +142,9 @@ impl Hooks {
 
     /// Waits on a thread that may block, for a moment also where there is nothing to wait for: others go on meanwhile, as they do
     /// beside a real thread.
-    pub(crate) fn wait_for(&self, patience: Duration, holds: impl Fn() -> bool) -> bool {
+    pub(crate) fn wait_for(&self, time_limit: Duration, holds: impl Fn() -> bool) -> bool {
         let Some(simulated) = self.0.get().filter(|_| threads::is_simulated()) else { return holds() };
-        let deadline = clock::now() + patience;
+        let deadline = clock::now() + time_limit;
         threads::sleep(
             simulated.world.rng(|rng| if rng.chance(500) { rng.micros(1, 100) } else { rng.millis(0, 30) }),
         );
@@ -300,12 +300,12 @@ impl Visit {
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) broken: Vec<Rule>,
-    /// Only these accidents; if there are none, the seed chooses.
+    /// Only these faults; if there are none, the seed chooses.
     pub(crate) faults: Vec<Fault>,
     pub(crate) verbose: bool,
     /// See [`How::checks_at_end`].
     pub(crate) checks_at_end: bool,
-    /// No more accidents than this.
+    /// No more faults than this.
     pub(crate) steps: u64,
 }
 
@@ -327,7 +327,7 @@ pub(crate) struct Report {
     pub(crate) failure: Option<String>,
     pub(crate) fingerprint: u64,
     pub(crate) sum: Sum,
-    /// Accidents that happened.
+    /// Faults that happened.
     pub(crate) steps: u64,
     pub(crate) visits: Vec<Visit>,
     /// The combinations of rare states that copies were in.
@@ -416,14 +416,14 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         how.large,
         how.flags
     );
-    let judge = &world.judge;
+    let checker = &world.checker;
     let mut sum = Sum::default();
     let mut steps = 0;
     {
         let run = async {
             play(&world, nemesis, weather, &mut steps).await;
             if world.failure().is_none() {
-                sum = judge.judge(&world);
+                sum = checker.verify(&world);
             }
         };
         tokio::pin!(run);
@@ -433,14 +433,14 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
             () = world.until_failed() => {}
         }
     }
-    judge.finish();
+    checker.finish();
     let virtual_time = clock::since(start);
     let (failure, fingerprint) = (world.failure(), world.fingerprint());
     for id in world.nodes() {
         world.crash(id, false).await;
     }
     if failure.is_none() {
-        world.look_at_logs();
+        world.check_logs();
     }
     let visits = world.visits();
     let combinations = world.combinations.lock().unwrap().iter().copied().collect();
@@ -455,14 +455,14 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     }
 }
 
-/// A run: a cluster comes up, has apps and accidents, and must come to rest.
+/// A run: a cluster comes up, has apps and faults, and must settle.
 async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
-    const HEALS: Duration = Duration::from_secs(60);
-    let (ids, judge) = (world.nodes(), &world.judge);
+    const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
+    let (ids, checker) = (world.nodes(), &world.checker);
     ids.iter().for_each(|id| world.start(*id));
     tokio::spawn(world.clone().tick());
     tokio::spawn(check::audit(world.clone()));
-    until(world, HEALS, "there is no leader", || world.leader().is_some()).await;
+    until(world, HEAL_TIMEOUT, "there is no leader", || world.leader().is_some()).await;
     for name in [MAIN, OTHER] {
         nemesis::create(world, name);
     }
@@ -491,27 +491,27 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mu
     world.cut([]);
     ids.iter().for_each(|id| world.start(*id));
     if world.rng(|rng| rng.chance(500)) {
-        world.lull(10 * HEALS);
+        world.lull(10 * HEAL_TIMEOUT);
         // No later write comes that would end it.
         let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
-        until(world, HEALS, "an abandoned large transaction is not voided", is_void).await;
+        until(world, HEAL_TIMEOUT, "an abandoned large transaction is not voided", is_void).await;
     }
-    heal(world, HEALS).await;
+    heal(world, HEAL_TIMEOUT).await;
     world.end_lull();
     // Everybody can write again, and nobody has to be told of it.
-    let before: Vec<_> = names.iter().map(|app| judge.commits(*app)).collect();
-    let moved = |n: usize| names[n].2 != MAIN || judge.commits(names[n]) > before[n];
-    until(world, HEALS, "an app can't write", || (0..names.len()).all(moved)).await;
+    let before: Vec<_> = names.iter().map(|app| checker.commits(*app)).collect();
+    let moved = |n: usize| names[n].2 != MAIN || checker.commits(names[n]) > before[n];
+    until(world, HEAL_TIMEOUT, "an app can't write", || (0..names.len()).all(moved)).await;
     idle::fall_asleep(world).await;
-    judge.finish();
+    checker.finish();
     for app in running {
-        if tokio::time::timeout(HEALS, app).await.is_err() {
+        if tokio::time::timeout(HEAL_TIMEOUT, app).await.is_err() {
             world.fail("an app does not end");
         }
     }
     idle::recover(world).await;
     rest::open_all(world).await;
-    until(world, HEALS, "nodes do not come to the same state", || rest::is_at_rest(world)).await;
+    until(world, HEAL_TIMEOUT, "nodes do not come to the same state", || rest::is_at_rest(world)).await;
 }
 
 /// Scrubs the damaged copies until all are repaired, and restored nodes have caught up.
@@ -537,12 +537,12 @@ async fn heal(world: &Arc<World>, timeout: Duration) {
 }
 
 /// Waits for something that must come.
-async fn until(world: &Arc<World>, patience: Duration, what: &str, holds: impl Fn() -> bool) {
-    let deadline = clock::now() + patience;
+async fn until(world: &Arc<World>, time_limit: Duration, what: &str, holds: impl Fn() -> bool) {
+    let deadline = clock::now() + time_limit;
     while !holds() && world.failure().is_none() {
         if clock::now() >= deadline {
             rest::describe(world);
-            return world.fail(format!("{what}, {patience:?} after all is well"));
+            return world.fail(format!("{what}, {time_limit:?} after all is well"));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

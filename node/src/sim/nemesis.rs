@@ -1,6 +1,6 @@
-//! Accidents: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go, damaged files.
+//! Faults: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go, damaged files.
 //!
-//! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: an accident
+//! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: a fault
 //! often waits until some copy is in one of them, and then strikes there.
 
 use super::pairs::State;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How long an accident waits for a rare state.
+/// How long a fault waits for a rare state.
 const AIM_TIMEOUT: Duration = Duration::from_millis(700);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,7 +100,7 @@ impl Fault {
     }
 }
 
-/// The accidents of a run. They have random numbers of their own, so that fewer of them are the first of the same.
+/// The faults of a run. They have their own random generator, so a shorter run has a prefix of the same faults.
 #[derive(Debug)]
 pub(crate) struct Nemesis {
     rng: Rng,
@@ -403,13 +403,13 @@ pub(crate) async fn end(world: &Arc<World>, node: u64, how: End) {
     if let End::Amid(changes) = how {
         disk::cut_after(Some((node, changes)));
         world.checkpoint(node);
-        let patience = world.rng(|rng| rng.millis(1, 100));
+        let time_limit = world.rng(|rng| rng.millis(1, 100));
         let ended = async {
             while world.live(node).is_some() {
                 sleep(Duration::from_micros(100)).await;
             }
         };
-        let _ = tokio::time::timeout(patience, ended).await;
+        let _ = tokio::time::timeout(time_limit, ended).await;
         disk::cut_after(None);
     }
     world.crash(node, !matches!(how, End::Killed)).await;

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 /// As Raft's `propose_timeout`.
-const PROPOSE: Duration = Duration::from_secs(6);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl World {
     fn perform(&self, id: u64, outputs: Vec<Output>) {
@@ -363,7 +363,7 @@ impl Consensus for Seat {
                 (answered, outputs)
             };
             world.perform(id, outputs);
-            match tokio::time::timeout(PROPOSE, answered).await {
+            match tokio::time::timeout(PROPOSE_TIMEOUT, answered).await {
                 Ok(Ok(answer)) => answer,
                 _ => unknown("no commit in time"),
             }
@@ -374,7 +374,7 @@ impl Consensus for Seat {
         &self,
         to: NodeId,
         message: quire_raft::Message,
-        patience: Duration,
+        time_limit: Duration,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
         let (world, from) = (self.world.clone(), self.id);
         Box::pin(async move {
@@ -387,10 +387,10 @@ impl Consensus for Seat {
             let (answer, answered) = oneshot::channel();
             // It is on its way, whatever becomes of its sender.
             tokio::spawn(world.clone().carry(from, to, body.freeze(), answer));
-            match tokio::time::timeout(patience, answered).await {
+            match tokio::time::timeout(time_limit, answered).await {
                 Ok(Ok(answer)) => Ok(answer),
                 Ok(Err(_)) => Err(RequestError::Lost("connection lost".into())),
-                Err(_) => Err(RequestError::TimedOut(patience)),
+                Err(_) => Err(RequestError::TimedOut(time_limit)),
             }
         })
     }
@@ -437,7 +437,7 @@ impl World {
 
     /// Carries a request to another node, and the answer back.
     async fn carry(self: Arc<Self>, from: u64, to: u64, request: Bytes, answer: oneshot::Sender<Bytes>) {
-        // Whoever waits for what was lost learns of it by the connection's end, or only by its own patience.
+        // Whoever waits for what was lost learns of it by the connection's end, or only by its own timeout.
         let lost = async |answer: oneshot::Sender<Bytes>| {
             let wait =
                 self.rng(|rng| if rng.chance(500) { rng.millis(10, 500) } else { Duration::from_secs(60) });

@@ -1,4 +1,4 @@
-//! What was done and what came of it: one record for each operation, with the times between which it took effect
+//! The history of a run: one record for each operation, with the times between which it took effect
 //! if it did, and a verdict that is definite or unknown.
 
 use super::work::Op;
@@ -40,7 +40,7 @@ impl Outcome {
     /// Whether the client met a damaged database. No fault allows for that: what the nemesis damages, no client reads.
     pub fn shows_damage(&self) -> bool {
         let (Outcome::Refused(why) | Outcome::Unknown(why)) = self else { return false };
-        DAMAGE.iter().any(|said| why.contains(said))
+        DAMAGE.iter().any(|expected| why.contains(expected))
     }
 }
 

@@ -22,8 +22,8 @@ pub struct Link {
     pub jitter: Duration,
 }
 
-/// How much later a packet comes that others overtake.
-const LATE: Duration = Duration::from_millis(15);
+/// The extra delay of a reordered packet.
+const REORDER_DELAY: Duration = Duration::from_millis(15);
 
 /// All directions that aren't perfect.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ impl Links {
         (0..copies)
             .map(|_| {
                 let jitter = self.rng.below(link.jitter.as_micros() as u64 + 1);
-                let late = if self.rng.below(1000) < link.late { LATE } else { Duration::ZERO };
+                let late = if self.rng.below(1000) < link.late { REORDER_DELAY } else { Duration::ZERO };
                 link.delay + Duration::from_micros(jitter) + late
             })
             .collect()
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_are_lost_doubled_and_late_as_often_as_was_said() {
+    fn packets_are_lost_duplicated_and_delayed_at_the_configured_rates() {
         let lossy = arrivals(Link { loss: 200, ..Link::default() });
         let lost = lossy.iter().filter(|copies| copies.is_empty()).count();
         assert!((150..250).contains(&lost), "{lost}");
@@ -119,7 +119,7 @@ mod tests {
         let twice = doubled.iter().filter(|copies| copies.len() == 2).count();
         assert!((250..350).contains(&twice), "{twice}");
         let reordered = arrivals(Link { late: 100, ..Link::default() });
-        let late = reordered.iter().filter(|copies| copies[0] == LATE).count();
+        let late = reordered.iter().filter(|copies| copies[0] == REORDER_DELAY).count();
         assert!((60..140).contains(&late), "{late}");
     }
 

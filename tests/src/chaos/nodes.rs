@@ -6,7 +6,7 @@ use super::disk::{self, Disk};
 use super::links::Link;
 use super::net::{HARNESS, Network};
 use super::store::Store;
-use crate::cluster::{Members as _, NodeState as _, own_address, prove_same};
+use crate::cluster::{Members as _, NodeState as _, own_address, verify_identical};
 use crate::hosts::skip;
 use crate::http::{self, Answer};
 use crate::{poll, retry, scaled_timeout};
@@ -22,7 +22,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How often links flap, and how soon a node that has ended is started again.
-const TICK: Duration = Duration::from_millis(150);
+const TICK_INTERVAL: Duration = Duration::from_millis(150);
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 1 --commit-timeout-ms 5000 \
                      --catch-up-ms 5000 --scrub-rate-mib 64 --changes main,idle";
@@ -253,7 +253,7 @@ impl Nodes {
     }
 
     /// The disks have healed: from so long on no exit is their doing.
-    pub fn shorten_aftermath(&mut self, lasts: Duration) {
+    pub fn shorten_exit_window(&mut self, lasts: Duration) {
         let until = Instant::now() + lasts;
         self.may_end.values_mut().for_each(|end| *end = until.min(*end));
     }
@@ -316,7 +316,7 @@ impl Nodes {
         let until = Instant::now() + time;
         let mut cut = false;
         while Instant::now() < until {
-            sleep(TICK.min(until.saturating_duration_since(Instant::now())));
+            sleep(TICK_INTERVAL.min(until.saturating_duration_since(Instant::now())));
             cut = !cut;
             ids.iter().for_each(|id| self.cut(*id, cut, cut));
         }
@@ -346,7 +346,7 @@ impl Nodes {
 
     /// Looks in the logs, also of nodes that are gone, for databases that were fenced for another reason than a fault that
     /// fences them rightly.
-    fn look_for_strange_fences(&mut self) -> std::io::Result<()> {
+    fn check_unexpected_fences(&mut self) -> std::io::Result<()> {
         const RIGHTLY: [&str; 7] = [
             "changed or damaged",
             "changed while the node was down",
@@ -402,13 +402,13 @@ impl Nodes {
         Ok(())
     }
 
-    /// Proves that these databases are sound and the same on all nodes, once they have healed. No app may write.
+    /// Proves that these databases are intact and identical on all nodes, once they have healed. No app may write.
     pub fn prove(&mut self, databases: &[&str]) -> anyhow::Result<()> {
         self.until("all nodes to be ready", |nodes| nodes.cluster.nodes.iter().all(LocalNode::is_ready))?;
         self.scrub()?;
-        prove_same(&self.cluster, databases)?;
+        verify_identical(&self.cluster, databases)?;
         self.reap();
-        Ok(self.look_for_strange_fences()?)
+        Ok(self.check_unexpected_fences()?)
     }
 
     /// Has all nodes find and repair damaged pages that no read has touched, until their checksums agree.
@@ -417,8 +417,9 @@ impl Nodes {
         let same = self.until("damage to be repaired", |nodes| {
             let Some(leader) = nodes.leader() else { return false };
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
-            let patience = scaled_timeout() / 6;
-            let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, patience));
+            let time_limit = scaled_timeout() / 6;
+            let found =
+                nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, time_limit));
             let is_same = found.as_ref().is_ok_and(|found| found.identical);
             report = Some(found);
             is_same
@@ -444,9 +445,9 @@ impl Nodes {
         method: &str,
         path: &str,
         body: &str,
-        patience: Duration,
+        time_limit: Duration,
     ) -> anyhow::Result<Answer> {
-        let mut stream = http::connect(&self.cluster.node(id)?.http, patience)?;
+        let mut stream = http::connect(&self.cluster.node(id)?.http, time_limit)?;
         http::send(&mut stream, method, path, &[], body.as_bytes())?;
         Ok(http::read(&mut stream)?)
     }

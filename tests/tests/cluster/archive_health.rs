@@ -163,8 +163,8 @@ fn every_node_says_that_the_archive_fails_until_it_has_what_waited() {
         assert_eq!(code(node), Some(3), "{}", archived.status(node));
     }
     let status = quire(&["status", "--http-addr", &address(1)]);
-    let said = String::from_utf8(status.stdout).unwrap();
-    assert!(said.contains("the archive fails on node "), "{said}");
+    let output = String::from_utf8(status.stdout).unwrap();
+    assert!(output.contains("the archive fails on node "), "{output}");
     // The next leader goes on saying it.
     let (_, followers) = test.roles();
     test.make_leader(followers[0]);
@@ -221,7 +221,7 @@ fn an_archive_that_is_away_when_the_nodes_start_is_waited_for() {
     archived.test.stop(1);
     assert_eq!(archived.restored(), 15);
 
-    // One that doesn't come back is begun anew.
+    // One that doesn't come back is started again.
     std::fs::remove_dir_all(&folder).unwrap();
     archived.test.start_node(1);
     assert!(!folder.exists());

@@ -4,7 +4,7 @@
 use nix::sys::signal::Signal;
 use quire_raft::rng::{Rng, seed};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
-use quire_tests::crash::{App, Scene, have_app};
+use quire_tests::crash::{App, Fixture, have_app};
 use quire_tests::feed::{Lines, Replica};
 use quire_tests::http::{ok, post};
 use quire_tests::{is_long, retry, wait};
@@ -41,9 +41,9 @@ fn a_client_has_every_row_whichever_nodes_die() {
     if !have_app() {
         return;
     }
-    let mut scene =
-        Scene::start(&[QUICK_ELECTIONS, "--commit-timeout-ms 3000 --checkpoint-mib 1 --changes main"]);
-    let addresses: Vec<String> = (1..=3).map(|id| scene.test.node(id).http.clone()).collect();
+    let mut fixture =
+        Fixture::start(&[QUICK_ELECTIONS, "--commit-timeout-ms 3000 --checkpoint-mib 1 --changes main"]);
+    let addresses: Vec<String> = (1..=3).map(|id| fixture.test.node(id).http.clone()).collect();
     let dir = tempfile::tempdir().unwrap();
     let (end, mut replica) = (OnceLock::new(), Replica::new(&dir.path().join("copy.db"), 0));
     scope(|scope| {
@@ -63,39 +63,39 @@ fn a_client_has_every_row_whichever_nodes_die() {
         });
         let _ended = Ended(&end);
         let mut rng = Rng::new(seed());
-        let start = |scene: &Scene, id| {
-            let mut app = scene.app_with(id, &[], 1);
-            scene.load(&mut app);
+        let start = |fixture: &Fixture, id| {
+            let mut app = fixture.app_with(id, &[], 1);
+            fixture.load(&mut app);
             Some(app)
         };
-        let mut apps: Vec<Option<App>> = (1..=3).map(|id| start(&scene, id)).collect();
+        let mut apps: Vec<Option<App>> = (1..=3).map(|id| start(&fixture, id)).collect();
         for round in 0..if is_long("QUIRE_STORAGE") { 200 } else { 12 } {
             let id = rng.below(3) + 1;
-            scene.test.kill(id);
+            fixture.test.kill(id);
             let app = &mut apps[id as usize - 1];
             if rng.below(3) == 0 {
                 // Nobody is attached when the node comes back.
                 app.take().into_iter().for_each(App::kill);
             }
-            scene.test.start_node(id);
+            fixture.test.start_node(id);
             if app.is_none() {
-                *app = start(&scene, id);
+                *app = start(&fixture, id);
             }
             if round % 3 == 2 {
-                scene.wait_acks(5);
+                fixture.wait_acks(5);
             }
         }
         apps.into_iter().flatten().for_each(App::kill);
-        let transactions = scene.check();
-        let leader = scene.test.node(scene.leader());
+        let transactions = fixture.check();
+        let leader = fixture.test.node(fixture.leader());
         end.set(leader.database_status("main")["index"].as_u64().unwrap()).unwrap();
         let failures = following.join().unwrap();
         println!("{transactions} transactions; the client asked anew {} times", failures.len());
     });
-    let address = &addresses[scene.leader() as usize - 1];
+    let address = &addresses[fixture.leader() as usize - 1];
     assert!(replica.prove(address, "log", "n, part").unwrap() > 0);
     assert_eq!(replica.prove(address, "total", "n").unwrap(), 1);
-    for node in &scene.test.cluster.nodes {
+    for node in &fixture.test.cluster.nodes {
         assert_eq!(node.feed()["gaps"], 0, "{}", node.feed());
     }
 }
@@ -136,10 +136,10 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
         }
         all
     };
-    let said = all(address);
-    assert!(said.iter().filter(|line| line["more"] == true).count() > 2);
+    let received = all(address);
+    assert!(received.iter().filter(|line| line["more"] == true).count() > 2);
     for (node, address) in (1..).zip(&addresses) {
-        assert!(all(address) == said, "node {node} says something else");
+        assert!(all(address) == received, "node {node} says something else");
     }
     for (id, is_killed) in [(1, true), (2, false)] {
         if is_killed {
@@ -148,7 +148,10 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
             test.stop(id)
         }
         test.start_node(id);
-        assert!(all(&addresses[id as usize - 1]) == said, "node {id} says something else after a restart");
+        assert!(
+            all(&addresses[id as usize - 1]) == received,
+            "node {id} says something else after a restart"
+        );
     }
     let mut live = feed(address, &format!("from={last}"));
     let next = write(address, "INSERT INTO t VALUES (2, NULL)");
@@ -159,7 +162,7 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
 }
 
 #[test]
-fn a_reader_that_reads_nothing_holds_up_nobody_and_is_told_what_is_gone() {
+fn a_stalled_reader_blocks_nobody_and_is_notified_of_the_gap() {
     let test = TestCluster::start(1, &["--changes main --changes-mib 1 --checkpoint-mib 1"]);
     let address = &test.node(1).http;
     let first = write(address, "CREATE TABLE t(a)");
@@ -203,9 +206,9 @@ fn what_is_no_longer_kept_comes_from_the_archive() {
     let oldest = || test.node(1).feed()["oldest"].as_u64();
     test.wait("the oldest changes to go", || oldest() > Some(written[0]));
     let mut lines = feed(address, "from=0");
-    let told: Vec<u64> =
+    let reported: Vec<u64> =
         written.iter().map(|_| lines.next_change().unwrap()["index"].as_u64().unwrap()).collect();
-    assert_eq!(told, written);
+    assert_eq!(reported, written);
 }
 
 #[test]
@@ -259,9 +262,9 @@ fn a_node_that_was_away_has_another_one_answer_for_that_time() {
         all
     };
     let from = format!("from={before}");
-    let said = all(&back, &from);
-    assert!(said.iter().filter(|line| line["more"] == true).count() > 2);
-    assert!(said == all(&there, &from), "the two nodes say something else");
+    let received = all(&back, &from);
+    assert!(received.iter().filter(|line| line["more"] == true).count() > 2);
+    assert!(received == all(&there, &from), "the two nodes say something else");
     // What is left out is not taken for what has come.
     let other = all(&back, &format!("{from}&tables=other"));
     assert_eq!(
@@ -303,6 +306,6 @@ fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
         }
     }
     let mut again = feed(&here, &format!("from={first}"));
-    let told: Vec<_> = written.iter().map(|_| again.next_change().unwrap()["index"].as_u64()).collect();
-    assert_eq!(told, written.into_iter().map(Some).collect::<Vec<_>>());
+    let reported: Vec<_> = written.iter().map(|_| again.next_change().unwrap()["index"].as_u64()).collect();
+    assert_eq!(reported, written.into_iter().map(Some).collect::<Vec<_>>());
 }

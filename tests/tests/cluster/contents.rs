@@ -285,13 +285,13 @@ fn logs_are_checkpointed_under_many_small_commits() {
     const MOST: u32 = 10 * COMMITS;
     let test = &TestCluster::start(3, &["--checkpoint-mib", "1", "--log-segment-mib", "1"]);
     let leader = test.leader();
-    // The header counts how often SQLite has started the log anew, which it does when all of it was checkpointed.
+    // The header counts how often SQLite has restarted the log, which it does when all of it was checkpointed.
     let restarts = |name: &str, node: u64| {
         let wal = std::fs::read(format!("{}-wal", test.node(node).database(name).display())).unwrap();
         let restarts = wal.get(12..16).map(|bytes| u32::from_be_bytes(bytes.try_into().unwrap()));
         (restarts, wal.len())
     };
-    let all_began_anew =
+    let all_restarted =
         |name: &str| (1..=3).all(|node| restarts(name, node).0.is_none_or(|restarts| restarts > 0));
     std::thread::scope(|scope| {
         for (is_older, name) in [(true, "older"), (false, "bundled")] {
@@ -303,7 +303,7 @@ fn logs_are_checkpointed_under_many_small_commits() {
                 for n in 1..=MOST {
                     writer.sql(&format!("INSERT INTO t VALUES ({n}, 'text {n}', randomblob({n} % 3000))"));
                     if n % 100 == 0 {
-                        if n >= COMMITS && all_began_anew(name) {
+                        if n >= COMMITS && all_restarted(name) {
                             break;
                         }
                         writer.sql(&format!("DELETE FROM t WHERE id % 3 = 0 AND id < {n}"));

@@ -1,4 +1,4 @@
-//! SQLite's own judges: `speedtest1`, whose results are hashed, and `mptester`, many processes on one database, some of
+//! SQLite's own test programs: `speedtest1`, whose results are hashed, and `mptester`, many processes on one database, some of
 //! which die. On plain files, through the VFS, and under `quire run` without the extension, they must come to the same. The
 //! long form: `QUIRE_JUDGES=long cargo test -p quire-tests --test cluster judges`.
 //!
@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The programs, built from the distribution's source of SQLite, once.
-struct Judges {
+struct TestPrograms {
     speedtest: PathBuf,
     mptester: PathBuf,
     scripts: PathBuf,
 }
 
-/// Where a judge finds its databases.
+/// Where a test program finds its databases.
 enum Place {
     Plain(PathBuf),
     /// Those of a node, by the extension.
@@ -30,12 +30,12 @@ enum Place {
     Supervised(PathBuf),
 }
 
-/// Where this directory's own part of the judges is.
+/// This repository's files for SQLite's test programs.
 pub(crate) fn here() -> PathBuf {
     quire_tests::package_file("judges")
 }
 
-/// Where the judges are built.
+/// Where the test programs are built.
 pub(crate) fn place() -> PathBuf {
     programs().extension.parent().and_then(Path::parent).unwrap().join("judges")
 }
@@ -53,7 +53,7 @@ pub(crate) fn source() -> Result<PathBuf, String> {
     Ok(source)
 }
 
-fn build() -> Result<Judges, String> {
+fn build() -> Result<TestPrograms, String> {
     let (place, source) = (place(), source()?);
     let compile = |file: PathBuf| {
         let program = place.join(file.file_stem().unwrap());
@@ -65,14 +65,15 @@ fn build() -> Result<Judges, String> {
         step(gcc.args(["-lsqlite3", "-lpthread"])).map(|()| program)
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
-    let mptester = compile(patient(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
-    Ok(Judges { speedtest, mptester, scripts: source.join("mptest") })
+    let mptester =
+        compile(with_long_timeouts(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
+    Ok(TestPrograms { speedtest, mptester, scripts: source.join("mptest") })
 }
 
 /// mptester's source, which waits here until its other processes have added what they counted to the sum: as it is, it
 /// gives them a tenth of a second for that, since `trySql` never returns the `SQLITE_ROW` that its loop waits on. A busy machine
 /// also needs more than 10 s for some of its tasks.
-fn patient(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
+fn with_long_timeouts(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
     const READS_THE_SUM: &str = r#"pStmt = prepareSql("SELECT nError, nTest FROM counters");"#;
     const WAITS: &str = r#"pStmt = prepareSql("SELECT 1 FROM client");
     for(iTimeout=60000; iTimeout>0 && sqlite3_step(pStmt)!=SQLITE_DONE; iTimeout-=10){
@@ -83,33 +84,33 @@ fn patient(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
     "#;
     let mut text = std::fs::read_to_string(source.join("mptest/mptest.c"))?;
     let waits_for_the_sum = format!("{WAITS}{READS_THE_SUM}");
-    for (hasty, patient) in [
+    for (short, long) in [
         (READS_THE_SUM, waits_for_the_sum.as_str()),
         ("waitForClient(0, 2000,", "waitForClient(0, 60000,"),
         ("atoi(azArg[1]) : 10000;", "atoi(azArg[1]) : 60000;"),
         ("DEFAULT_TIMEOUT 10000", "DEFAULT_TIMEOUT 60000"),
     ] {
         assert!(text.contains(hasty), "{hasty}");
-        text = text.replace(hasty, patient);
+        text = text.replace(short, long);
     }
-    let patient = place.join("mptest.c");
-    std::fs::write(&patient, text)?;
-    Ok(patient)
+    let patched = place.join("mptest.c");
+    std::fs::write(&patched, text)?;
+    Ok(patched)
 }
 
-/// Runs a judge on a database; what it printed.
-fn run(judge: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
+/// Runs a test program on a database and returns its output.
+fn run(executable: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
     let (mut command, database) = match place {
         Place::Plain(directory) => {
-            (Command::new(judge), directory.join(format!("{name}.db")).display().to_string())
+            (Command::new(executable), directory.join(format!("{name}.db")).display().to_string())
         }
-        Place::Extension(directory) => (Command::new(judge), uri(&directory.join(format!("{name}.db")))),
+        Place::Extension(directory) => (Command::new(executable), uri(&directory.join(format!("{name}.db")))),
         Place::Supervised(directory) => {
             let mut command = Command::new(&programs().quire);
             command.env("XDG_CACHE_HOME", self::place());
             command.args(["run", "--data-dir"]).arg(directory.parent().unwrap());
             // It would load the extension.
-            command.args(["--", "env", "-u", "QUIRE_EXTENSION"]).arg(judge);
+            command.args(["--", "env", "-u", "QUIRE_EXTENSION"]).arg(executable);
             (command, format!("file:{}", directory.join(format!("{name}-supervised.db")).display()))
         }
     };
@@ -118,22 +119,22 @@ fn run(judge: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
         command.env("QUIRE_EXTENSION", &programs().extension);
     }
     let output = command.arg(&database).args(arguments).stdin(Stdio::null()).output().unwrap();
-    let said =
+    let printed =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).join("\n");
-    assert!(output.status.success(), "{command:?}: {}\n{said}", output.status);
-    said
+    assert!(output.status.success(), "{command:?}: {}\n{printed}", output.status);
+    printed
 }
 
-/// The line of what a judge printed that tells the result.
-fn verdict(said: &str, what: &str) -> String {
-    let line = said.lines().find(|line| line.contains(what));
-    line.unwrap_or_else(|| panic!("no {what:?} in: {said}")).to_owned()
+/// The line of a test program's output that has the result.
+fn verdict(printed: &str, what: &str) -> String {
+    let line = printed.lines().find(|line| line.contains(what));
+    line.unwrap_or_else(|| panic!("no {what:?} in: {printed}")).to_owned()
 }
 
 #[test]
-fn they_judge_as_on_plain_files() {
-    let judges = match build() {
-        Ok(judges) => judges,
+fn sqlite_test_programs_pass_as_on_plain_files() {
+    let test_programs = match build() {
+        Ok(test_programs) => test_programs,
         Err(why) => return skip(&format!("SQLite's judges: {why}")),
     };
     // Test sets, each with its size; that of rtree grows with the square.
@@ -154,9 +155,9 @@ fn they_judge_as_on_plain_files() {
         Place::Extension(leading.clone()),
         Place::Supervised(leading),
     ];
-    let everywhere = |judge: &(dyn Fn(&Place) -> String + Sync), what: &str| {
+    let everywhere = |run_at: &(dyn Fn(&Place) -> String + Sync), what: &str| {
         let verdicts: Vec<_> = std::thread::scope(|scope| {
-            let running: Vec<_> = places.iter().map(|place| scope.spawn(move || judge(place))).collect();
+            let running: Vec<_> = places.iter().map(|place| scope.spawn(move || run_at(place))).collect();
             running.into_iter().map(|thread| verdict(&thread.join().unwrap(), what)).collect()
         });
         assert!(verdicts.iter().all(|verdict| *verdict == verdicts[0]), "{what}: {verdicts:?}");
@@ -164,13 +165,14 @@ fn they_judge_as_on_plain_files() {
     };
     for (testset, size) in testsets {
         let arguments = ["--verify", "--journal", "wal", "--size", size, "--testset", testset];
-        let judge = |place: &Place| run(&judges.speedtest, place, &format!("speed-{testset}"), &arguments);
-        println!("{testset}: {}", everywhere(&judge, "Verification Hash"));
+        let run_at =
+            |place: &Place| run(&test_programs.speedtest, place, &format!("speed-{testset}"), &arguments);
+        println!("{testset}: {}", everywhere(&run_at, "Verification Hash"));
     }
     for script in ["multiwrite01", "crash01"] {
-        let path = judges.scripts.join(format!("{script}.test"));
+        let path = test_programs.scripts.join(format!("{script}.test"));
         let arguments = ["--journalmode", "wal", "--repeat", repeat, path.to_str().unwrap()];
-        let found = everywhere(&|place| run(&judges.mptester, place, script, &arguments), "Summary:");
+        let found = everywhere(&|place| run(&test_programs.mptester, place, script, &arguments), "Summary:");
         println!("{script}: {found}");
         assert!(found.contains("Summary: 0 errors out of"), "{found}");
     }

@@ -1,5 +1,5 @@
 //! Members that lack purged entries, files that were damaged or changed behind a node's back, nodes that die while
-//! they get a state from another one: in the end all hold the same, and nobody had to be there.
+//! they get a state from another one: in the end all hold the same, and no operator is needed.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -70,12 +70,12 @@ struct Reader {
 impl Reader {
     fn start(path: &Path) -> Reader {
         let stop = Arc::new(AtomicBool::new(false));
-        let (told, path) = (stop.clone(), path.to_owned());
+        let (stop_flag, path) = (stop.clone(), path.to_owned());
         let thread = thread::spawn(move || {
             let mut reads = 0;
-            while !told.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
-                // A file that is being made anew, or is being completed, may refuse.
+                // A file that is being rebuilt, or is being completed, may refuse.
                 let Ok(connection) = Connection::open_with_flags(&path, flags) else { continue };
                 let sql = "SELECT (SELECT n FROM total), (SELECT count(*) FROM t)";
                 let row =
@@ -234,8 +234,8 @@ fn what_was_purged_comes_as_a_snapshot() {
     fill(&writer, 3);
     test.assert_identical(NAME, QUERIES);
     reader.end();
-    let said = log(&test, away);
-    assert!(said.contains("resumed=") && said.contains("completing a state of another node"), "{said}");
+    let output = log(&test, away);
+    assert!(output.contains("resumed=") && output.contains("completing a state of another node"), "{output}");
 
     step("identical");
     // A new member, which never saw those entries.
@@ -334,7 +334,7 @@ fn damaged_pages_are_found_and_fetched() {
         let before = installs(&test, node);
         rot(&test.node(node).database(NAME), page);
         let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
-        // A running node looks at its files every two seconds: it may have mended it by now.
+        // A running node checks its files every two seconds: it may have repaired it by now.
         let is_named = report.faults.iter().any(|f| f.contains(&format!("node {node}: page {page} ")));
         let was_found = || last_fence(&test, node).contains(&format!("page {page} is not what it was"));
         assert!(is_named || was_found(), "{report:#?}");
@@ -410,9 +410,9 @@ fn repair_under_load() {
     fill(&writer, 30);
     test.assert_identical(NAME, QUERIES);
     let stop = Arc::new(AtomicBool::new(false));
-    let told = stop.clone();
+    let stop_flag = stop.clone();
     let load = thread::spawn(move || {
-        while !told.load(Ordering::Relaxed) {
+        while !stop_flag.load(Ordering::Relaxed) {
             writer.execute("INSERT INTO t(b) VALUES (randomblob(500))", []).unwrap();
         }
     });

@@ -14,8 +14,8 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
-use quire_tests::fixture::{Differences, Outcomes, compare, outcomes};
 use quire_tests::hosts::skip;
+use quire_tests::testfixture_output::{Differences, Outcomes, compare, outcomes};
 use quire_tests::toolchains::step;
 use quire_tests::{http, programs, scaled_timeout};
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,11 +46,11 @@ const FILES: &str = "
     walpersist walshared walslow walvfs writecrash incrvacuum_ioerr savepoint6 savepointfault vacuum3";
 /// What is run in the short form, on a node alone.
 const SHORT: &str = "savepoint savepoint2 vacuum incrvacuum wal2 wal6 wal8 walmode";
-/// A run that says nothing for so long hangs.
-const SILENCE: Duration = Duration::from_secs(90);
+/// A run without output for this long counts as hung.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 /// A run is cut short after this, or `QUIRE_FIXTURE_SECONDS`; some files have thousands of cases, each on a database of
 /// its own.
-const LONGEST: Duration = Duration::from_secs(120);
+const MAX_RUN_DURATION: Duration = Duration::from_secs(120);
 
 /// Builds `testfixture`, unless it is there.
 fn build() -> Result<PathBuf, String> {
@@ -75,7 +75,7 @@ struct Run {
 /// Runs a file of tests, through the VFS of a node whose directory `db/` is given.
 fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     let directory = tempfile::Builder::new().prefix("quire-fixture-").tempdir().unwrap();
-    let said = directory.path().join("said");
+    let output = directory.path().join("said");
     let script = source().unwrap().join("test").join(format!("{file}.test"));
     let mut command = Command::new(program);
     command.arg(here().join("fixture.tcl")).arg(script).current_dir(directory.path());
@@ -91,7 +91,7 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
         None if ["wal", "crash", "savepoint4"].iter().any(|kind| file.starts_with(kind)) => &mut command,
         None => command.env("QUIRE_FIXTURE_WAL", "1"),
     };
-    let out = File::create(&said).unwrap();
+    let out = File::create(&output).unwrap();
     let errors = File::create(directory.path().join("errors")).unwrap();
     // With all the children that it starts.
     command.process_group(0).stdin(Stdio::null()).stdout(out).stderr(errors);
@@ -99,23 +99,23 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap());
     let began = Instant::now();
     let seconds = std::env::var("QUIRE_FIXTURE_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
-    let longest = seconds.map_or(LONGEST, Duration::from_secs);
+    let longest = seconds.map_or(MAX_RUN_DURATION, Duration::from_secs);
     let (mut length, mut heard) = (0, began);
     let (mut is_cut, mut hangs) = (false, false);
     // It is left unreaped, so that the group's number stays its own until all of the group has been ended.
     let ended = || waitid(Id::Pid(group), WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
     while !is_cut && !hangs && ended().unwrap() == WaitStatus::StillAlive {
-        let now = fs::metadata(&said).unwrap().len();
+        let now = fs::metadata(&output).unwrap().len();
         if now != length {
             (length, heard) = (now, Instant::now());
         }
         is_cut = began.elapsed() > longest;
-        hangs = heard.elapsed() > SILENCE;
+        hangs = heard.elapsed() > SILENCE_TIMEOUT;
         sleep(Duration::from_millis(20));
     }
     killpg(group, Signal::SIGKILL).unwrap();
     let status = child.wait().unwrap();
-    let text = fs::read(&said).unwrap();
+    let text = fs::read(&output).unwrap();
     let text = String::from_utf8_lossy(&text);
     assert!(!hangs, "{file} hangs, {node:?}: {:?}", text.lines().rev().take(5).collect::<Vec<_>>());
     let testdir = fs::canonicalize(directory.path()).unwrap().join("testdir");

@@ -47,10 +47,10 @@ impl Undoing {
         if answer.status != 200 {
             return Err(json["error"].as_str().unwrap().to_owned());
         }
-        let told = |table: &Value| {
+        let reported = |table: &Value| {
             format!("{}: {} {}", table["table"].as_str().unwrap(), table["rows"], table["kept"])
         };
-        Ok(json["tables"].as_array().unwrap().iter().map(told).collect())
+        Ok(json["tables"].as_array().unwrap().iter().map(reported).collect())
     }
 }
 
@@ -184,7 +184,7 @@ fn what_triggers_did_is_undone_with_a_part_and_with_all() {
 
 /// All kinds of tables, and whatever happens to them.
 #[test]
-fn whatever_was_changed_since_a_moment_can_be_undone() {
+fn changes_since_a_point_in_time_can_be_undone() {
     let undoing = Undoing::start();
     let mut rng = Rng::new(seed());
     undoing.write(&[

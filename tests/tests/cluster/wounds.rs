@@ -1,5 +1,5 @@
-//! Many databases of which one is wounded, several nodes that are wounded at once, pages that rot, a node that was away
-//! for long: only what is wounded stands still, only what differs is sent, and nobody had to be there.
+//! Many databases of which one is corrupt, several nodes that are corrupt at once, pages that rot, a node that was away
+//! for long: only the corrupt database stops, only what differs is sent, and no operator is needed.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -20,7 +20,7 @@ const FLAGS: &str = "--heartbeat-ms 200 --election-timeout-ms 2500 --log-segment
 const QUERIES: &[&str] = &["SELECT count(*), sum(id), sum(length(b)) FROM t"];
 
 #[test]
-fn only_what_is_wounded_stands_still() {
+fn only_the_corrupt_database_stops() {
     let mut test = TestCluster::start(3, &[FLAGS]);
     step("one of many databases", || one_of_many(&test));
     step("several nodes", || several_nodes(&test));
@@ -48,7 +48,7 @@ fn others(test: &TestCluster) -> (u64, [u64; 2]) {
 }
 
 /// Changes some bytes of a page as a disk that rots does: nothing but the page tells.
-fn wound(path: &Path, page: u64) {
+fn corrupt_page(path: &Path, page: u64) {
     let file = File::options().write(true).open(path).unwrap();
     let before = file.metadata().unwrap().modified().unwrap();
     file.write_all_at(&[0xa5; 64], (page - 1) * 4096 + 40).unwrap();
@@ -79,12 +79,12 @@ fn wait_repaired(test: &TestCluster, node: u64, name: &str) {
     test.wait(&format!("the repair of {name} on node {node}"), healed);
 }
 
-/// One page of one database is wounded on one node: the others go on committing there and everywhere.
+/// One page of one database is corrupt on one node: the others go on committing there and everywhere.
 fn one_of_many(test: &TestCluster) {
     let count = if is_long("QUIRE_STORAGE") { 100 } else { 12 };
     let (_, [node, _]) = others(test);
-    let wounded = create(test, "wounded", 1000);
-    drop(wounded);
+    let victim = create(test, "wounded", 1000);
+    drop(victim);
     let others: Vec<_> = (1..count).map(|n| create(test, &format!("sound-{n}"), 3)).collect();
     test.assert_identical("wounded", QUERIES);
     let pages = test.node(node).database_status("wounded")["pages"].as_u64().unwrap();
@@ -92,9 +92,9 @@ fn one_of_many(test: &TestCluster) {
 
     let (ended, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let (told, counter) = (&ended, &rounds);
+        let (stop_flag, counter) = (&ended, &rounds);
         let writer = scope.spawn(move || {
-            while !told.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 for connection in &others {
                     connection.execute("INSERT INTO t(b) VALUES (randomblob(100))", []).unwrap();
                 }
@@ -108,7 +108,7 @@ fn one_of_many(test: &TestCluster) {
             assert!(!writer.is_finished(), "a commit failed");
         };
         more("commits before");
-        wound(&test.node(node).database("wounded"), 150);
+        corrupt_page(&test.node(node).database("wounded"), 150);
         // The background scrub may be faster.
         let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
         println!("identical: {}", report.identical);
@@ -149,12 +149,12 @@ fn several_nodes(test: &TestCluster) {
         drop(create(test, name, 200));
         test.assert_identical(name, QUERIES);
     }
-    let wounds = [(one, "left", 20), (other, "right", 30), (one, "both", 10), (other, "both", 25)];
-    for (node, name, page) in wounds {
-        wound(&test.node(node).database(name), page);
+    let corruptions = [(one, "left", 20), (other, "right", 30), (one, "both", 10), (other, "both", 25)];
+    for (node, name, page) in corruptions {
+        corrupt_page(&test.node(node).database(name), page);
     }
     let _ = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
-    for (node, name, _) in wounds {
+    for (node, name, _) in corruptions {
         wait_repaired(test, node, name);
     }
     for name in ["left", "right", "both"] {
@@ -165,7 +165,7 @@ fn several_nodes(test: &TestCluster) {
     assert!(sound.identical, "{sound:#?}");
 }
 
-/// A node that dies in the middle of a scrub doesn't begin anew, and finds what has rotted by itself.
+/// A node that dies in the middle of a scrub doesn't start over, and finds what has rotted by itself.
 fn scrub_goes_on(test: &mut TestCluster) {
     let (_, [node, _]) = others(test);
     let cold = create(test, "cold", 1);
@@ -192,7 +192,7 @@ fn scrub_goes_on(test: &mut TestCluster) {
     test.wait("the node to be back", there);
     let goes_on = found["scrub_page"].as_u64() > Some(1) || found["scrubbed_at"].as_u64() > ended;
     assert!(goes_on, "{found}");
-    wound(&test.node(node).database("cold"), pages - 1);
+    corrupt_page(&test.node(node).database("cold"), pages - 1);
     wait_repaired(test, node, "cold");
     assert_fenced_for(test, node, "cold", pages - 1);
     test.assert_identical("cold", QUERIES);

@@ -1,7 +1,7 @@
 //! The layer alone: small programs that sync or don't, and what a power cut may leave of their files.
 
 use quire_tests::powercut::disk::{Change, Op, Recording};
-use quire_tests::powercut::luck::Luck;
+use quire_tests::powercut::loss::DataLoss;
 use quire_tests::powercut::recorder::{Machine, build};
 use quire_tests::powercut::tree::Tree;
 use quire_tests::wait;
@@ -27,17 +27,17 @@ const PRELUDE: &str = "import mmap, os, sys\n\
     \tos.fsync(fd)\n\
     \tos.close(fd)\n";
 
-struct Scene {
+struct Fixture {
     machine: Machine,
     _dir: TempDir,
 }
 
-impl Scene {
-    fn new() -> Scene {
+impl Fixture {
+    fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         let machine = Machine::new(&build(&root).unwrap(), &root.join("data")).unwrap();
-        Scene { machine, _dir: dir }
+        Fixture { machine, _dir: dir }
     }
 
     fn command(&self, script: &str) -> Command {
@@ -59,7 +59,7 @@ impl Scene {
 }
 
 fn images(recording: &Recording) -> Vec<Tree> {
-    (0..SEEDS).map(|seed| recording.image(&mut Luck::seeded(seed)).unwrap()).collect()
+    (0..SEEDS).map(|seed| recording.image(&mut DataLoss::seeded(seed)).unwrap()).collect()
 }
 
 /// What a name has in the images, each once.
@@ -73,7 +73,7 @@ fn bytes(text: &str, times: usize) -> Option<Vec<u8>> {
 
 #[test]
 fn what_was_synced_is_there_and_the_rest_may_be() {
-    let recording = Scene::new().run(
+    let recording = Fixture::new().run(
         "",
         "put('a', b'A' * 8192, sync=True)\n\
          put('a', b'B' * 4096)\n\
@@ -86,8 +86,8 @@ fn what_was_synced_is_there_and_the_rest_may_be() {
     assert!(firsts.contains(&bytes("A", 4096).unwrap()) && firsts.contains(&bytes("B", 4096).unwrap()));
     assert!(firsts.len() > 10, "torn in many ways");
     for first in &firsts {
-        let is_whole = |sector: &[u8]| sector.iter().all(|byte| *byte == sector[0]);
-        assert!(first.chunks(512).all(is_whole), "torn within a sector");
+        let is_intact = |sector: &[u8]| sector.iter().all(|byte| *byte == sector[0]);
+        assert!(first.chunks(512).all(is_intact), "torn within a sector");
     }
     assert!(images.iter().all(|image| image.file("a").unwrap()[4096..] == bytes("A", 4096).unwrap()));
     // Its creation came before that of `c`, which was synced.
@@ -100,7 +100,7 @@ fn names_change_in_their_order_and_stay_once_they_are_synced() {
     let before = "put('name', b'old')\nput('other', b'old')";
     let rename =
         "put('new', b'new', sync=True)\nos.rename('new', 'name')\nos.remove('other')\nos.mkdir('dir')\n";
-    let recording = Scene::new().run(before, rename).unwrap();
+    let recording = Fixture::new().run(before, rename).unwrap();
     let there = images(&recording);
     assert_eq!(found(&there, "name"), [bytes("old", 1), bytes("new", 1)].into(), "one or the other");
     assert_eq!(found(&there, "other"), [None, bytes("old", 1)].into());
@@ -111,7 +111,7 @@ fn names_change_in_their_order_and_stay_once_they_are_synced() {
         assert!(image.file("other").is_none() || !image.0.contains_key(Path::new("dir")));
     }
     let recording =
-        Scene::new().run(before, &format!("{rename}sync('.')\nos.rename('name', 'last')")).unwrap();
+        Fixture::new().run(before, &format!("{rename}sync('.')\nos.rename('name', 'last')")).unwrap();
     let there = images(&recording);
     assert_eq!(found(&there, "other"), [None].into());
     assert_eq!(found(&there, "last"), [None, bytes("new", 1)].into());
@@ -121,11 +121,11 @@ fn names_change_in_their_order_and_stay_once_they_are_synced() {
 #[test]
 fn a_truncation_is_there_with_what_follows_it_or_not_at_all() {
     let script = "fd = os.open('a', os.O_RDWR)\nos.ftruncate(fd, 0)\nos.pwrite(fd, b'B' * 4096, 0)";
-    let recording = Scene::new().run("put('a', b'A' * 12288)", script).unwrap();
+    let recording = Fixture::new().run("put('a', b'A' * 12288)", script).unwrap();
     let expected = [bytes("A", 12288), bytes("", 0), bytes("B", 4096)];
     assert_eq!(found(&images(&recording), "a"), expected.into());
     // Nor does a file that grows show anything but zeros before its data is there.
-    let recording = Scene::new().run("put('a', b'A' * 100)", "put('a', b'B' * 100, 100)").unwrap();
+    let recording = Fixture::new().run("put('a', b'A' * 100)", "put('a', b'B' * 100, 100)").unwrap();
     let (short, zeros) = (bytes("A", 100).unwrap(), vec![0; 100]);
     let long = |more: &[u8]| Some([&short[..], more].concat());
     let expected = [Some(short.clone()), long(&zeros), long(&[b'B'; 100])];
@@ -148,26 +148,26 @@ fn a_sync_covers_what_had_ended_before_it_began() {
 
 #[test]
 fn nobody_is_told_of_what_a_cut_takes() {
-    let mut scene = Scene::new();
-    scene.machine.switch_on(Duration::from_micros(200)).unwrap();
-    scene.machine.burn(70).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.machine.switch_on(Duration::from_micros(200)).unwrap();
+    fixture.machine.burn(70).unwrap();
     let script = "fd = os.open('a', os.O_RDWR | os.O_CREAT)\n\
          for n in range(1000):\n\
          \tos.pwrite(fd, b'%9d\\n' % n, 10 * n)\n\
          \tos.fdatasync(fd)\n\
          \tos.write(1, b'%d\\n' % n)";
-    let mut child = scene.command(script).stdout(Stdio::piped()).spawn().unwrap();
-    wait("the fuse to burn", || scene.machine.is_off().unwrap()).unwrap();
-    scene.machine.cut().unwrap();
+    let mut child = fixture.command(script).stdout(Stdio::piped()).spawn().unwrap();
+    wait("the fuse to burn", || fixture.machine.is_off().unwrap()).unwrap();
+    fixture.machine.cut().unwrap();
     child.kill().unwrap();
-    let told = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok).count();
+    let reported = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok).count();
     child.wait().unwrap();
-    assert!((10..70).contains(&told), "{told}");
-    for image in images(&scene.machine.recording().unwrap()) {
+    assert!((10..70).contains(&reported), "{reported}");
+    for image in images(&fixture.machine.recording().unwrap()) {
         let text = String::from_utf8(image.file("a").unwrap().to_vec()).unwrap();
         assert!(
-            text.lines().take(told).map(|line| line.trim().parse()).eq((0..told).map(Ok)),
-            "{told}: {text}"
+            text.lines().take(reported).map(|line| line.trim().parse()).eq((0..reported).map(Ok)),
+            "{reported}: {text}"
         );
     }
 }
@@ -175,7 +175,7 @@ fn nobody_is_told_of_what_a_cut_takes() {
 #[test]
 fn what_is_not_recorded_is_refused() {
     let before = "put('a', b'A' * 4096)";
-    for (script, said) in [
+    for (script, fragments) in [
         ("fd = os.open('a', os.O_RDWR)\nmmap.mmap(fd, 4096)[:3] = b'new'", "a: changed by an operation"),
         ("os.truncate('a', 10)", "a: changed by an operation"),
         (
@@ -186,7 +186,7 @@ fn what_is_not_recorded_is_refused() {
         ("os.link('a', 'b')", "not all names are recorded"),
         ("os.symlink('a', 'b')", "neither a file nor a directory"),
     ] {
-        let refused = Scene::new().run(before, script).unwrap_err();
-        assert!(refused.to_string().contains(said), "{script}: {refused:#}");
+        let refused = Fixture::new().run(before, script).unwrap_err();
+        assert!(refused.to_string().contains(fragments), "{script}: {refused:#}");
     }
 }

@@ -1,5 +1,5 @@
 //! A full disk under the leader, which then isn't the leader any more, under a follower, and under a node that gets a
-//! state: writes are refused clearly there and go on elsewhere, reads go on; with room again, all is as before.
+//! state: writes are refused clearly there and go on elsewhere, reads go on; with free space again, all is as before.
 
 use quire_node::cli::local::LocalNode;
 use quire_tests::admin::quire;
@@ -64,7 +64,7 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     host.sql("CREATE TABLE t(id INTEGER PRIMARY KEY, b)").unwrap();
     host.sql("PRAGMA busy_timeout = 500").unwrap();
     let mut reader = Host::open(Program::Cli, &path);
-    // The database grows, so that neither a checkpoint nor a purge of the log makes room for long.
+    // The database grows, so that neither a checkpoint nor a purge of the log frees space for long.
     let write = |host: &mut Host, n: u32| {
         host.sql(&format!("INSERT OR REPLACE INTO t VALUES ({n}, randomblob(60000))")).map(drop)
     };
@@ -99,13 +99,16 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
         answer.status == 503 && answer.body.contains("[-]disk ")
     };
     test.wait("the node to say that its disk is full", is_full);
-    // A backup would replace the sound copies of the others.
+    // A backup would replace the intact replicas of the others.
     let ready = get(&test.node(1).http, "/readyz").body;
     assert!(!ready.contains("quire restore"), "{ready}");
     for node in 1..=3 {
         let status = quire(&["status", "--http-addr", &test.node(node).http]);
-        let said = String::from_utf8_lossy(&status.stdout);
-        assert!(status.status.code() == Some(1) && said.contains("the disk is full"), "node {node}: {said}");
+        let printed = String::from_utf8_lossy(&status.stdout);
+        assert!(
+            status.status.code() == Some(1) && printed.contains("the disk is full"),
+            "node {node}: {printed}"
+        );
     }
     let why = host.sql("INSERT INTO t VALUES (20000, 1)").unwrap_err();
     assert!(why.contains("full"), "{why}\n{}", host.log());
@@ -119,8 +122,8 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
     }
     for node in 2..=3 {
         assert_eq!(stock(&test.node(node).database("app"), &rows).unwrap(), expected, "node {node}");
-        let whole = stock(&test.node(node).database("app"), "PRAGMA integrity_check");
-        assert_eq!(whole.unwrap(), "ok", "node {node}");
+        let integrity = stock(&test.node(node).database("app"), "PRAGMA integrity_check");
+        assert_eq!(integrity.unwrap(), "ok", "node {node}");
     }
     drop(elsewhere);
 
@@ -135,7 +138,7 @@ fn a_full_disk_moves_the_lead_and_serves_reads() {
 /// Followers on full disks whose leader is gone: the log accepts no entries, and Raft's core for the log, to save a vote. That
 /// must not keep a node from stopping, and whoever asks the core meanwhile must get an answer.
 #[test]
-fn nodes_stop_while_a_vote_waits_for_room() {
+fn nodes_stop_while_a_vote_waits_for_disk_space() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -174,7 +177,7 @@ fn nodes_stop_while_a_vote_waits_for_room() {
 
 /// The databases are on a disk of their own, and only that is full.
 #[test]
-fn a_full_disk_of_the_databases_alone_is_told() {
+fn a_full_database_disk_is_reported() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -216,8 +219,8 @@ fn a_full_disk_of_the_databases_alone_is_told() {
     );
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1"]);
     std::fs::remove_file(&ballast).unwrap();
-    let has_room = || test.node(1).store()["disk_full"].is_null() && metrics("\nquire_disk_full 0\n");
-    test.wait("the node to find room again", has_room);
+    let has_space = || test.node(1).store()["disk_full"].is_null() && metrics("\nquire_disk_full 0\n");
+    test.wait("the node to find room again", has_space);
     host.sql("INSERT INTO t VALUES (3)").unwrap();
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1", "3"]);
 
@@ -231,10 +234,10 @@ fn a_full_disk_of_the_databases_alone_is_told() {
     assert!(refused.status == 503 && refused.body.contains("disk is full"), "{refused:?}");
 }
 
-/// What was received on a disk that is too small is kept; the rest comes once there is room, and meanwhile the source
+/// What was received on a disk that is too small is kept; the rest comes once there is space, and meanwhile the source
 /// goes on committing.
 #[test]
-fn a_transfer_waits_for_room() {
+fn a_transfer_waits_for_disk_space() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -1,4 +1,4 @@
-//! An app whose node is none, is of another version, or is not for this user: a clear line, and no harm.
+//! An app whose socket isn't a node's, or whose node has another version or user: a clear error, and nothing changes.
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, skip, uri};
@@ -52,7 +52,7 @@ fn welcome() -> Vec<u8> {
 }
 
 #[test]
-fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
+fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -93,8 +93,8 @@ fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
     // One that is well-behaved at first.
     let (mut host, opened) = host_of(vec![welcome(), outcome]);
     opened.unwrap();
-    let said = host.sql("PRAGMA quire_status").unwrap_err();
-    assert!(said.contains("in response to Status"), "{said}");
+    let printed = host.sql("PRAGMA quire_status").unwrap_err();
+    assert!(printed.contains("in response to Status"), "{printed}");
     host.sql("PRAGMA quire_reads = linearizable").unwrap();
     let refused = host.sql("SELECT * FROM t").unwrap_err();
     assert!(refused.contains("disk I/O error"), "{refused}\n{}", host.log());
@@ -108,7 +108,7 @@ fn a_node_that_talks_nonsense_is_told_from_one_that_is_away() {
 }
 
 #[test]
-fn who_may_not_use_the_socket_is_told_so() {
+fn missing_permission_for_the_socket_is_reported() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -133,10 +133,10 @@ fn who_may_not_use_the_socket_is_told_so() {
     sqlite.args(["-batch", ":memory:", ".log stderr", &format!(".load {}", extension.display())]);
     sqlite.arg(format!(".open {}", uri(&path))).stdin(Stdio::null()).current_dir("/");
     let output = sqlite.output().unwrap();
-    let said = String::from_utf8_lossy(&output.stderr).replace("\n(14) quire: ...", "");
-    if said.contains("Operation not permitted") {
+    let printed = String::from_utf8_lossy(&output.stderr).replace("\n(14) quire: ...", "");
+    if printed.contains("Operation not permitted") {
         return skip("another user can't be had here");
     }
     let why = format!("this user may not talk to the node at {}: Permission denied", socket.display());
-    assert!(said.contains(&why) && said.contains("--socket-group"), "{said}");
+    assert!(printed.contains(&why) && printed.contains("--socket-group"), "{printed}");
 }

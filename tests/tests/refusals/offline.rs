@@ -118,8 +118,8 @@ fn an_offline_change_does_not_undo_later_commits() {
     test.start_node(node);
     let command = format!("quire restore {} --db app --force", file.display());
     test.wait("`quire status` to name it", || {
-        let (is_healthy, said) = quire(&test, &["status"]);
-        is_healthy && said.contains(&command)
+        let (is_healthy, printed) = quire(&test, &["status"]);
+        is_healthy && printed.contains(&command)
     });
     let metrics = || http::request(&test.node(node).http, "GET", "/metrics", &[], b"").unwrap().body;
     assert!(metrics().contains("quire_db_kept_files{db=\"app\"} 1\n"));
@@ -402,7 +402,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
     }
 }
 
-/// The checkpoint at the stop stamped the file as sound, so the next start didn't read it.
+/// The checkpoint at the stop stamped the file as valid, so the next start didn't read it.
 #[test]
 fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
     if !Program::Cli.is_here() {

@@ -90,7 +90,7 @@ fn commit(token: u64) -> Vec<u8> {
 }
 
 #[test]
-fn whoever_breaks_the_protocol_harms_only_himself() {
+fn a_protocol_violation_affects_only_its_client() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -322,7 +322,9 @@ fn parts_that_make_no_transaction_are_refused() {
     let refused = |raw: &mut Raw, message: &[u8], why: &str| {
         raw.send(message);
         match raw.receive() {
-            Some(Response::Outcome(Outcome::Refused(said))) => assert!(said.contains(why), "{why}: {said}"),
+            Some(Response::Outcome(Outcome::Refused(reason))) => {
+                assert!(reason.contains(why), "{why}: {reason}")
+            }
             other => panic!("{why}: {other:?}"),
         }
     };
@@ -352,7 +354,7 @@ fn parts_that_make_no_transaction_are_refused() {
     taken(&mut raw, &part(0, 3, token), 0);
     drop(raw);
 
-    // What is no part, or more than one.
+    // Not a valid part, or more than one.
     for what in ["a whole transaction as a part", "a part as a commit", "too long a part", "a part too early"]
     {
         let mut raw = Raw::greeted(directory);

@@ -1,10 +1,10 @@
 //! Chaos for `quire run --single`: an app that keeps its state in memory, on one of several nodes at a time. Whatever happens to
-//! nodes, commands, apps and links ([`mod@plan`], [`scene`]), there are never two writers, nothing acknowledged is lost
+//! nodes, commands, apps and links ([`mod@plan`], [`fixture`]), there are never two writers, nothing acknowledged is lost
 //! (`check.rs`), and the app writes again soon.
 
 pub mod check;
+pub mod fixture;
 pub mod plan;
-pub mod scene;
 
 use super::nodes::Nodes;
 use super::run::{Config, apart, verdict};
@@ -13,8 +13,8 @@ use crate::cluster::create;
 use crate::hosts::rows;
 use anyhow::Context as _;
 use check::{Ack, Write, check};
+use fixture::{Fixture, now};
 use plan::{Step, plan};
-use scene::{Scene, now};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
@@ -26,9 +26,9 @@ const TABLE: &str = "CREATE TABLE history(id INTEGER PRIMARY KEY, run TEXT, n IN
 /// So many of the longest outages are named.
 const SLOWEST: usize = 5;
 
-/// Faults, and when they were.
+/// The faults of one step, with their start and end times.
 #[derive(Clone, Debug)]
-struct Harm {
+struct Injection {
     step: Step,
     began: Duration,
     ended: Duration,
@@ -49,25 +49,30 @@ pub struct Outage {
 
 impl Outage {
     /// All of them; the journal is in the order of time.
-    fn all(harms: &[Harm], acks: &[Ack]) -> Vec<Outage> {
-        let until = |at: usize| harms.get(at + 1).map_or(Duration::MAX, |next| next.began);
-        harms.iter().enumerate().filter_map(|(at, harm)| Outage::new(harm, until(at), acks)).collect()
+    fn all(injections: &[Injection], acks: &[Ack]) -> Vec<Outage> {
+        let until = |at: usize| injections.get(at + 1).map_or(Duration::MAX, |next| next.began);
+        injections
+            .iter()
+            .enumerate()
+            .filter_map(|(at, injection)| Outage::new(injection, until(at), acks))
+            .collect()
     }
 
-    fn new(harm: &Harm, until: Duration, acks: &[Ack]) -> Option<Outage> {
-        let first = acks.partition_point(|ack| ack.ended < harm.began);
+    fn new(injection: &Injection, until: Duration, acks: &[Ack]) -> Option<Outage> {
+        let first = acks.partition_point(|ack| ack.ended < injection.began);
         let last = acks.partition_point(|ack| ack.ended < until);
         let before = acks.get(first.checked_sub(1)?)?;
         let writes = &acks[first..acks.len().min(last + 1)];
-        let starts = std::iter::once(harm.began).chain(writes.iter().map(|ack| ack.ended));
+        let starts = std::iter::once(injection.began).chain(writes.iter().map(|ack| ack.ended));
         // What begins after these faults and ends after the next ones came is the doing of those.
-        let outages = starts.zip(writes).filter(|(start, ack)| *start <= harm.ended || ack.ended < until);
+        let outages =
+            starts.zip(writes).filter(|(start, ack)| *start <= injection.ended || ack.ended < until);
         let (start, next) = outages.max_by_key(|(start, next)| next.ended - *start)?;
         Some(Outage {
             time: next.ended - start,
-            after: (next.ended < until).then(|| next.ended.saturating_sub(start.max(harm.ended))),
+            after: (next.ended < until).then(|| next.ended.saturating_sub(start.max(injection.ended))),
             has_moved: next.node != before.node,
-            step: harm.step.clone(),
+            step: injection.step.clone(),
         })
     }
 }
@@ -138,16 +143,16 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     nodes.start_all(config.nodes)?;
     create(&nodes.cluster, DATABASE, &serde_json::json!([TABLE]))?;
-    let mut scene = Scene::start(dir.path(), nodes)?;
-    let mut harms = Vec::new();
-    let survived = harm(config, &mut scene, &mut harms);
-    let proven = scene.prove();
+    let mut fixture = Fixture::start(dir.path(), nodes)?;
+    let mut injections = Vec::new();
+    let survived = inject_faults(config, &mut fixture, &mut injections);
+    let proven = fixture.prove();
     // Before the database is read: what was acknowledged by now is there.
-    let mut acks = scene.journal.acks().to_vec();
+    let mut acks = fixture.journal.acks().to_vec();
     // An app that was paused tells of its last write late.
     acks.sort_by_key(|ack| ack.ended);
-    let history = read(&scene.nodes.cluster.nodes[0].database(DATABASE))?;
-    let mut violations = std::mem::take(&mut scene.nodes.wrong);
+    let history = read(&fixture.nodes.cluster.nodes[0].database(DATABASE))?;
+    let mut violations = std::mem::take(&mut fixture.nodes.wrong);
     // A node that has not caught up proves nothing.
     violations.extend(if proven.is_ok() { check(&history, &acks) } else { Vec::new() });
     violations.extend([survived, proven].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
@@ -156,12 +161,12 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     // A run's name begins with its node.
     let mut places: Vec<_> = runs.iter().map(|run| run.split('-').next()).collect();
     places.dedup();
-    let faults = std::mem::take(&mut scene.tally);
-    drop(scene);
+    let faults = std::mem::take(&mut fixture.tally);
+    drop(fixture);
     Ok(Report {
         config: config.clone(),
         faults,
-        outages: Outage::all(&harms, &acks),
+        outages: Outage::all(&injections, &acks),
         writes: history.len(),
         runs: runs.len(),
         moves: places.len().saturating_sub(1),
@@ -171,18 +176,22 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
 }
 
 /// Faults, as the plan says, until the time is over. Ends with an app that writes.
-fn harm(config: &Config, scene: &mut Scene, harms: &mut Vec<Harm>) -> anyhow::Result<()> {
+fn inject_faults(
+    config: &Config,
+    fixture: &mut Fixture,
+    injections: &mut Vec<Injection>,
+) -> anyhow::Result<()> {
     let start = Instant::now();
     for step in plan(config.seed) {
         let is_last = start.elapsed() >= config.lasts;
         println!("{:7.1?} {step:?}", start.elapsed());
         let began = now();
-        if scene.step(&step).with_context(|| format!("in {step:?}"))? {
-            harms.push(Harm { step: step.clone(), began, ended: now() });
+        if fixture.step(&step).with_context(|| format!("in {step:?}"))? {
+            injections.push(Injection { step: step.clone(), began, ended: now() });
         }
         if step.settle || is_last {
             let settled =
-                scene.wait_write("the app to write", now(), None).and_then(|()| scene.wait_addresses());
+                fixture.wait_write("the app to write", now(), None).and_then(|()| fixture.wait_addresses());
             settled.with_context(|| format!("after {step:?}"))?;
         }
         if is_last {
@@ -215,18 +224,18 @@ mod tests {
             let write = Write { run: node.to_string(), n: time };
             Ack { node, write, began: at(time), ended: at(time) }
         };
-        let harm = |(began, ended)| {
+        let injection = |(began, ended)| {
             let step = Step {
                 faults: vec![Fault::Transfer],
                 lasts: Lasts::For(at(1)),
                 rest: Duration::ZERO,
                 settle: false,
             };
-            Harm { step, began: at(began), ended: at(ended) }
+            Injection { step, began: at(began), ended: at(ended) }
         };
         // The app moves, and writes until the second faults; the third come before it writes again.
         let acks = [(1, 1), (1, 2), (2, 9), (2, 10), (2, 20), (2, 21)].map(ack);
-        let outages = Outage::all(&[(3, 7), (11, 12), (15, 16)].map(harm), &acks);
+        let outages = Outage::all(&[(3, 7), (11, 12), (15, 16)].map(injection), &acks);
         let found: Vec<_> = outages.iter().map(|o| (o.time, o.after, o.has_moved)).collect();
         let expected = [(at(6), Some(at(2)), true), (at(9), None, false), (at(5), Some(at(4)), false)];
         assert_eq!(found, expected);

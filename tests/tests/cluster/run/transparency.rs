@@ -256,15 +256,15 @@ ctypes.CDLL(None).pthread_exit(0)
 
 /// It was told that its database doesn't exist.
 #[test]
-fn a_daemon_that_drops_root_is_told_why_it_finds_no_database() {
+fn a_daemon_that_drops_root_gets_an_error_that_explains_the_missing_database() {
     if !geteuid().is_root() {
         return quire_tests::hosts::skip("only root can switch users");
     }
     let machine = Machine::new();
     let script = "/usr/bin/python3 -c 'import os; os.setuid(65534)' && echo up";
-    let (code, said) = Running::end(machine.start(&["--db", "app.db"], script));
+    let (code, text) = Running::end(machine.start(&["--db", "app.db"], script));
     assert!(
-        code == Some(0) && said.contains("switches to user 65534") && said.contains("--socket-group"),
-        "{said}"
+        code == Some(0) && text.contains("switches to user 65534") && text.contains("--socket-group"),
+        "{text}"
     );
 }

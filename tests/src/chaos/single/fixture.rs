@@ -1,4 +1,4 @@
-//! The machines of a run: on each a node, `quire run --single` and, on one of them, the app. Brings their faults about, and
+//! The machines of a run: on each a node, `quire run --single` and, on one of them, the app. Injects their faults, and
 //! heals them.
 
 use super::super::links::Link;
@@ -27,7 +27,7 @@ pub fn now() -> Duration {
 
 /// All that runs.
 #[derive(Debug)]
-pub struct Scene {
+pub struct Fixture {
     /// The nodes.
     pub nodes: Nodes,
     /// What the app says of its writes.
@@ -44,9 +44,9 @@ pub struct Scene {
     _locks: Vec<Flock<File>>,
 }
 
-impl Scene {
+impl Fixture {
     /// Starts a command on each of the nodes, which run.
-    pub fn start(dir: &Path, nodes: Nodes) -> anyhow::Result<Scene> {
+    pub fn start(dir: &Path, nodes: Nodes) -> anyhow::Result<Fixture> {
         std::fs::write(dir.join("app.py"), SCRIPT)?;
         let lock = |id: u64| {
             let file = File::create(nodes.cluster.node(id)?.dir.join("run.lock"))?;
@@ -54,7 +54,7 @@ impl Scene {
         };
         let ids = nodes.cluster.ids();
         let locks = ids.iter().map(|id| lock(*id)).collect::<anyhow::Result<_>>()?;
-        let mut scene = Scene {
+        let mut fixture = Fixture {
             nodes,
             journal: Journal::create(&dir.join("journal"))?,
             tally: Tally::default(),
@@ -64,9 +64,9 @@ impl Scene {
             paused: Vec::new(),
             _locks: locks,
         };
-        ids.into_iter().try_for_each(|id| scene.start_command(id))?;
-        scene.wait_write("the app's first write", now(), None)?;
-        Ok(scene)
+        ids.into_iter().try_for_each(|id| fixture.start_command(id))?;
+        fixture.wait_write("the app's first write", now(), None)?;
+        Ok(fixture)
     }
 
     /// Where others reach the app by way of a node, and where it listens itself.
@@ -88,14 +88,15 @@ impl Scene {
         let arguments = ["--restart", "--listen", &listen, "--app-addr", &address];
         let start = || Standby::start(node, &arguments, &app);
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
-        let before = before.map_or(0, |said| said.len());
+        let before = before.map_or(0, |output| output.len());
         let namespace = self.nodes.network.as_ref().and_then(|network| network.namespace(id as u8));
         let command = namespace.map_or_else(start, |namespace| namespace.within(start));
         let stands_by = || {
-            let said = command.said();
-            ["runs here now", "standing by"].iter().any(|state| said[before..].contains(state))
+            let output = command.stderr_text();
+            ["runs here now", "standing by"].iter().any(|state| output[before..].contains(state))
         };
-        wait("a command to stand by", stands_by).with_context(|| command.said()[before..].to_owned())?;
+        wait("a command to stand by", stands_by)
+            .with_context(|| command.stderr_text()[before..].to_owned())?;
         self.commands.insert(id, command);
         Ok(())
     }
@@ -136,8 +137,8 @@ impl Scene {
     fn logs(&self) -> String {
         let mut logs = String::new();
         for command in self.commands.values() {
-            let said = command.said();
-            let lines: Vec<&str> = said.lines().collect();
+            let output = command.stderr_text();
+            let lines: Vec<&str> = output.lines().collect();
             let end = lines[lines.len().saturating_sub(10)..].join("\n");
             logs += &format!("--- command on node {}\n{end}\n", command.node);
         }
@@ -270,7 +271,7 @@ impl Scene {
             let Some(mut command) = self.commands.remove(&id) else { continue };
             wait("a command to end", || matches!(command.child.try_wait(), Ok(Some(_))))?;
         }
-        self.look_for_ended();
+        self.reap_exited();
         for id in self.nodes.cluster.ids() {
             if !self.commands.contains_key(&id) {
                 self.start_command(id)?;
@@ -280,11 +281,14 @@ impl Scene {
     }
 
     /// No command ends without being told to. One that has is forgotten.
-    fn look_for_ended(&mut self) {
+    fn reap_exited(&mut self) {
         let wrong = &mut self.nodes.wrong;
         self.commands.retain(|id, command| {
             let Ok(Some(status)) = command.child.try_wait() else { return true };
-            wrong.push(format!("the command on node {id} ended by itself: {status}\n{}", command.said()));
+            wrong.push(format!(
+                "the command on node {id} ended by itself: {status}\n{}",
+                command.stderr_text()
+            ));
             false
         });
     }
