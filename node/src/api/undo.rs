@@ -33,6 +33,7 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
         return Err("from is later than to: give the earlier point in time first".into());
     }
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
+    let undone_index = to.index;
     let job = RevertJob { states: vec![(PAST, from.clone()), (UNTIL, to.clone())], policy, is_preview };
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
@@ -45,10 +46,16 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
         let rows = (!filter.key.is_empty()).then_some(&has_row as _);
         revert::undo(db, &changes, Selection { tables: &filter.tables, rows }, policy)
     });
-    let (report, commit) = match Box::pin(undone).await? {
+    let (mut report, commit) = match Box::pin(undone).await? {
         Ok(report) => report,
         Err(refusal) => return Ok(refusal.into_response()),
     };
+    // A database's id is the index of the entry that created it.
+    if database.id.0 > undone_index {
+        report
+            .notes
+            .push(format!("The database {name} was dropped or restored since, and may not be the same one."));
+    }
     let index = commit.unwrap_or_else(|| database.status().index);
     if !is_preview {
         info!(database = name, index, "undid changes");

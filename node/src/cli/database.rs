@@ -3,8 +3,8 @@
 use super::backup::databases;
 use super::client::{Client, StatusError, list, text};
 use super::display::line;
-use crate::config::args::ClientArgs;
-use anyhow::{anyhow, bail};
+use crate::config::args::{ClientArgs, ConfirmArgs};
+use anyhow::{anyhow, bail, ensure};
 use serde_json::{Value, json};
 
 /// The database of HTTP requests that name none, and so of a cluster that has no other.
@@ -19,6 +19,22 @@ pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<Str
         None => default_of(&names(&visible_databases(client)?))?,
     };
     crate::core::name::check(&name)?;
+    Ok(name)
+}
+
+/// The same for a command that overwrites it if `force` is set. Unasked, that needs a name: in earlier versions, such a
+/// script wrote `main`.
+pub(super) fn choose_to_load(
+    client: &Client,
+    given: Option<&str>,
+    force: bool,
+    confirm: ConfirmArgs,
+) -> anyhow::Result<String> {
+    let name = choose(client, given)?;
+    ensure!(
+        !force || given.is_some() || name == MAIN || super::confirm::is_needed(confirm),
+        "name the database to overwrite: --db {name}, or --db {MAIN} for a new one; nothing was changed"
+    );
     Ok(name)
 }
 

@@ -29,7 +29,7 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
         return table(args, &input, encoding);
     }
     let client = Client::with(&args.client)?;
-    let name = database::choose(&client, args.db.as_deref())?;
+    let name = database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?;
     if args.force {
         restore::confirm_replace(args.confirm, &client, [&name].into_iter())?;
     }
@@ -90,7 +90,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     };
     let failed = |error| anyhow!("{error}");
     let client = Client::with(&args.client)?;
-    let name = &database::choose(&client, args.db.as_deref())?;
+    let name = &database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?;
     let mut session = shell::session(&args.client, name)?;
     let exists = backup::databases(&client)?.iter().any(|db| db["name"] == **name);
     let known =

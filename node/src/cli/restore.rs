@@ -29,7 +29,10 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     }
     let client = Client::with(&args.client)?;
     let files = match (&args.file, &args.all) {
-        (Some(file), None) => vec![(file.clone(), database::choose(&client, args.db.as_deref())?)],
+        (Some(file), None) => vec![(
+            file.clone(),
+            database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?,
+        )],
         (_, Some(dir)) if dir.as_os_str().is_empty() => bail!("--all needs the directory with the backups"),
         (_, Some(dir)) => files(dir)?,
         (None, None) => bail!("name a file, or a directory with --all"),
@@ -52,7 +55,7 @@ fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
     let input = args
         .file
         .as_ref()
-        .filter(|file| file.exists() || *file == Path::new("-"))
+        .filter(|file| args.force || file.exists() || *file == Path::new("-"))
         .or(args.all.as_ref().filter(has_backups));
     let Some(input) =
         input.filter(|_| args.is_archive_from_env && args.at.is_none() && !args.into && !args.list)

@@ -19,8 +19,15 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     let name = &database::choose(&client, args.database.given())?;
     let selection = tables(&args.tables);
     let changes_until = |to| diff::paired(&client, name, (&at, to), &selection, PREVIEW_ROWS);
+    let what = match args.tables.is_empty() {
+        true => name.clone(),
+        false => format!("{} of {name}", count(args.tables.len() as u64, "table")),
+    };
     let heading = |changes: &Value| {
-        format!("Reverting {name} to {} discards these changes:", time::local_of(&changes["from"]["time"]))
+        format!(
+            "Reverting {what} to {} discards these changes, and any later ones:",
+            time::local_of(&changes["from"]["time"])
+        )
     };
     let force = if args.skip_checks { "&force" } else { "" };
     // Runs the checks of a revert of tables, and returns its side effects.
@@ -72,11 +79,6 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
         println!("{done}");
         return Ok(ExitCode::SUCCESS);
     }
-    let what = if args.tables.is_empty() {
-        name.clone()
-    } else {
-        format!("{} of {name}", count(args.tables.len() as u64, "table"))
-    };
     println!("Reverted {what} to {}.", state(&done));
     for table in list(&done["tables"]) {
         let before = table["before"].as_u64().map_or("missing".into(), |rows| count(rows, "row"));
@@ -84,7 +86,9 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
         println!("  {}: {rows} (before: {before})", line(text(&table["table"])));
     }
     list(&done["notes"]).for_each(|note| println!("Note: {}", line(text(note))));
-    if let Some(index) = done["commit"].as_u64() {
+    // A table that was missing can't be reverted to that state.
+    let were_present = list(&done["tables"]).all(|table| !table["before"].is_null());
+    if let Some(index) = done["commit"].as_u64().filter(|_| were_present) {
         let hint = Hint::new(&format!("db revert --at {}", index - 1), name, &args.client);
         println!("To undo: {}", hint.with("--table", &args.tables));
     }
@@ -116,7 +120,8 @@ fn state(done: &Value) -> String {
 fn write(client: Client, name: &str, route: &str, at: &str, parameters: &str) -> anyhow::Result<Value> {
     let timeout = LOAD_TIMEOUT.as_secs();
     let path = format!("/db/{route}?db={name}&at={}{parameters}&timeout={timeout}s", escape(at));
-    let client = leader(client);
+    // Tables are reverted where they were previewed: the leader may run a version without the same checks.
+    let client = if route == "revert" { leader(client) } else { client };
     let bar = spinner(name, "committing the past state");
     let done = client.post_long(&path);
     bar.finish_and_clear();

@@ -24,6 +24,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
     ("POST", "/db/load/rows", &["execute"]),
     ("POST", "/db/revert", &["load"]),
     ("POST", "/db/revert/tables", &["load"]),
+    ("POST", "/db/revert/tables/preview", &["load"]),
     ("POST", "/db/revert/rows", &["query", "execute"]),
     ("POST", "/boot", &["load"]),
     ("POST", "/snapshot", &["snapshot"]),

@@ -140,7 +140,7 @@ fn the_only_database_is_the_default() {
     let user = User::with_app();
     assert_eq!(user.ok("shell 'SELECT count(*) FROM t' .db"), "300\napp\n");
     assert_has(&user.ok("backup night.db"), "app: ");
-    assert_has(&user.ok("restore night.db --force"), "app: ");
+    assert_has(&user.ok("restore night.db --db app --force"), "app: ");
     assert_has(&user.ok("restore --archive $ARCHIVE copy.db"), "app: ");
     assert_has(&user.ok("db import - --table u <<<$'a,b\\n1,2'"), "app: 1 row");
     assert_has(&user.ok("changes --from 1 --table u"), "INSERT");
@@ -190,6 +190,11 @@ fn no_command_overwrites_its_input() {
     restore.env("QUIRE_ARCHIVE", user.archive.path());
     let (succeeded, text) = run(restore);
     assert!(!succeeded && text.contains("could be the input or the output"), "{text}");
+
+    let mut misspelt = user.command("restore nigth.db --db app --force");
+    misspelt.env("QUIRE_ARCHIVE", user.archive.path());
+    assert!(!run(misspelt).0);
+    assert_has(&user.fails("restore night.db --force"), "name the database to overwrite");
 
     std::os::unix::fs::symlink(user.test.node(1).database("app"), user.test.dir.path().join("app.db"))
         .unwrap();

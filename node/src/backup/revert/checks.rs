@@ -43,15 +43,15 @@ impl<'p> Checks<'p> {
         maintained: &TableNames,
     ) -> Result<Vec<String>, RevertError> {
         let Checks { policy, references, broken, indexes } = self;
+        let mut notes = Vec::new();
         if let Some(references) = references {
-            references.verify(db, &policy.history)?;
+            notes = references.verify(db, &policy.history)?;
             if let Some((object, error)) =
                 triggers::broken(db)?.into_iter().find(|(object, _)| !broken.contains_key(object))
             {
                 return Err(RevertError::Broken { object, error });
             }
         }
-        let mut notes = Vec::new();
         for (index, matched) in indexes {
             if !matched && maintained.contains(&index.name) || index.matches_content(db)? {
                 continue;

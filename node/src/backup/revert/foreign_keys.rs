@@ -52,14 +52,15 @@ pub struct KeyHistory(BTreeMap<ParentKey, Vacated>);
 
 #[derive(Clone, Debug)]
 enum Vacated {
-    Known(HashSet<u64>),
+    /// With a hash of the row that first lost each key.
+    Known(HashMap<u64, u64>),
     Unknown(String),
 }
 
 impl KeyHistory {
     /// Starts to track these keys. The caller then records every commit since the past state.
     pub fn track(&mut self, keys: Vec<ParentKey>) {
-        self.0.extend(keys.into_iter().map(|key| (key, Vacated::Known(HashSet::new()))));
+        self.0.extend(keys.into_iter().map(|key| (key, Vacated::Known(HashMap::new()))));
     }
 
     pub fn tables(&self) -> Vec<String> {
@@ -75,14 +76,21 @@ impl KeyHistory {
                 *vacated = Vacated::Unknown("the table was dropped or renamed".into());
                 continue;
             };
-            let Some(Change { before: Some(before), after }) = change else { continue };
+            let Some(Change { before, after }) = change else { continue };
+            // The very same row has returned, as by an undo.
+            if let Some((row, returned)) = after.as_ref().and_then(|row| Some((row, key.of_row(new, row)?)))
+                && hashes.get(&returned) == Some(&hash(&row.values))
+            {
+                hashes.remove(&returned);
+            }
+            let Some(before) = before else { continue };
             match key.of_row(old, before) {
                 None => *vacated = Vacated::Unknown("its column was renamed, or isn't stored".into()),
                 Some(_) if hashes.len() >= MAX_TRACKED => {
                     *vacated = Vacated::Unknown("too many rows were deleted".into())
                 }
                 Some(hash) if after.as_ref().and_then(|row| key.of_row(new, row)) == Some(hash) => {}
-                Some(hash) => drop(hashes.insert(hash)),
+                Some(lost) => _ = hashes.entry(lost).or_insert_with(|| hash(&before.values)),
             }
         }
     }
@@ -306,8 +314,12 @@ impl References {
         })
     }
 
-    /// Checks them after the change.
-    pub(super) fn verify(mut self, db: &Connection, history: &KeyHistory) -> Result<(), RevertError> {
+    /// Checks them after the change, and returns notes.
+    pub(super) fn verify(
+        mut self,
+        db: &Connection,
+        history: &KeyHistory,
+    ) -> Result<Vec<String>, RevertError> {
         let keys = ForeignKey::related(db, MAIN, &self.tables)?;
         match self.check_orphans(db, &keys) {
             // The past state is slower to read, and mostly not needed.
@@ -317,7 +329,7 @@ impl References {
             }
             checked => checked?,
         }
-        let mut missing = Vec::new();
+        let (mut missing, mut notes) = (Vec::new(), Vec::new());
         for suspects in self.suspects.iter().filter(|suspects| keys.contains(&suspects.foreign_key)) {
             let foreign_key = &suspects.foreign_key;
             let mut crossed = suspects.crossed(db).map_err(|error| foreign_key.error(error))?;
@@ -328,19 +340,25 @@ impl References {
                     return Err(foreign_key.unknown(suspects.example(db, &crossed)?, why));
                 }
                 Some(Vacated::Known(vacated)) => {
-                    crossed.retain(|key| vacated.contains(key));
-                    if !crossed.is_empty() {
-                        let (child, parent) = (foreign_key.child.clone(), foreign_key.parent.table.clone());
+                    let (child, parent) = (foreign_key.child.clone(), foreign_key.parent.table.clone());
+                    if crossed.iter().any(|key| vacated.contains_key(key)) {
+                        crossed.retain(|key| vacated.contains_key(key));
                         return Err(RevertError::ReusedKey {
                             child,
                             parent,
                             key: suspects.example(db, &crossed)?,
                         });
                     }
+                    // A deletion and an insertion in one commit can't be distinguished from an update.
+                    notes.push(format!(
+                        "Rows of {child} refer to rows of {parent} whose values have changed in between, such as {}. Check \
+                         that no other row has taken its key.",
+                        suspects.example(db, &crossed)?
+                    ));
                 }
             }
         }
-        if missing.is_empty() { Ok(()) } else { Err(RevertError::NeedsHistory(missing)) }
+        if missing.is_empty() { Ok(notes) } else { Err(RevertError::NeedsHistory(missing)) }
     }
 
     fn check_orphans(&self, db: &Connection, keys: &[ForeignKey]) -> Result<(), RevertError> {

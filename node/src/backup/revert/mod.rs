@@ -75,9 +75,14 @@ pub enum RevertError {
     VirtualTable(String),
     #[error("the virtual table {0} has changed since, and can't be rebuilt; revert or fork the database")]
     VirtualTableChanged(String),
-    #[error("{0} was altered in that time; revert the table, or limit the undo to other tables")]
+    #[error(
+        "{0} was altered in that time; limit the undo to other tables, or revert the table, which discards its later changes"
+    )]
     Altered(String),
-    #[error("{0} has been altered or dropped since; revert the table, or limit the undo to other tables")]
+    #[error(
+        "{0} has been altered or dropped since; take the rows from a fork of the database, or revert the table, \
+         which discards its later changes"
+    )]
     AlteredSince(String),
     #[error("another table is named {0} now; rename it first")]
     NameTaken(String),
@@ -124,6 +129,21 @@ pub enum RevertError {
     PartialIndex(String),
     #[error("{object} would stop working ({error}); include the tables that it uses, or force the change")]
     Broken { object: String, error: String },
+    #[error(
+        "the change of row {key} of {table} would stay, and may be one half of a move or of a change of its key; \
+         undoing only the other half would lose or duplicate the row. Limit the undo to other tables, or force the change"
+    )]
+    HalfMove { table: String, key: String },
+    #[error(
+        "triggers of {writer} write {table}, so its changes would be undone twice; undo the entire commit or only \
+         {writer}, or force the change"
+    )]
+    UndoneTwice { writer: String, table: String },
+    #[error(
+        "{0} has no key, and a VACUUM since may have renumbered its rows; take the rows from a fork of the database, or \
+         force the change if there was no VACUUM"
+    )]
+    Renumbered(String),
     #[error(transparent)]
     Rows(#[from] RowsError),
     #[error("{0}; revert or fork the database instead")]
@@ -135,6 +155,7 @@ impl RevertError {
     pub fn can_force(&self) -> bool {
         self.is_foreign_key()
             || matches!(self, Self::Maintained(_) | Self::PartialIndex(_) | Self::Broken { .. })
+            || matches!(self, Self::HalfMove { .. } | Self::UndoneTwice { .. } | Self::Renumbered(_))
     }
 
     pub fn is_foreign_key(&self) -> bool {

@@ -5,10 +5,11 @@
 //! are skipped. Every changed row is removed before any is restored, so rows may have exchanged unique values.
 
 use super::catalog::{Columns, column_list, display_key, values};
-use super::{MAIN, RevertError};
+use super::{MAIN, RevertError, UNTIL};
 use crate::core::rows::{Change, Row, Table, Value};
 use crate::db::schema::value_ref;
 use crate::sql::keywords::identifier;
+use crate::sql::words::words;
 use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, params_from_iter};
 use std::collections::HashSet;
@@ -79,6 +80,16 @@ pub(super) struct UndoTarget {
     /// The number of rows that got another rowid.
     pub(super) relocated: u64,
     pub(super) undone: Undone,
+    pub(super) insertions: Progress,
+    pub(super) deletions: Progress,
+}
+
+/// How the undo of a table's insertions, or of its deletions, went.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) is_any_undone: bool,
+    /// The key of a row that a later write kept from being undone.
+    pub(super) blocked: Option<String>,
 }
 
 struct Statements {
@@ -110,7 +121,9 @@ impl UndoTarget {
         };
         // The table's own conflict clauses would replace a later row, or drop the old one. `OR ABORT` also overrides
         // the clauses of statements in triggers, so it is left out where it isn't needed.
-        let may_resolve = table.sql.to_ascii_lowercase().contains("conflict");
+        let may_resolve = words(&table.sql)
+            .zip(words(&table.sql).skip(1))
+            .any(|(on, conflict)| on.is("on") && conflict.is("conflict"));
         let abort = if may_resolve { " OR ABORT" } else { "" };
         let (name, list, marks) = (
             format!("{MAIN}.{}", identifier(&table.name)),
@@ -146,7 +159,35 @@ impl UndoTarget {
             own_writes,
             relocated: 0,
             undone,
+            insertions: Progress::default(),
+            deletions: Progress::default(),
         })
+    }
+
+    /// Whether rows that only their rowids identify may have got other ones since. `VACUUM` renumbers those of a table
+    /// without indexes, and leaves no trace but a new schema version.
+    pub(super) fn may_be_renumbered(&self, db: &Connection) -> rusqlite::Result<bool> {
+        let version = |schema: &str| {
+            db.query_row(&format!("PRAGMA {schema}.schema_version"), [], |row| row.get::<_, i64>(0))
+        };
+        let has_index = |schema: &str| {
+            db.prepare("SELECT 1 FROM pragma_index_list(?1, ?2)")?.exists([&self.table.name, schema])
+        };
+        if !self.table.key.is_empty()
+            || version(UNTIL)? == version(MAIN)?
+            || has_index(UNTIL)? && has_index(MAIN)?
+        {
+            return Ok(false);
+        }
+        let Columns { mut writable, rowid, .. } = Columns::of(db, MAIN, &self.table.name)?;
+        writable.extend(rowid.map(str::to_owned));
+        let equal: Vec<String> =
+            writable.iter().map(|name| format!("n.{0} IS u.{0} COLLATE BINARY", identifier(name))).collect();
+        let (table, equal) = (identifier(&self.table.name), equal.join(" AND "));
+        let moved = format!(
+            "SELECT 1 FROM {UNTIL}.{table} AS u WHERE NOT EXISTS (SELECT 1 FROM {MAIN}.{table} AS n WHERE {equal})"
+        );
+        db.prepare(&moved)?.exists([])
     }
 
     /// Starts a pass. Returns whether any change needs it.
@@ -171,7 +212,16 @@ impl UndoTarget {
             return Ok(());
         }
         let Some(row) = change.after.as_ref().or(change.before.as_ref()) else { return Ok(()) };
-        self.steps[at] = match self.run_step(db, step, change, row)? {
+        let result = self.run_step(db, step, change, row)?;
+        let blocked = result
+            .is_err_and(|reason| reason != SkipReason::AlreadyUndone)
+            .then(|| display_key(&self.key(row)));
+        if change.before.is_none() || change.after.is_none() {
+            let progress = if change.before.is_none() { &mut self.insertions } else { &mut self.deletions };
+            progress.is_any_undone |= result == Ok(UndoStep::Done);
+            progress.blocked = progress.blocked.take().or(blocked);
+        }
+        self.steps[at] = match result {
             Ok(next) => {
                 self.undone.rows += u64::from(next == UndoStep::Done);
                 next

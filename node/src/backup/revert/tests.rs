@@ -298,3 +298,71 @@ fn the_tables_of_an_unknown_module_are_undone_together_or_not_at_all() {
     history.undo(first, &[]).unwrap();
     assert_eq!(history.text("SELECT count(*) FROM v_chunks"), "0");
 }
+
+#[test]
+fn half_of_a_move_is_not_undone() {
+    const SETUP: &str = "CREATE TABLE inbox(id INTEGER PRIMARY KEY, job); CREATE TABLE done(job); INSERT INTO inbox VALUES (1, 'a')";
+    for (commit, later) in [
+        ("UPDATE inbox SET id = 2", "INSERT INTO inbox VALUES (1, 'b')"),
+        ("UPDATE inbox SET id = 2", "UPDATE inbox SET job = 'b'"),
+        ("INSERT INTO done SELECT job FROM inbox; DELETE FROM inbox", "INSERT INTO inbox(job) VALUES ('b')"),
+    ] {
+        let mut history = History::new(SETUP);
+        let moved = history.commit(commit);
+        history.commit(later);
+        assert!(matches!(history.undo(moved, &[]), Err(RevertError::HalfMove { .. })), "{commit}; {later}");
+    }
+    let mut history = History::new(SETUP);
+    history.commit("UPDATE inbox SET id = 2");
+    let new_key = Selection { tables: &[], rows: Some(&|_, change| change.after.is_some()) };
+    assert!(
+        matches!(history.undo_range((0, 1), new_key, false), Err(RevertError::HalfMove { key, .. }) if key == "1")
+    );
+}
+
+#[test]
+fn a_skipped_row_stays_in_its_contentless_index() {
+    let mut history = History::new(
+        "CREATE TABLE doc(id INTEGER PRIMARY KEY, body, views); CREATE VIRTUAL TABLE f USING fts5(body, content = '');
+         CREATE TRIGGER i AFTER INSERT ON doc BEGIN INSERT INTO f(rowid, body) VALUES (NEW.id, NEW.body); END",
+    );
+    let inserted = history.commit("INSERT INTO doc VALUES (1, 'tea', 0)");
+    history.commit("UPDATE doc SET views = 1");
+    assert!(matches!(history.undo(inserted, &[]), Err(RevertError::Maintained(_))));
+}
+
+#[test]
+fn what_a_trigger_undoes_is_not_undone_again() {
+    let mut history = History::new(
+        "CREATE TABLE orders(sum, conflict_note); CREATE TABLE a(total); CREATE TABLE seen(n UNIQUE);
+         CREATE TRIGGER i AFTER INSERT ON orders BEGIN
+            UPDATE a SET total = total + NEW.sum; INSERT OR IGNORE INTO seen VALUES (1); END;
+         CREATE TRIGGER d AFTER DELETE ON orders BEGIN UPDATE a SET total = total - OLD.sum; END;
+         INSERT INTO a VALUES (0); INSERT INTO orders VALUES (10, NULL)",
+    );
+    let deleted = history.commit("DELETE FROM orders");
+    assert!(matches!(history.undo(deleted, &["orders", "a"]), Err(RevertError::UndoneTwice { .. })));
+    history.undo(deleted, &["orders"]).unwrap();
+    assert_eq!(history.text("SELECT total FROM a"), "10");
+}
+
+#[test]
+fn rowids_are_not_trusted_after_a_vacuum() {
+    let mut history = History::new(
+        "CREATE TABLE t(v); INSERT INTO t VALUES ('a'), ('b'), ('c'); DELETE FROM t WHERE v = 'a'",
+    );
+    let updated = history.commit("UPDATE t SET v = 'x'");
+    history.db.execute_batch("VACUUM").unwrap();
+    history.record();
+    assert!(matches!(history.undo(updated, &[]), Err(RevertError::Renumbered(_))));
+}
+
+#[test]
+fn a_restored_parent_is_the_same_row_and_a_changed_one_is_named() {
+    let mut history = History::new(USERS);
+    let [notes, users] = ["DELETE FROM notes", "DELETE FROM users"].map(|sql| history.commit(sql));
+    history.undo(users, &[]).unwrap();
+    history.commit("UPDATE users SET name = 'anne'");
+    let report = history.undo(notes, &[]).unwrap();
+    assert!(report.notes[0].contains("rows of users whose values have changed in between, such as 1"));
+}

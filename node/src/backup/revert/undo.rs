@@ -16,7 +16,7 @@ use crate::core::rows::{Change, Pair, RowsError, ScanControl, Table};
 use crate::sql::keywords::identifier;
 use rusqlite::Connection;
 use rusqlite::config::DbConfig;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Delivers the changes between the two states, in the same order each time: a table without a change if its
@@ -99,6 +99,9 @@ pub fn undo(
             (fires && objects.iter().any(is_trigger), written.contains(&table.name));
         targets.insert(table.name.clone(), UndoTarget::new(db, table, has_triggers, is_logged)?);
     }
+    if !policy.force {
+        undo.check_targets(db, &targets)?;
+    }
 
     let log = TriggerLog::start(db, &written)?;
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, fires)?;
@@ -111,6 +114,10 @@ pub fn undo(
         targets.get_mut(table).is_some_and(|target| target.take_own_write(action, key))
     })?;
 
+    if !policy.force {
+        let is_shadow = |name: &str| unchanged.iter().chain(&diverged).any(|owner| owner.owns(name));
+        check_moves(&targets.values().filter(|target| !is_shadow(&target.undone.table)).collect::<Vec<_>>())?;
+    }
     let mut is_exact = true;
     for UndoTarget { relocated, undone, .. } in targets.values() {
         is_exact &= undone.skipped == 0 && *relocated == 0;
@@ -122,6 +129,12 @@ pub fn undo(
         }
     }
     if !fires && !is_exact {
+        // Its rows are undone, but not all of those that they mirror.
+        if let Some(stale) =
+            unchanged.iter().chain(&diverged).find(|table| table.is_written(&usage) && !policy.force)
+        {
+            return Err(RevertError::Maintained(stale.name.clone()));
+        }
         let is_external = |name: &str| {
             unchanged
                 .iter()
@@ -155,6 +168,19 @@ pub fn undo(
     };
     notes.extend(checks.finish(db, &maintained)?);
     Ok(RevertReport { tables, notes, has_changes })
+}
+
+/// A moved row, or one with a changed key, appears as a deletion and an insertion, and nothing links the two. So no
+/// insertion is undone while a deleted row can't return, and no row returns to a table in which an inserted one stays.
+fn check_moves(targets: &[&UndoTarget]) -> Result<(), RevertError> {
+    let removes_rows = targets.iter().any(|target| target.insertions.is_any_undone);
+    for UndoTarget { insertions, deletions, undone, .. } in targets {
+        let lost = deletions.blocked.as_ref().filter(|_| removes_rows);
+        if let Some(key) = lost.or(insertions.blocked.as_ref().filter(|_| deletions.is_any_undone)) {
+            return Err(RevertError::HalfMove { table: undone.table.clone(), key: key.clone() });
+        }
+    }
+    Ok(())
 }
 
 struct Undo<'a> {
@@ -195,6 +221,7 @@ impl Undo<'_> {
                 return ScanControl::Stop;
             }
             match (change, &pair.new) {
+                (_, None) if self.selection.rows.is_some() => {}
                 (_, None) => dropped.push(old.name.clone()),
                 (None, Some(_)) => altered = Some(old.name.clone()),
                 (Some(change), Some(new)) if self.selection.has_row(pair, change) => {
@@ -215,6 +242,58 @@ impl Undo<'_> {
         }
         let dropped = dropped.iter().map(|name| tables::find(db, name)).collect::<Result<_, _>>()?;
         Ok(ChangedTables { changed, dropped })
+    }
+
+    /// Refuses what would hit the wrong rows, or only a part of a change.
+    fn check_targets(
+        &self,
+        db: &mut Connection,
+        targets: &BTreeMap<String, UndoTarget>,
+    ) -> Result<(), RevertError> {
+        for (name, target) in targets {
+            if target.may_be_renumbered(db)? {
+                return Err(RevertError::Renumbered(name.clone()));
+            }
+            if self.selection.is_partial() {
+                let written = Usage::of_writing(db, &TableNames::from_iter([name]))?.written_by_triggers;
+                if let Some(table) = targets.keys().find(|table| *table != name && written.contains(table)) {
+                    return Err(RevertError::UndoneTwice { writer: name.clone(), table: table.clone() });
+                }
+            }
+        }
+        if self.selection.rows.is_some() { self.check_selected_keys() } else { Ok(()) }
+    }
+
+    /// Refuses a selection that has a row's old key or its new one, but not both: a deleted and an inserted row whose
+    /// other values are equal.
+    fn check_selected_keys(&self) -> Result<(), RevertError> {
+        let (mut halves, mut found) = (BTreeSet::new(), None);
+        for is_first_pass in [true, false] {
+            (self.changes)(&mut |pair, change| {
+                let (Some(table), Some(change)) = (&pair.new, change) else { return ScanControl::Stop };
+                let ((Some(row), None) | (None, Some(row))) = (&change.before, &change.after) else {
+                    return ScanControl::Continue;
+                };
+                let is_value = |at: &usize| !table.key.contains(at) && !table.columns[*at].is_generated;
+                let values: Vec<_> =
+                    (0..row.values.len()).filter(is_value).map(|at| row.values[at].clone()).collect();
+                let is_selected =
+                    self.selection.has_table(&table.name) && self.selection.has_row(pair, change);
+                if is_first_pass && is_selected && !table.key.is_empty() && !values.is_empty() {
+                    halves.insert((table.name.clone(), change.before.is_none(), values));
+                } else if !is_selected
+                    && halves.contains(&(table.name.clone(), change.before.is_some(), values))
+                {
+                    let key: Vec<_> = table.key.iter().map(|at| row.values[*at].clone()).collect();
+                    found = Some(RevertError::HalfMove {
+                        table: table.name.clone(),
+                        key: catalog::display_key(&key),
+                    });
+                }
+                ScanControl::Continue
+            })?;
+        }
+        found.map_or(Ok(()), Err)
     }
 
     fn run_pass(

@@ -3,7 +3,7 @@
 //! history that it belongs to; it is a table of its own, as earlier versions insert without naming columns.
 //!
 //! `webhook_name(database, name, target)` leads from a webhook's names to its position: from its `--name`, from each URL
-//! that it has had, and without `--name`, from its URL without the query. A position keeps its first `target`, under
+//! that it has had, and, only to refuse an ambiguous start, from its URL without the query. A position keeps its first `target`, under
 //! which earlier versions find it, so a cluster can be upgraded node by node.
 //!
 //! A URL may contain a secret, and users with the permission to query can read the tables. So they have only a
@@ -164,20 +164,18 @@ impl StoredWebhooks {
                 });
                 Some(targets_of(name)).filter(|found| !found.is_empty()).unwrap_or(of_url)
             }
-            None if of_url.is_empty() => targets_of(&default_name(url)),
             None => of_url,
         };
         let candidates = match found[..] {
             [target] => return Ok(target.clone()),
-            // An earlier version may have stored this webhook's position under another query.
+            // This may be a stored webhook with a new token, or another one that differs only in its query. Earlier versions
+            // stored no names, so any of their webhooks to this origin may be it.
             [] if !has_start => {
                 let origin = format!("{}{HASH_SEPARATOR}", url.origin().ascii_serialization());
                 let is_unclaimed = |target: &&String| !self.names.iter().any(|row| row[1] == **target);
-                self.targets
-                    .iter()
-                    .filter(|target| target.starts_with(&origin))
-                    .filter(is_unclaimed)
-                    .collect()
+                let unclaimed =
+                    self.targets.iter().filter(|target| target.starts_with(&origin)).filter(is_unclaimed);
+                unclaimed.chain(name.map_or_else(|| targets_of(&default_name(url)), |_| Vec::new())).collect()
             }
             _ => found,
         };
@@ -238,12 +236,13 @@ mod tests {
         assert!(start(stored, None, "token=b").unwrap_err().to_string().contains(&first));
         assert_eq!(stored.resolve(Some(&first), &url("token=b"), false).unwrap(), first);
         assert_eq!(stored.resolve(Some("new"), &url("token=b"), true).unwrap(), "new");
-        for (name, query) in
-            [(None, "token=a"), (None, "token=b"), (Some("crm"), "token=b"), (Some("crm"), "c")]
-        {
+        for (name, query) in [(None, "token=a"), (Some("crm"), "token=a"), (Some("crm"), "c")] {
             assert_eq!(start(stored, name, query).unwrap(), first, "{name:?} {query}");
         }
-        assert_eq!(start(stored, Some("audit"), "token=b").unwrap(), "audit");
+        assert_eq!(start(stored, Some("audit"), "token=a").unwrap(), "audit");
+        // Another query may be another receiver, which must not take this one's changes.
+        assert!(start(stored, None, "team=b").unwrap_err().to_string().contains(&first));
+        assert_eq!(stored.resolve(None, &url("team=b"), true).unwrap(), target(&url("team=b")));
 
         // Two of them that differ only in their queries stay apart.
         let targets = ["id=1", "id=2"].map(|query| target(&url(query)));

@@ -118,7 +118,7 @@ fn a_webhook_keeps_its_position_when_its_url_changes() {
     // Earlier versions store no names.
     ok(shop.address(1), "/db/execute?db=changes", r#"["DROP TABLE webhook_name"]"#);
     let named = ["--name", "crm"];
-    let steps = [("?token=a", &[][..]), ("?token=b", &[]), ("?token=b", &named), ("/moved", &named)];
+    let steps = [("?token=a", &[][..]), ("?token=a", &named), ("?token=b", &named), ("/moved", &named)];
     for (id, (rest, name)) in (1..).zip(steps) {
         let index = shop.write(&format!("INSERT INTO item VALUES ({id}, 'tea')"));
         let _hook = shop.follow(1, &[&["--to", &url(rest)], name].concat());

@@ -369,7 +369,13 @@ fn run(rng: &mut Rng, log: &mut Vec<String>) -> String {
             match &refusal {
                 // In place, rows can't exchange unique values.
                 RevertError::Conflict { .. } | RevertError::Object { .. } => assert!(has_duplicates || fires),
-                RevertError::Prevented { .. } => assert!(fires && case.schema.cascades),
+                RevertError::HalfMove { .. } => {
+                    assert!(only.is_some() || expected.iter().any(|(_, skipped)| !skipped.is_empty()));
+                }
+                RevertError::Prevented { .. } | RevertError::UndoneTwice { .. } => {
+                    assert!(fires && case.schema.cascades)
+                }
+                RevertError::Renumbered(_) => assert!(case.schema.keys[1] == Key::None && later > 0),
                 RevertError::VirtualTableChanged(name) => assert!(name == "r" && later > 0),
                 RevertError::Orphans { .. } => {
                     assert!(!is_entire_tail);
