@@ -338,10 +338,6 @@ export class App {
     const { database } = this;
     if (!this.api.may('query')) {
       this.schemaError = 'Reading databases requires the query permission.';
-    } else if (database === 'main' && !this.databases.some(({ name }) => name === database)) {
-      // Querying it would create it.
-      this.schema = { database, relations: [] };
-      this.schemaError = '';
     } else {
       try {
         const schema = await readSchema(this.api, database);
