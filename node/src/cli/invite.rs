@@ -97,7 +97,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("my data-2")).unwrap();
         let here: SocketAddr = "127.9.8.7:4002".parse().unwrap();
         let held = TcpListener::bind("127.9.8.7:4011").unwrap();
-        let flags = beside(&data, here, &["127.9.8.7:4022".into()]).unwrap();
+        let flags = second_node_flags(&data, here, &["127.9.8.7:4022".into()]).unwrap();
         let new = dir.path().join("my data-3");
         let expected = "--http-addr 127.9.8.7:4031 --raft-addr 127.9.8.7:4032";
         assert_eq!(flags, format!("--data-dir '{}' {expected}", new.display()));

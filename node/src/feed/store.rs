@@ -376,7 +376,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let feeds = || Arc::new(Feeds::new(dir.path(), 64 << 20));
         let first = feeds();
-        let kept = first.of(ID, &stored(4)).unwrap();
+        let kept = first.open(ID, &stored(4)).unwrap();
         let mut writer = FeedWriter::new(kept.clone(), &first);
         let mut tail = Tail::new(kept.clone(), 4);
         assert_eq!(read(&mut tail), (vec![], TailItem::Wait));
@@ -389,13 +389,13 @@ mod tests {
         writer.add(&record).unwrap();
         assert_eq!(read(&mut tail), (vec![], TailItem::Wait));
         let again = feeds();
-        let kept = again.of(ID, &stored(9)).unwrap();
+        let kept = again.open(ID, &stored(9)).unwrap();
         assert_eq!((kept.end().index, kept.end().time), (9, 9));
         write(&mut FeedWriter::new(kept.clone(), &again), 10, 10);
         assert_eq!(read(&mut Tail::new(kept, 7)), (vec![9, 10], TailItem::Wait));
         // Its database has one that the feed never got.
         let last = feeds();
-        let kept = last.of(ID, &stored(11)).unwrap();
+        let kept = last.open(ID, &stored(11)).unwrap();
         assert_eq!(Tail::new(kept.clone(), 10).gone(), Some(11));
         assert_eq!(read(&mut Tail::new(kept, 11)), (vec![], TailItem::Wait));
     }
@@ -508,14 +508,14 @@ mod tests {
                 let dir = tempfile::tempdir().unwrap();
                 let feeds = || Arc::new(Feeds::new(dir.path(), 8 << 20));
                 let first = feeds();
-                let mut kept = first.of(ID, &stored(4)).unwrap();
+                let mut kept = first.open(ID, &stored(4)).unwrap();
                 let mut writer = FeedWriter::new(kept.clone(), &first);
                 (5..9).for_each(|index| write(&mut writer, index, 1 << 20));
                 let files = dir.path().join("changes/4");
                 assert_eq!(read_dir(&files).unwrap().count(), 4);
                 harm(&path(&files, 5), &files);
                 if restarts {
-                    kept = feeds().of(ID, &stored(8)).unwrap();
+                    kept = feeds().open(ID, &stored(8)).unwrap();
                 }
                 assert_eq!(read(&mut Tail::new(kept.clone(), 4)), (vec![5], TailItem::Gone(6)));
                 assert_eq!((kept.oldest(), read(&mut Tail::new(kept, 6)).0), (6, vec![7, 8]));
