@@ -90,7 +90,7 @@ fn with_long_timeouts(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
         ("atoi(azArg[1]) : 10000;", "atoi(azArg[1]) : 60000;"),
         ("DEFAULT_TIMEOUT 10000", "DEFAULT_TIMEOUT 60000"),
     ] {
-        assert!(text.contains(hasty), "{hasty}");
+        assert!(text.contains(short), "{short}");
         text = text.replace(short, long);
     }
     let patched = place.join("mptest.c");

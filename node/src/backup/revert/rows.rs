@@ -80,13 +80,13 @@ pub(super) struct UndoTarget {
     /// The number of rows that got another rowid.
     pub(super) relocated: u64,
     pub(super) undone: Undone,
-    pub(super) insertions: Progress,
-    pub(super) deletions: Progress,
+    pub(super) insertions: UndoProgress,
+    pub(super) deletions: UndoProgress,
 }
 
 /// How the undo of a table's insertions, or of its deletions, went.
 #[derive(Default)]
-pub(super) struct Progress {
+pub(super) struct UndoProgress {
     pub(super) is_any_undone: bool,
     /// The key of a row that a later write kept from being undone.
     pub(super) blocked: Option<String>,
@@ -159,8 +159,8 @@ impl UndoTarget {
             own_writes,
             relocated: 0,
             undone,
-            insertions: Progress::default(),
-            deletions: Progress::default(),
+            insertions: UndoProgress::default(),
+            deletions: UndoProgress::default(),
         })
     }
 

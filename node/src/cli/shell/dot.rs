@@ -82,7 +82,7 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     Cluster, ["leader"], "[transfer [NODE_ID]]", 2, "Show the leader, or have it hand over the lead", dot_cluster::leader;
     Statements, ["level", "consistency"], "[LEVEL]", 1, "Choose how new reads are: none, weak, linearizable, strong, auto", level;
     Results, ["mode"], "[MODE [TABLE]]", 2,
-        "Choose how results look, such as box, csv, spreadsheet, json or line", mode;
+        "Choose the output format, such as box, csv, spreadsheet or json", mode;
     Cluster, ["nodes"], "", 0, "List the nodes of the cluster", dot_cluster::nodes;
     Results, ["nullvalue"], "TEXT", 1, "Print this for NULL", |shell, args| {
         shell.style.null = args.first().cloned().unwrap_or_default();

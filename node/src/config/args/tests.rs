@@ -23,7 +23,7 @@ fn all_commands_share_one_grammar() {
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
             let value = arg.get_value_names().map_or("", |names| names[0].as_str());
             let place = format!("quire {path}: {}", arg.get_id());
-            assert!(arg.get_visible_aliases().is_none(), "{place}");
+            assert!(arg.get_visible_aliases().unwrap_or_default().is_empty(), "{place}");
             let Some(flag) = arg.get_long() else {
                 assert!(value != "NAME" || ["db create", "db drop"].contains(&path), "{place}");
                 continue;

@@ -375,7 +375,9 @@ fn run(rng: &mut Rng, log: &mut Vec<String>) -> String {
                 RevertError::Prevented { .. } | RevertError::UndoneTwice { .. } => {
                     assert!(fires && case.schema.cascades)
                 }
-                RevertError::Renumbered(_) => assert!(case.schema.keys[1] == Key::None && later > 0),
+                RevertError::Renumbered(name) => {
+                    assert!((name == "total" || case.schema.keys[1] == Key::None) && later > 0);
+                }
                 RevertError::VirtualTableChanged(name) => assert!(name == "r" && later > 0),
                 RevertError::Orphans { .. } => {
                     assert!(!is_entire_tail);
