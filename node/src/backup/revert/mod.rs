@@ -1,4 +1,4 @@
-//! Takes part of a database back in time: [`undo`] reverses the changes between two states and keeps later
+//! Takes part of a database back in time: [`undo()`] reverses the changes between two states and keeps later
 //! ones, and [`revert_tables`] restores entire tables.
 //!
 //! Both run inside the caller's write transaction, with foreign keys off, and with the earlier state attached

@@ -372,6 +372,7 @@ fn run(rng: &mut Rng, log: &mut Vec<String>) -> String {
                 RevertError::HalfMove { .. } => {
                     assert!(only.is_some() || expected.iter().any(|(_, skipped)| !skipped.is_empty()));
                 }
+                RevertError::UndoneTwice { table, .. } if table == "total" => assert!(only.is_some()),
                 RevertError::Prevented { .. } | RevertError::UndoneTwice { .. } => {
                     assert!(fires && case.schema.cascades)
                 }
