@@ -131,8 +131,9 @@ fn replay(seed: u64) {
     let checks_at_end = variable("SIM_AT_END").is_some();
     let report = run(seed, &Options { steps, broken, faults, verbose, checks_at_end });
     let (sum, millis) = (report.sum, report.virtual_time.as_millis());
+    // On a line of its own: with one thread, the test harness has already begun one.
     println!(
-        "SUM committed={} refused={} unknown={} dead={} entries={} steps={} millis={millis} fingerprint={:x} visits={} states={}",
+        "\nSUM committed={} refused={} unknown={} dead={} entries={} steps={} millis={millis} fingerprint={:x} visits={} states={}",
         sum.committed,
         sum.refused,
         sum.unknown,

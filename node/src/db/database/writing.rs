@@ -233,3 +233,65 @@ async fn probe_holder(database: Weak<Database>) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::command::DbId;
+    use crate::core::lease::Who;
+    use crate::db::context::{Context, Leases};
+    use crate::db::registry::{Keep, Registry};
+    use quire_raft::{LogPosition, NodeId};
+    use quire_vfs::format::PageSize;
+    use std::sync::Mutex;
+    use std::time::Instant;
+
+    /// Records the sessions that request a lease, and the tokens that are returned.
+    #[derive(Debug, Default)]
+    struct Leader(Mutex<(Vec<SessionId>, Vec<u64>)>);
+
+    impl Leases for Leader {
+        fn acquire(self: Arc<Self>, _: Arc<Database>, session: SessionId, _: (u64, u32), _: Instant) {
+            self.0.lock().unwrap().0.push(session);
+        }
+
+        fn release(self: Arc<Self>, _: NodeId, _: DbId, token: u64, _: bool) {
+            self.0.lock().unwrap().1.push(token);
+        }
+
+        fn probe(self: Arc<Self>, _: Arc<Database>, _: Who, _: u64) {}
+    }
+
+    /// The write path's own tests only record its actions.
+    #[tokio::test(start_paused = true)]
+    async fn leases_are_requested_returned_and_expired() {
+        const TIMEOUT: Duration = Duration::from_secs(5);
+        crate::db::sql::register().unwrap();
+        let (dir, context, leader) =
+            (tempfile::tempdir().unwrap(), Context::alone(), Arc::new(Leader::default()));
+        context.leases.set(Arc::downgrade(&(leader.clone() as Arc<dyn Leases>))).unwrap();
+        let keep = Keep { most: 4, idle: Duration::from_secs(60) };
+        let registry = Arc::new(Registry::new(dir.path(), Arc::new(context), keep).unwrap());
+        registry.create(LogPosition { term: 1, leader: 1, index: 1 }, "app", PageSize::DEFAULT).unwrap();
+        let database = registry.open(DbId(1)).await.unwrap().unwrap();
+        let messages = || std::mem::take(&mut *leader.0.lock().unwrap());
+        let reserve = async |token| {
+            let grant = database.write_path(|path| path.acquire(5, TIMEOUT, 0, true));
+            assert_eq!(messages(), (vec![5], vec![]));
+            database.write_path(|path| {
+                path.receive_lease(5, path.last_ticket(), Lease { token, term: 1, head: 1 }, 9)
+            });
+            assert_eq!(grant.await.unwrap().unwrap().token, token);
+        };
+
+        reserve(1).await;
+        database.release(5, 1, false);
+        assert_eq!(messages(), (vec![], vec![1]));
+        reserve(2).await;
+        database.disconnect(5);
+        assert_eq!(messages(), (vec![], vec![2]));
+        reserve(3).await;
+        tokio::time::sleep(TIMEOUT).await;
+        assert_eq!(messages(), (vec![], vec![3]));
+    }
+}
