@@ -42,7 +42,20 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     }
     let mut done = Vec::new();
     for (file, name) in &files {
-        done.push(load(&client, StableFile::open(file)?, name, args.force)?);
+        match StableFile::open(file).and_then(|source| load(&client, source, name, args.force)) {
+            Ok(loaded) => done.push(loaded),
+            Err(error) if files.len() == 1 => return Err(error),
+            Err(error) => {
+                report(&done, args.client.json);
+                let left: Vec<String> = files.iter().skip(done.len()).map(|(_, name)| name.clone()).collect();
+                let (count, left) = (done.len(), database::listed(&left));
+                return Err(error.context(format!(
+                    "restored {count} of {}, but not {left}; {}",
+                    files.len(),
+                    file.display()
+                )));
+            }
+        }
     }
     report(&done, args.client.json);
     Ok(ExitCode::SUCCESS)

@@ -10,6 +10,9 @@ use anyhow::{anyhow, ensure};
 use serde_json::Value;
 use std::process::ExitCode;
 
+/// The exit status if rows were skipped.
+const PARTIAL: u8 = 3;
+
 pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     let UndoArgs { index, rows, .. } = args;
     let client = Client::with(&args.client)?;
@@ -46,11 +49,12 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
         confirm::ask(&preview, None)?;
     }
     let done = undo("")?;
+    let total = |key: &str| list(&done["tables"]).filter_map(|table| table[key].as_u64()).sum::<u64>();
+    let status = if total("kept") > 0 { ExitCode::from(PARTIAL) } else { ExitCode::SUCCESS };
     if args.client.json {
         println!("{done}");
-        return Ok(ExitCode::SUCCESS);
+        return Ok(status);
     }
-    let total = |key: &str| list(&done["tables"]).filter_map(|table| table[key].as_u64()).sum::<u64>();
     let heading = match (total("rows"), total("kept")) {
         (0, 0) if done["changes"] == false => "Found nothing to undo in",
         (_, 0) => "Undid",
@@ -61,7 +65,7 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     if let Some(new) = done["commit"].as_u64() {
         println!("To undo this: {}", Hint::new(&format!("undo {new}"), name, &args.client));
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(status)
 }
 
 /// Replaces the node's advice about HTTP parameters by this command line's.

@@ -195,6 +195,12 @@ fn no_command_overwrites_its_input() {
     misspelt.env("QUIRE_ARCHIVE", user.archive.path());
     assert!(!run(misspelt).0);
     assert_has(&user.fails("restore night.db --force"), "name the database to overwrite");
+    let all = user.test.dir.path().join("all");
+    std::fs::create_dir(&all).unwrap();
+    std::fs::write(all.join("a.db"), &backup).unwrap();
+    std::fs::write(all.join("b.db"), &backup[..backup.len() / 2]).unwrap();
+    assert_has(&user.fails("restore --all all"), "restored 1 of 2, but not b; all/b.db");
+    user.ok("db drop a --force");
 
     std::os::unix::fs::symlink(user.test.node(1).database("app"), user.test.dir.path().join("app.db"))
         .unwrap();
@@ -282,7 +288,7 @@ fn a_deletion_is_found_and_undone_by_following_the_hints() {
     assert_has(undo, &format!("undo {deletion} "));
     assert_has(&user.ok(&format!("{undo} --dry-run")), "skipped key 300: ");
     assert_eq!(user.rows(), "1201");
-    let done = user.ok(undo);
+    let done = user.fails(undo); // A row is skipped.
     assert_has(&done, "t: 199 rows reverted, 1 row skipped\n    skipped key 300: ");
     assert_eq!(user.rows(), "1400");
     user.ok(hint(&done, "To undo this:"));

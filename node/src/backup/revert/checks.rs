@@ -14,6 +14,7 @@ pub(super) struct Checks<'p> {
     broken: BTreeMap<String, String>,
     /// The full-text indexes of the tables, and whether each matched its content.
     indexes: Vec<(VirtualTable, bool)>,
+    notes: Vec<String>,
 }
 
 impl<'p> Checks<'p> {
@@ -29,8 +30,9 @@ impl<'p> Checks<'p> {
                 indexes.push((index, matched));
             }
         }
-        let references = (!policy.force).then(|| References::record(db, tables)).transpose()?;
-        Ok(Checks { policy, references, broken: triggers::broken(db)?, indexes })
+        let mut notes = Vec::new();
+        let references = policy.check(References::record(db, tables), &mut notes)?;
+        Ok(Checks { policy, references, broken: triggers::broken(db)?, indexes, notes })
     }
 
     /// Verifies the result, and rebuilds stale full-text indexes.
@@ -42,22 +44,23 @@ impl<'p> Checks<'p> {
         db: &mut Connection,
         maintained: &TableNames,
     ) -> Result<Vec<String>, RevertError> {
-        let Checks { policy, references, broken, indexes } = self;
-        let mut notes = Vec::new();
-        if let Some(references) = references {
-            notes = references.verify(db, &policy.history)?;
-            if let Some((object, error)) =
-                triggers::broken(db)?.into_iter().find(|(object, _)| !broken.contains_key(object))
-            {
-                return Err(RevertError::Broken { object, error });
-            }
+        let Checks { policy, references, broken, indexes, mut notes } = self;
+        if let Some(mut references) = references {
+            policy.check(references.verify_orphans(db), &mut notes)?;
+            let changed = policy.check(references.verify_parents(db, &policy.history), &mut notes)?;
+            notes.extend(changed.into_iter().flatten());
+        }
+        for (object, error) in
+            triggers::broken(db)?.into_iter().filter(|(object, _)| !broken.contains_key(object))
+        {
+            policy.check::<()>(Err(RevertError::Broken { object, error }), &mut notes)?;
         }
         for (index, matched) in indexes {
             if !matched && maintained.contains(&index.name) || index.matches_content(db)? {
                 continue;
             }
-            if !matched && !policy.force {
-                return Err(RevertError::PartialIndex(index.name));
+            if !matched {
+                policy.check::<()>(Err(RevertError::PartialIndex(index.name.clone())), &mut notes)?;
             }
             notes.push(index.rebuild(db)?);
         }

@@ -52,15 +52,14 @@ pub struct KeyHistory(BTreeMap<ParentKey, Vacated>);
 
 #[derive(Clone, Debug)]
 enum Vacated {
-    /// With a hash of the row that first lost each key.
-    Known(HashMap<u64, u64>),
+    Known(HashSet<u64>),
     Unknown(String),
 }
 
 impl KeyHistory {
     /// Starts to track these keys. The caller then records every commit since the past state.
     pub fn track(&mut self, keys: Vec<ParentKey>) {
-        self.0.extend(keys.into_iter().map(|key| (key, Vacated::Known(HashMap::new()))));
+        self.0.extend(keys.into_iter().map(|key| (key, Vacated::Known(HashSet::new()))));
     }
 
     pub fn tables(&self) -> Vec<String> {
@@ -76,21 +75,14 @@ impl KeyHistory {
                 *vacated = Vacated::Unknown("the table was dropped or renamed".into());
                 continue;
             };
-            let Some(Change { before, after }) = change else { continue };
-            // The very same row has returned, as by an undo.
-            if let Some((row, returned)) = after.as_ref().and_then(|row| Some((row, key.of_row(new, row)?)))
-                && hashes.get(&returned) == Some(&hash(&row.values))
-            {
-                hashes.remove(&returned);
-            }
-            let Some(before) = before else { continue };
+            let Some(Change { before: Some(before), after }) = change else { continue };
             match key.of_row(old, before) {
                 None => *vacated = Vacated::Unknown("its column was renamed, or isn't stored".into()),
                 Some(_) if hashes.len() >= MAX_TRACKED => {
                     *vacated = Vacated::Unknown("too many rows were deleted".into())
                 }
                 Some(hash) if after.as_ref().and_then(|row| key.of_row(new, row)) == Some(hash) => {}
-                Some(lost) => _ = hashes.entry(lost).or_insert_with(|| hash(&before.values)),
+                Some(lost) => _ = hashes.insert(lost),
             }
         }
     }
@@ -314,21 +306,26 @@ impl References {
         })
     }
 
-    /// Checks them after the change, and returns notes.
-    pub(super) fn verify(
-        mut self,
-        db: &Connection,
-        history: &KeyHistory,
-    ) -> Result<Vec<String>, RevertError> {
+    /// Checks after the change that no row has lost its parent.
+    pub(super) fn verify_orphans(&mut self, db: &Connection) -> Result<(), RevertError> {
         let keys = ForeignKey::related(db, MAIN, &self.tables)?;
         match self.check_orphans(db, &keys) {
             // The past state is slower to read, and mostly not needed.
             Err(RevertError::Orphans { .. }) => {
                 self.accept_orphans(db, PAST, &ForeignKey::related(db, PAST, &self.tables)?)?;
-                self.check_orphans(db, &keys)?;
+                self.check_orphans(db, &keys)
             }
-            checked => checked?,
+            checked => checked,
         }
+    }
+
+    /// Checks after the change that no row has got another parent, and returns notes.
+    pub(super) fn verify_parents(
+        &self,
+        db: &Connection,
+        history: &KeyHistory,
+    ) -> Result<Vec<String>, RevertError> {
+        let keys = ForeignKey::related(db, MAIN, &self.tables)?;
         let (mut missing, mut notes) = (Vec::new(), Vec::new());
         for suspects in self.suspects.iter().filter(|suspects| keys.contains(&suspects.foreign_key)) {
             let foreign_key = &suspects.foreign_key;
@@ -341,8 +338,8 @@ impl References {
                 }
                 Some(Vacated::Known(vacated)) => {
                     let (child, parent) = (foreign_key.child.clone(), foreign_key.parent.table.clone());
-                    if crossed.iter().any(|key| vacated.contains_key(key)) {
-                        crossed.retain(|key| vacated.contains_key(key));
+                    if crossed.iter().any(|key| vacated.contains(key)) {
+                        crossed.retain(|key| vacated.contains(key));
                         return Err(RevertError::ReusedKey {
                             child,
                             parent,

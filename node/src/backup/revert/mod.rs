@@ -49,6 +49,25 @@ pub struct Policy {
     pub history: KeyHistory,
 }
 
+impl Policy {
+    /// Passes on the result of a check. A failure that is forced becomes a note, so that forcing one check hides no other.
+    fn check<T>(
+        &self,
+        result: Result<T, RevertError>,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<T>, RevertError> {
+        match result {
+            Err(error) if self.force && error.can_force() => {
+                let text = error.to_string();
+                let problem = text.rsplit_once("; ").map_or(text.as_str(), |(problem, _advice)| problem);
+                notes.push(format!("Forced, although {problem}."));
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}
+
 /// What was done.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RevertReport<T> {
@@ -130,8 +149,9 @@ pub enum RevertError {
     #[error("{object} would stop working ({error}); include the tables that it uses, or force the change")]
     Broken { object: String, error: String },
     #[error(
-        "the change of row {key} of {table} would stay, and may be one half of a move or of a change of its key; \
-         undoing only the other half would lose or duplicate the row. Limit the undo to other tables, or force the change"
+        "the change of row {key} of {table} would stay, and may be one half of a move or of a change of its key, \
+         so the row might be lost or duplicated; give a later row with its key another one, undo the later change first, or \
+         force the change"
     )]
     HalfMove { table: String, key: String },
     #[error(

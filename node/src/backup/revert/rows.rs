@@ -5,7 +5,7 @@
 //! are skipped. Every changed row is removed before any is restored, so rows may have exchanged unique values.
 
 use super::catalog::{Columns, column_list, display_key, values};
-use super::{MAIN, RevertError, UNTIL};
+use super::{MAIN, PAST, RevertError, UNTIL};
 use crate::core::rows::{Change, Row, Table, Value};
 use crate::db::schema::value_ref;
 use crate::sql::keywords::identifier;
@@ -88,6 +88,7 @@ pub(super) struct UndoTarget {
 #[derive(Default)]
 pub(super) struct UndoProgress {
     pub(super) is_any_undone: bool,
+    pub(super) is_any_changed: bool,
     /// The key of a row that a later write kept from being undone.
     pub(super) blocked: Option<String>,
 }
@@ -174,7 +175,7 @@ impl UndoTarget {
             db.prepare("SELECT 1 FROM pragma_index_list(?1, ?2)")?.exists([&self.table.name, schema])
         };
         if !self.table.key.is_empty()
-            || version(UNTIL)? == version(MAIN)?
+            || version(PAST)? == version(MAIN)?
             || has_index(UNTIL)? && has_index(MAIN)?
         {
             return Ok(false);
@@ -219,6 +220,7 @@ impl UndoTarget {
         if change.before.is_none() || change.after.is_none() {
             let progress = if change.before.is_none() { &mut self.insertions } else { &mut self.deletions };
             progress.is_any_undone |= result == Ok(UndoStep::Done);
+            progress.is_any_changed |= result == Err(SkipReason::Changed);
             progress.blocked = progress.blocked.take().or(blocked);
         }
         self.steps[at] = match result {

@@ -31,13 +31,10 @@ pub fn revert_tables(
 
     let usages = [usage, Usage::of_writing(db, &names)?];
     let virtual_tables = VirtualTable::list(db, MAIN)?;
-    if let Some(stale) =
-        virtual_tables.iter().find(|table| usages.iter().any(|usage| table.is_written(usage)))
-        && !policy.force
-    {
-        return Err(RevertError::Maintained(stale.name.clone()));
-    }
     let mut notes = checks.finish(db, &TableNames::default())?;
+    for stale in virtual_tables.iter().filter(|table| usages.iter().any(|usage| table.is_written(usage))) {
+        policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
+    }
     let remaining = catalog::objects(db, MAIN)?;
     for SchemaObject { kind, name, .. } in
         objects.iter().filter(|old| !remaining.iter().any(|new| new.is(old)))

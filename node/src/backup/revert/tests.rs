@@ -305,6 +305,7 @@ fn half_of_a_move_is_not_undone() {
     for (commit, later) in [
         ("UPDATE inbox SET id = 2", "INSERT INTO inbox VALUES (1, 'b')"),
         ("UPDATE inbox SET id = 2", "UPDATE inbox SET job = 'b'"),
+        ("INSERT INTO done SELECT job FROM inbox; DELETE FROM inbox", "UPDATE done SET job = 'b'"),
         ("INSERT INTO done SELECT job FROM inbox; DELETE FROM inbox", "INSERT INTO inbox(job) VALUES ('b')"),
     ] {
         let mut history = History::new(SETUP);
@@ -313,7 +314,7 @@ fn half_of_a_move_is_not_undone() {
         assert!(matches!(history.undo(moved, &[]), Err(RevertError::HalfMove { .. })), "{commit}; {later}");
     }
     let mut history = History::new(SETUP);
-    history.commit("UPDATE inbox SET id = 2");
+    history.commit("UPDATE inbox SET id = 2, job = 'b'");
     let new_key = Selection { tables: &[], rows: Some(&|_, change| change.after.is_some()) };
     assert!(
         matches!(history.undo_range((0, 1), new_key, false), Err(RevertError::HalfMove { key, .. }) if key == "1")
@@ -353,16 +354,31 @@ fn rowids_are_not_trusted_after_a_vacuum() {
     );
     let updated = history.commit("UPDATE t SET v = 'x'");
     history.db.execute_batch("VACUUM").unwrap();
-    history.record();
+    let vacuumed = history.record();
     assert!(matches!(history.undo(updated, &[]), Err(RevertError::Renumbered(_))));
+    history.commit("UPDATE t SET v = 'y' WHERE rowid = 1");
+    assert!(matches!(history.undo(vacuumed, &[]), Err(RevertError::Renumbered(_))));
 }
 
 #[test]
-fn a_restored_parent_is_the_same_row_and_a_changed_one_is_named() {
+fn a_changed_parent_is_named() {
     let mut history = History::new(USERS);
-    let [notes, users] = ["DELETE FROM notes", "DELETE FROM users"].map(|sql| history.commit(sql));
-    history.undo(users, &[]).unwrap();
+    let deleted = history.commit("DELETE FROM notes");
     history.commit("UPDATE users SET name = 'anne'");
-    let report = history.undo(notes, &[]).unwrap();
+    let report = history.undo(deleted, &[]).unwrap();
     assert!(report.notes[0].contains("rows of users whose values have changed in between, such as 1"));
+}
+
+#[test]
+fn forcing_one_check_hides_no_other() {
+    let mut history = History::new(&format!("{USERS}; CREATE TABLE audit(text)"));
+    history.commit("DELETE FROM notes; DELETE FROM users; INSERT INTO audit VALUES ('deleted')");
+    history.commit("INSERT INTO users(name) VALUES ('eve')");
+    assert!(matches!(history.undo(1, &[]), Err(RevertError::ReusedKey { .. })));
+    let notes = history.undo_range((0, 1), Selection::default(), true).unwrap().notes;
+    assert!(
+        notes[0].starts_with("Forced, although rows of notes would belong to another row of users"),
+        "{notes:?}"
+    );
+    assert!(notes[1].contains("one half of a move"), "{notes:?}");
 }

@@ -66,11 +66,11 @@ pub fn undo(
     let checks = Checks::begin(db, &names.iter().chain(written.iter()).collect(), policy)?;
 
     // The virtual tables whose shadow tables can be undone row by row, and the others.
-    let (mut unchanged, mut diverged) = (Vec::new(), Vec::new());
+    let (mut unchanged, mut diverged, mut notes) = (Vec::new(), Vec::new(), Vec::new());
     for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires) {
         let is_old = catalog::relation(&undo.past, &table.name).is_some();
-        if !is_old && table.is_written(&usage) && !policy.force {
-            return Err(RevertError::Maintained(table.name));
+        if !is_old && table.is_written(&usage) {
+            policy.check::<()>(Err(RevertError::Maintained(table.name.clone())), &mut notes)?;
         }
         if is_old && (names.iter().any(|name| table.owns(name)) || table.indexes(db, &names)?) {
             match table.is_unchanged(db)? {
@@ -99,9 +99,7 @@ pub fn undo(
             (fires && objects.iter().any(is_trigger), written.contains(&table.name));
         targets.insert(table.name.clone(), UndoTarget::new(db, table, has_triggers, is_logged)?);
     }
-    if !policy.force {
-        undo.check_targets(db, &targets)?;
-    }
+    policy.check(undo.check_targets(db, &targets), &mut notes)?;
 
     let log = TriggerLog::start(db, &written)?;
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, fires)?;
@@ -110,14 +108,13 @@ pub fn undo(
         undo.run_pass(db, step, &mut targets)?;
     }
     db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
-    let mut notes = log.finish(db, |table, action, key| {
+    notes.extend(log.finish(db, |table, action, key| {
         targets.get_mut(table).is_some_and(|target| target.take_own_write(action, key))
-    })?;
+    })?);
 
-    if !policy.force {
-        let is_shadow = |name: &str| unchanged.iter().chain(&diverged).any(|owner| owner.owns(name));
-        check_moves(&targets.values().filter(|target| !is_shadow(&target.undone.table)).collect::<Vec<_>>())?;
-    }
+    let is_shadow = |name: &str| unchanged.iter().chain(&diverged).any(|owner| owner.owns(name));
+    let moves =
+        check_moves(&targets.values().filter(|target| !is_shadow(&target.undone.table)).collect::<Vec<_>>());
     let mut is_exact = true;
     for UndoTarget { relocated, undone, .. } in targets.values() {
         is_exact &= undone.skipped == 0 && *relocated == 0;
@@ -130,10 +127,8 @@ pub fn undo(
     }
     if !fires && !is_exact {
         // Its rows are undone, but not all of those that they mirror.
-        if let Some(stale) =
-            unchanged.iter().chain(&diverged).find(|table| table.is_written(&usage) && !policy.force)
-        {
-            return Err(RevertError::Maintained(stale.name.clone()));
+        for stale in unchanged.iter().chain(&diverged).filter(|table| table.is_written(&usage)) {
+            policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
         }
         let is_external = |name: &str| {
             unchanged
@@ -167,16 +162,24 @@ pub fn undo(
         false => unchanged.iter().filter(|_| is_exact).map(|table| &table.name).collect(),
     };
     notes.extend(checks.finish(db, &maintained)?);
+    // Last, as it is only a suspicion, and a reused key is the more exact reason.
+    policy.check(moves, &mut notes)?;
     Ok(RevertReport { tables, notes, has_changes })
 }
 
 /// A moved row, or one with a changed key, appears as a deletion and an insertion, and nothing links the two. So no
-/// insertion is undone while a deleted row can't return, and no row returns to a table in which an inserted one stays.
+/// insertion is undone while a deleted row can't return, and no row returns while an inserted one stays changed, or is
+/// gone from the same table.
 fn check_moves(targets: &[&UndoTarget]) -> Result<(), RevertError> {
     let removes_rows = targets.iter().any(|target| target.insertions.is_any_undone);
+    let returns_rows = targets.iter().any(|target| target.deletions.is_any_undone);
     for UndoTarget { insertions, deletions, undone, .. } in targets {
         let lost = deletions.blocked.as_ref().filter(|_| removes_rows);
-        if let Some(key) = lost.or(insertions.blocked.as_ref().filter(|_| deletions.is_any_undone)) {
+        if let Some(key) = lost.or(insertions
+            .blocked
+            .as_ref()
+            .filter(|_| deletions.is_any_undone || returns_rows && insertions.is_any_changed))
+        {
             return Err(RevertError::HalfMove { table: undone.table.clone(), key: key.clone() });
         }
     }
@@ -264,8 +267,8 @@ impl Undo<'_> {
         if self.selection.rows.is_some() { self.check_selected_keys() } else { Ok(()) }
     }
 
-    /// Refuses a selection that has a row's old key or its new one, but not both: a deleted and an inserted row whose
-    /// other values are equal.
+    /// Refuses a selection that may have a row's old key or its new one, but not both. An insertion, whose undo would lose
+    /// the row, may belong to any deletion of its table; a deletion belongs to an insertion with the same other values.
     fn check_selected_keys(&self) -> Result<(), RevertError> {
         let (mut halves, mut found) = (BTreeSet::new(), None);
         for is_first_pass in [true, false] {
@@ -279,10 +282,12 @@ impl Undo<'_> {
                     (0..row.values.len()).filter(is_value).map(|at| row.values[at].clone()).collect();
                 let is_selected =
                     self.selection.has_table(&table.name) && self.selection.has_row(pair, change);
-                if is_first_pass && is_selected && !table.key.is_empty() && !values.is_empty() {
-                    halves.insert((table.name.clone(), change.before.is_none(), values));
+                let is_insertion = change.before.is_none();
+                if is_first_pass && is_selected && !table.key.is_empty() {
+                    halves.insert((table.name.clone(), (!is_insertion).then_some(values)));
                 } else if !is_selected
-                    && halves.contains(&(table.name.clone(), change.before.is_some(), values))
+                    && !(is_insertion && values.is_empty())
+                    && halves.contains(&(table.name.clone(), is_insertion.then_some(values)))
                 {
                     let key: Vec<_> = table.key.iter().map(|at| row.values[*at].clone()).collect();
                     found = Some(RevertError::HalfMove {

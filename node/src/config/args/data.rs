@@ -114,7 +114,7 @@ pub struct RevertArgs {
     /// Only this table, with its indexes and triggers; may be repeated.
     #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
     pub tables: Vec<String>,
-    /// Revert the tables even if that breaks foreign keys, views, triggers or virtual tables.
+    /// Revert the tables even if checks fail, such as those of foreign keys; each failure is shown as a note.
     #[arg(long, alias = "force", requires = "tables")]
     pub skip_checks: bool,
     /// Show what would be discarded, and change nothing.

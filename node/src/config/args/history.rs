@@ -64,7 +64,7 @@ pub struct UndoArgs {
     /// Show what would change, and change nothing.
     #[arg(long)]
     pub dry_run: bool,
-    /// Undo it even if that breaks foreign keys, views, triggers or virtual tables.
+    /// Undo it even if checks fail, such as those of foreign keys; each failure is shown as a note.
     #[arg(long)]
     pub skip_checks: bool,
     #[command(flatten)]
