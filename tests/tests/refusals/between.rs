@@ -35,6 +35,16 @@ pub(crate) fn write_and_end(test: &mut TestCluster, end: End) -> u64 {
     assert_eq!(app.sql(COUNT).unwrap(), ["50"]);
     if end == End::Killed {
         test.wait_applied("app");
+        // The app's release arrives after its COMMIT has returned. Until then, nothing proves that the WAL has the commit.
+        test.wait("the last publication to be recorded", || {
+            let mut inspect = Command::new(&quire_tests::programs().quire);
+            let output =
+                inspect.args(["inspect", "db"]).arg(test.node(node).database("app")).output().unwrap();
+            let text = String::from_utf8(output.stdout).unwrap();
+            text.lines()
+                .rfind(|line| line.contains("  transaction "))
+                .is_some_and(|line| !line.contains("not seen"))
+        });
     } else {
         app.close();
     }
