@@ -283,10 +283,11 @@ impl Undo<'_> {
                 let is_selected =
                     self.selection.has_table(&table.name) && self.selection.has_row(pair, change);
                 let is_insertion = change.before.is_none();
+                let is_key_only_insertion = is_insertion && values.is_empty();
                 if is_first_pass && is_selected && !table.key.is_empty() {
                     halves.insert((table.name.clone(), (!is_insertion).then_some(values)));
                 } else if !is_selected
-                    && !(is_insertion && values.is_empty())
+                    && !is_key_only_insertion
                     && halves.contains(&(table.name.clone(), is_insertion.then_some(values)))
                 {
                     let key: Vec<_> = table.key.iter().map(|at| row.values[*at].clone()).collect();
