@@ -2,7 +2,7 @@
 //! or only a part of one, changes nothing.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-mod past;
+mod point_in_time;
 
 use nix::sys::signal::Signal;
 use quire_node::cli::local::LocalNode;

@@ -20,11 +20,11 @@ use tempfile::TempDir;
 mod directory;
 mod drivers;
 mod hooks;
-mod left;
-mod manager;
+mod orphans;
 mod paths;
 mod report;
 mod supervisor;
+mod systemd;
 mod transparency;
 
 const APPS: Sort = Sort("apps");

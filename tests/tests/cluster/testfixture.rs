@@ -1,14 +1,14 @@
 //! SQLite's own tests of transactions, run by its `testfixture` on plain files and through the VFS. Every case that comes
-//! out another way stands in `tests/judges/differences.txt`, with the reason.
+//! out another way stands in `tests/conformance/differences.txt`, with the reason.
 //!
-//! `QUIRE_JUDGES=long` runs all files, on a node alone and on the leader of three; `QUIRE_FIXTURE="wal wal2"` those.
+//! `QUIRE_CONFORMANCE=long` runs all files, on a node alone and on the leader of three; `QUIRE_FIXTURE="wal wal2"` those.
 //!
 //! The files `wal*` run on plain files as usual. For the others a plain file starts like a node's new database: empty, in WAL
 //! mode, with pages of 1024 bytes, and for `incrvacuum*` and `autovacuum*` with `auto_vacuum`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use crate::judges::{here, place, source};
+use crate::conformance::{here, place, source};
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
@@ -26,7 +26,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// All that is run in the long form. Left out are these, for reasons of `tests/judges/differences.txt`:
+/// All that is run in the long form. Left out are these, for reasons of `tests/conformance/differences.txt`:
 ///
 /// | file | why |
 /// |---|---|
@@ -124,7 +124,7 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     Run { outcomes, is_cut }
 }
 
-/// Leaves what two runs came to under `target/judges/found`, for who wants to look: case, plain, Quire.
+/// Leaves what two runs came to under `target/conformance/found`, for who wants to look: case, plain, Quire.
 fn keep(name: &str, plain: &Outcomes, quire: &Outcomes) {
     let cases: BTreeSet<_> = plain.keys().chain(quire.keys()).collect();
     let of = |run: &Outcomes, case: &String| run.get(case).cloned().unwrap_or_default();
@@ -167,7 +167,7 @@ fn its_cases_come_out_as_on_plain_files() {
     };
     let mut expected = Differences::parse(&fs::read_to_string(here().join("differences.txt")).unwrap());
     let named = std::env::var("QUIRE_FIXTURE").ok();
-    let is_long = quire_tests::is_long("QUIRE_JUDGES");
+    let is_long = quire_tests::is_long("QUIRE_CONFORMANCE");
     let files = named.as_deref().unwrap_or(if is_long { FILES } else { SHORT });
     let places: Vec<_> = if is_long { vec![Place::start(1), Place::start(3)] } else { vec![Place::start(1)] };
     let (mut cases, mut different, mut wrong) = (0, BTreeMap::<String, usize>::new(), Vec::new());

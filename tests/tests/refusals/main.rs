@@ -4,16 +4,16 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod between;
 mod directories;
 mod disk;
-mod impostor;
+mod external_changes;
+mod fake_node;
+mod gate_bypass;
 mod messages;
-mod offline;
-mod places;
+mod offline_changes;
+mod offline_validation;
+mod permissions_and_paths;
 mod socket;
-mod strangers;
-mod touched;
 
 use nix::sys::signal::Signal;
 use quire_tests::cluster::{TestCluster, another_key};

@@ -3,9 +3,9 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod contract;
-mod earlier;
 mod leader;
 mod long_values;
+mod older_versions;
 mod quorum;
 mod replica;
 mod users;

@@ -1,6 +1,6 @@
 //! SQLite's own test programs: `speedtest1`, whose results are hashed, and `mptester`, many processes on one database, some of
 //! which die. On plain files, through the VFS, and under `quire run` without the extension, they must come to the same. The
-//! long form: `QUIRE_JUDGES=long cargo test -p quire-tests --test cluster judges`.
+//! long form: `QUIRE_CONFORMANCE=long cargo test -p quire-tests --test cluster conformance`.
 //!
 //! The programs get their database as a URI, so that their attempt to delete its file does nothing. Of `mptester`'s scripts,
 //! `config01` and `config02` aren't run: they need all journal modes, and a replicated database stays in WAL mode.
@@ -32,12 +32,12 @@ enum Place {
 
 /// This repository's files for SQLite's test programs.
 pub(crate) fn here() -> PathBuf {
-    quire_tests::package_file("judges")
+    quire_tests::package_file("conformance")
 }
 
 /// Where the test programs are built.
 pub(crate) fn place() -> PathBuf {
-    programs().extension.parent().and_then(Path::parent).unwrap().join("judges")
+    programs().extension.parent().and_then(Path::parent).unwrap().join("conformance")
 }
 
 /// SQLite's source tree, fetched once.
@@ -135,10 +135,10 @@ fn verdict(printed: &str, what: &str) -> String {
 fn sqlite_test_programs_pass_as_on_plain_files() {
     let test_programs = match build() {
         Ok(test_programs) => test_programs,
-        Err(why) => return skip(&format!("SQLite's judges: {why}")),
+        Err(why) => return skip(&format!("SQLite's test programs: {why}")),
     };
     // Test sets, each with its size; that of rtree grows with the square.
-    let (testsets, repeat): (&[(&str, &str)], _) = if quire_tests::is_long("QUIRE_JUDGES") {
+    let (testsets, repeat): (&[(&str, &str)], _) = if quire_tests::is_long("QUIRE_CONFORMANCE") {
         (&[("main", "100"), ("cte", "100"), ("fp", "100"), ("orm", "100"), ("rtree", "10")], "5")
     } else {
         (&[("main", "10"), ("orm", "10")], "1")

@@ -1,8 +1,8 @@
 //! Differences in a stopped node's file that must not become commits: corruption is repaired, and a change without
 //! proof is kept aside until somebody adopts it.
 
-use crate::between::{COUNT, End, INSERT, kept, write_and_die, write_and_end};
-use crate::touched::quire;
+use crate::external_changes::quire;
+use crate::offline_changes::{COUNT, End, INSERT, kept, write_and_die, write_and_end};
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Program, stock};

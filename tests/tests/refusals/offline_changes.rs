@@ -1,8 +1,8 @@
 //! What people do to a database file while no node runs: they look into it, migrate it, put a backup in its place. It is their
 //! file, so nothing of that may be lost silently.
 
-use crate::offline::adopt;
-use crate::touched::quire;
+use crate::external_changes::quire;
+use crate::offline_validation::adopt;
 use crate::write_again;
 use quire_node::cli::verify::verify;
 use quire_raft::rng::{self, Rng};
