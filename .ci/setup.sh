@@ -11,9 +11,9 @@ export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=4 CARGO_PROFILE_DEV_D
 . .ci/steps.sh
 
 # The end-to-end tests that need more than SQLite and Python, as nextest filters. .ci/run has all others.
-languages='test(/^(client_matrix|host_matrix|object_stores|run::hooks)::/) | test(untouched_apps)'
+languages='test(/^(client_matrix|host_matrix|object_stores|run::hooks)::/) | test(unmodified_apps)'
 languages+=' | test(programs_with_a_sqlite_of_their_own) | test(nothing_is_lost_when_supervisors)'
-languages+=' | test(a_file_that_could_not_be_written_comes_later)'
+languages+=' | test(a_failed_upload_is_retried)'
 browser='test(/^console::/)'
 sqlite_suites='test(/^(conformance|testfixture|versions)::/)'
 # Only for its duration.

@@ -101,7 +101,7 @@ impl Archived {
 
 /// The rows that were there after each entry, as the writer has counted them.
 #[test]
-fn each_transaction_is_restored_though_uploaders_die() {
+fn every_transaction_is_restorable_across_leader_crashes() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body)");
     let mut counts = Vec::new();
@@ -135,7 +135,7 @@ fn each_transaction_is_restored_though_uploaders_die() {
 }
 
 #[test]
-fn a_database_goes_back_forks_and_is_compared() {
+fn a_database_is_diffed_forked_and_reverted() {
     let archived = Archived::start(&[]);
     archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body TEXT)");
     archived.write(&format!("CREATE TABLE ballast AS {}", rows(3000)));
@@ -189,7 +189,7 @@ fn a_database_goes_back_forks_and_is_compared() {
 
 /// It is the newest state also for what was committed right after a large transaction, whichever node is asked.
 #[test]
-fn the_present_has_all_that_was_committed_before() {
+fn the_latest_point_in_time_includes_all_commits() {
     let archived = Archived::start(&[]);
     archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body)");
     for (round, node) in [1, 2, 3].into_iter().enumerate() {
@@ -208,7 +208,7 @@ fn the_present_has_all_that_was_committed_before() {
 
 /// Rows count by their values, each of equal ones, and what isn't a table is compared, too.
 #[test]
-fn a_comparison_says_what_differs_and_nothing_else() {
+fn diff_reports_only_real_differences() {
     let archived = Archived::start(&[]);
     archived.write("CREATE TABLE t(a, b)");
     archived.write("CREATE TABLE k(id TEXT PRIMARY KEY, v REAL)");
@@ -252,7 +252,7 @@ fn a_comparison_says_what_differs_and_nothing_else() {
 }
 
 #[test]
-fn each_transaction_says_which_rows_it_has_changed() {
+fn changes_lists_the_rows_of_each_transaction() {
     let archived = Archived::start(&[]);
     let created = archived.write("CREATE TABLE orders(id INTEGER PRIMARY KEY, item TEXT, paid)");
     let first = archived.write("INSERT INTO orders VALUES (41, 'tea', 0), (42, 'milk', 9e999)");
@@ -302,7 +302,7 @@ fn each_transaction_says_which_rows_it_has_changed() {
 
 /// The leader uploads once an hour, or when somebody waits for that.
 #[test]
-fn whoever_needs_the_newest_state_has_it_archived_at_once() {
+fn reading_the_latest_state_triggers_an_upload() {
     let archived = Archived::start(&["--archive-interval", "3600"]);
     archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)");
     archived.write("INSERT INTO t VALUES (1)");
@@ -322,7 +322,7 @@ fn whoever_needs_the_newest_state_has_it_archived_at_once() {
 
 /// Its pages that have not changed since are here. The archive is needed to find out what there is, and for the others.
 #[test]
-fn a_recent_state_is_read_from_the_nodes_own_copy() {
+fn unchanged_pages_of_a_historical_view_are_read_from_the_replica() {
     let archived = Archived::start(&[]);
     let created = archived.write(&format!("CREATE TABLE t AS {}", rows(300)));
     let at = format!("at={created}");
@@ -352,7 +352,7 @@ fn rows(count: u64) -> String {
 }
 
 #[test]
-fn an_app_reads_the_past_beside_the_present() {
+fn an_app_attaches_a_historical_view() {
     let mut archived = Archived::start(&[]);
     let full = archived.write(&format!("CREATE TABLE t AS {}", rows(300)));
     archived.write("DELETE FROM t WHERE n > 3");
@@ -378,7 +378,7 @@ fn an_app_reads_the_past_beside_the_present() {
 
 /// The log keeps what the archive lacks, up to a limit; past that, the archive goes on with a gap.
 #[test]
-fn an_archive_that_is_away_gets_what_it_missed() {
+fn an_archive_catches_up_after_an_outage() {
     let mut archived = Archived::start(&["--archive-log-mib", "8", "--log-retain-mib", "1"]);
     let first = archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY, body)");
     archived.await_entry(first);
@@ -476,7 +476,7 @@ fn files_missing_from_an_archive_are_detected_and_archived_again() {
 
 /// It was uploaded again and again with all others, and nothing else was.
 #[test]
-fn a_database_that_can_not_be_read_costs_the_others_nothing() {
+fn a_corrupt_database_does_not_block_archiving_of_others() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path().join("archive");
     let url = format!("file://{}", folder.display());
@@ -550,7 +550,7 @@ fn transactions_keep_their_times_over_restarts() {
 
 /// Of two clocks the earlier one counted, even if it was behind the log. So the archive's time stood still for two hours.
 #[test]
-fn time_goes_on_with_one_clock_behind_and_one_node_down() {
+fn commit_time_advances_with_one_clock_behind_and_one_node_down() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
     let test = &mut archived.fixture.test;
@@ -572,7 +572,7 @@ fn time_goes_on_with_one_clock_behind_and_one_node_down() {
 
 /// What a leader uploads to a directory shortly before its machine loses power may be there by name, and be empty.
 #[test]
-fn a_file_that_was_lost_with_the_power_is_archived_again() {
+fn a_file_lost_in_a_power_cut_is_archived_again() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
     let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap());
     let record = folder.join("quire.json");
@@ -630,7 +630,7 @@ fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_tra
 
 /// Each transaction comes in two files. When the second could not be written, it never came, and Litestream refused all that followed.
 #[test]
-fn a_file_that_could_not_be_written_comes_later() {
+fn a_failed_upload_is_retried() {
     let archived = Archived::start(&[]);
     archived.await_entry(archived.write("CREATE TABLE t(n INTEGER PRIMARY KEY)"));
     let folder = PathBuf::from(archived.url.strip_prefix("file://").unwrap()).join("main");

@@ -117,7 +117,7 @@ impl Archived {
 
 /// An archive that is away must not keep a node from ending. What it lacks is uploaded after the next start.
 #[test]
-fn a_stop_without_the_archive_is_short_and_says_what_is_missing() {
+fn shutdown_with_an_unavailable_archive_times_out_and_logs_it() {
     let mut archived = Archived::start(1, &["--archive-stop-s", "5"]);
     archived.write(10);
     let away = archived.block();
@@ -140,7 +140,7 @@ fn a_stop_without_the_archive_is_short_and_says_what_is_missing() {
 
 /// The metric was 0 in 67 of 70 samples while the archive failed, `quire status` exited 0, and the other nodes knew nothing.
 #[test]
-fn every_node_says_that_the_archive_fails_until_it_has_what_waited() {
+fn every_node_reports_an_archive_failure_until_it_catches_up() {
     let archived = Archived::start(3, &[]);
     let test = &archived.test;
     let address = |node: u64| test.node(node).http.clone();
@@ -201,7 +201,7 @@ fn an_archive_that_hangs_is_reported() {
 
 /// All nodes start while the mount point is empty: they began a new archive there, and went on in it.
 #[test]
-fn an_archive_that_is_away_when_the_nodes_start_is_waited_for() {
+fn a_node_waits_for_an_archive_that_is_unmounted_at_startup() {
     let mut archived = Archived::start(1, &[]);
     archived.write(10);
     archived.test.stop(1);

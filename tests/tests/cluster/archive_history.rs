@@ -200,7 +200,7 @@ fn points_in_time_that_a_restore_may_have_lost_are_refused() {
 
 /// The state of the first time was returned, without commits that were acknowledged before the second.
 #[test]
-fn a_time_that_the_clock_passed_twice_is_refused() {
+fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     let site = Site::new();
     let mut test = TestCluster::prepare(1, &["--archive", &site.path()]);
     let clock = Disk::create(site.0.path().join("control")).unwrap();
@@ -315,7 +315,7 @@ fn a_new_member_that_leads_at_once_leaves_no_gap() {
 }
 
 #[test]
-fn a_restore_that_is_killed_is_repeated() {
+fn an_interrupted_restore_is_retried() {
     let site = Site::new();
     let mut test = site.start(&[TAKEOVER]);
     lose_disk(&mut test, 1);
@@ -409,7 +409,7 @@ fn an_archive_that_cannot_be_read_or_restored_does_not_count_as_empty() {
 
 /// `restore --all` went by the record alone, which is written up to two seconds after the files.
 #[test]
-fn databases_that_the_record_lacks_are_restored() {
+fn databases_missing_from_the_record_are_restored() {
     let site = Site::new();
     let mut test = site.start(&[TAKEOVER]);
     site.wait_recorded(&test, write(&test, "gone", 1));
@@ -529,7 +529,7 @@ fn one_of_three_voters_does_not_restore_alone() {
 }
 
 #[test]
-fn an_archive_that_the_cluster_has_left_is_not_restored() {
+fn a_superseded_archive_is_not_restored() {
     let (site, next) = (Site::new(), Site::new());
     let mut test = site.start(&[TAKEOVER]);
     quire_json(&["config", "set", "archive", &next.path(), "--http-addr", &test.node(1).http]);
@@ -556,7 +556,7 @@ fn files_of_another_cluster_are_not_continued_without_their_record() {
 }
 
 #[test]
-fn the_original_reclaims_its_archive_from_a_restore_that_died() {
+fn the_original_reclaims_its_archive_after_a_crashed_takeover() {
     let site = Site::new();
     let mut original = site.start(&[]);
     original.stop(1);

@@ -99,7 +99,7 @@ fn enough_and_too_little(needed: &[&'static str]) -> (BTreeSet<&'static str>, Ve
 }
 
 #[test]
-fn every_path_asks_for_its_permission() {
+fn every_route_requires_its_permission() {
     let rules: BTreeSet<_> =
         RULES.iter().map(|(method, path, _)| ((*method).to_owned(), (*path).to_owned())).collect();
     assert_eq!(routes(), rules, "a route without a rule: see auth::needed, and add it to RULES");

@@ -603,7 +603,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn an_import_that_is_cut_short_leaves_nothing() {
+fn an_interrupted_import_changes_nothing() {
     if !have_app() {
         return;
     }

@@ -30,7 +30,7 @@ fn run(extension: &str, directory: &Path, outside: &Path, mode: &str) -> (Value,
 }
 
 #[test]
-fn everything_is_as_in_plain_sqlite() {
+fn sqlite_features_behave_as_on_a_plain_file() {
     if !Program::Apsw.is_here() || !Program::Cli.is_here() {
         return;
     }

@@ -37,7 +37,7 @@ impl Drop for Ended<'_> {
 
 /// Apps write on three nodes, which are killed one after the other, and so are some apps.
 #[test]
-fn a_client_has_every_row_whichever_nodes_die() {
+fn a_feed_client_gets_every_row_across_node_crashes() {
     if !have_app() {
         return;
     }
@@ -101,7 +101,7 @@ fn a_client_has_every_row_whichever_nodes_die() {
 }
 
 #[test]
-fn every_node_says_the_same_and_goes_on_after_a_restart() {
+fn the_feed_is_identical_on_all_nodes_and_survives_restarts() {
     let mut test = TestCluster::start(3, &["--changes main --checkpoint-mib 1"]);
     let addresses: Vec<String> = (1..=3).map(|id| test.node(id).http.clone()).collect();
     let address = &addresses[0];
@@ -162,7 +162,7 @@ fn every_node_says_the_same_and_goes_on_after_a_restart() {
 }
 
 #[test]
-fn a_stalled_reader_blocks_nobody_and_is_notified_of_the_gap() {
+fn a_stalled_reader_does_not_block_writes_and_is_notified_of_the_gap() {
     let test = TestCluster::start(1, &["--changes main --changes-mib 1 --checkpoint-mib 1"]);
     let address = &test.node(1).http;
     let first = write(address, "CREATE TABLE t(a)");
@@ -194,7 +194,7 @@ fn a_stalled_reader_blocks_nobody_and_is_notified_of_the_gap() {
 }
 
 #[test]
-fn what_is_no_longer_kept_comes_from_the_archive() {
+fn expired_changes_are_read_from_the_archive() {
     let dir = tempfile::tempdir().unwrap();
     let archive = format!("--archive file://{}/archive", dir.path().display());
     let test = TestCluster::start(1, &["--changes main --changes-mib 1", &archive]);
@@ -212,7 +212,7 @@ fn what_is_no_longer_kept_comes_from_the_archive() {
 }
 
 #[test]
-fn a_node_without_a_feed_says_what_to_do() {
+fn a_node_without_a_feed_explains_how_to_enable_it() {
     let test = TestCluster::start(1, &["--changes other"]);
     let address = &test.node(1).http;
     write(address, "CREATE TABLE t(a)");
@@ -234,7 +234,7 @@ fn purge(test: &TestCluster, id: u64, last: u64) {
 
 /// A node that was away for long gets the pages of a database, and no changes.
 #[test]
-fn a_node_that_was_away_has_another_one_answer_for_that_time() {
+fn changes_missed_during_downtime_are_fetched_from_a_peer() {
     let mut test = TestCluster::start(3, &[SMALL]);
     let away = test.followers()[0];
     let (there, back) = (test.node(test.leader()).http.clone(), test.node(away).http.clone());
@@ -275,7 +275,7 @@ fn a_node_that_was_away_has_another_one_answer_for_that_time() {
 
 /// It was told that there was nothing.
 #[test]
-fn a_reader_of_a_node_that_stood_still_for_long_misses_nothing() {
+fn a_reader_of_a_paused_node_misses_no_change() {
     let test = TestCluster::start(3, &[SMALL]);
     let (leader, still) = (test.leader(), test.followers()[0]);
     let (there, here) = (test.node(leader).http.clone(), test.node(still).http.clone());

@@ -29,7 +29,7 @@ fn table(client: &str) -> &'static str {
 }
 
 #[test]
-fn every_client_works_and_goes_on_when_the_leader_dies() {
+fn every_client_works_and_survives_a_failover() {
     let began = Instant::now();
     let built = build_clients();
     println!("{} clients built in {:.0?}", built.len(), began.elapsed());

@@ -218,7 +218,7 @@ fn no_command_overwrites_its_input() {
 }
 
 #[test]
-fn destructive_commands_ask_at_a_terminal() {
+fn destructive_commands_prompt_at_a_terminal() {
     let user = User::with_app();
     user.ok("backup night.db");
     let backup = user.file("night.db");
@@ -258,7 +258,7 @@ fn destructive_commands_ask_at_a_terminal() {
 }
 
 #[test]
-fn recover_asks_at_a_terminal() {
+fn recover_prompts_at_a_terminal() {
     let mut user = User { test: TestCluster::start(2, &[]), archive: tempfile::tempdir().unwrap() };
     user.test.kill(2);
     user.test.kill(1);
@@ -324,7 +324,7 @@ fn history_is_filtered_by_table_row_time_and_kind() {
 }
 
 #[test]
-fn history_without_an_archive_says_how_to_get_one() {
+fn history_without_an_archive_explains_how_to_configure_one() {
     let user = User { test: TestCluster::start(1, &[]), archive: tempfile::tempdir().unwrap() };
     for line in ["history", "undo 5"] {
         assert_has(&user.fails(line), "quire config set archive URL");

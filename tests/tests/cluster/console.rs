@@ -46,7 +46,7 @@ fn guarded() -> TestCluster {
 }
 
 #[test]
-fn the_console_in_a_browser() {
+fn the_console_works_in_a_browser() {
     let driver = match driver() {
         Ok(command) => command,
         Err(why) => return skip(&format!("the console: {why}")),

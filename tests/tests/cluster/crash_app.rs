@@ -20,7 +20,7 @@ const POINTS: [(&str, Option<bool>); 6] = [
 ];
 
 #[test]
-fn apps_that_die_or_pause() {
+fn commits_survive_app_crashes_and_pauses() {
     if !have_app() {
         return;
     }

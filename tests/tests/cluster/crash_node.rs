@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 const VERDICTS: [&str; 4] = ["ack", "busy", "refused", "unknown"];
 
 #[test]
-fn nodes_that_die_or_pause() {
+fn commits_survive_node_crashes_and_pauses() {
     if !have_app() {
         return;
     }

@@ -17,7 +17,7 @@ fn page_size(host: &mut Host) -> u32 {
 /// An app on each node, and a client of the API, create the same name with different page sizes. The first one in the log
 /// wins, on all nodes; the others are told which size it has, or, where they name none, take that.
 #[test]
-fn one_page_size_wins() {
+fn concurrent_creates_agree_on_one_page_size() {
     if !Program::Cli.is_here() {
         return;
     }

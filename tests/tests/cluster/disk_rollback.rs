@@ -102,7 +102,7 @@ fn assert_stops(test: &mut TestCluster, id: u64) {
 }
 
 #[test]
-fn a_follower_whose_log_went_back_catches_up() {
+fn a_follower_whose_log_was_rolled_back_catches_up() {
     let mut test = start(3);
     let follower = test.followers()[0];
     step("an older snapshot", || {

@@ -147,7 +147,7 @@ fn default_flags_serve_nodes_that_are_far_apart() {
 /// Its process has ended, which the kernel tells who asks. With these flags, silence would have to last for longer than this
 /// test waits.
 #[test]
-fn a_killed_leader_is_replaced_before_its_time_is_over() {
+fn a_killed_leader_is_replaced_before_the_election_timeout() {
     if !have_app() {
         return;
     }
@@ -248,7 +248,7 @@ fn times_of_failovers() {
 /// For ten minutes, twelve apps write all they can on disks that take up to 400 ms to sync. That is no reason to replace the
 /// leader.
 #[test]
-fn a_leader_stays_under_load_on_slow_disks() {
+fn leadership_is_stable_under_load_on_slow_disks() {
     if !is_measured() {
         return;
     }

@@ -66,7 +66,7 @@ impl Served {
 }
 
 #[test]
-fn an_untouched_project_is_served_by_three_nodes_and_outlives_the_leader() {
+fn an_unmodified_project_runs_on_three_nodes_and_survives_a_failover() {
     if !Program::Apsw.is_here() {
         return;
     }

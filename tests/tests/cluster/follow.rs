@@ -117,7 +117,7 @@ fn ids(transactions: &[Value]) -> Vec<u64> {
 }
 
 #[test]
-fn each_change_comes_once_though_nodes_die() {
+fn each_change_is_delivered_once_across_node_crashes() {
     let mut shop = Shop::start(3, &[QUICK_ELECTIONS]);
     let node = shop.test.followers()[0];
     let follower = shop.follow(node, &["--follow"]);
@@ -143,7 +143,7 @@ fn each_change_comes_once_though_nodes_die() {
 }
 
 #[test]
-fn a_reader_without_nodes_waits_and_says_so_once() {
+fn a_reader_waits_for_a_node_and_warns_once() {
     let mut shop = Shop::start(1, &[]);
     let mut follower = shop.follow(1, &["-f"]);
     follower.begin();
@@ -157,7 +157,7 @@ fn a_reader_without_nodes_waits_and_says_so_once() {
 
 /// The node kept writing to deleted files, so readers got no changes until it restarted.
 #[test]
-fn readers_go_on_after_somebody_has_removed_the_files() {
+fn readers_continue_after_the_feed_files_are_deleted() {
     let shop = Shop::start(1, &[]);
     let remove = || std::fs::remove_dir_all(shop.test.node(1).dir.join("changes")).unwrap();
     let await_beginning = |gaps: u64| {
@@ -196,7 +196,7 @@ fn readers_go_on_after_somebody_has_removed_the_files() {
 
 /// It stayed until there was something to print.
 #[test]
-fn a_reader_ends_with_its_pipe() {
+fn a_reader_exits_when_its_pipe_is_closed() {
     let shop = Shop::start(1, &[]);
     let mut child = shop.command(1, &["--follow"]).spawn().unwrap();
     drop(child.stdout.take());
@@ -205,7 +205,7 @@ fn a_reader_ends_with_its_pipe() {
 }
 
 #[test]
-fn all_rows_come_first_and_none_is_missing_or_doubled() {
+fn an_initial_snapshot_delivers_each_row_exactly_once() {
     let shop = Shop::start(3, &[]);
     shop.write("CREATE TABLE pair(a TEXT, b INT, v REAL, PRIMARY KEY (b, a)) WITHOUT ROWID");
     shop.write("INSERT INTO pair VALUES ('x', 1, 2)");
@@ -238,7 +238,7 @@ fn all_rows_come_first_and_none_is_missing_or_doubled() {
 }
 
 #[test]
-fn a_webhook_gets_each_change_though_it_fails_and_the_command_is_killed() {
+fn a_webhook_gets_each_change_despite_errors_and_restarts() {
     let shop = Shop::start(3, &[]);
     // Neither a failure nor a redirect means that it was received.
     let receiver = Receiver::start(|request| match request {
@@ -395,7 +395,7 @@ fn a_replica_that_a_snapshot_left_behind_serves_no_feed() {
 }
 
 #[test]
-fn what_can_not_be_followed_is_refused() {
+fn invalid_follow_arguments_are_refused() {
     let test = TestCluster::start(1, &[]);
     let address = &test.node(1).http;
     ok(address, "/db/create?db=shop", "");

@@ -15,7 +15,7 @@ const FIRST: u64 = 8;
 const LAST: u64 = 40;
 
 #[test]
-fn every_host_writes_and_reads_on_every_node_while_a_leader_dies() {
+fn every_host_writes_and_reads_on_every_node_across_a_failover() {
     let began = Instant::now();
     let built = build_hosts();
     println!("{} hosts built in {:.0?}", built.len(), began.elapsed());

@@ -24,7 +24,7 @@ fn programs() -> Vec<Program> {
 }
 
 #[test]
-fn what_hosts_write_on_the_leader_every_follower_shows() {
+fn writes_on_the_leader_are_visible_on_every_follower() {
     let programs = programs();
     let Some(&reader) = programs.iter().find(|program| **program != Program::Cli) else { return };
     if !programs.contains(&Program::Cli) {
@@ -116,7 +116,7 @@ fn contend(number: &mut u32, path: &Path, programs: &[Program]) {
 }
 
 #[test]
-fn interactive_transactions_and_writers_that_are_refused() {
+fn interactive_transactions_work_and_stock_writers_are_refused() {
     let programs = programs();
     if !programs.contains(&Program::Cli) {
         return;

@@ -111,7 +111,7 @@ fn csv_dialects_and_encodings_are_detected() {
 }
 
 #[test]
-fn column_types_lose_nothing() {
+fn column_type_inference_is_lossless() {
     let importer = Importer::start(1);
     let text = "n,amount,zip,long,exp,none\n1,4.50,01234,12345678901234567890,1e5,\n,12.00,90210,1,2,\n";
     importer.import("types.csv", text.as_bytes(), &[]);

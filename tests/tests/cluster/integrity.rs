@@ -178,7 +178,7 @@ fn a_replica_that_loses_its_wal_index_amid_a_large_transaction_gets_the_commit()
 
 /// The others took its commits for a gap of their own, and were repaired from its stale copy.
 #[test]
-fn a_replica_that_lost_parts_rolls_nobody_back_when_it_leads() {
+fn a_replica_that_lost_parts_does_not_roll_back_others_as_leader() {
     if !have_app() {
         return;
     }
@@ -199,7 +199,7 @@ fn a_replica_that_lost_parts_rolls_nobody_back_when_it_leads() {
 
 /// The fenced copy skipped the entry, and took the next term for proof that it would never commit.
 #[test]
-fn a_commit_whose_node_is_fenced_meanwhile_is_not_called_refused() {
+fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
     if !have_app() {
         return;
     }

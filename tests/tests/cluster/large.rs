@@ -59,7 +59,7 @@ fn verdict(app: &mut App) -> Result<(), String> {
 
 /// Writes, reads and other databases go on beside a large transaction, and nobody holds it in memory.
 #[test]
-fn a_large_transaction_is_one_for_everybody() {
+fn a_large_transaction_is_atomic_and_uses_bounded_memory() {
     if !have_app() {
         return;
     }
@@ -140,7 +140,7 @@ fn a_large_transaction_is_one_for_everybody() {
 /// With tiny parts almost everything is a large transaction: growing with pages that SQLite doesn't write,
 /// shrinking, page sizes.
 #[test]
-fn all_that_sqlite_does_to_pages_may_come_in_parts() {
+fn workloads_replicate_with_tiny_parts() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -171,7 +171,7 @@ fn all_that_sqlite_does_to_pages_may_come_in_parts() {
 }
 
 #[test]
-fn a_limit_is_kept_and_named() {
+fn the_transaction_size_limit_is_enforced_and_reported() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -191,7 +191,7 @@ fn a_limit_is_kept_and_named() {
 }
 
 #[test]
-fn whoever_dies_halfway_leaves_nothing() {
+fn a_crash_mid_transaction_leaves_no_partial_commit() {
     if !have_app() {
         return;
     }

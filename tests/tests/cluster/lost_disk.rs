@@ -51,7 +51,7 @@ fn is_refused(fixture: &mut Fixture, id: u64, what: &str) {
 }
 
 #[test]
-fn a_voter_that_lost_its_disk_does_not_come_back() {
+fn a_voter_that_lost_its_disk_cannot_rejoin_with_its_id() {
     if !have_app() {
         return;
     }
@@ -111,7 +111,7 @@ fn no_quorum(fixture: &mut Fixture) {
 
 /// It was started without --join, so it asks nobody, and begins a cluster of its own. The old one has nothing to do with it.
 #[test]
-fn a_first_node_that_lost_its_disk_stays_by_itself() {
+fn a_first_node_that_lost_its_disk_forms_a_separate_cluster() {
     if !have_app() {
         return;
     }
@@ -154,7 +154,7 @@ fn together() -> TestCluster {
 }
 
 #[test]
-fn a_disk_lost_among_nodes_that_started_together() {
+fn a_bootstrapped_voter_that_lost_its_disk_is_refused() {
     if !have_app() {
         return;
     }
@@ -193,7 +193,7 @@ fn a_disk_lost_among_nodes_that_started_together() {
 }
 
 #[test]
-fn new_nodes_are_killed_once_they_are_admitted() {
+fn a_new_node_killed_after_admission_still_joins() {
     if !have_app() {
         return;
     }

@@ -73,7 +73,7 @@ fn in_parallel(numbers: usize, each: impl Fn(usize) + Sync) {
 }
 
 #[test]
-fn more_databases_than_are_kept_open() {
+fn resource_use_is_bounded_with_many_databases() {
     if !Program::Cli.is_here() {
         return;
     }

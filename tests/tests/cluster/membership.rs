@@ -40,7 +40,7 @@ fn add(fixture: &mut Fixture, flags: &[&str]) -> u64 {
 
 /// A node that waits to be taken in is asked to take another one in, and must not keep that one waiting.
 #[test]
-fn nodes_in_no_cluster_are_no_hindrance_to_a_join() {
+fn a_node_without_a_cluster_does_not_block_a_join() {
     let mut test = TestCluster::prepare(3, &[]);
     let founder = test.cluster.nodes[0].raft.clone();
     // The first in the list is whom all are told to join: itself only, so that it waits for ever.
@@ -68,7 +68,7 @@ fn a_follower_is_removed_and_replaced() {
 
 /// `quire leader --step-down` waited for the new leader, asked for its name, and was told "leader not found".
 #[test]
-fn a_node_names_the_leader_that_it_has_waited_for() {
+fn a_node_reports_the_new_leader_after_waiting_for_a_transfer() {
     let test = TestCluster::start(3, &[]);
     let asked = &test.node(1).http;
     for _ in 0..12 {
@@ -85,7 +85,7 @@ fn a_node_names_the_leader_that_it_has_waited_for() {
 
 /// Whoever tried an app on a second machine, and ended it there, had stopped the first one.
 #[test]
-fn of_two_nodes_either_may_stop() {
+fn a_two_node_cluster_stays_writable_when_either_node_stops() {
     let mut test = TestCluster::prepare(2, &[QUICK_ELECTIONS]);
     for id in [1, 2] {
         // One that was still there asked for its vote again, got it, and ended.
@@ -119,7 +119,7 @@ fn of_two_nodes_either_may_stop() {
 }
 
 #[test]
-fn addresses_change() {
+fn members_can_change_their_addresses() {
     if !have_app() {
         return;
     }
@@ -546,7 +546,7 @@ fn three_nodes_start_a_cluster_together() {
 
 /// Nodes on two machines name 127.0.0.1:4001 each, and each took the other's for its own.
 #[test]
-fn a_node_that_names_the_address_of_another_is_not_reached_there() {
+fn a_node_that_advertises_a_peers_address_is_reported_unreachable() {
     let mut test = TestCluster::prepare(2, &[]);
     let first = test.cluster.nodes[0].http.clone();
     test.cluster.nodes[1].flags.extend(["--http-adv-addr".into(), first.clone()]);
@@ -566,7 +566,7 @@ fn a_node_that_names_the_address_of_another_is_not_reached_there() {
 /// One DNS name stands for all nodes, as that of a headless service in Kubernetes: they start a cluster together by it, and
 /// another one joins by it.
 #[test]
-fn one_name_stands_for_all_nodes() {
+fn nodes_bootstrap_and_join_through_one_dns_name() {
     let mut test = TestCluster::prepare(4, &[]);
     let hosts = test.dir.path().join("hosts");
     let program = test.dir.path().join("quire-with-hosts");

@@ -21,7 +21,7 @@ fn start(names: &[&str]) -> TestCluster {
 }
 
 #[test]
-fn commands_take_names_also_of_members_that_are_down() {
+fn commands_accept_names_of_members_that_are_down() {
     let mut test = start(&["a", "b", "twin", "twin"]);
     test.cluster.forget(2).unwrap();
     test.stop(1);
@@ -65,7 +65,7 @@ fn a_new_node_replaces_the_dead_member_of_its_name_or_address() {
 }
 
 #[test]
-fn no_member_is_replaced_that_answers_or_shares_its_name() {
+fn a_live_or_ambiguously_named_member_is_not_replaced() {
     let mut test = start(&["a", "b", "c"]);
     let twin = add(&mut test, "c");
     test.start_node(twin);

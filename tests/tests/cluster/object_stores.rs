@@ -193,7 +193,7 @@ fn assert_rows(files: &[PathBuf], count: u64) {
 
 /// The store refuses some requests, breaks connections, and lists a few files at a time.
 #[test]
-fn an_archive_in_s3_is_as_one_in_a_directory() {
+fn an_archive_in_s3_is_written_and_restored() {
     let mut store = S3::start(&json!({ "refuse": 9, "cut": 5 }));
     store.start_node();
     store.write("INSERT INTO t(x) VALUES (1)");
@@ -210,7 +210,7 @@ fn an_archive_in_s3_is_as_one_in_a_directory() {
 
 /// Each part is repeated alone, and an upload that the store has forgotten starts over.
 #[test]
-fn a_large_file_gets_through_to_a_store_that_fails() {
+fn a_multipart_upload_survives_store_failures() {
     let faults = json!({ "refuse": 4, "drop": 5, "cut": 6, "silence": 17, "deaf": 5, "forget": 3 });
     let mut store = S3::start(&faults);
     store.start_node();
@@ -256,7 +256,7 @@ fn uploads_that_a_node_did_not_finish_are_aborted() {
 
 /// The journal of some transactions was there, so the file with their pages never came, and Litestream refused all that followed.
 #[test]
-fn a_node_that_dies_between_two_files_leaves_no_hole() {
+fn a_crash_between_two_uploads_leaves_no_gap() {
     let mut store = S3::start(&json!({}));
     store.start_node();
     store.write("INSERT INTO t(x) VALUES (1)");
@@ -280,7 +280,7 @@ fn a_node_that_dies_between_two_files_leaves_no_hole() {
 
 /// As Backblaze B2, which answers 501. Only one cluster gets it all the same.
 #[test]
-fn a_store_without_conditions_takes_an_archive() {
+fn a_store_without_conditional_writes_is_supported() {
     let mut store = S3::start(&json!({ "plain": 1 }));
     store.start_node();
     store.write("INSERT INTO t(x) VALUES (1)");
@@ -346,7 +346,7 @@ fn a_copied_archive_is_restored() {
 }
 
 #[test]
-fn the_environment_is_followed_and_what_is_missing_is_named() {
+fn aws_variables_are_honored_and_missing_ones_reported() {
     let store = S3::start(&json!({}));
     let list = |variables: &[(&str, &str)]| {
         let mut quire = store.command(&programs().quire);

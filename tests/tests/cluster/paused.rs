@@ -33,7 +33,7 @@ fn write_mib(app: &mut App, mib: usize) {
 }
 
 #[test]
-fn an_app_that_stands_still_costs_its_node_a_bounded_lag() {
+fn a_paused_app_causes_a_bounded_backlog() {
     if !have_app() {
         return;
     }
@@ -92,7 +92,7 @@ fn an_app_that_stands_still_costs_its_node_a_bounded_lag() {
 
 /// The worker waits for the app with a large transaction in hand, whose pages only the log has.
 #[test]
-fn a_large_transaction_whose_parts_were_purged_comes_from_another_node() {
+fn a_large_transaction_whose_parts_were_purged_is_fetched_from_a_peer() {
     if !have_app() {
         return;
     }

@@ -33,7 +33,7 @@ fn a_removal_that_leaves_no_quorum_is_refused() {
 
 /// The membership flipped between the member and its clone every few seconds. Without a leader, the clone was elected.
 #[test]
-fn a_copy_of_a_running_member_stops() {
+fn a_clone_of_a_running_member_stops() {
     let mut test = TestCluster::start(2, &[]);
     write(&test, "main", 1);
     test.wait_applied("main");
@@ -71,7 +71,7 @@ fn a_copy_of_a_running_member_stops() {
 }
 
 #[test]
-fn a_copy_of_a_lone_node_runs_beside_it() {
+fn a_clone_of_a_lone_node_runs_independently() {
     let mut test = TestCluster::start(1, &[]);
     write(&test, "main", 1);
     test.stop(1);
@@ -128,7 +128,7 @@ fn dead_members_are_removed_until_three_voters_remain() {
 
 /// Each passed its check against the same four voters.
 #[test]
-fn of_two_removals_at_once_the_unsafe_one_is_refused() {
+fn concurrent_removals_cannot_break_the_quorum() {
     let mut test = TestCluster::start(4, &[]);
     test.cluster.forget(4).unwrap();
     let http = &test.node(1).http;

@@ -73,7 +73,7 @@ fn newest(host: &mut Host) -> Vec<String> {
 }
 
 #[test]
-fn reads_are_as_new_as_they_are_asked_to_be() {
+fn reads_honor_their_consistency_level() {
     if !Program::Cli.is_here() || !Program::Python.is_here() {
         return;
     }
@@ -102,7 +102,7 @@ fn reads_are_as_new_as_they_are_asked_to_be() {
 
 /// A node's copy that is behind: somebody holds its gate lock, as a paused app would.
 #[test]
-fn a_lagging_replica_serves_only_reads_that_it_is_new_enough_for() {
+fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
     if !Program::Cli.is_here() {
         return;
     }

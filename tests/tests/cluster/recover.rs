@@ -17,7 +17,7 @@ fn write_some(fixture: &Fixture, count: usize) {
 }
 
 #[test]
-fn one_of_three_is_left() {
+fn a_cluster_is_recovered_from_one_survivor() {
     if !have_app() {
         return;
     }

@@ -59,7 +59,7 @@ fn prepare() -> (TestCluster, Connection) {
 /// that entry and offered its state, for which the database had to be readable: it waited for itself, and with one more node
 /// down nobody could lead.
 #[test]
-fn a_node_that_was_killed_in_a_checkpoint_gets_what_was_purged() {
+fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     let (mut test, writer) = prepare();
     let (leader, others) = test.roles();
     let away = others[0];
@@ -86,7 +86,7 @@ fn a_node_that_was_killed_in_a_checkpoint_gets_what_was_purged() {
 /// log brought an older entry once more, after which the database passed for one that lacks what the state has: until the
 /// next write nobody could open it.
 #[test]
-fn a_node_that_was_killed_with_a_new_state_is_readable_without_a_write() {
+fn a_node_killed_in_a_snapshot_install_is_readable_without_a_write() {
     let (mut test, writer) = prepare();
     let (leader, others) = test.roles();
     let away = others[0];

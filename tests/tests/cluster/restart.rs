@@ -58,7 +58,7 @@ fn restarted_nodes_lose_nothing_when_killed_under_load() {
 
 /// Each restart left warnings in the logs of all nodes, where nobody would have found a real one any more.
 #[test]
-fn a_healthy_restart_is_no_reason_for_a_warning() {
+fn a_clean_restart_logs_no_warning() {
     let mut test = TestCluster::start(3, &[]);
     for node in [1, 2, 3] {
         test.stop(node);

@@ -191,7 +191,7 @@ fn apps() -> Vec<(&'static str, Command)> {
 }
 
 #[test]
-fn untouched_apps_write_replicated_databases() {
+fn unmodified_apps_write_replicated_databases() {
     let machine = Machine::new();
     for (name, mut app) in apps() {
         let place = machine.place(name);
@@ -214,7 +214,7 @@ fn untouched_apps_write_replicated_databases() {
 }
 
 #[test]
-fn a_command_ends_as_its_app_does() {
+fn signals_and_exit_codes_are_forwarded() {
     let machine = Machine::new();
     let node = machine.start(&[], "echo up; exec sleep 600");
     // These use the node that the first has started.
@@ -242,7 +242,7 @@ fn a_command_ends_as_its_app_does() {
 
 /// Nothing is left that would be in the way of the next `quire run`.
 #[test]
-fn app_and_node_end_with_a_killed_command() {
+fn app_and_node_exit_when_the_command_is_killed() {
     let machine = Machine::new();
     let running = machine.start(&[], "echo $$ >pid; echo up; exec sleep 600");
     let pid = std::fs::read_to_string(machine.place("app").join("pid")).unwrap();
@@ -255,7 +255,7 @@ fn app_and_node_end_with_a_killed_command() {
 }
 
 #[test]
-fn an_app_is_started_again_only_if_that_is_asked_for() {
+fn an_app_is_restarted_only_with_the_restart_flag() {
     let machine = Machine::new();
     let place = machine.place("app");
     let fails_twice = "echo x >>tries; test $(wc -l <tries) -gt 2";
@@ -291,7 +291,7 @@ fn several_apps_share_a_node() {
 }
 
 #[test]
-fn what_can_not_be_run_or_imported_changes_nothing() {
+fn a_failed_run_or_import_changes_nothing() {
     let machine = Machine::new();
     let place = machine.place("app");
     let run = |arguments: &[&str]| {
@@ -352,7 +352,7 @@ fn what_can_not_be_run_or_imported_changes_nothing() {
 
 /// Each Django project has a `db.sqlite3`.
 #[test]
-fn apps_whose_files_have_one_name_do_not_share_a_database_unawares() {
+fn apps_with_the_same_file_name_do_not_share_a_database_by_accident() {
     let machine = Machine::new();
     let (shop, blog) = (machine.place("shop"), machine.place("blog"));
     let node = machine.start(&[], "echo up; exec sleep 600");

@@ -127,7 +127,7 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
 
 /// A released version stops at an entry with settings.
 #[test]
-fn settings_wait_for_members_of_earlier_versions_and_then_keep_them_out() {
+fn settings_require_all_members_to_be_upgraded() {
     let Some(old) = released("ed28026") else { return };
     let mut test = TestCluster::prepare(2, &[]);
     let new = std::mem::replace(&mut test.node_mut(2).program, old.quire.clone());

@@ -224,7 +224,7 @@ fn a_closed_pipe_ends_the_shell_quietly() {
 }
 
 #[test]
-fn a_shell_at_a_terminal() {
+fn the_shell_works_at_a_terminal() {
     let test = TestCluster::start(1, &[]);
     let (address, dir) = (&test.node(1).http, test.dir.path());
     let mut command = Command::new("python3");
@@ -327,7 +327,7 @@ fn answer(mut stream: TcpStream) {
 }
 
 #[test]
-fn a_shell_on_another_server() {
+fn the_shell_works_with_rqlite() {
     let address = rqlite();
     assert_eq!(prints(&address, &["--json", "SELECT * FROM t"], ""), "[{\"a\":1,\"b\":\"AP8=\"}]\n");
     let out = prints(&address, &[], ".changes on\nINSERT INTO t VALUES(1, x'00ff');\n");

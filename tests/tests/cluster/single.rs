@@ -46,7 +46,7 @@ fn an_app_with_state_in_memory_never_writes_on_two_nodes() {
 
 /// Its supervisor has the claim then.
 #[test]
-fn neither_does_one_that_loads_no_extension() {
+fn a_supervised_app_never_writes_on_two_nodes() {
     never_writes_on_two_nodes(&["env", "-u", "PYTHONPATH", "/usr/bin/python3"]);
 }
 
@@ -117,7 +117,7 @@ fn never_writes_on_two_nodes(python: &[&str]) {
 
 /// Where the node of a command that stood by was stopped in order, the command ended, for the app "can't run here".
 #[test]
-fn a_command_stands_by_while_its_node_starts_again() {
+fn a_standby_survives_a_restart_of_its_node() {
     if !have_app() {
         return;
     }
@@ -165,7 +165,7 @@ fn healthy_app(node: &LocalNode, runs_on: u64) -> Value {
 
 /// With `--restart` it was retried on the same machine for ever; without, the command ended.
 #[test]
-fn an_app_that_keeps_failing_moves_and_every_node_shows_it() {
+fn a_crash_looping_app_fails_over_and_every_node_reports_it() {
     for arguments in [&["--restart"][..], &[]] {
         let test = TestCluster::start(3, &[]);
         let broken = Standby::start(test.node(1), arguments, &["/bin/sh", "-c", "exit 3"]);

@@ -76,7 +76,7 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
 
 /// The error blamed "other requests".
 #[test]
-fn a_lone_node_names_its_stalled_disk() {
+fn a_lone_node_reports_its_stalled_disk() {
     let (test, disk) = start(1, 1);
     disk.hang(true).unwrap();
     let write = || post(&test.node(1).http, "/db/execute?timeout=1s", INSERT).body;

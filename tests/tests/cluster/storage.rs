@@ -136,7 +136,7 @@ fn a_checkpoint_on_request_waits_for_a_read_to_end() {
 
 /// `POST /snapshot` purged the entries that a member needed after its transfer, so it needed another one.
 #[test]
-fn a_purge_on_request_spares_what_follows_a_transfer() {
+fn a_purge_on_request_keeps_the_entries_after_a_snapshot_in_transit() {
     // On a busy machine, the transfer may end before the pause, or time out during it.
     let spared = retry(|| {
         let mut test = TestCluster::start(1, &[]);
@@ -200,7 +200,7 @@ fn a_new_member_that_dies_in_its_first_checkpoint_serves_the_database() {
 }
 
 #[test]
-fn what_was_purged_comes_as_a_snapshot() {
+fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
     // A dead member's connections end after four times the shortest election timeout; much here waits for that.
     let mut test =
         TestCluster::start(3, &[&["--heartbeat-ms 200 --election-timeout-ms 2500"], SMALL].concat());
@@ -317,7 +317,7 @@ fn wait_repaired(test: &TestCluster, node: u64, count: u64) {
 }
 
 #[test]
-fn damaged_pages_are_found_and_fetched() {
+fn corrupt_pages_are_detected_and_repaired() {
     let mut test = TestCluster::start(3, SMALL);
     let (leader, others) = test.roles();
     let writer = open(&test, leader);
@@ -402,7 +402,7 @@ fn damaged_pages_are_found_and_fetched() {
 
 /// A repair ends although others go on writing, and what they wrote meanwhile is not lost.
 #[test]
-fn repair_under_load() {
+fn a_repair_completes_under_load() {
     let test = TestCluster::start(3, SMALL);
     let (leader, others) = test.roles();
     let writer = open(&test, leader);
@@ -432,7 +432,7 @@ fn repair_under_load() {
 /// Each of these transactions is larger than what a checkpoint may have left to copy while a writer waits for it, and
 /// the next one begins at once: the WAL of their node grew for as long as that went on.
 #[test]
-fn large_transactions_in_unbroken_sequence_do_not_make_the_wal_grow() {
+fn back_to_back_large_transactions_keep_the_wal_bounded() {
     const TXNS: usize = 30;
     // With --checkpoint-mib 1 a WAL is long from 16 MiB on; some transactions of 3 MB were on their way, and on a busy disk
     // a writer that has waited for 10 s goes on. Without a bound, these would make 90 MB.

@@ -160,7 +160,7 @@ impl Place {
 }
 
 #[test]
-fn its_cases_come_out_as_on_plain_files() {
+fn tcl_tests_give_the_same_results_as_on_plain_files() {
     let program = match build() {
         Ok(program) => program,
         Err(why) => return skip(&format!("SQLite's testfixture: {why}")),

@@ -93,7 +93,7 @@ fn a_long_transaction_commits_however_long_others_wait() {
 
 /// One that is stopped doesn't hold up the cluster, also if no limit is set for those that live.
 #[test]
-fn a_stopped_app_gives_way() {
+fn a_stopped_app_loses_its_lease() {
     if !have_app() {
         return;
     }
@@ -162,7 +162,7 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
 
 /// The same all through a stop and a start: a node that ends serves opens for as long as it can, and the rest wait.
 #[test]
-fn requests_that_each_open_the_database_go_on_through_an_upgrade() {
+fn per_request_connections_work_through_node_restarts() {
     if !have_app() {
         return;
     }

@@ -55,7 +55,7 @@ impl Undoing {
 }
 
 #[test]
-fn a_deletion_is_undone_and_what_came_later_stays() {
+fn a_deletion_is_undone_and_later_changes_are_kept() {
     let undoing = Undoing::start();
     let (write, read) = (|sql: &[&str]| undoing.write(sql), |sql: &str| undoing.read(sql));
     write(&[
@@ -146,7 +146,7 @@ fn a_deletion_is_undone_and_what_came_later_stays() {
 
 /// A table alone had lost its full-text index, and with a later change nothing could be undone.
 #[test]
-fn what_triggers_did_is_undone_with_a_part_and_with_all() {
+fn trigger_effects_are_undone_with_and_without_a_table_filter() {
     let undoing = Undoing::start();
     let (write, read) = (|sql: &[&str]| undoing.write(sql), |sql: &str| undoing.read(sql));
     write(&[
@@ -261,7 +261,7 @@ fn undo_does_not_obey_a_tables_conflict_clauses() {
 
 /// A new user with the id of a deleted one got that one's notes.
 #[test]
-fn undo_gives_no_rows_to_another_parent() {
+fn undo_does_not_attach_rows_to_a_reused_parent_key() {
     let undoing = Undoing::start();
     undoing.write(&[
         "CREATE TABLE users(id INTEGER PRIMARY KEY, name)",

@@ -91,7 +91,7 @@ const WIDE: (&str, u64) = ("wide", 2000);
 /// Three nodes that were killed at one instant, amid commits of several apps and a large transaction. One of them had just
 /// died with a state that it had received and not installed, and a fourth had been removed.
 #[test]
-fn a_cluster_of_the_released_build_that_was_killed_amid_work_opens() {
+fn a_cluster_of_the_released_build_that_was_killed_under_load_opens() {
     if !have_app() {
         return;
     }
@@ -145,10 +145,10 @@ fn a_cluster_of_the_released_build_that_was_killed_amid_work_opens() {
 }
 
 /// How the archive was made that the test above opens; `cargo test -p quire-tests --test cluster -- --ignored
-/// leaves_a_cluster` makes another one, in the directory that it prints.
+/// generate_golden_cluster` makes another one, in the directory that it prints.
 #[test]
 #[ignore = "makes a golden file"]
-fn the_released_build_leaves_a_cluster() {
+fn generate_golden_cluster() {
     let released = released("427364e").unwrap();
     let mut test = TestCluster::prepare(
         4,
@@ -281,8 +281,8 @@ macro_rules! for_each_release {
 
 for_each_release!(
     a_released_cluster_is_upgraded_node_by_node_under_writes,
-    an_app_with_the_released_extension_writes_on_todays_node,
-    snapshots_go_both_ways_between_a_released_node_and_todays
+    an_app_with_the_released_extension_writes_on_a_current_node,
+    released_and_current_nodes_exchange_snapshots
 );
 
 fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs) {
@@ -324,7 +324,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
     println!("{} transactions, {} of them over HTTP", fixture.check(), acked_over_http(&fixture, first));
 }
 
-fn an_app_with_the_released_extension_writes_on_todays_node(released: &Programs) {
+fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Programs) {
     let fixture = Fixture::start(&["--part-kib", "64"]);
     for node in [fixture.leader(), fixture.followers()[0]] {
         let mut app = fixture.app_by(&released.extension, node);
@@ -356,7 +356,7 @@ fn an_app_with_the_released_extension_writes_on_todays_node(released: &Programs)
     fixture.check();
 }
 
-fn snapshots_go_both_ways_between_a_released_node_and_todays(released: &Programs) {
+fn released_and_current_nodes_exchange_snapshots(released: &Programs) {
     let flags = "--commit-timeout-ms 60000 --log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
     let mut fixture = start_released(released, &[flags]);
     // First node 3 comes back with today's build, to a released leader. Then it leads, and node 2 comes back as it was.
@@ -436,7 +436,7 @@ fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit() {
 
 /// Its first commits as the leader made the released nodes take its copy for the right one.
 #[test]
-fn a_stale_replica_that_is_upgraded_and_written_at_once_rolls_nobody_back() {
+fn a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_others() {
     let Some((mut fixture, checksum)) = with_stale_replica() else { return };
     upgrade(&mut fixture, STALE);
     integrity::lead_and_write(&fixture, STALE);

@@ -20,7 +20,7 @@ const STATE: &str =
     "SELECT count(*), sum(id), sum(length(a)), sum(length(b)), min(a), max(substr(b, 1, 20)) FROM t";
 
 #[test]
-fn every_sqlite_writes_what_it_writes_to_a_plain_file() {
+fn every_sqlite_writes_the_same_content_as_to_a_plain_file() {
     let sqlites = Sqlite::all();
     let transactions = if is_long("QUIRE_VERSIONS") { 400 } else { 25 };
     let mut rng = Rng::new(rng::seed());
@@ -56,7 +56,7 @@ fn every_sqlite_writes_what_it_writes_to_a_plain_file() {
 /// Connections that get into each other's way: they begin by reading, by writing or by saying so, have an old snapshot when they
 /// come to write, and read each other's databases. One statement runs at a time.
 #[test]
-fn connections_get_as_far_as_on_a_plain_file() {
+fn lock_conflicts_are_the_same_as_on_a_plain_file() {
     let sqlites = Sqlite::all();
     let steps = if is_long("QUIRE_VERSIONS") { 3000 } else { 200 };
     let mut rng = Rng::new(rng::seed());

@@ -231,7 +231,7 @@ impl Writer {
 }
 
 #[test]
-fn all_that_sqlite_does_to_pages_ends_in_identical_files() {
+fn every_workload_produces_identical_replicas() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -276,7 +276,7 @@ fn blobs_in_place(test: &TestCluster, leader: u64) {
 
 /// Many small commits, while logs are checkpointed beside them.
 #[test]
-fn logs_are_checkpointed_under_many_small_commits() {
+fn wals_are_checkpointed_under_many_small_commits() {
     if !Program::Cli.is_here() {
         return;
     }

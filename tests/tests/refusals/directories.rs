@@ -197,7 +197,7 @@ fn a_socket_group_gets_the_databases_and_nothing_else() {
 type Damage = fn(&mut Vec<u8>);
 
 #[test]
-fn damaged_files_are_named_with_the_place() {
+fn corrupt_files_are_reported_with_path_and_offset() {
     if !Program::Cli.is_here() {
         return;
     }

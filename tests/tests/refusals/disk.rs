@@ -42,7 +42,7 @@ impl Drop for Small {
 }
 
 #[test]
-fn a_full_disk_moves_the_lead_and_serves_reads() {
+fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     if !Program::Cli.is_here() {
         return;
     }

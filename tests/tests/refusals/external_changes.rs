@@ -292,7 +292,7 @@ fn is_replaced(path: &Path, old: &File) -> bool {
 
 /// A replaced database file had a second connection of the node truncate the wal-index under the node's own mapping.
 #[test]
-fn a_replaced_database_file_does_not_end_the_node() {
+fn a_replaced_database_file_does_not_crash_the_node() {
     let test = TestCluster::start(1, &[]);
     let address = test.cluster.nodes[0].http.clone();
     execute(&address, "main", "CREATE TABLE t(a, b)");
@@ -325,7 +325,7 @@ fn a_replaced_database_file_does_not_end_the_node() {
 
 /// `: > t.db`, `rm t.db` and `rm t.db-wal` were never found. On the leader, no HTTP write went through any node after that.
 #[test]
-fn an_emptied_database_of_the_leader_is_written_by_all_nodes_again() {
+fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     let test = TestCluster::start(3, &[]);
     create(&test, ["app".to_owned()].into_iter());
     let [leader, _] = roles(&test);
@@ -347,7 +347,7 @@ fn an_emptied_database_of_the_leader_is_written_by_all_nodes_again() {
 
 /// A stopped node whose database file was removed did not start at all.
 #[test]
-fn one_bad_database_keeps_no_node_from_starting() {
+fn a_corrupt_database_does_not_prevent_startup() {
     let mut test = TestCluster::start(3, &[]);
     create(&test, ["bad", "worse", "worst", "good"].map(str::to_owned).into_iter());
     let [_, node] = roles(&test);
@@ -380,7 +380,7 @@ fn one_bad_database_keeps_no_node_from_starting() {
 /// What a stock writer that was killed left beside a database kept that copy from being opened for ever, though it was said to
 /// be repaired.
 #[test]
-fn a_journal_that_was_left_does_not_keep_a_database_closed() {
+fn a_hot_journal_does_not_keep_a_database_closed() {
     if !Program::Python.is_here() {
         return;
     }
@@ -410,7 +410,7 @@ fn a_journal_that_was_left_does_not_keep_a_database_closed() {
 
 /// A change whose time was put back was served as data until somebody asked for a scrub.
 #[test]
-fn a_change_with_an_old_date_is_found_at_the_start() {
+fn a_change_with_a_preserved_mtime_is_detected_at_startup() {
     let mut test = TestCluster::start(3, &[]);
     create(&test, ["app".to_owned()].into_iter());
     let [_, node] = roles(&test);
@@ -451,7 +451,7 @@ fn a_change_with_an_old_date_is_found_at_the_start() {
 
 /// Where there is no other node, somebody puts the file back, or restarts the node for what the log has.
 #[test]
-fn a_lone_node_says_what_is_missing_and_takes_it_back() {
+fn a_lone_node_reports_missing_files_and_recovers_them() {
     let mut test = TestCluster::start(1, &[]);
     create(&test, ["moved", "emptied"].map(str::to_owned).into_iter());
     let says = |test: &TestCluster, name: &str, text: &str| {
@@ -479,7 +479,7 @@ fn a_lone_node_says_what_is_missing_and_takes_it_back() {
 
 /// The new files are the only copy there is, once the node that had the removed ones open has died.
 #[test]
-fn a_node_that_dies_before_new_files_are_in_their_place_has_them_at_its_next_start() {
+fn an_interrupted_file_rebuild_completes_at_the_next_start() {
     for point in ["renewal.written", "renewal.begun"] {
         let mut test = TestCluster::prepare(1, &[]);
         test.start_with(1, Some(point));
@@ -513,7 +513,7 @@ pub(crate) fn quire(test: &TestCluster, args: &[&str]) -> (bool, String) {
 
 /// With damage on all nodes a backup is the remedy, and was refused because of the damage.
 #[test]
-fn a_backup_replaces_what_is_damaged_on_all_nodes() {
+fn a_backup_restores_a_database_that_is_corrupt_on_all_nodes() {
     for nodes in [1, 3] {
         let test = TestCluster::start(nodes, &[]);
         create(&test, ["app".to_owned()].into_iter());

@@ -47,7 +47,7 @@ fn heals(test: &TestCluster, node: u64, name: &str, why: &str, times: usize) {
 }
 
 #[test]
-fn whoever_writes_past_the_gate_is_found_out() {
+fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     if !Program::Cli.is_here() {
         return;
     }

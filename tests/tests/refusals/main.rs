@@ -46,7 +46,7 @@ fn write_again(host: &mut Host, sql: &str) {
 }
 
 #[test]
-fn a_node_that_is_dead_or_stopped_hangs_nobody() {
+fn a_dead_or_stopped_node_does_not_hang_apps() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -110,7 +110,7 @@ fn a_node_that_is_dead_or_stopped_hangs_nobody() {
 }
 
 #[test]
-fn what_would_end_replication_is_refused() {
+fn operations_that_would_break_replication_are_refused() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -197,7 +197,7 @@ impl Drop for Stray {
 
 /// An id that a member has: the newcomer ends, and says whose it is. The same member that comes twice is welcome.
 #[test]
-fn an_id_that_is_taken_is_refused() {
+fn a_duplicate_node_id_is_refused() {
     let mut test = TestCluster::start(2, &["--log-segment-mib", "1"]);
     let key = test.dir.path().join("cluster.key");
     let taken = test.node(2).raft.clone();

@@ -19,7 +19,7 @@ fn output_of(args: &[&str]) -> String {
 }
 
 #[test]
-fn commands_say_what_to_do() {
+fn command_errors_suggest_a_fix() {
     let test = TestCluster::start(1, &[]);
     let address = test.cluster.nodes[0].http.as_str();
     let dir = test.dir.path();
@@ -110,7 +110,7 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
 
 /// Python shows nothing of SQLite's error log. Nine of thirteen wrong opens said "unable to open database file" alone.
 #[test]
-fn an_app_whose_driver_hides_the_log_learns_why() {
+fn quire_error_explains_failures_when_the_driver_hides_the_log() {
     if !Program::Python.is_here() {
         return;
     }

@@ -116,7 +116,7 @@ fn a_stock_select_after_a_crash_changes_nothing() {
 
 /// What a stock program committed between two starts was refused, undone, or discarded without a word.
 #[test]
-fn what_is_committed_while_no_node_runs_is_part_of_the_database() {
+fn offline_commits_are_adopted() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -157,7 +157,7 @@ fn commits_that_a_killed_program_leaves_in_the_wal_are_kept() {
 
 /// A backup that was copied over the database file while no node ran.
 #[test]
-fn a_backup_that_is_copied_over_the_file_is_the_database() {
+fn a_backup_that_is_copied_over_the_file_is_adopted() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -175,7 +175,7 @@ fn a_backup_that_is_copied_over_the_file_is_the_database() {
 
 /// Its pages may have another size, so that it can't be the database; the only copy of it must not get lost either.
 #[test]
-fn another_database_in_the_place_of_the_file_is_kept() {
+fn a_different_database_that_replaces_the_file_is_kept_aside() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -202,7 +202,7 @@ fn another_database_in_the_place_of_the_file_is_kept() {
 
 /// Starts, stops, crashes, and whatever owners do in between, in any order: no commit is lost or comes back.
 #[test]
-fn nothing_that_owners_do_between_starts_loses_a_commit() {
+fn random_offline_operations_lose_no_commit() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -312,7 +312,7 @@ fn nothing_that_owners_do_between_starts_loses_a_commit() {
 
 /// Both can't be had: the cluster's state goes on, and the other one is kept and named.
 #[test]
-fn what_is_written_to_a_file_while_other_nodes_go_on_is_kept_beside() {
+fn an_offline_change_that_conflicts_with_the_cluster_is_kept_aside() {
     if !Program::Cli.is_here() {
         return;
     }

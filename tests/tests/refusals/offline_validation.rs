@@ -338,7 +338,7 @@ fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
 
 /// The node took the reader for a process that had outlived it, and the shortened WAL for complete.
 #[test]
-fn a_stock_reader_after_a_power_cut_does_not_vouch_for_the_wal() {
+fn a_stock_reader_after_a_power_cut_does_not_validate_the_wal() {
     let (mut test, node) = bank(3);
     restart_without_scrub(&mut test, node);
     let path = test.node(node).database("app");
@@ -424,7 +424,7 @@ fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
 
 /// The file was compared with the node's last checkpoint, as the records of later commits were lost.
 #[test]
-fn a_stock_checkpoint_after_a_power_cut_is_no_change() {
+fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -496,7 +496,7 @@ fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
 
 /// The file was compared with the hashes of the node's last checkpoint, which fenced the only copy.
 #[test]
-fn a_stock_checkpoint_beside_an_app_is_no_change() {
+fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -514,7 +514,7 @@ fn a_stock_checkpoint_beside_an_app_is_no_change() {
 
 /// The commit of a stock program ended at the frame that was on record for another one, and passed for it.
 #[test]
-fn a_foreign_commit_does_not_pass_for_an_unpublished_one() {
+fn a_foreign_commit_is_not_mistaken_for_an_unpublished_one() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -26,7 +26,7 @@ fn read_only(path: &Path, sql: &str) -> Result<String, String> {
 }
 
 #[test]
-fn an_app_reads_where_it_may_not_write() {
+fn an_app_reads_from_a_read_only_directory() {
     if !Program::Cli.is_here() {
         return;
     }

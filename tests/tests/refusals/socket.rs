@@ -304,7 +304,7 @@ fn piece(piece: Piece, page: u32) -> Vec<u8> {
 }
 
 #[test]
-fn parts_that_make_no_transaction_are_refused() {
+fn invalid_part_sequences_are_refused() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -49,7 +49,7 @@ fn shell(address: &str, at: &str, input: &str) -> (String, String) {
 }
 
 #[test]
-fn past_states_are_saved_and_put_back() {
+fn historical_states_are_backed_up_and_restored() {
     let dir = tempfile::tempdir().unwrap();
     let url = format!("file://{}/archive", dir.path().display());
     let test = TestCluster::start(3, &["--archive", &url]);

@@ -66,7 +66,7 @@ fn without_an_archive_a_filter_fails_at_a_large_rename() {
 }
 
 #[test]
-fn a_table_that_does_not_exist_is_named() {
+fn a_missing_table_is_reported() {
     let (_dir, shop) = archived("");
     let from = shop.write("INSERT INTO item VALUES (1, 'tea')").to_string();
     let receiver = Receiver::start(|_| Some(200));
@@ -128,7 +128,7 @@ fn a_webhook_keeps_its_position_when_its_url_changes() {
 }
 
 #[test]
-fn a_webhook_divides_its_requests_after_413() {
+fn a_webhook_splits_its_requests_after_413() {
     let shop = Shop::start(1, &[]);
     // 99 events, then half as many each time, until a single one is rejected.
     let receiver = Receiver::start(|request| Some(if request < 8 { 413 } else { 200 }));

@@ -56,7 +56,7 @@ impl Site {
 }
 
 #[test]
-fn a_cache_drops_what_changed() {
+fn a_cache_invalidates_changed_rows() {
     let site = Site::start(
         11,
         "cache.py",
@@ -105,7 +105,7 @@ fn a_page_updates_itself() {
 }
 
 #[test]
-fn a_search_index_keeps_in_step() {
+fn a_search_index_stays_in_sync() {
     let shop = Shop::start(1, &[]);
     shop.write("CREATE TABLE article(id INTEGER PRIMARY KEY, title TEXT, body TEXT)");
     shop.write("INSERT INTO article VALUES (1, 'Tea', 'leaves and water'), (2, 'Milk', 'from cows')");

@@ -8,7 +8,7 @@ use quire_tests::http::{Answer, get, ok, post};
 use serde_json::{Value, json};
 
 #[test]
-fn a_request_that_fails_says_so_wherever_clients_look() {
+fn a_failed_request_has_its_error_at_top_level_and_in_results() {
     let flags = "--max-transaction-mib 1 --foreign-keys";
     let test = TestCluster::start(3, &[flags]);
     let id = test.leader();
@@ -29,7 +29,7 @@ fn a_request_that_fails_says_so_wherever_clients_look() {
 }
 
 #[test]
-fn requests_without_a_quorum_say_so() {
+fn requests_without_a_quorum_report_it() {
     let test = TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms 1000"]);
     let create = r#"["CREATE TABLE IF NOT EXISTS t(x)"]"#;
     // On a busy machine, a commit may exceed that timeout.

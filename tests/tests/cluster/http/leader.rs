@@ -22,7 +22,7 @@ fn failover_cluster() -> Option<Fixture> {
 }
 
 #[test]
-fn the_leader_is_killed() {
+fn outcomes_are_definite_when_the_leader_is_killed() {
     let Some(mut fixture) = failover_cluster() else { return };
     let leader = fixture.leader();
     write_through(&mut fixture, "killed", |cluster| cluster.kill(leader).unwrap());
@@ -30,7 +30,7 @@ fn the_leader_is_killed() {
 }
 
 #[test]
-fn the_leader_dies_at_each_step_of_a_commit() {
+fn outcomes_are_definite_when_the_leader_crashes_at_each_commit_step() {
     let Some(mut fixture) = failover_cluster() else { return };
     // Before the question is put; before the proposal, consent given; when it is committed and nobody knows it.
     for (table, fault) in
@@ -49,7 +49,7 @@ fn the_leader_dies_at_each_step_of_a_commit() {
 }
 
 #[test]
-fn the_leader_is_paused_and_resumed() {
+fn outcomes_are_definite_when_the_leader_is_paused() {
     let Some(mut fixture) = failover_cluster() else { return };
     let leader = fixture.leader();
     write_through(&mut fixture, "stopped", |cluster| {
@@ -61,7 +61,7 @@ fn the_leader_is_paused_and_resumed() {
 }
 
 #[test]
-fn the_leader_hands_over() {
+fn outcomes_are_definite_during_a_leadership_transfer() {
     if !have_app() {
         return;
     }

@@ -42,7 +42,7 @@ fn read(address: &str, sql: &str) -> (u64, String) {
 
 /// Each reader took four times the value's size.
 #[test]
-fn readers_of_long_values_share_the_memory() {
+fn readers_of_long_values_use_bounded_memory() {
     let mut test = TestCluster::start(1, &[]);
     let at = test.cluster.nodes[0].http.clone();
     ok(&at, "/db/execute", r#"["CREATE TABLE t(x)"]"#);

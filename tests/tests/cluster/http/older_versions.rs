@@ -22,7 +22,7 @@ fn start_as_earlier(mut test: TestCluster) -> TestCluster {
 }
 
 #[test]
-fn an_earlier_leader_runs_forwarded_requests_once() {
+fn an_older_leader_runs_forwarded_requests_once() {
     let test = start_as_earlier(TestCluster::prepare(3, &[]));
     // The warning is the subject here: nothing else tells the operator that the join was not checked.
     for node in &test.cluster.nodes[1..] {
@@ -66,7 +66,7 @@ fn an_earlier_leader_runs_forwarded_requests_once() {
 
 /// Nobody can tell the request's outcome, and nobody repeats it.
 #[test]
-fn an_earlier_leader_dies_with_a_forwarded_request() {
+fn a_forwarded_request_is_not_retried_after_an_older_leader_crashes() {
     let mut test = start_as_earlier(TestCluster::prepare(3, &[QUICK_ELECTIONS]));
     ok(&test.node(1).http, "/db/execute", r#"["CREATE TABLE t(id INTEGER PRIMARY KEY, name TEXT UNIQUE)"]"#);
     let leader = test.leader();

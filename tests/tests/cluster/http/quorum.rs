@@ -63,7 +63,7 @@ fn ready_cluster() -> TestCluster {
 }
 
 #[test]
-fn a_leader_whose_followers_are_paused() {
+fn a_leader_with_paused_followers_is_not_ready() {
     let test = &ready_cluster();
     let (leader, others) = test.roles();
     signal(test, &others, SIGSTOP);
@@ -94,7 +94,7 @@ fn a_leader_whose_followers_are_paused() {
 }
 
 #[test]
-fn a_follower_whose_peers_are_paused() {
+fn a_follower_with_paused_peers_is_not_ready() {
     let test = &ready_cluster();
     let (leader, others) = test.roles();
     signal(test, &[leader, others[0]], SIGSTOP);
@@ -118,7 +118,7 @@ fn partitionable_cluster() -> Option<Fixture> {
 }
 
 #[test]
-fn a_leader_that_is_cut_off() {
+fn a_partitioned_leader_is_not_ready() {
     let Some(fixture) = partitionable_cluster() else { return };
     let test = &fixture.test;
     let leader = fixture.leader();
@@ -136,7 +136,7 @@ fn a_leader_that_is_cut_off() {
 }
 
 #[test]
-fn a_follower_that_is_cut_off() {
+fn a_partitioned_follower_is_not_ready() {
     let Some(fixture) = partitionable_cluster() else { return };
     let test = &fixture.test;
     let follower = fixture.followers()[0];
@@ -149,7 +149,7 @@ fn a_follower_that_is_cut_off() {
 
 /// When the majority is gone, the last that led isn't called the leader, and nobody waits for it.
 #[test]
-fn without_a_majority_nobody_leads() {
+fn without_a_quorum_no_leader_is_reported_and_requests_fail_fast() {
     let test = &TestCluster::start(3, &[QUICK_ELECTIONS]);
     let leader = test.leader();
     let last = test.cluster.nodes.iter().find(|node| node.id != leader).unwrap();

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 /// A read replica: who lists it, and what it answers when nobody leads any more.
 #[test]
-fn a_read_replica() {
+fn a_read_replica_forwards_writes_and_serves_local_reads_without_a_leader() {
     let mut test = TestCluster::start(1, &[]);
     let id = test.cluster.add().unwrap();
     test.node_mut(id).flags.push("--non-voter".into());

@@ -18,7 +18,7 @@ fn response(client: &Client, path: &str) -> anyhow::Result<String> {
 }
 
 #[test]
-fn users_and_https() {
+fn users_and_certificates_are_enforced_and_reloaded() {
     let mut test = TestCluster::prepare(1, &[]);
     let path = |name: &str| test.dir.path().join(name);
     let (cert, key, auth) = (path("cert.pem"), path("key.pem"), path("auth.json"));

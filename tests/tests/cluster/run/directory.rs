@@ -209,7 +209,7 @@ fn a_copy_of_a_link_is_refused_and_a_backup_is_replicated() {
 }
 
 #[test]
-fn what_would_not_be_replicated_is_refused() {
+fn unreplicable_databases_are_refused() {
     let machine = Machine::new();
     let place = machine.place("app");
     let run = |arguments: &[&str]| machine.quire(&place, &[&["run"], arguments].concat()).output().unwrap();

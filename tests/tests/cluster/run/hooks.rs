@@ -7,7 +7,7 @@ use std::process::Command;
 
 /// Workers of PHP-FPM may reach neither the hook's files nor its environment. PHP has done all before it runs a page.
 #[test]
-fn pages_of_php_need_nothing_of_the_hook() {
+fn php_pages_need_no_access_to_the_hook() {
     if let Err(why) = need("php", "--rc=PDO") {
         return skip(&why);
     }
@@ -26,7 +26,7 @@ fn pages_of_php_need_nothing_of_the_hook() {
 
 /// The hooks are in every program of their language, also in those of old versions and those that have no use for them.
 #[test]
-fn a_hook_that_fails_does_not_reach_the_program() {
+fn a_failing_hook_does_not_affect_the_program() {
     let hooks = quire_tests::package_file("../node/hooks").canonicalize().unwrap();
     let hook = |name: &str| hooks.join(name).display().to_string();
     let text = std::fs::read_to_string(hook("node/quire.cjs")).unwrap();
@@ -85,7 +85,7 @@ fn a_hook_that_fails_does_not_reach_the_program() {
 
 /// The package sqlite3 answers by callbacks. The app opens its database at once, and must find the extension loaded.
 #[test]
-fn a_sqlite_in_the_background_has_the_extension_when_the_app_goes_on() {
+fn an_asynchronous_driver_loads_the_extension_before_the_app_continues() {
     if let Err(why) = need("node", "--version") {
         return skip(&why);
     }
@@ -110,7 +110,7 @@ fn a_sqlite_in_the_background_has_the_extension_when_the_app_goes_on() {
 
 /// After a leader was lost, apps said "disk I/O error", and nobody saw why.
 #[test]
-fn an_app_says_on_its_standard_error_why_sqlite_has_failed() {
+fn the_cause_of_a_sqlite_error_is_logged_to_stderr() {
     if !Program::Python.is_here() {
         return;
     }

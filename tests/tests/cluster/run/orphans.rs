@@ -16,7 +16,7 @@ fn runs(pid: &Path) -> bool {
 
 /// `pm2 start` and `gunicorn --daemon` end as soon as the server runs. It lost its node then, and its writes failed.
 #[test]
-fn the_node_stays_for_a_server_in_the_background() {
+fn the_node_keeps_running_for_a_daemonized_server() {
     if !Program::Python.is_here() {
         return;
     }
@@ -45,7 +45,7 @@ fn the_node_stays_for_a_server_in_the_background() {
 
 /// A script that is sent a signal ends at once, and what it runs doesn't get it.
 #[test]
-fn nothing_is_left_of_an_app_that_was_to_end_or_has_failed() {
+fn orphans_of_a_stopped_or_failed_app_are_terminated() {
     let machine = Machine::new();
     let pid = machine.place("app").join("pid");
     let script = "echo up; sh -c 'echo $$ >pid; exec sleep 600'; true";
@@ -69,7 +69,7 @@ fn nothing_is_left_of_an_app_that_was_to_end_or_has_failed() {
 
 /// As of an app that a PM2 has started which ran before.
 #[test]
-fn a_process_that_loses_its_node_is_named() {
+fn a_process_that_loses_its_node_is_reported() {
     if !Program::Python.is_here() {
         return;
     }

@@ -114,7 +114,7 @@ fn a_replaced_database_is_reported_and_usable() {
 
 /// "Stop the app on all machines", and with it the nodes. The first one waited for 40 s, and said "Error code 5130".
 #[test]
-fn a_database_becomes_a_file_on_each_of_two_machines() {
+fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
     if !Program::Cli.is_here() {
         return;
     }

@@ -455,7 +455,7 @@ print(os.path.getsize(os.path.realpath('app.db') + '-wal') >> 23)
 /// The WAL has to become shorter between the transactions. The program was told "database is locked" then, and with a single connection
 /// it waited, but the WAL grew all the same.
 #[test]
-fn a_program_without_a_busy_timeout_waits_until_the_wal_is_shorter() {
+fn a_program_without_a_busy_timeout_waits_for_a_checkpoint() {
     if need("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
@@ -505,7 +505,7 @@ assert connect().execute('SELECT count(*) FROM t').fetchone()[0] == told.value >
 
 /// A file that `quire run` can't open must not be opened past it: what the program writes there would be on this machine alone.
 #[test]
-fn no_write_passes_the_node_when_quire_run_has_too_many_files() {
+fn no_write_bypasses_the_node_when_descriptors_run_out() {
     if need("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
@@ -523,7 +523,7 @@ fn no_write_passes_the_node_when_quire_run_has_too_many_files() {
 
 /// A shell that another program started, as the entry points of containers do, and a program that is started by it.
 #[test]
-fn what_a_script_starts_writes_too_also_for_an_unprivileged_user() {
+fn children_of_a_script_write_as_an_unprivileged_user() {
     if !Program::Cli.is_here() || !Program::Python.is_here() {
         return;
     }
@@ -554,7 +554,7 @@ fn what_a_script_starts_writes_too_also_for_an_unprivileged_user() {
 
 /// Apps restore a backup by renaming a file to their database's path. What they then wrote was on one machine only.
 #[test]
-fn an_ordinary_file_in_the_place_of_the_database_is_not_opened() {
+fn an_ordinary_file_that_replaces_the_link_is_not_opened() {
     if !Program::Cli.is_here() {
         return;
     }
@@ -637,7 +637,7 @@ fn no_way_of_copying_a_file_changes_the_database() {
 
 /// Some apps begin with a copy of a template, or copy a backup over their database.
 #[test]
-fn a_file_that_is_copied_over_the_database_is_refused_with_the_way_out() {
+fn copying_over_the_database_is_refused_with_a_hint() {
     if !Program::Cli.is_here() {
         return;
     }

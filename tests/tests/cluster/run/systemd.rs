@@ -25,7 +25,7 @@ print(os.read(reader, 1))
 
 /// The main process of a service says that it is ready, and nobody else.
 #[test]
-fn the_service_manager_hears_that_the_app_is_ready() {
+fn readiness_notifications_are_forwarded_to_systemd() {
     if let Err(why) = needs("/usr/bin/python3", &["-c", "import socket; socket.send_fds"]) {
         return skip(&why);
     }
@@ -77,7 +77,7 @@ fn an_app_gets_the_sockets_that_systemd_listens_on() {
 
 /// systemd sends SIGTERM to all processes of a service at once. The node ended before the app, whose last writes failed.
 #[test]
-fn the_node_outlives_the_app_whoever_is_told_to_end() {
+fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
     if !Program::Python.is_here() {
         return;
     }
@@ -100,7 +100,7 @@ fn the_node_outlives_the_app_whoever_is_told_to_end() {
 
 /// "run.lock: Permission denied", said `quire run`, or it ended the app while the node of another user was being restarted.
 #[test]
-fn the_node_of_another_user_is_for_that_user_to_start() {
+fn missing_permission_for_another_users_node_is_reported() {
     if !nix::unistd::geteuid().is_root() || !Program::Cli.is_here() {
         return;
     }

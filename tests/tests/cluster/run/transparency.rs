@@ -115,7 +115,7 @@ print('written')
 /// The kernel restarted a call whose answer it had dropped, and the supervisor took it for a new one. Python's
 /// handler lacks `SA_RESTART`, so this also shows that the flag adds it.
 #[test]
-fn restarted_calls_have_no_second_effect() {
+fn restarted_syscalls_take_effect_once() {
     let machine = Machine::new();
     let script = "
 signal.signal(signal.SIGALRM, lambda *_: None)
@@ -159,7 +159,7 @@ print(len(os.listdir('/proc/self/fd')) - before)
 
 /// On the numbers that databases get, `fsync` succeeded without being run, and `writev` and `dup` failed.
 #[test]
-fn own_files_on_reserved_numbers_work_as_usual() {
+fn ordinary_files_work_on_reserved_descriptors() {
     let script = "
 hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

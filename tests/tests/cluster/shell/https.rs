@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn a_shell_over_https() {
+fn the_shell_verifies_certificates_and_fails_over_with_https() {
     let mut test = TestCluster::prepare(3, &[]);
     let path = |name: &str| test.dir.path().join(name).to_str().unwrap().to_owned();
     let (cert, key, other, auth) = (path("cert.pem"), path("key.pem"), path("other.pem"), path("auth.json"));

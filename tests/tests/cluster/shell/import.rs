@@ -4,7 +4,7 @@ use super::{addresses, prints, shell};
 use quire_tests::cluster::TestCluster;
 
 #[test]
-fn text_files_become_rows() {
+fn text_files_are_imported_atomically() {
     let test = TestCluster::start(2, &[]);
     let (_, address) = addresses(&test);
     let path = test.dir.path().join("rows.csv").to_str().unwrap().to_owned();
