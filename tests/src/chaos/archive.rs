@@ -1,12 +1,12 @@
 //! The archive under chaos: its store fails at times ([`super::store`]), and one client counts. At the end, past states are restored by their
 //! entries and by times. `quire restore` proves each by its checksum, and the client's count must be in it.
 
+use super::http_client;
 use super::idle::{IDLE, SELECT_COMMITS};
 use super::nodes::Nodes;
 use super::run::Shared;
 use super::store::Store;
-use super::web;
-use super::work::{BANK, MAIN};
+use super::workload::{BANK, MAIN};
 use crate::hosts::rows;
 use crate::wait;
 use anyhow::{Context as _, ensure};
@@ -46,7 +46,7 @@ pub fn count(shared: &Shared) -> Vec<Count> {
         let Some(place) = shared.place(rng.index(shared.slots())) else { continue };
         let path = format!("/db/request?db={COUNTED}&transaction&raft_index&timeout=8s");
         let sent = now();
-        let answer = web::post(&place, &path, INSERT).ok().filter(|answer| answer.status == 200);
+        let answer = http_client::post(&place, &path, INSERT).ok().filter(|answer| answer.status == 200);
         let answer: Value =
             answer.and_then(|answer| serde_json::from_str(&answer.body).ok()).unwrap_or_default();
         let found = answer["results"][1]["values"][0][0].as_u64().zip(answer["raft_index"].as_u64());

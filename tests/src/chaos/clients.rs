@@ -5,9 +5,9 @@
 //! machine. An operation that takes longer counts as hung.
 
 use super::history::{Outcome, Record, Rows};
+use super::http_client;
 use super::run::Shared;
-use super::web;
-use super::work::{Chooser, Level, Request};
+use super::workload::{Chooser, Level, Request};
 use crate::{hosts, programs};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -113,7 +113,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         let request = op.request();
         let invoked = shared.history.now();
         let outcome = match via {
-            Via::Http => web::run(&place, &request, several),
+            Via::Http => http_client::run(&place, &request, several),
             Via::Vfs { process, .. } => {
                 vfs(shared, &mut app, process, client, &ask(&place, &request, deferred, hold))
             }

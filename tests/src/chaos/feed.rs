@@ -3,7 +3,7 @@
 use super::idle::IDLE;
 use super::nodes::Nodes;
 use super::run::Shared;
-use super::work::MAIN;
+use super::workload::MAIN;
 use crate::feed::Replica;
 use crate::retry;
 use anyhow::Context as _;

@@ -3,7 +3,7 @@
 use super::idle::{self, IDLE};
 use super::nodes::Nodes;
 use super::run::Shared;
-use super::work::{self, FILLERS};
+use super::workload::{self, FILLERS};
 use crate::breakpoint::is_stopped;
 use crate::cluster::NodeState as _;
 use crate::hosts::stock;
@@ -62,7 +62,7 @@ fn flip_bytes(path: &Path, pick: u64) -> anyhow::Result<()> {
     let modified = file.metadata()?.modified()?;
     let mut bytes = Vec::new();
     (&file).read_to_end(&mut bytes)?;
-    let text = work::filler();
+    let text = workload::filler();
     // An overflow page of the filler: a page number, then text to its end.
     let is_filler =
         |page: &[u8]| (0..8).any(|shift| page[4 + shift..].starts_with(&text.as_bytes()[..PAGE / 2]));

@@ -1,7 +1,7 @@
 //! The history of a run: one record for each operation, with the times between which it took effect
 //! if it did, and a verdict that is definite or unknown.
 
-use super::work::Op;
+use super::workload::Op;
 use serde_json::Value;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -6,10 +6,10 @@
 
 use super::clients::{self, App, HANG_TIMEOUT, Place, Process};
 use super::history::{Outcome, Rows};
+use super::http_client;
 use super::nodes::Nodes;
 use super::run::Shared;
-use super::web;
-use super::work::{self, FILLERS, Level, MAIN, Request};
+use super::workload::{self, FILLERS, Level, MAIN, Request};
 use crate::{breakpoint, poll};
 use anyhow::{Context as _, bail, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -32,7 +32,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Its tables, statement by statement.
 pub fn schema() -> Vec<Value> {
-    let mut statements = work::filler_schema();
+    let mut statements = workload::filler_schema();
     statements.push(json!(["CREATE TABLE commits(id INTEGER PRIMARY KEY)"]));
     statements.push(json!(["CREATE TABLE payload(id INTEGER PRIMARY KEY, body BLOB)"]));
     statements
@@ -105,7 +105,7 @@ pub fn watch(shared: &Shared) -> u64 {
         sleep(Duration::from_millis(rng.below(200)));
         let Some(place) = shared.place(rng.index(shared.slots())) else { continue };
         let expected = shared.idle.committed();
-        let checked = match web::run(&place, &request, false) {
+        let checked = match http_client::run(&place, &request, false) {
             Outcome::Done(results) => shared.idle.check(&expected, &numbers(&results)),
             outcome if outcome.shows_damage() => Err(anyhow::anyhow!("{outcome:?}")),
             _ => continue,
@@ -125,7 +125,7 @@ pub fn commit(shared: &Shared, nodes: &Nodes) -> anyhow::Result<u64> {
     let committed = poll(COMMIT_TIMEOUT, || {
         let id = up.next().context("no node is up")?;
         let (number, request) = shared.idle.transaction(1);
-        let outcome = web::run(&nodes.place(id)?, &request, false);
+        let outcome = http_client::run(&nodes.place(id)?, &request, false);
         shared.idle.record(number, &outcome);
         Ok(matches!(outcome, Outcome::Done(_)).then_some(number))
     });
@@ -135,7 +135,7 @@ pub fn commit(shared: &Shared, nodes: &Nodes) -> anyhow::Result<u64> {
 /// Whether a node's own copy has a transaction.
 pub fn has_commit(place: &Place, number: u64) -> bool {
     let request = Request { reads: Some(Level::Local), ..fresh_read(IDLE, json!([SELECT_COMMITS])) };
-    matches!(web::run(place, &request, false), Outcome::Done(results) if numbers(&results).contains(&number))
+    matches!(http_client::run(place, &request, false), Outcome::Done(results) if numbers(&results).contains(&number))
 }
 
 /// An app that ends with its owner, so that it holds no files between two faults.
@@ -248,7 +248,7 @@ pub fn check(shared: &Shared, nodes: &mut Nodes) -> anyhow::Result<()> {
     for id in nodes.cluster.ids() {
         let (place, expected) = (nodes.place(id)?, shared.idle.committed());
         let what = format!("a read of {IDLE} on node {id}");
-        let over_http = first_answer(nodes, &what, || Ok(web::run(&place, &request, false)))?;
+        let over_http = first_answer(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
         let by_app = first_answer(nodes, &what, || app.send(&place, &request).and_then(|()| app.outcome()))?;
         for found in [over_http, by_app] {
             shared.idle.check(&expected, &found).with_context(|| format!("node {id}"))?;
@@ -269,10 +269,10 @@ pub fn check(shared: &Shared, nodes: &mut Nodes) -> anyhow::Result<()> {
 pub fn check_filler(nodes: &mut Nodes) -> anyhow::Result<()> {
     for id in nodes.cluster.ids() {
         for database in [IDLE, MAIN] {
-            let count = json!(["SELECT count(*) FROM filler WHERE body = ?", work::filler()]);
+            let count = json!(["SELECT count(*) FROM filler WHERE body = ?", workload::filler()]);
             let (place, request) = (nodes.place(id)?, fresh_read(database, count));
             let what = format!("a read of the filler of {database} on node {id}");
-            let intact = first_answer(nodes, &what, || Ok(web::run(&place, &request, false)))?;
+            let intact = first_answer(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
             ensure!(intact.first() == Some(&FILLERS), "{what}: {intact:?} of {FILLERS} rows are intact");
         }
     }

@@ -1,8 +1,8 @@
 //! Chaos: real nodes and real apps, faults of every kind at the same time, and the proof that what was promised holds.
 //!
-//! One seed gives the schedule of faults ([`plan`]) and what each client does ([`work`]). The nodes ([`nodes`]) live in
+//! One seed gives the schedule of faults ([`plan`]) and what each client does ([`workload`]). The nodes ([`nodes`]) live in
 //! a network of our own ([`net`], [`links`]), on disks and by clocks that obey a preloaded library ([`disk`]). The
-//! clients ([`clients`], [`web`]) use the VFS and HTTP together and record what they did ([`history`]); the nemesis
+//! clients ([`clients`], [`http_client`]) use the VFS and HTTP together and record what they did ([`history`]); the nemesis
 //! ([`nemesis`]) injects the faults; [`run`] ends with all healed, and has the history checked ([`check`]).
 //!
 //! The nemesis also corrupts a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
@@ -20,6 +20,7 @@ pub mod disk;
 pub mod feed;
 pub mod files;
 pub mod history;
+pub mod http_client;
 pub mod idle;
 pub mod links;
 pub mod nemesis;
@@ -31,6 +32,5 @@ pub mod single;
 pub mod store;
 pub mod tally;
 pub mod tun;
-pub mod web;
 pub mod wipes;
-pub mod work;
+pub mod workload;

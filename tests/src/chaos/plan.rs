@@ -2,7 +2,7 @@
 //! nothing else; the cluster decides who leads at that time.
 
 use super::idle::IDLE;
-use super::work::MAIN;
+use super::workload::MAIN;
 use quire_raft::rng::Rng;
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use super::nodes::Nodes;
 use super::plan::{Fault, Step, plan};
 use super::store::Store;
 use super::tally::Tally;
-use super::work::{BANK, DATABASES, MAIN, schema};
+use super::workload::{BANK, DATABASES, MAIN, schema};
 use crate::cluster::create;
 use crate::feed::Replica;
 use crate::hosts::rows;

@@ -6,8 +6,8 @@
 
 use crate::chaos::clients::{App, HANG_TIMEOUT, Place, Process, answer, ask};
 use crate::chaos::history::Outcome;
-use crate::chaos::web;
-use crate::chaos::work::Request;
+use crate::chaos::http_client;
+use crate::chaos::workload::Request;
 use crate::crash::Verdicts;
 use quire_raft::rng::Rng;
 use serde_json::{Value, json};
@@ -33,7 +33,7 @@ pub fn schema() -> Value {
         ["INSERT INTO total VALUES (0)"],
         ["CREATE TABLE ballast(id INTEGER PRIMARY KEY, n INTEGER, body BLOB)"],
         ["CREATE TABLE filler(body TEXT)"],
-        ["INSERT INTO filler VALUES (?)", crate::chaos::work::filler().repeat(4)],
+        ["INSERT INTO filler VALUES (?)", crate::chaos::workload::filler().repeat(4)],
     ])
 }
 
@@ -176,7 +176,7 @@ impl Load {
             let outcome = match self.apps.get(client) {
                 Some(_) => self.by_app(client, &mut app, &request, &mut rng),
                 None => match self.site(rng.below(1 << 20)) {
-                    Some(site) => web::run(&site.place, &request, rng.below(6) == 0),
+                    Some(site) => http_client::run(&site.place, &request, rng.below(6) == 0),
                     None => Outcome::Refused("no node has power".into()),
                 },
             };

@@ -129,7 +129,7 @@ impl Machine {
     /// Damages a page of the filler that no client reads, as a disk does it: without changing the file's time. False if the
     /// file has none. Nobody may be using the machine, and [`Machine::resume`] is yet to come.
     pub fn damage(&self, path: &Path) -> anyhow::Result<bool> {
-        let text = crate::chaos::work::filler();
+        let text = crate::chaos::workload::filler();
         let text = &text.as_bytes()[..1024];
         let file = File::options().read(true).write(true).open(path)?;
         let metadata = file.metadata()?;

@@ -21,18 +21,18 @@ macro_rules! single_node_tests {
     };
 }
 
+mod api;
 mod bad_input;
-mod document;
-mod edges;
+mod edge_cases;
 mod fixture;
 mod foreign_keys;
 mod parameters;
+mod reported_outcomes;
 mod rqlite;
 mod server;
 mod statements;
 mod three_nodes;
 mod transactions;
-mod truth;
 
 use fixture::{Fixture, WriteLock};
 use server::Server;

@@ -1,7 +1,7 @@
 //! Cases on three node processes. A cluster takes seconds to start, so the cases of a test share one. They share no
 //! tables, and all of them run even if one fails. `CASES=a,b` runs only the cases of these names.
 
-use super::{Fixture, bad_input, document, edges, parameters, rqlite, statements, transactions};
+use super::{Fixture, api, bad_input, edge_cases, parameters, rqlite, statements, transactions};
 use std::cell::LazyCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -44,19 +44,19 @@ fn followers_answer_like_a_single_node() {
         rqlite::answers,
         rqlite::numbers,
         rqlite::loads,
-        document::bodies,
-        document::output,
-        document::timeouts,
-        document::queues,
-        document::pages,
-        document::statements_end_where_sqlite_ends_them,
-        document::texts,
-        document::databases,
-        edges::headers,
-        edges::urls,
-        edges::within_batches,
-        edges::whole_transactions,
-        edges::outside,
+        api::bodies,
+        api::output,
+        api::timeouts,
+        api::queues,
+        api::pages,
+        api::statements_end_where_sqlite_ends_them,
+        api::texts,
+        api::databases,
+        edge_cases::headers,
+        edge_cases::urls,
+        edge_cases::within_batches,
+        edge_cases::whole_transactions,
+        edge_cases::outside,
         bad_input::refusals,
         bad_input::bad_bodies,
     ]);
@@ -70,8 +70,8 @@ fn requests_are_routed_and_batched() {
         statements::batched_requests_keep_their_results,
         statements::queued_requests_share_log_entries,
         transactions::interactive_anywhere,
-        document::redirects,
-        document::levels,
+        api::redirects,
+        api::levels,
     ]);
 }
 
@@ -80,13 +80,13 @@ fn cluster_endpoints() {
     run(cases![
         statements::metrics,
         rqlite::debug_vars,
-        document::about_nodes,
-        document::readiness,
-        document::codes,
-        document::backups,
-        document::snapshots,
+        api::about_nodes,
+        api::readiness,
+        api::codes,
+        api::backups,
+        api::snapshots,
         // Last: if it fails, another node may lead.
-        document::leads,
+        api::leads,
     ]);
 }
 
@@ -94,10 +94,10 @@ fn cluster_endpoints() {
 fn large_requests_and_slow_clients() {
     run(cases![
         bad_input::large_requests,
-        edges::answers_that_are_too_large,
-        edges::times_out_behind_others,
-        edges::gone,
-        edges::gone_from_transactions,
+        edge_cases::answers_that_are_too_large,
+        edge_cases::times_out_behind_others,
+        edge_cases::gone,
+        edge_cases::gone_from_transactions,
         bad_input::slow_clients,
     ]);
 }

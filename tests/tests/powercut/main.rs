@@ -2,8 +2,8 @@
 //! power. The long form: docs/testing.md.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
-mod layer;
-mod steps;
+mod cut_points;
+mod recorder;
 
 use quire_raft::rng::seed;
 use quire_tests::crash::have_app;

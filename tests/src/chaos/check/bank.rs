@@ -3,7 +3,7 @@
 
 use super::{Fate, Last};
 use crate::chaos::history::Record;
-use crate::chaos::work::{ACCOUNTS, OPENING, Op};
+use crate::chaos::workload::{ACCOUNTS, OPENING, Op};
 use std::collections::{BTreeMap, BTreeSet};
 
 const TOTAL: i64 = ACCOUNTS as i64 * OPENING;
@@ -55,7 +55,7 @@ pub fn check(records: &[Record], last: &Last) -> Vec<String> {
 mod tests {
     use super::*;
     use crate::chaos::history::Outcome;
-    use crate::chaos::work::Level;
+    use crate::chaos::workload::Level;
     use serde_json::json;
     use std::time::Duration;
 

@@ -4,7 +4,7 @@
 
 use super::{Fate, Last};
 use crate::chaos::history::Record;
-use crate::chaos::work::Op;
+use crate::chaos::workload::Op;
 use stateright::semantics::register::{Register, RegisterOp, RegisterRet};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester};
 use std::collections::{BTreeMap, BTreeSet};

@@ -12,7 +12,7 @@
 
 use super::Fate;
 use super::cycles::Graph;
-use crate::chaos::work::Step;
+use crate::chaos::workload::Step;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

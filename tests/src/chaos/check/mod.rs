@@ -17,7 +17,7 @@ pub mod lists;
 pub mod numbers;
 
 use super::history::{Outcome, Record, Rows};
-use super::work::{Level, Op, Step};
+use super::workload::{Level, Op, Step};
 use serde_json::Value;
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 
 use super::{Fate, Last};
 use crate::chaos::history::Record;
-use crate::chaos::work::Op;
+use crate::chaos::workload::Op;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks serial numbers and the counter.

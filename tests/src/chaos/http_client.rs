@@ -2,7 +2,7 @@
 
 use super::clients::{HANG_TIMEOUT, Place, rows_of};
 use super::history::Outcome;
-use super::work::{Level, Request};
+use super::workload::{Level, Request};
 use crate::http::{self, Answer};
 use serde_json::Value;
 
