@@ -291,8 +291,8 @@ pub fn create(cluster: &LocalCluster, name: &str, tables: &Value) -> anyhow::Res
         (format!("/db/execute?db={name}&transaction"), tables.to_string()),
     ];
     for (path, body) in &requests[usize::from(name == "main")..] {
-        let answer = request(leader, "POST", path, &[], body.as_bytes())?;
-        ensure!(answer.is_done(), "{path}: {answer:?}");
+        let response = request(leader, "POST", path, &[], body.as_bytes())?;
+        ensure!(response.is_done(), "{path}: {response:?}");
     }
     cluster.wait_applied(name)
 }

@@ -58,7 +58,7 @@ impl Verdicts {
     /// Verdicts of another run, as [`Verdicts::lines`] gives them.
     pub fn from_lines(lines: &str) -> Verdicts {
         let mut verdicts = Verdicts::default();
-        lines.lines().for_each(|line| verdicts.hear(line));
+        lines.lines().for_each(|line| verdicts.record(line));
         verdicts.next = verdicts.tried.last().copied().unwrap_or_default();
         verdicts
     }
@@ -88,7 +88,7 @@ impl Verdicts {
         self.refused = self.tried.difference(found).copied().collect();
     }
 
-    fn hear(&mut self, line: &str) {
+    fn record(&mut self, line: &str) {
         let mut words = line.split(' ');
         let (word, n) = (words.next(), words.next().and_then(|n| n.parse().ok()));
         let Some(n) = n else { return };
@@ -125,15 +125,15 @@ impl App {
         let mut child = hosts::app("crash_app.py", extension).envs(env.iter().copied()).spawn().unwrap();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take().unwrap());
         let lines = Arc::new(Lines::default());
-        let (journal, heard) = (journal.clone(), lines.clone());
+        let (journal, output) = (journal.clone(), lines.clone());
         let reader = std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                journal.lock().unwrap().hear(&line);
-                heard.lines.lock().unwrap().0.push((Instant::now(), line));
-                heard.more.notify_all();
+                journal.lock().unwrap().record(&line);
+                output.lines.lock().unwrap().0.push((Instant::now(), line));
+                output.more.notify_all();
             }
-            heard.lines.lock().unwrap().1 = true;
-            heard.more.notify_all();
+            output.lines.lock().unwrap().1 = true;
+            output.more.notify_all();
         });
         App { child, stdin, lines, reader: Some(reader), seen: 0 }
     }
@@ -177,8 +177,8 @@ impl App {
 
     /// As [`App::hear`], from an app that must be alive.
     pub fn until(&mut self, words: &[&str]) -> String {
-        let heard = self.hear(words);
-        heard.unwrap_or_else(|| panic!("the app ended before it said {words:?}")).1
+        let output = self.hear(words);
+        output.unwrap_or_else(|| panic!("the app ended before it said {words:?}")).1
     }
 
     /// Gives it a command and waits for what comes of it.

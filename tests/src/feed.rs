@@ -145,8 +145,8 @@ impl Replica {
     pub fn prove(&self, address: &str, table: &str, order: &str) -> anyhow::Result<usize> {
         let sql = format!("SELECT * FROM {table} ORDER BY {order}");
         let path = format!("/db/query?db={}&level=strong", self.name);
-        let answer = post(address, &path, &json!([sql]).to_string()).json();
-        let there = answer["results"][0]["values"].as_array().cloned().unwrap_or_default();
+        let response = post(address, &path, &json!([sql]).to_string()).json();
+        let there = response["results"][0]["values"].as_array().cloned().unwrap_or_default();
         let mut select = self.db.prepare(&sql)?;
         let count = select.column_count();
         let value = |value: ValueRef<'_>| match value {

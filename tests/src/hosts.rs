@@ -155,7 +155,7 @@ impl Host {
         });
         let mut host = Host { program, child, stdin, lines, log: Vec::new(), marks: 0 };
         if program == Program::Cli {
-            host.ask(".log stderr\n.timeout 0").unwrap();
+            host.run_line(".log stderr\n.timeout 0").unwrap();
         }
         let entry = match load {
             Load::Nothing => return host,
@@ -164,8 +164,8 @@ impl Host {
         };
         let extension = programs().extension.display().to_string();
         match program {
-            Program::Cli => host.ask(&format!(".load {extension} {entry}")).unwrap(),
-            _ => host.ask(&json!({ "load": [extension, entry] }).to_string()).unwrap(),
+            Program::Cli => host.run_line(&format!(".load {extension} {entry}")).unwrap(),
+            _ => host.run_line(&json!({ "load": [extension, entry] }).to_string()).unwrap(),
         };
         host
     }
@@ -181,7 +181,7 @@ impl Host {
     /// Opens a database, in place of the one that is open.
     pub fn connect(&mut self, database: &str) -> Result<(), String> {
         match self.program {
-            Program::Cli => self.ask(&format!(".open '{database}'")),
+            Program::Cli => self.run_line(&format!(".open '{database}'")),
             _ => self.request(json!({ "open": database })),
         }
         .map(drop)
@@ -197,8 +197,8 @@ impl Host {
     pub fn send(&mut self, sql: &str) {
         match self.program {
             // On one line, so that nothing after a statement that failed is run.
-            Program::Cli => self.put(&format!("{};", sql.replace('\n', " "))),
-            _ => self.put(&json!({ "sql": sql }).to_string()),
+            Program::Cli => self.write_line(&format!("{};", sql.replace('\n', " "))),
+            _ => self.write_line(&json!({ "sql": sql }).to_string()),
         }
     }
 
@@ -216,20 +216,20 @@ impl Host {
                 });
                 match line {
                     line if line == mark => return error.map_or(Ok(rows), Err),
-                    line if is_log => self.logged(line),
+                    line if is_log => self.record_log(line),
                     line if line.contains("rror") && line.contains(": ") => error = error.or(Some(line)),
                     line => rows.push(line),
                 }
                 continue;
             }
-            let answer: Value = serde_json::from_str(&line).unwrap_or_else(|why| panic!("{why}: {line}"));
-            if let Some(line) = answer["log"].as_str() {
-                self.logged(line.to_owned());
-            } else if let Some(why) = answer["error"].as_str() {
+            let response: Value = serde_json::from_str(&line).unwrap_or_else(|why| panic!("{why}: {line}"));
+            if let Some(line) = response["log"].as_str() {
+                self.record_log(line.to_owned());
+            } else if let Some(why) = response["error"].as_str() {
                 return Err(why.to_owned());
             } else {
                 let text = |row: &Value| row.as_str().unwrap().to_owned();
-                return Ok(answer["rows"].as_array().unwrap().iter().map(text).collect());
+                return Ok(response["rows"].as_array().unwrap().iter().map(text).collect());
             }
         }
     }
@@ -243,11 +243,11 @@ impl Host {
     /// Sends such a request; [`Host::receive`] gives the answer.
     pub fn post(&mut self, request: Value) {
         assert_ne!(self.program, Program::Cli, "the shell can't: {request}");
-        self.put(&request.to_string());
+        self.write_line(&request.to_string());
     }
 
     /// Takes a line of SQLite's log; Quire splits its own where they are long.
-    fn logged(&mut self, line: String) {
+    fn record_log(&mut self, line: String) {
         match (line.split_once(") quire: ... "), self.log.last_mut()) {
             (Some((_, rest)), Some(last)) => *last += &format!(" {rest}"),
             _ => self.log.push(line),
@@ -269,12 +269,12 @@ impl Host {
         self.program
     }
 
-    fn ask(&mut self, line: &str) -> Result<Vec<String>, String> {
-        self.put(line);
+    fn run_line(&mut self, line: &str) -> Result<Vec<String>, String> {
+        self.write_line(line);
         self.receive()
     }
 
-    fn put(&mut self, line: &str) {
+    fn write_line(&mut self, line: &str) {
         self.marks += 1;
         let mark = if self.program == Program::Cli {
             format!(".print '--- {}'\n", self.marks)

@@ -86,18 +86,18 @@ pub fn post(address: &str, path: &str, body: &str) -> Answer {
 /// Has a node checkpoint its databases and purge its log. Retries if the checkpoint times out, as on a busy machine.
 pub fn snapshot(address: &str, query: &str) -> Answer {
     let taken = crate::retry(|| {
-        let answer = post(address, &format!("/snapshot{query}"), "");
-        anyhow::ensure!(!answer.body.contains("can't be checkpointed now"), "{answer:?}");
-        Ok(answer)
+        let response = post(address, &format!("/snapshot{query}"), "");
+        anyhow::ensure!(!response.body.contains("can't be checkpointed now"), "{response:?}");
+        Ok(response)
     });
     taken.unwrap()
 }
 
 /// POST that must succeed; the body of the answer.
 pub fn ok(address: &str, path: &str, body: &str) -> String {
-    let answer = post(address, path, body);
-    assert_eq!(answer.status, 200, "{path} {body}: {answer:?}");
-    answer.body
+    let response = post(address, path, body);
+    assert_eq!(response.status, 200, "{path} {body}: {response:?}");
+    response.body
 }
 
 /// GET.

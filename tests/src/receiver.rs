@@ -27,7 +27,7 @@ pub struct Receiver {
 
 impl Receiver {
     /// Answers each request by its number, from 0 on.
-    pub fn start(answer: impl Fn(usize) -> Option<u16> + Send + 'static) -> Receiver {
+    pub fn start(status_of: impl Fn(usize) -> Option<u16> + Send + 'static) -> Receiver {
         let listener = TcpListener::bind((own_address(), 0)).unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
         let requests: Arc<Mutex<Vec<Request>>> = Arc::default();
@@ -37,12 +37,12 @@ impl Receiver {
                 // The sender may be killed at any moment.
                 let Some((head, body)) = read(&stream) else { continue };
                 let mut all = all.lock().unwrap();
-                let status = answer(all.len());
+                let status = status_of(all.len());
                 all.push(Request { head, body, status });
                 if let Some(status) = status {
-                    let answer =
+                    let response =
                         format!("HTTP/1.1 {status} So\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
-                    let _ = (&stream).write_all(answer.as_bytes());
+                    let _ = (&stream).write_all(response.as_bytes());
                 }
             }
         });

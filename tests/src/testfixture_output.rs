@@ -138,12 +138,12 @@ fn matches(pattern: &str, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    const SAID: &str = "wal-1.1... Ok\nwal-1.2...\n! wal-1.2 expected: [a]\n! wal-1.2 got:      [/tmp/x/b\n  c]\n\
+    const OUTPUT: &str = "wal-1.1... Ok\nwal-1.2...\n! wal-1.2 expected: [a]\n! wal-1.2 got:      [/tmp/x/b\n  c]\n\
                         wal-1.3...\nError: no such table: t1\nwal-1.1... Ok\nSQLite 2022-12-28\n2 errors out of 4";
 
     #[test]
     fn each_case_has_its_outcome() {
-        let found = outcomes(SAID, "/tmp/x");
+        let found = outcomes(OUTPUT, "/tmp/x");
         let expected = [
             ("wal-1.1", "ok"),
             ("wal-1.1#2", "ok"),
@@ -155,7 +155,7 @@ mod tests {
 
     #[test]
     fn cases_that_differ_or_did_not_run_are_reported() {
-        let plain = outcomes(SAID, "/tmp/x");
+        let plain = outcomes(OUTPUT, "/tmp/x");
         let quire = outcomes("wal-1.1... Ok\nwal-1.2... Ok\nwal-1.4... Ok\n", "/tmp/x");
         let cases = |is_cut| -> Vec<String> {
             compare(&plain, &quire, is_cut).into_iter().map(|difference| difference.case).collect()

@@ -46,10 +46,11 @@ pub fn count(shared: &Shared) -> Vec<Count> {
         let Some(place) = shared.place(rng.index(shared.slots())) else { continue };
         let path = format!("/db/request?db={COUNTED}&transaction&raft_index&timeout=8s");
         let sent = now();
-        let answer = http_client::post(&place, &path, INSERT).ok().filter(|answer| answer.status == 200);
-        let answer: Value =
-            answer.and_then(|answer| serde_json::from_str(&answer.body).ok()).unwrap_or_default();
-        let found = answer["results"][1]["values"][0][0].as_u64().zip(answer["raft_index"].as_u64());
+        let response =
+            http_client::post(&place, &path, INSERT).ok().filter(|response| response.status == 200);
+        let response: Value =
+            response.and_then(|response| serde_json::from_str(&response.body).ok()).unwrap_or_default();
+        let found = response["results"][1]["values"][0][0].as_u64().zip(response["raft_index"].as_u64());
         let Some((found, entry)) = found else {
             // It may have been inserted all the same.
             unknown += 1;

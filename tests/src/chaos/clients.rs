@@ -115,7 +115,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         let outcome = match via {
             Via::Http => http_client::run(&place, &request, several),
             Via::Vfs { process, .. } => {
-                vfs(shared, &mut app, process, client, &ask(&place, &request, deferred, hold))
+                vfs(shared, &mut app, process, client, &encode_request(&place, &request, deferred, hold))
             }
         };
         let returned = shared.history.now();
@@ -144,7 +144,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
 }
 
 /// An operation as an app takes it.
-pub(crate) fn ask(place: &Place, request: &Request, deferred: bool, hold: u64) -> String {
+pub(crate) fn encode_request(place: &Place, request: &Request, deferred: bool, hold: u64) -> String {
     let path = place.dir.join("db").join(format!("{}.db", request.database));
     let (begin, reads) = match request.reads {
         Some(Level::Linearizable) => ("BEGIN", "linearizable"),
@@ -172,7 +172,7 @@ fn vfs(shared: &Shared, app: &mut Option<App>, process: &Process, client: usize,
     let line =
         if sent { running.lines.recv_timeout(HANG_TIMEOUT) } else { Err(RecvTimeoutError::Disconnected) };
     match line {
-        Ok(line) => answer(&line).unwrap_or_else(|why| {
+        Ok(line) => parse_response(&line).unwrap_or_else(|why| {
             shared.violation(format!("an app's answer: {why}: {line}"));
             Outcome::Unknown(why)
         }),
@@ -186,7 +186,7 @@ fn vfs(shared: &Shared, app: &mut Option<App>, process: &Process, client: usize,
 }
 
 /// What an app's answer means.
-pub(crate) fn answer(line: &str) -> Result<Outcome, String> {
+pub(crate) fn parse_response(line: &str) -> Result<Outcome, String> {
     let value: Value = serde_json::from_str(line).map_err(|error| error.to_string())?;
     if let Some(why) = value["refused"].as_str() {
         return Ok(Outcome::Refused(why.into()));

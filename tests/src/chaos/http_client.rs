@@ -20,7 +20,7 @@ pub fn run(place: &Place, request: &Request, several: bool) -> Outcome {
     };
     let path = format!("/db/{path}?db={}&timeout={TIMEOUT_S}s&{options}", request.database);
     match post(place, &path, &body) {
-        Ok(answer) => classify(answer.status, &answer.body),
+        Ok(response) => classify(response.status, &response.body),
         Err(outcome) => outcome,
     }
 }
@@ -38,8 +38,8 @@ fn transaction(place: &Place, database: &str, body: &str) -> Result<Outcome, Out
     let Some(id) = id.filter(|_| begun.status == 200) else {
         return Err(Outcome::Refused(format!("/tx: {}: {}", begun.status, begun.body.trim_end())));
     };
-    let answer = post(place, &format!("/tx/{id}/request"), body).map_err(definite)?;
-    let done = definite(classify(answer.status, &answer.body));
+    let response = post(place, &format!("/tx/{id}/request"), body).map_err(definite)?;
+    let done = definite(classify(response.status, &response.body));
     if !matches!(done, Outcome::Done(_)) {
         // If this doesn't get through, it is rolled back when its time is over.
         let _ = post(place, &format!("/tx/{id}/rollback"), "");

@@ -99,7 +99,7 @@ fn numbers(results: &[Rows]) -> BTreeSet<u64> {
 
 /// Reads on any node, also amid faults, until the run ends. Returns how many reads were answered.
 pub fn watch(shared: &Shared) -> u64 {
-    let (mut rng, mut answered) = (Rng::new(shared.seed), 0);
+    let (mut rng, mut served) = (Rng::new(shared.seed), 0);
     let request = fresh_read(IDLE, json!([SELECT_COMMITS]));
     while !shared.ends() {
         sleep(Duration::from_millis(rng.below(200)));
@@ -114,9 +114,9 @@ pub fn watch(shared: &Shared) -> u64 {
             shared.violation(format!("a linearizable read on node {}: {why}", place.id));
             break;
         }
-        answered += 1;
+        served += 1;
     }
-    answered
+    served
 }
 
 /// Commits a small transaction through one of the nodes that are up. Returns its number.
@@ -155,13 +155,13 @@ impl ShortLivedApp {
 
     fn send(&mut self, place: &Place, request: &Request) -> anyhow::Result<()> {
         let app = self.app.as_mut().context("the app has ended")?;
-        Ok(writeln!(app.stdin, "{}", clients::ask(place, request, false, 0))?)
+        Ok(writeln!(app.stdin, "{}", clients::encode_request(place, request, false, 0))?)
     }
 
     /// `None`: it has not answered in time.
     fn poll(&mut self, timeout: Duration) -> anyhow::Result<Option<Outcome>> {
         match self.app.as_ref().context("the app has ended")?.lines.recv_timeout(timeout) {
-            Ok(line) => clients::answer(&line).map(Some).map_err(anyhow::Error::msg),
+            Ok(line) => clients::parse_response(&line).map(Some).map_err(anyhow::Error::msg),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => {
                 let why = self.app.take().and_then(|app| app.end().err());
@@ -223,20 +223,20 @@ impl LargeCommit {
 }
 
 /// The numbers in the first answer to a read. A node may refuse for a while, but must not answer from a stale copy.
-fn first_answer(
+fn first_result(
     nodes: &mut Nodes,
     what: &str,
     mut read: impl FnMut() -> anyhow::Result<Outcome>,
 ) -> anyhow::Result<BTreeSet<u64>> {
     let mut last = Err(anyhow::anyhow!("no attempt"));
-    let answered = nodes.until(what, |_| {
+    let served = nodes.until(what, |_| {
         last = read();
         !matches!(&last, Ok(outcome @ (Outcome::Refused(_) | Outcome::Unknown(_))) if !outcome.shows_damage())
     });
     match last? {
         Outcome::Done(results) => Ok(numbers(&results)),
         outcome => {
-            Err(answered.err().unwrap_or_else(|| anyhow::anyhow!("{what}")).context(format!("{outcome:?}")))
+            Err(served.err().unwrap_or_else(|| anyhow::anyhow!("{what}")).context(format!("{outcome:?}")))
         }
     }
 }
@@ -248,8 +248,8 @@ pub fn check(shared: &Shared, nodes: &mut Nodes) -> anyhow::Result<()> {
     for id in nodes.cluster.ids() {
         let (place, expected) = (nodes.place(id)?, shared.idle.committed());
         let what = format!("a read of {IDLE} on node {id}");
-        let over_http = first_answer(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
-        let by_app = first_answer(nodes, &what, || app.send(&place, &request).and_then(|()| app.outcome()))?;
+        let over_http = first_result(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
+        let by_app = first_result(nodes, &what, || app.send(&place, &request).and_then(|()| app.outcome()))?;
         for found in [over_http, by_app] {
             shared.idle.check(&expected, &found).with_context(|| format!("node {id}"))?;
         }
@@ -272,7 +272,7 @@ pub fn check_filler(nodes: &mut Nodes) -> anyhow::Result<()> {
             let count = json!(["SELECT count(*) FROM filler WHERE body = ?", workload::filler()]);
             let (place, request) = (nodes.place(id)?, fresh_read(database, count));
             let what = format!("a read of the filler of {database} on node {id}");
-            let intact = first_answer(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
+            let intact = first_result(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
             ensure!(intact.first() == Some(&FILLERS), "{what}: {intact:?} of {FILLERS} rows are intact");
         }
     }

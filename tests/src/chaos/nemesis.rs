@@ -232,7 +232,7 @@ impl<'a> Nemesis<'a> {
     fn remove(&mut self, whom: Whom) -> anyhow::Result<Begun> {
         let id = self.whom(whom)?;
         let slot = self.shared.slot_of(id).ok_or_else(|| anyhow::anyhow!("node {id} has no clients"))?;
-        ask_to_remove(&self.nodes, id);
+        request_removal(&self.nodes, id);
         Ok(Begun::Removing { id, slot })
     }
 
@@ -248,8 +248,8 @@ impl<'a> Nemesis<'a> {
         self.nodes.until("all nodes to have the log", |nodes| {
             nodes.cluster.nodes.iter().all(|node| {
                 nodes
-                    .ask(node.id, "GET", "/readyz?sync", "", REQUEST_TIMEOUT)
-                    .is_ok_and(|answer| answer.status == 200)
+                    .request(node.id, "GET", "/readyz?sync", "", REQUEST_TIMEOUT)
+                    .is_ok_and(|response| response.status == 200)
             })
         })?;
         self.shared.set_place(slot, None);
@@ -303,7 +303,7 @@ impl<'a> Nemesis<'a> {
         self.nodes.until(&format!("node {id} to be removed"), |nodes| {
             let is_gone = is_member(nodes, id) == Some(false);
             if !is_gone {
-                ask_to_remove(nodes, id);
+                request_removal(nodes, id);
             }
             is_gone
         })?;
@@ -335,16 +335,17 @@ impl<'a> Nemesis<'a> {
     }
 }
 
-fn ask_to_remove(nodes: &Nodes, id: u64) {
+fn request_removal(nodes: &Nodes, id: u64) {
     let other = nodes.up().into_iter().find(|other| *other != id);
     let body = json!({ "id": id.to_string() }).to_string();
     // What came of it is seen in the membership.
-    let _ = other.map(|other| nodes.ask(other, "DELETE", "/remove", &body, REQUEST_TIMEOUT));
+    let _ = other.map(|other| nodes.request(other, "DELETE", "/remove", &body, REQUEST_TIMEOUT));
 }
 
 fn rotate_key(nodes: &Nodes, timeout: Duration) -> bool {
-    let rotate =
-        |id| nodes.ask(id, "POST", "/rotate-key", "", timeout).is_ok_and(|answer| answer.status == 200);
+    let rotate = |id| {
+        nodes.request(id, "POST", "/rotate-key", "", timeout).is_ok_and(|response| response.status == 200)
+    };
     nodes.up().last().copied().is_some_and(rotate)
 }
 

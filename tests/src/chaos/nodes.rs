@@ -397,8 +397,8 @@ impl Nodes {
     /// Has the leader hand over the lead.
     pub fn transfer(&self) -> anyhow::Result<()> {
         let leader = self.leader().context("there is no leader")?;
-        let answer = self.ask(leader, "POST", "/leader", "", Duration::from_secs(10))?;
-        ensure!(answer.status == 200, "{answer:?}");
+        let response = self.request(leader, "POST", "/leader", "", Duration::from_secs(10))?;
+        ensure!(response.status == 200, "{response:?}");
         Ok(())
     }
 
@@ -439,7 +439,7 @@ impl Nodes {
     }
 
     /// A request, to be answered in time.
-    pub fn ask(
+    pub fn request(
         &self,
         id: u64,
         method: &str,

@@ -96,7 +96,7 @@ impl Store {
                     json!({ "pages": 1 }),
                     json!({ "slow": 1, "cut": 4, "deaf": 5 }),
                 ];
-                tell(at, &ways[pick as usize % ways.len()])?;
+                set_faults(at, &ways[pick as usize % ways.len()])?;
             }
         }
         Ok(())
@@ -110,15 +110,15 @@ impl Store {
                 std::fs::rename(Store::aside(directory), directory)?;
             }
             Store::Directory(_) => {}
-            Store::Server(at, _) => tell(at, &json!({}))?,
+            Store::Server(at, _) => set_faults(at, &json!({}))?,
         }
         Ok(())
     }
 }
 
 /// Has the server fail so.
-fn tell(at: &str, faults: &Value) -> anyhow::Result<()> {
-    let answer = http::request(at, "PUT", "/faults", &[], faults.to_string().as_bytes())?;
-    ensure!(answer.status == 200, "{answer:?}");
+fn set_faults(at: &str, faults: &Value) -> anyhow::Result<()> {
+    let response = http::request(at, "PUT", "/faults", &[], faults.to_string().as_bytes())?;
+    ensure!(response.status == 200, "{response:?}");
     Ok(())
 }

@@ -143,16 +143,17 @@ impl Clients {
                 ["REPLACE INTO filler VALUES (1, randomblob(?))", bytes]
             ]);
             let sent = now();
-            let answer = request(
+            let response = request(
                 &addresses[rng.index(addresses.len())],
                 "POST",
                 &path,
                 &[],
                 body.to_string().as_bytes(),
             );
-            let answer = answer.ok().filter(|answer| answer.is_done());
-            let answer = answer.and_then(|answer| serde_json::from_str::<Value>(&answer.body).ok());
-            let ack = answer.and_then(|answer| answer["raft_index"].as_u64()).map(|entry| (entry, now()));
+            let response = response.ok().filter(|response| response.is_done());
+            let response = response.and_then(|response| serde_json::from_str::<Value>(&response.body).ok());
+            let ack =
+                response.and_then(|response| response["raft_index"].as_u64()).map(|entry| (entry, now()));
             self.era.lock().unwrap().ledgers[database].inserts.push(Insert { id, sent, ack });
         }
     }
@@ -163,11 +164,11 @@ impl Clients {
             sleep(Duration::from_millis(200));
             let addresses = self.addresses.lock().unwrap().clone();
             for address in addresses {
-                let asked = now();
-                let Ok(answer) = request(&address, "GET", "/status?key=store.archive", &[], b"") else {
+                let requested_at = now();
+                let Ok(response) = request(&address, "GET", "/status?key=store.archive", &[], b"") else {
                     continue;
                 };
-                let archive: Value = serde_json::from_str(&answer.body).unwrap_or_default();
+                let archive: Value = serde_json::from_str(&response.body).unwrap_or_default();
                 let mut era = self.era.lock().unwrap();
                 let Some(until) = archive["complete_until"].as_u64().filter(|_| archive["url"] == era.url)
                 else {
@@ -177,7 +178,8 @@ impl Clients {
                 if archive["error"].is_null() {
                     self.green_checks.fetch_add(1, Relaxed);
                     let mut acks = era.ledgers.iter().flat_map(Ledger::acks);
-                    let overdue = acks.find(|(.., time)| until <= *time && time + MAX_UNNOTICED < asked);
+                    let overdue =
+                        acks.find(|(.., time)| until <= *time && time + MAX_UNNOTICED < requested_at);
                     ensure!(overdue.is_none(), "{address} is green without {overdue:?}: {archive}");
                 }
             }
@@ -337,10 +339,10 @@ impl Run<'_> {
 
     fn read(&self, name: &str) -> anyhow::Result<State> {
         let leader = &self.site.test.node(self.site.test.leader()).http;
-        let answer =
+        let response =
             post(leader, &format!("/db/query?db={name}&level=linearizable"), &json!([SELECT]).to_string());
-        ensure!(answer.is_done(), "{name}: {answer:?}");
-        let values = answer.json()["results"][0]["values"].take();
+        ensure!(response.is_done(), "{name}: {response:?}");
+        let values = response.json()["results"][0]["values"].take();
         Ok(values.as_array().into_iter().flatten().filter_map(|row| row[0].as_u64()).collect())
     }
 

@@ -67,7 +67,7 @@ impl World {
                 // What it needs next is no longer in the log of who leads.
                 self.until("the log to be purged", |world| {
                     let leader = world.cluster.nodes.iter().find(|node| node.leads())?;
-                    let _ = world.ask(leader.id, "POST", "/snapshot", "");
+                    let _ = world.request(leader.id, "POST", "/snapshot", "");
                     (leader.raft()["purged_index"].as_u64() > last).then_some(())
                 })?;
                 self.resume(id, load)?;
@@ -80,7 +80,7 @@ impl World {
                 self.until("the node to be ready", |world| {
                     world.cluster.node(id).ok()?.is_ready().then_some(())
                 })?;
-                self.tell(id, "POST", "/verify?scrub", "");
+                self.request_in_background(id, "POST", "/verify?scrub", "");
             }
             Activity::Joining => {
                 let new = self.add()?;
@@ -91,9 +91,14 @@ impl World {
                 let others: Vec<u64> = ids.iter().copied().filter(|other| *other != id).collect();
                 let other = self.pick(&others);
                 self.leaving = Some(id);
-                self.tell(other, "DELETE", "/remove", &json!({ "id": id.to_string() }).to_string());
+                self.request_in_background(
+                    other,
+                    "DELETE",
+                    "/remove",
+                    &json!({ "id": id.to_string() }).to_string(),
+                );
             }
-            Activity::HandOver => self.tell(id, "POST", "/leader", ""),
+            Activity::HandOver => self.request_in_background(id, "POST", "/leader", ""),
             Activity::Outage => {
                 self.burn(id)?;
                 self.cut(&[id], Some(load))?;
@@ -110,7 +115,7 @@ impl World {
         if self.rng.below(2) == 0 {
             // Checkpoints of all databases, and a purge.
             let id = self.pick(&ids);
-            self.tell(id, "POST", "/snapshot", "");
+            self.request_in_background(id, "POST", "/snapshot", "");
         }
         let id = self.pick(&ids);
         self.burn(id)
@@ -146,7 +151,7 @@ impl World {
     }
 
     /// Asks for something, whatever comes of it: the answer may never come.
-    fn tell(&self, id: u64, method: &'static str, path: &'static str, body: &str) {
+    fn request_in_background(&self, id: u64, method: &'static str, path: &'static str, body: &str) {
         let Ok(address) = self.cluster.node(id).map(|node| node.http.clone()) else { return };
         let body = body.to_owned();
         std::thread::spawn(move || drop(request(&address, method, path, &[], body.as_bytes())));
@@ -160,9 +165,9 @@ impl World {
         let body = json!({ "id": id.to_string() }).to_string();
         let others: Vec<u64> = others.collect();
         self.until("the member to leave", |world| {
-            let asked = world.ask(others[0], "DELETE", "/remove", &body);
+            let removal = world.request(others[0], "DELETE", "/remove", &body);
             let voters = world.cluster.node(others[0]).ok()?.voters()?;
-            (asked.is_ok() || !voters.contains(&id)).then_some(())
+            (removal.is_ok() || !voters.contains(&id)).then_some(())
         })?;
         self.forget(id)?;
         self.leaving = None;

@@ -4,7 +4,7 @@
 //! in between, is checkpointed all the time, `side` hardly ever. Each transaction adds a row, counts it in another table, and
 //! says *done*, *refused* or nothing. One more client creates and drops databases.
 
-use crate::chaos::clients::{App, HANG_TIMEOUT, Place, Process, answer, ask};
+use crate::chaos::clients::{App, HANG_TIMEOUT, Place, Process, encode_request, parse_response};
 use crate::chaos::history::Outcome;
 use crate::chaos::http_client;
 use crate::chaos::workload::Request;
@@ -218,12 +218,12 @@ impl Load {
             assert!(ended.is_ok(), "{ended:?}");
             return Outcome::Refused("its machine has no power".into());
         };
-        let sent = writeln!(running.stdin, "{}", ask(&place, request, false, 0));
+        let sent = writeln!(running.stdin, "{}", encode_request(&place, request, false, 0));
         let line = sent.map_err(|error| error.to_string());
         let line =
             line.and_then(|()| running.lines.recv_timeout(HANG_TIMEOUT).map_err(|error| error.to_string()));
         match line {
-            Ok(line) => answer(&line).unwrap_or_else(Outcome::Unknown),
+            Ok(line) => parse_response(&line).unwrap_or_else(Outcome::Unknown),
             Err(why) => {
                 let ended = app.take().map_or(Ok(()), App::end);
                 assert!(ended.is_ok(), "{ended:?}");
@@ -237,8 +237,8 @@ impl Load {
         let mut rng = self.rng(APPS + HTTP_CLIENTS);
         let post = |rng: &mut Rng, path: &str, body: &str| -> bool {
             let Some(site) = self.site(rng.below(1 << 20)) else { return false };
-            let answer = crate::http::request(&site.place.http, "POST", path, &[], body.as_bytes());
-            answer.is_ok_and(|answer| answer.is_done())
+            let response = crate::http::request(&site.place.http, "POST", path, &[], body.as_bytes());
+            response.is_ok_and(|response| response.is_done())
         };
         while !self.ends() {
             let name = format!("d{}", self.next.fetch_add(1, Ordering::SeqCst));

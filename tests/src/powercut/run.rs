@@ -187,10 +187,10 @@ impl World {
         Ok(id)
     }
 
-    pub(super) fn ask(&self, id: u64, method: &str, path: &str, body: &str) -> anyhow::Result<String> {
-        let answer = request(&self.cluster.node(id)?.http, method, path, &[], body.as_bytes())?;
-        ensure!(answer.status == 200, "{method} {path}: {answer:?}");
-        Ok(answer.body)
+    pub(super) fn request(&self, id: u64, method: &str, path: &str, body: &str) -> anyhow::Result<String> {
+        let response = request(&self.cluster.node(id)?.http, method, path, &[], body.as_bytes())?;
+        ensure!(response.status == 200, "{method} {path}: {response:?}");
+        Ok(response.body)
     }
 
     pub(super) fn site(&self, id: u64) -> anyhow::Result<Site> {
@@ -479,7 +479,7 @@ impl World {
     }
 
     fn check_lifecycles(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
-        let list: Value = serde_json::from_str(&self.ask(leader, "GET", "/db/list", "")?)?;
+        let list: Value = serde_json::from_str(&self.request(leader, "GET", "/db/list", "")?)?;
         let there: BTreeSet<&str> =
             list["databases"].as_array().into_iter().flatten().filter_map(|db| db["name"].as_str()).collect();
         for (name, life) in &self.ledger.lives {
@@ -501,7 +501,7 @@ impl World {
             // Few enough to be quick.
             while self.ledger.lives.len() > 4 {
                 let Some((name, _)) = self.ledger.lives.pop_first() else { break };
-                self.ask(leader, "POST", &format!("/db/drop?db={name}"), "")?;
+                self.request(leader, "POST", &format!("/db/drop?db={name}"), "")?;
             }
         }
         Ok(())

@@ -163,9 +163,9 @@ pub(super) fn timeouts(fixture: &Fixture) {
 pub(super) fn redirects(fixture: &Fixture) {
     let at = &fixture.followers[0];
     for path in ["/db/execute?redirect", "/db/query?redirect", "/db/request?redirect&transaction"] {
-        let answer = post(at, path, r#"["SELECT 1"]"#);
+        let response = post(at, path, r#"["SELECT 1"]"#);
         let location = format!("http://{}{path}", fixture.leader);
-        assert_eq!((answer.status, answer.header("location")), (301, Some(location.as_str())), "{path}");
+        assert_eq!((response.status, response.header("location")), (301, Some(location.as_str())), "{path}");
         assert_eq!(post(&fixture.leader, path, r#"["SELECT 1"]"#).status, 200, "{path} at the leader");
     }
 }
@@ -201,10 +201,10 @@ pub(super) fn levels(fixture: &Fixture) {
 pub(super) fn queues(fixture: &Fixture) {
     fixture.execute(&["CREATE TABLE doc_queued(id INTEGER PRIMARY KEY, age INTEGER)"]);
     let at = fixture.entry();
-    let number = |answer: &str| {
-        let answer = value(answer);
-        assert_eq!(answer["results"], json!([]), "{answer}");
-        answer["sequence_number"].as_u64().unwrap()
+    let number = |response: &str| {
+        let response = value(response);
+        assert_eq!(response["results"], json!([]), "{response}");
+        response["sequence_number"].as_u64().unwrap()
     };
     let first = number(&ok(at, "/db/execute?queue", r#"["INSERT INTO doc_queued(id) VALUES(70)"]"#));
     let second =
@@ -276,16 +276,16 @@ pub(super) fn about_nodes(fixture: &Fixture) {
         ("nothing.at.all", json!({})),
         ("store.raft.state.more", json!("Follower")),
     ] {
-        let answer = get(at, &format!("/status?key={key}"));
-        assert_eq!((answer.status, answer.json()), (200, expected), "{key}");
+        let response = get(at, &format!("/status?key={key}"));
+        assert_eq!((response.status, response.json()), (200, expected), "{key}");
     }
     assert!(get(at, "/status?pretty").body.lines().count() > 30);
     let vars = get(at, "/debug/vars?key=quire_raft_leader").json();
     assert_eq!(vars, json!({ "quire_raft_leader": 0.0 }));
     assert!(get(at, "/metrics").body.contains("# TYPE quire_raft_leader gauge"));
     for path in ["/db/execute", "/db/query", "/status", "/nothing"] {
-        let answer = request(at, "OPTIONS", path, &[], b"").unwrap();
-        assert_eq!((answer.status, answer.header("x-rqlite-version").is_some()), (200, true), "{path}");
+        let response = request(at, "OPTIONS", path, &[], b"").unwrap();
+        assert_eq!((response.status, response.header("x-rqlite-version").is_some()), (200, true), "{path}");
     }
 }
 
@@ -293,9 +293,9 @@ pub(super) fn about_nodes(fixture: &Fixture) {
 pub(super) fn readiness(fixture: &Fixture) {
     for address in fixture.all() {
         let lines = |query: &str| {
-            let answer = get(address, &format!("/readyz?{query}"));
-            assert_eq!(answer.status, 200, "{query}: {answer:?}");
-            answer.body
+            let response = get(address, &format!("/readyz?{query}"));
+            assert_eq!(response.status, 200, "{query}: {response:?}");
+            response.body
         };
         assert_eq!(lines(""), "[+]node ok\n[+]leader ok\n[+]member ok\n[+]store ok\n");
         assert_eq!(lines("noleader"), "[+]node ok\n[+]member ok\n[+]store ok\n");
@@ -313,15 +313,15 @@ pub(super) fn backups(fixture: &Fixture) {
     ]);
     let at = &fixture.followers[0];
     let backup = |query: &str| {
-        let answer = get(at, &format!("/db/backup?{query}"));
-        assert_eq!(answer.status, 200, "{query}: {answer:?}");
-        answer
+        let response = get(at, &format!("/db/backup?{query}"));
+        assert_eq!(response.status, 200, "{query}: {response:?}");
+        response
     };
-    let kind = |answer: &Answer| answer.header("content-type").unwrap().to_owned();
+    let kind = |response: &Answer| response.header("content-type").unwrap().to_owned();
     for query in ["", "fmt=binary", "fmt=delete", "fmt=delete&vacuum", "noleader", "redirect&noleader"] {
-        let answer = backup(query);
-        assert!(answer.body.starts_with("SQLite format 3\0"), "{query}");
-        assert_eq!(kind(&answer), "application/vnd.sqlite3");
+        let response = backup(query);
+        assert!(response.body.starts_with("SQLite format 3\0"), "{query}");
+        assert_eq!(kind(&response), "application/vnd.sqlite3");
     }
     assert_eq!(kind(&backup("compress")), "application/gzip");
     let script = backup("fmt=sql&tables=saved");
@@ -347,9 +347,9 @@ pub(super) fn snapshots(fixture: &Fixture) {
     fixture.cluster().wait_applied("main");
     let take = |query: &str| snapshot(at, query);
     fixture.wait("a snapshot, and nothing new after it", || {
-        let answer = take("");
-        assert!(matches!(answer.status, 200 | 204) && answer.body.is_empty(), "{answer:?}");
-        answer.status == 204
+        let response = take("");
+        assert!(matches!(response.status, 200 | 204) && response.body.is_empty(), "{response:?}");
+        response.status == 204
     });
     let purged = get(at, "/status?key=store.raft.purged_index").json();
     assert!(purged.as_u64().is_some_and(|index| index > 0), "{purged}");
@@ -393,11 +393,11 @@ sleep'), (2, 'x');
         SELECT id, note FROM console; DROP TABLE console";
     let text = ["Content-Type: text/plain"];
     for at in fixture.all() {
-        let answer = request(at, "POST", "/db/request?split", &text, sql.as_bytes()).unwrap();
+        let response = request(at, "POST", "/db/request?split", &text, sql.as_bytes()).unwrap();
         let note = "to do:\nbuy milk;\nDELETE FROM console;\nsleep";
         let read = json!({ "columns": ["id", "note"], "types": ["integer", "text"], "values": [[9007199254740993_i64, note]] });
-        let results = &answer.json()["results"];
-        assert_eq!((results.as_array().unwrap().len(), &results[4]), (6, &read), "{answer:?}");
+        let results = &response.json()["results"];
+        assert_eq!((results.as_array().unwrap().len(), &results[4]), (6, &read), "{response:?}");
     }
 }
 
@@ -419,17 +419,17 @@ pub(super) fn codes(fixture: &Fixture) {
         ("POST", "/leader", r#"{"id":"77"}"#, 400),
         ("POST", "/leader", "[", 400),
     ] {
-        let answer = request(at, method, path, &[], body.as_bytes()).unwrap();
-        assert_eq!(answer.status, status, "{method} {path} {body}: {answer:?}");
+        let response = request(at, method, path, &[], body.as_bytes()).unwrap();
+        assert_eq!(response.status, status, "{method} {path} {body}: {response:?}");
     }
 }
 
 /// `text/plain`, the order of keys, who served, and a queue that times out.
 pub(super) fn texts(fixture: &Fixture) {
     let plain = |at: &str, path: &str, sql: &str| {
-        let answer = request(at, "POST", path, &["Content-Type: text/plain"], sql.as_bytes()).unwrap();
-        assert_eq!(answer.status, 200, "{path} {sql}: {answer:?}");
-        answer
+        let response = request(at, "POST", path, &["Content-Type: text/plain"], sql.as_bytes()).unwrap();
+        assert_eq!(response.status, 200, "{path} {sql}: {response:?}");
+        response
     };
     let at = fixture.entry();
     for (path, sql, expected) in [
@@ -516,8 +516,8 @@ pub(super) fn leads(fixture: &Fixture) {
         let body = json!({ "id": id }).to_string();
         // Refused for as long as that voter doesn't answer.
         let hand_over = || {
-            let answer = post(&fixture.leader, "/leader?wait&timeout=20s", &body);
-            answer.status == 200 || leader() == id
+            let response = post(&fixture.leader, "/leader?wait&timeout=20s", &body);
+            response.status == 200 || leader() == id
         };
         fixture.wait("the lead to be handed over", hand_over);
         fixture.cluster().leader();

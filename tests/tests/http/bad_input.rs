@@ -14,7 +14,7 @@ single_node_tests!(refusals, bad_bodies, slow_clients, large_requests);
 fn other_sites() {
     let fixture = &Fixture::single();
     let address = &fixture.leader;
-    let response = |method: &str, path: &str, headers: &[&str], body: &str| {
+    let fetch = |method: &str, path: &str, headers: &[&str], body: &str| {
         let mut lines = vec!["Content-Type: text/plain"];
         lines.extend(headers);
         request(address, method, path, &lines, body.as_bytes()).unwrap()
@@ -29,16 +29,16 @@ fn other_sites() {
         &["Origin: null"],
     ] {
         for (method, path) in [("POST", "/db/execute"), ("POST", "/db/load"), ("DELETE", "/remove")] {
-            let answer = response(method, path, foreign, create);
-            assert_eq!(answer.status, 403, "{path} {foreign:?}: {answer:?}");
-            assert!(answer.body.contains("another site"), "{answer:?}");
+            let response = fetch(method, path, foreign, create);
+            assert_eq!(response.status, 403, "{path} {foreign:?}: {response:?}");
+            assert!(response.body.contains("another site"), "{response:?}");
         }
-        assert_eq!(response("GET", "/db/query?q=SELECT%201", foreign, "").status, 200, "{foreign:?}");
+        assert_eq!(fetch("GET", "/db/query?q=SELECT%201", foreign, "").status, 200, "{foreign:?}");
     }
     assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 0);
     for own in [&["Sec-Fetch-Site: same-origin", &own][..], &["Sec-Fetch-Site: none"], &[&own], &[]] {
-        let answer = response("POST", "/db/execute", own, create);
-        assert!(answer.status == 200 && !answer.body.contains("error"), "{own:?}: {answer:?}");
+        let response = fetch("POST", "/db/execute", own, create);
+        assert!(response.status == 200 && !response.body.contains("error"), "{own:?}: {response:?}");
     }
     assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 1);
 }
@@ -48,25 +48,28 @@ fn other_sites() {
 fn allowed_sites() {
     let server = Server::start(&["--http-allow-origin", "https://app.example,http://localhost:5173"]);
     let at = &server.address;
-    let response = |method: &str, site: &str| {
+    let fetch = |method: &str, site: &str| {
         let mut stream = TcpStream::connect(at).unwrap();
         let lines = format!("Host: db.example:4001\r\nOrigin: {site}\r\nSec-Fetch-Site: cross-site\r\n");
         write!(stream, "{method} /db/request HTTP/1.0\r\n{lines}Content-Length: 12\r\n\r\n[\"SELECT 1\"]")
             .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer.to_ascii_lowercase()
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response.to_ascii_lowercase()
     };
     for site in ["https://app.example", "http://localhost:5173"] {
         for method in ["OPTIONS", "POST"] {
-            let answer = response(method, site);
-            assert!(answer.starts_with("http/1.0 200"), "{method} {site}: {answer}");
-            assert!(answer.contains(&format!("access-control-allow-origin: {site}\r\n")), "{answer}");
-            assert!(answer.contains("access-control-allow-headers: authorization, content-type"), "{answer}");
+            let response = fetch(method, site);
+            assert!(response.starts_with("http/1.0 200"), "{method} {site}: {response}");
+            assert!(response.contains(&format!("access-control-allow-origin: {site}\r\n")), "{response}");
+            assert!(
+                response.contains("access-control-allow-headers: authorization, content-type"),
+                "{response}"
+            );
         }
     }
-    let answer = response("POST", "https://evil.example");
-    assert!(answer.starts_with("http/1.0 403") && !answer.contains("access-control"), "{answer}");
+    let response = fetch("POST", "https://evil.example");
+    assert!(response.starts_with("http/1.0 403") && !response.contains("access-control"), "{response}");
 }
 
 /// A page whose own name leads here is for the browser a page of this node, and this node has no users.
@@ -74,7 +77,7 @@ fn allowed_sites() {
 fn rebound_names() {
     let fixture = &Fixture::single();
     assert_eq!(post(&fixture.leader, "/db/execute", r#"["CREATE TABLE rebound(a)"]"#).status, 200);
-    let response = |method: &str, path: &str, lines: &[&str]| {
+    let fetch = |method: &str, path: &str, lines: &[&str]| {
         let mut stream = TcpStream::connect(&fixture.leader).unwrap();
         let lines: String = lines.iter().map(|line| format!("{line}\r\n")).collect();
         write!(stream, "{method} {path} HTTP/1.0\r\n{lines}Content-Length: 12\r\n\r\n[\"SELECT 1\"]")
@@ -97,9 +100,9 @@ fn rebound_names() {
             &[german],
         ];
         for browser in browsers {
-            let answer = response(method, path, browser);
-            assert_eq!(answer.status, 403, "{path} {browser:?}: {answer:?}");
-            assert!(answer.body.contains("--http-adv-addr"), "{answer:?}");
+            let response = fetch(method, path, browser);
+            assert_eq!(response.status, 403, "{path} {browser:?}: {response:?}");
+            assert!(response.body.contains("--http-adv-addr"), "{response:?}");
         }
         let own = format!("Host: {}", fixture.leader);
         let node_js = [evil, "Sec-Fetch-Mode: cors", "Accept-Language: *"];
@@ -110,8 +113,8 @@ fn rebound_names() {
             &[evil],
             &node_js,
         ] {
-            let answer = response(method, path, good);
-            assert_eq!(answer.status, 200, "{path} {good:?}: {answer:?}");
+            let response = fetch(method, path, good);
+            assert_eq!(response.status, 200, "{path} {good:?}: {response:?}");
         }
     }
 }
@@ -166,8 +169,8 @@ pub(super) fn bad_bodies(fixture: &Fixture) {
             b"[\"SELECT '\xff'\"]",
             b"[\"SELECT 1\\u0000\"]",
         ] {
-            let answer = post_bytes(path, body);
-            assert_eq!(answer.status, 400, "{path} {}: {answer:?}", String::from_utf8_lossy(body));
+            let response = post_bytes(path, body);
+            assert_eq!(response.status, 400, "{path} {}: {response:?}", String::from_utf8_lossy(body));
         }
         let deep = [b"[".repeat(300_000), b"]".repeat(300_000)].concat();
         assert_eq!(post_bytes(path, &deep).status, 400);
@@ -175,15 +178,15 @@ pub(super) fn bad_bodies(fixture: &Fixture) {
         assert_eq!(request(at, "POST", path, &headers, b"SELECT '\xff'").unwrap().status, 400);
     }
     for query in ["timeout=x", "db_timeout=5", "freshness=x", "retries=x", "freshness_strict", "db=../x"] {
-        let answer = post(at, &format!("/db/query?{query}"), r#"["SELECT 1"]"#);
-        assert_eq!(answer.status, 400, "{query}: {answer:?}");
+        let response = post(at, &format!("/db/query?{query}"), r#"["SELECT 1"]"#);
+        assert_eq!(response.status, 400, "{query}: {response:?}");
     }
     assert_eq!(get(at, "/db/query").status, 400);
     assert_eq!(get(at, "/db/execute").status, 405);
     assert_eq!(get(at, "/db/nonsense").status, 404);
     assert_eq!(request(at, "OPTIONS", "/db/execute", &[], b"").unwrap().status, 200);
-    let answer = post(at, "/db/execute?db=missing", r#"["SELECT 1"]"#);
-    assert_eq!((answer.status, answer.body.contains("there is no database missing")), (404, true));
+    let response = post(at, "/db/execute?db=missing", r#"["SELECT 1"]"#);
+    assert_eq!((response.status, response.body.contains("there is no database missing")), (404, true));
     // A length that is never sent.
     let mut stream = TcpStream::connect(at).unwrap();
     write!(stream, "POST /db/execute HTTP/1.0\r\nHost: x\r\nContent-Length: 99999999999\r\n\r\n[").unwrap();
@@ -263,7 +266,7 @@ fn overload() {
     ok(at, "/db/execute", r#"["CREATE TABLE overload(x)"]"#);
     // 160 MiB, of which 128 may wait.
     let body = json!([["INSERT INTO overload VALUES(length(?))", "x".repeat(4 << 20)]]).to_string();
-    let answers: Vec<_> = thread::scope(|scope| {
+    let responses: Vec<_> = thread::scope(|scope| {
         let lock = WriteLock::take(at);
         let send = || post(at, "/db/execute?timeout=1h", &body);
         let threads: Vec<_> = (0..40).map(|_| scope.spawn(send)).collect();
@@ -275,11 +278,11 @@ fn overload() {
         drop(lock);
         threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    let (done, refused): (Vec<_>, Vec<_>) = answers.iter().partition(|answer| answer.is_done());
+    let (done, refused): (Vec<_>, Vec<_>) = responses.iter().partition(|response| response.is_done());
     assert!(!refused.is_empty(), "all of it was queued");
-    for answer in refused {
-        assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")), "{answer:?}");
-        assert_eq!(answer.body, "too many requests wait for this database\n");
+    for response in refused {
+        assert_eq!((response.status, response.header("retry-after")), (503, Some("1")), "{response:?}");
+        assert_eq!(response.body, "too many requests wait for this database\n");
     }
     assert_eq!(fixture.count("SELECT count(*) FROM overload"), done.len() as u64);
     fixture.execute(&["INSERT INTO overload VALUES(1)"]);

@@ -33,18 +33,21 @@ pub(super) fn headers(fixture: &Fixture) {
         ("GET", "/readyz", &[], "", 200, Some(text)),
         ("OPTIONS", "/db/execute", &[], "", 200, None),
     ] {
-        let answer = request(at, method, path, headers, body.as_bytes()).unwrap();
-        let version = answer.header("x-rqlite-version").is_some_and(|version| version.starts_with("v10."));
-        assert_eq!((answer.status, version), (status, true), "{method} {path}: {answer:?}");
-        assert!(kind.is_none_or(|kind| answer.header("content-type") == Some(kind)), "{path}: {answer:?}");
+        let response = request(at, method, path, headers, body.as_bytes()).unwrap();
+        let version = response.header("x-rqlite-version").is_some_and(|version| version.starts_with("v10."));
+        assert_eq!((response.status, version), (status, true), "{method} {path}: {response:?}");
+        assert!(
+            kind.is_none_or(|kind| response.header("content-type") == Some(kind)),
+            "{path}: {response:?}"
+        );
     }
     // As bodies come from curl, which names another kind.
     let form = ["Content-Type: application/x-www-form-urlencoded"];
-    let answer = request(at, "POST", "/db/query", &form, br#"["SELECT 1"]"#).unwrap();
-    assert!(answer.status == 200 && answer.body.contains("[[1]]"), "{answer:?}");
+    let response = request(at, "POST", "/db/query", &form, br#"["SELECT 1"]"#).unwrap();
+    assert!(response.status == 200 && response.body.contains("[[1]]"), "{response:?}");
     for path in ["/nodes?pretty", "/leader?pretty", "/status?pretty&key=store", "/db/execute?pretty"] {
-        let answer = if path.contains("db") { post(at, path, r#"["SELECT 1"]"#) } else { get(at, path) };
-        assert!(answer.status == 200 && answer.body.lines().count() > 3, "{path}: {answer:?}");
+        let response = if path.contains("db") { post(at, path, r#"["SELECT 1"]"#) } else { get(at, path) };
+        assert!(response.status == 200 && response.body.lines().count() > 3, "{path}: {response:?}");
     }
 }
 
@@ -58,12 +61,12 @@ pub(super) fn urls(fixture: &Fixture) {
         ("", "the parameter q is missing"),
         ("%20%0A", "the parameter q is missing"),
     ] {
-        let answer = get(at, &format!("/db/query?q={sql}"));
-        assert_eq!((answer.status, answer.body.contains(why)), (400, true), "{sql}: {answer:?}");
+        let response = get(at, &format!("/db/query?q={sql}"));
+        assert_eq!((response.status, response.body.contains(why)), (400, true), "{sql}: {response:?}");
     }
     for (sql, value) in [("'%EF%BF%BD'", json!("\u{fffd}")), ("'%C3%A9+%2B'", json!("\u{e9} +"))] {
-        let answer = get(at, &format!("/db/query?q=SELECT%20{sql}")).json();
-        assert_eq!(answer["results"][0]["values"][0][0], value, "{sql}: {answer}");
+        let response = get(at, &format!("/db/query?q=SELECT%20{sql}")).json();
+        assert_eq!(response["results"][0]["values"][0][0], value, "{sql}: {response}");
     }
     let write = get(at, "/db/query?q=DELETE%20FROM%20urls").json();
     assert_eq!(write["results"][0]["error"], "attempt to change database via query operation");
@@ -81,7 +84,7 @@ fn unending() {
     let sent = (0..80).take_while(|_| stream.write_all(&chunk).is_ok()).count();
     assert!(sent >= 64, "{sent} MiB were taken");
     match read(&mut stream) {
-        Ok(answer) => assert_eq!(answer.status, 413, "{answer:?}"),
+        Ok(response) => assert_eq!(response.status, 413, "{response:?}"),
         // What came after the answer was not read: the connection is reset, and the answer may be lost.
         Err(why) => assert_eq!(why.kind(), std::io::ErrorKind::ConnectionReset, "{why}"),
     }
@@ -102,18 +105,18 @@ pub(super) fn within_batches(fixture: &Fixture) {
         let is_run = ["COMMIT", "END", "RELEASE s"].contains(word);
         let error = json!({ "error": if *word == "RELEASE s" { "no such savepoint: s" } else { refused } });
         for path in ["/db/execute?transaction", "/db/request?transaction"] {
-            let answer = post(at, path, &body).json();
+            let response = post(at, path, &body).json();
             let expected = if is_run { json!([done(first), error]) } else { json!([error]) };
-            assert_eq!(answer["results"], expected, "{path} {word}");
+            assert_eq!(response["results"], expected, "{path} {word}");
         }
         let path = ["/db/execute", "/db/request"][n % 2];
-        let answer = post(at, path, &body).json();
+        let response = post(at, path, &body).json();
         let expected = if is_run { json!([done(first), error, done(last)]) } else { json!([error]) };
-        assert_eq!(answer["results"], expected, "{path} {word}");
+        assert_eq!(response["results"], expected, "{path} {word}");
         // In one text.
         let one = format!("{word}; {}", insert(100));
-        let answer = request(at, "POST", path, TEXT, one.as_bytes()).unwrap().json();
-        assert_eq!(answer["results"], json!([error]), "{path} {one}");
+        let response = request(at, "POST", path, TEXT, one.as_bytes()).unwrap().json();
+        assert_eq!(response["results"], json!([error]), "{path} {one}");
     }
     assert_eq!(fixture.rows("SELECT count(*), max(id) FROM edge"), json!([[6, 12]]));
 }
@@ -191,12 +194,12 @@ fn schemas() {
         "UPDATE sqlite_temp_schema SET sql = 'x'",
     ] {
         for path in ["/db/execute", "/db/request", "/db/execute?transaction"] {
-            let answer = post(at, path, &json!([sql, text]).to_string());
-            let results = answer.json()["results"].clone();
+            let response = post(at, path, &json!([sql, text]).to_string());
+            let results = response.json()["results"].clone();
             let last = results.as_array().unwrap().last().unwrap()["error"].clone();
-            assert!(answer.status == 200 && last.is_string(), "{path} {sql}: {answer:?}");
+            assert!(response.status == 200 && last.is_string(), "{path} {sql}: {response:?}");
             let looks = sql == "PRAGMA writable_schema";
-            assert_eq!(results[0]["error"].is_null(), looks, "{path} {sql}: {answer:?}");
+            assert_eq!(results[0]["error"].is_null(), looks, "{path} {sql}: {response:?}");
         }
     }
     assert_eq!(fixture.rows("SELECT group_concat(sql) FROM sqlite_schema"), before);
@@ -232,11 +235,11 @@ pub(super) fn outside(fixture: &Fixture) {
     ] {
         for address in fixture.all() {
             for kind in ["/db/execute", "/db/query", "/db/request"] {
-                let answer = post(address, kind, &json!([sql]).to_string());
-                let error = answer.json()["results"][0]["error"].is_string();
+                let response = post(address, kind, &json!([sql]).to_string());
+                let error = response.json()["results"][0]["error"].is_string();
                 // A view is compiled when it is used.
                 let view = sql.starts_with("CREATE VIEW") && !kind.contains("query");
-                assert!(answer.status == 200 && (error || view), "{kind} {sql}: {answer:?}");
+                assert!(response.status == 200 && (error || view), "{kind} {sql}: {response:?}");
             }
             if sql.starts_with("CREATE VIEW") {
                 let used = post(address, "/db/query", r#"["SELECT * FROM v"]"#).json();
@@ -250,9 +253,9 @@ pub(super) fn outside(fixture: &Fixture) {
     for sql in ["SELECT fts3_tokenizer(?)", "SELECT fts3_tokenizer('mine', ?)"] {
         let body = json!([[sql, [1, 2, 3, 4, 5, 6, 7, 8]]]).to_string();
         for kind in ["/db/execute", "/db/query", "/db/request"] {
-            let answer = post(&fixture.leader, kind, &body).json();
+            let response = post(&fixture.leader, kind, &body).json();
             let error = "the function fts3_tokenizer can't be used over HTTP";
-            assert_eq!(answer["results"], json!([{ "error": error }]), "{kind} {sql}");
+            assert_eq!(response["results"], json!([{ "error": error }]), "{kind} {sql}");
         }
     }
 }
@@ -267,11 +270,11 @@ pub(super) fn answers_that_are_too_large(fixture: &Fixture) {
         for (m, path) in ["/db/execute", "/db/request", "/db/execute?transaction"].iter().enumerate() {
             // Each answer has 40 MB: of node, path and body, any two come together once.
             let body = &bodies[(n + m) % bodies.len()];
-            let answer = post(at, path, &body.to_string());
-            let results = answer.json()["results"].clone();
+            let response = post(at, path, &body.to_string());
+            let results = response.json()["results"].clone();
             let error = results.as_array().unwrap().last().unwrap()["error"].clone();
             let error = error.as_str().unwrap_or_default();
-            assert!(error.contains("exceed 32 MiB"), "{path} {body}: {}", &answer.body[..200]);
+            assert!(error.contains("exceed 32 MiB"), "{path} {body}: {}", &response.body[..200]);
             assert_eq!(fixture.count("SELECT count(*) FROM large"), 0, "{path} {body}");
         }
     }
@@ -287,14 +290,14 @@ fn slow_readers() {
     let at = &fixture.leader;
     let body = json!([format!("{ENDLESS} SELECT hex(zeroblob(4000)) FROM c LIMIT 1000")]).to_string();
     // Long enough for a busy machine to make all 128 MB of them.
-    let ask = |_| {
+    let start_query = |_| {
         let mut stream = http::connect(at, scaled_timeout()).unwrap();
         let path = "/db/query?timeout=15s&level=none";
         http::send(&mut stream, "POST", path, &[], body.as_bytes()).unwrap();
         stream
     };
     let began = Instant::now();
-    let slow: Vec<_> = (0..16).map(ask).collect();
+    let slow: Vec<_> = (0..16).map(start_query).collect();
     let number = ok(at, "/db/query?timeout=10s&level=none", r#"["SELECT 1"]"#);
     assert!(number.contains("[[1]]"), "{number}");
     let endless = json!([format!("{ENDLESS} SELECT max(n) FROM c")]).to_string();
@@ -306,9 +309,9 @@ fn slow_readers() {
     thread::scope(|scope| {
         for mut stream in slow {
             scope.spawn(move || {
-                let answer = read(&mut stream).unwrap().json();
-                assert_eq!(answer["results"][0]["values"].as_array().map(Vec::len), Some(1000));
-                assert_eq!(answer["results"][0]["error"], Value::Null);
+                let response = read(&mut stream).unwrap().json();
+                assert_eq!(response["results"][0]["values"].as_array().map(Vec::len), Some(1000));
+                assert_eq!(response["results"][0]["error"], Value::Null);
             });
         }
     });

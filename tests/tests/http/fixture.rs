@@ -66,8 +66,8 @@ impl Fixture {
 
     /// Runs statements at the leader, all of which must succeed.
     pub(crate) fn execute(&self, statements: &[&str]) {
-        let answer = post(&self.leader, "/db/execute", &json!(statements).to_string());
-        assert!(answer.is_done(), "{statements:?}: {answer:?}");
+        let response = post(&self.leader, "/db/execute", &json!(statements).to_string());
+        assert!(response.is_done(), "{statements:?}: {response:?}");
     }
 
     /// The rows of a query, at the leader.
@@ -126,15 +126,15 @@ pub(crate) struct WriteLock<'a> {
 
 impl WriteLock<'_> {
     pub(crate) fn take(address: &str) -> WriteLock<'_> {
-        let answer = post(address, "/tx?timeout=1h&idle=1h", "");
-        let id = answer.json()["id"].as_str().unwrap_or_else(|| panic!("{answer:?}")).to_owned();
+        let response = post(address, "/tx?timeout=1h&idle=1h", "");
+        let id = response.json()["id"].as_str().unwrap_or_else(|| panic!("{response:?}")).to_owned();
         WriteLock { address, id }
     }
 }
 
 impl Drop for WriteLock<'_> {
     fn drop(&mut self) {
-        let answer = http::request(self.address, "POST", &format!("/tx/{}/rollback", self.id), &[], b"");
-        assert!(thread::panicking() || answer.as_ref().is_ok_and(http::Answer::is_done), "{answer:?}");
+        let response = http::request(self.address, "POST", &format!("/tx/{}/rollback", self.id), &[], b"");
+        assert!(thread::panicking() || response.as_ref().is_ok_and(http::Answer::is_done), "{response:?}");
     }
 }

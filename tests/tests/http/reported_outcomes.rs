@@ -150,19 +150,19 @@ fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Answer> {
 }
 
 /// What an answer says of each statement.
-fn reported(call: &Call, answer: Option<&Answer>) -> Vec<Reported> {
+fn reported(call: &Call, response: Option<&Answer>) -> Vec<Reported> {
     let all = |reported| vec![reported; call.statements.len()];
-    let Some(answer) = answer else { return all(Reported::Nothing) };
+    let Some(response) = response else { return all(Reported::Nothing) };
     // One error for the whole request: a busy machine was too late with the results.
-    if ["outcome unknown", "it is committed"].iter().any(|text| answer.body.contains(text)) {
+    if ["outcome unknown", "it is committed"].iter().any(|text| response.body.contains(text)) {
         return all(Reported::Nothing);
     }
-    match answer.status {
+    match response.status {
         200 => {}
         408 | 503 => return all(Reported::NotDone),
-        _ => panic!("{call:?}: {answer:?}"),
+        _ => panic!("{call:?}: {response:?}"),
     }
-    let document = answer.json();
+    let document = response.json();
     let results = document["results"].as_array().unwrap();
     let has_failed = !document["error"].is_null() || results.iter().any(|result| !result["error"].is_null());
     if call.transaction && has_failed {
@@ -188,22 +188,22 @@ fn answers_match_what_was_committed() {
         bytes[8..16].copy_from_slice(&number.to_le_bytes());
         let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
         let mut runner = TestRunner::new_with_rng(Config::default(), rng);
-        let mut heard = Vec::new();
+        let mut records = Vec::new();
         for request in 0..REQUESTS {
             let call = call().new_tree(&mut runner).unwrap().current();
             let first = (number * REQUESTS + request) * 10;
-            let answer = send(fixture, &call, first);
-            let reported = reported(&call, answer.as_ref());
-            heard.push((
+            let response = send(fixture, &call, first);
+            let reported = reported(&call, response.as_ref());
+            records.push((
                 call,
                 first,
                 reported,
-                answer.map(|answer| answer.body.chars().take(500).collect::<String>()),
+                response.map(|response| response.body.chars().take(500).collect::<String>()),
             ));
         }
-        heard
+        records
     };
-    let heard: Vec<_> = thread::scope(|scope| {
+    let records: Vec<_> = thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS).map(|number| scope.spawn(move || client(number))).collect();
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
@@ -218,11 +218,12 @@ fn answers_match_what_was_committed() {
         .filter_map(|row| Some((row[0].as_u64()?, row[1].as_u64()?)))
         .collect();
     let mut counts = HashMap::new();
-    for (call, first, reported, answer) in &heard {
+    for (call, first, reported, response) in &records {
         let found: Vec<_> =
             (*first..).take(reported.len()).map(|n| there.get(&n).copied().unwrap_or(0)).collect();
-        let context =
-            || format!("SEED={seed} {call:?}\n{found:?} rows, though it was said: {reported:?}\n{answer:?}");
+        let context = || {
+            format!("SEED={seed} {call:?}\n{found:?} rows, though it was said: {reported:?}\n{response:?}")
+        };
         // With a connection to itself, a text may be committed in part.
         let may_be_in_part = call.statements.iter().any(|shape| matches!(shape, Shape::Alone));
         for (reported, rows) in reported.iter().zip(&found) {

@@ -38,7 +38,7 @@ impl Server {
         let node = thread::spawn(move || in_process::run(&flags, stopped));
 
         let is_ready =
-            || request(&address, "GET", "/readyz", &[], b"").is_ok_and(|answer| answer.status == 200);
+            || request(&address, "GET", "/readyz", &[], b"").is_ok_and(|response| response.status == 200);
         quire_tests::wait("the node to be ready", || node.is_finished() || is_ready()).unwrap();
         assert!(!node.is_finished(), "the node did not start: {:?}", node.join());
         Server { address, running: Some((stop, node)), dir }

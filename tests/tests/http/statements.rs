@@ -17,22 +17,22 @@ pub(super) fn writes_anywhere(fixture: &Fixture) {
     assert_eq!(ok(&fixture.leader, "/db/execute", create), r#"{"results":[{}]}"#);
     let insert = r#"["INSERT INTO foo(name) VALUES(\"fiona\")"]"#;
     for (n, address) in fixture.all().enumerate() {
-        let answer = post(address, "/db/execute", insert);
+        let response = post(address, "/db/execute", insert);
         let expected = format!(r#"{{"results":[{{"last_insert_id":{},"rows_affected":1}}]}}"#, n + 1);
-        assert_eq!((answer.status, answer.body.as_str()), (200, expected.as_str()));
-        assert!(answer.header("x-rqlite-version").unwrap().starts_with('v'));
-        let by = answer.header("x-rqlite-served-by");
-        assert_eq!(by, (n > 0).then_some(fixture.leader.as_str()), "{answer:?}");
+        assert_eq!((response.status, response.body.as_str()), (200, expected.as_str()));
+        assert!(response.header("x-rqlite-version").unwrap().starts_with('v'));
+        let by = response.header("x-rqlite-served-by");
+        assert_eq!(by, (n > 0).then_some(fixture.leader.as_str()), "{response:?}");
     }
-    let answer = post(&fixture.followers[0], "/db/execute?redirect&pretty", insert);
+    let response = post(&fixture.followers[0], "/db/execute?redirect&pretty", insert);
     let location = format!("http://{}/db/execute?redirect&pretty", fixture.leader);
-    assert_eq!((answer.status, answer.header("location")), (301, Some(location.as_str())));
-    let answer = post(&fixture.followers[0], "/db/execute?raft_index", insert).json();
-    assert!(answer["raft_index"].as_u64().unwrap() > 0, "{answer}");
+    assert_eq!((response.status, response.header("location")), (301, Some(location.as_str())));
+    let response = post(&fixture.followers[0], "/db/execute?raft_index", insert).json();
+    assert!(response["raft_index"].as_u64().unwrap() > 0, "{response}");
     let text = ["Content-Type: text/plain"];
     let sql = b"INSERT INTO foo(name) VALUES('text')";
-    let answer = request(&fixture.followers[1], "POST", "/db/execute", &text, sql).unwrap();
-    assert_eq!(answer.body, r#"{"results":[{"last_insert_id":5,"rows_affected":1}]}"#);
+    let response = request(&fixture.followers[1], "POST", "/db/execute", &text, sql).unwrap();
+    assert_eq!(response.body, r#"{"results":[{"last_insert_id":5,"rows_affected":1}]}"#);
 }
 
 pub(super) fn reads(fixture: &Fixture) {
@@ -42,12 +42,12 @@ pub(super) fn reads(fixture: &Fixture) {
     ]);
     for address in fixture.all() {
         for level in ["weak", "linearizable", "strong", "auto", "nonsense"] {
-            let answer = get(
+            let response = get(
                 address,
                 &format!("/db/query?level={level}&q=SELECT%20count(*)%20AS%20n%20FROM%20levels"),
             );
             let expected = r#"{"results":[{"columns":["n"],"types":["integer"],"values":[[5]]}]}"#;
-            assert_eq!(answer.body, expected, "{level} at {address}");
+            assert_eq!(response.body, expected, "{level} at {address}");
         }
     }
     fixture.cluster().wait_applied("main");
@@ -123,8 +123,8 @@ pub(super) fn batched_requests_keep_their_results(fixture: &Fixture) {
             ),
         };
         let separator = if path.contains('?') { '&' } else { '?' };
-        let answer = post(address, &format!("{path}{separator}timeout=10m"), &body.to_string());
-        assert_eq!(answer.json()["results"], expected, "{path} {body}");
+        let response = post(address, &format!("{path}{separator}timeout=10m"), &body.to_string());
+        assert_eq!(response.json()["results"], expected, "{path} {body}");
     };
     // The first round is one batch with all five kinds. The others mix as they come.
     fixture.batched(15, |client| {
@@ -145,9 +145,9 @@ pub(super) fn queued_requests_share_log_entries(fixture: &Fixture) {
     let [requests, batches] = counters();
     let indexes = fixture.batched(CLIENTS, |client| {
         let address = fixture.all().cycle().nth(client as usize).unwrap();
-        let answer =
+        let response =
             post(address, "/db/execute?raft_index&timeout=10m", r#"["INSERT INTO grouped VALUES(1)"]"#);
-        answer.json()["raft_index"].as_u64().unwrap_or_else(|| panic!("{answer:?}"))
+        response.json()["raft_index"].as_u64().unwrap_or_else(|| panic!("{response:?}"))
     });
     assert_eq!(fixture.count("SELECT count(*) FROM grouped"), CLIENTS);
     // Normally one entry; the writer splits a batch each time that it has run for 100 ms.

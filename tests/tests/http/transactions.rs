@@ -61,8 +61,8 @@ pub(super) fn interactive(fixture: &Fixture) {
     let at = &fixture.leader;
     ok(at, "/db/execute", r#"["CREATE TABLE i(x INTEGER PRIMARY KEY)"]"#);
     let begin = |query: &str| {
-        let answer = post(at, &format!("/tx{query}"), "");
-        answer.json()["id"].as_str().unwrap_or_else(|| panic!("{answer:?}")).to_owned()
+        let response = post(at, &format!("/tx{query}"), "");
+        response.json()["id"].as_str().unwrap_or_else(|| panic!("{response:?}")).to_owned()
     };
     let id = begin("?timeout=1h&idle=1h");
     let done =

@@ -120,9 +120,9 @@ fn the_archive_restores_every_state() {
     let address = test.node(1).http.clone();
     let write = |sql: &str| -> u64 {
         let path = "/db/execute?db=app&transaction&raft_index";
-        let answer: Value = serde_json::from_str(&ok(&address, path, &json!([sql]).to_string())).unwrap();
-        assert!(answer["results"][0]["error"].is_null(), "{sql}: {answer}");
-        answer["raft_index"].as_u64().unwrap()
+        let response: Value = serde_json::from_str(&ok(&address, path, &json!([sql]).to_string())).unwrap();
+        assert!(response["results"][0]["error"].is_null(), "{sql}: {response}");
+        response["raft_index"].as_u64().unwrap()
     };
     ok(&address, "/db/create?db=app", "");
     write(SCHEMA);

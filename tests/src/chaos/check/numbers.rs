@@ -45,11 +45,11 @@ fn grows(records: &[(&Record, u64, bool)], errors: &mut Vec<String>) {
 
 fn serials(records: &[Record], last: &Last, errors: &mut Vec<String>) {
     let tags: BTreeMap<u64, u64> = last.serials.iter().map(|(number, tag)| (*tag, *number)).collect();
-    let mut asked = BTreeSet::new();
+    let mut requested = BTreeSet::new();
     let mut given = Vec::new();
     for record in records {
         let Op::Serial(tag) = record.op else { continue };
-        asked.insert(tag);
+        requested.insert(tag);
         let there = tags.get(&tag).copied();
         match (record.fate(), record.number()) {
             (Fate::Done, None) => errors.push(format!("a serial without a number: {record:?}")),
@@ -65,7 +65,7 @@ fn serials(records: &[Record], last: &Last, errors: &mut Vec<String>) {
             _ => {}
         }
     }
-    let strange = tags.keys().filter(|tag| !asked.contains(tag));
+    let strange = tags.keys().filter(|tag| !requested.contains(tag));
     errors.extend(strange.map(|tag| format!("strange: nobody asked for the serial with tag {tag}")));
     grows(&given, errors);
 }

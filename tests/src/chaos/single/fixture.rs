@@ -121,14 +121,14 @@ impl Fixture {
     pub fn wait_addresses(&mut self) -> anyhow::Result<()> {
         for id in self.nodes.cluster.ids() {
             let [listen, _] = self.addresses(id)?;
-            let mut answer = String::new();
+            let mut response = String::new();
             let journal = &mut self.journal;
             wait("an address to lead to the app", || {
-                answer = crate::http::request(&listen, "GET", "/", &[], b"")
-                    .map_or_else(|error| error.to_string(), |answer| answer.body);
-                journal.acks().last().is_some_and(|ack| ack.write.run == answer)
+                response = crate::http::request(&listen, "GET", "/", &[], b"")
+                    .map_or_else(|error| error.to_string(), |response| response.body);
+                journal.acks().last().is_some_and(|ack| ack.write.run == response)
             })
-            .with_context(|| format!("{listen} says {answer}\n{}", self.logs()))?;
+            .with_context(|| format!("{listen} says {response}\n{}", self.logs()))?;
         }
         Ok(())
     }
