@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
 # build.sh SOURCE DIRECTORY: builds SQLite's `testfixture`, with names.c, from its source tree, in a directory of its own.
-# For a short build rather than a fast program.
+# Unoptimized, to keep the build short.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 if [[ $1 = --link ]]; then
-    # The Makefile has libtool compile all sources in one call. Here each is compiled by itself, on all processors.
+    # The Makefile has libtool compile all sources in one call. This compiles them in parallel instead.
     shift
     sources=() objects=() rest=()
     for word in "$@"; do

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# fetch.sh DIRECTORY: SQLite's source tree, which has its test programs, from the distribution's source package. Needs no
-# root, and changes nothing of the system's apt.
+# fetch.sh DIRECTORY: downloads SQLite's source tree, with its test programs, from the distribution's source
+# package. Needs no root, and leaves the system's apt state unchanged.
 set -euo pipefail
 dir=$1
 mkdir -p "$dir/apt/lists/partial" "$dir/apt/cache/archives/partial"

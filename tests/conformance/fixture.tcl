@@ -1,9 +1,9 @@
-# testfixture fixture.tcl FILE: runs one of SQLite's files of tests. names.c tells which database a name stands for.
+# testfixture fixture.tcl FILE: runs one of SQLite's test files. names.c maps file names to databases.
 
-# Locks stand where they always do: a node takes them, too. tester.tcl would move them to the 64th KiB.
+# Keeps the lock bytes at their default offset, which the node uses, too. tester.tcl would move them to 64 KiB.
 proc sqlite3_test_control_pending_byte {args} { return $::sqlite_pending_byte }
 
-# A link's content is copied, not the link: what a test copies is a file of its own.
+# Copies a link's content instead of the link, so that a test's copy is an independent file.
 rename file fixture_file
 proc file {subcommand args} {
   if {$subcommand eq "copy" && [llength $args] <= 3} {
@@ -18,7 +18,7 @@ proc file {subcommand args} {
       return
     }
   }
-  # crashsql asks for the name of the file whose sync is to crash, as the VFS will see it.
+  # crashsql needs the name of the file whose sync is to crash, as the VFS sees it.
   if {$subcommand eq "nativename" && [info exists ::env(QUIRE_FIXTURE_DB)]} {
     set path [lindex $args 0]
     if {[regexp {^(.*)(-wal|-journal)$} $path all database suffix] || [regexp {^(.*\.db)()$} $path all database suffix]} {
@@ -31,7 +31,7 @@ proc file {subcommand args} {
   uplevel 1 [list fixture_file $subcommand {*}$args]
 }
 
-# A VFS that a test puts above Quire's has shared memory of its own, unless it is told not to; a node knows only its own.
+# A test VFS on top of Quire's uses private shared memory by default, which the node wouldn't see.
 if {[info exists env(QUIRE_FIXTURE_DB)]} {
   rename testvfs fixture_testvfs
   proc testvfs {name args} { uplevel 1 [list fixture_testvfs $name -fullshm 1 {*}$args] }

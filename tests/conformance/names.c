@@ -1,14 +1,14 @@
-/* Linked to SQLite's `testfixture`. Its files of tests delete test.db and begin anew all the time, and look at
-** test.db-wal; a node's files are the node's. So a default VFS named "names" stands above, which does one thing: it
-** tells SQLite what a name stands for. Every other method is that of the VFS beneath.
+/* Linked into SQLite's `testfixture`. Its tests constantly delete and recreate test.db and inspect test.db-wal, which
+** they must not do to a node's files. So this registers a default VFS, "names", that maps file names to databases. All
+** other methods are those of the underlying VFS.
 **
-** Through Quire (QUIRE_EXTENSION and QUIRE_FIXTURE_DB, a node's directory db/): a name that isn't there becomes a link
-** to a database of the node that has never been, NAME-wal one to its WAL. Deleting test.db deletes the link, so that
-** the next open finds a new database. A file that is there, as where a test restores one that it has saved, is copied
-** into a new database of the node by the backup API, with what its WAL or journal says.
+** Through Quire (QUIRE_EXTENSION, and QUIRE_FIXTURE_DB for a node's db/ directory): a name that doesn't exist becomes
+** a symlink to a new database of the node, and NAME-wal a symlink to its WAL. Deleting test.db deletes the link, so the
+** next open gets a new database. An existing file, such as one that a test has saved and restored, is copied into a new
+** database of the node with the backup API, after its WAL or journal has been applied.
 **
-** On plain files, if QUIRE_FIXTURE_WAL is set: a database that is created begins as one of a node does, empty and in
-** WAL mode. With QUIRE_FIXTURE_VACUUM it begins, here and there, as one with auto_vacuum, which can't be set later. */
+** On plain files, with QUIRE_FIXTURE_WAL: a new database starts like a node's, empty and in WAL mode. With
+** QUIRE_FIXTURE_VACUUM, new databases of both kinds have auto_vacuum, which can't be enabled later. */
 #include "sqlite3.h"
 #include <errno.h>
 #include <fcntl.h>
@@ -19,14 +19,14 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-#define PAGE 1024 /* what testfixture is built for */
+#define PAGE 1024 /* testfixture's default page size */
 
-static sqlite3_vfs names, *beneath;
+static sqlite3_vfs names, *base_vfs;
 static const char *directory; /* db/ of a node, or null */
 static int is_wal, is_vacuum;
-static __thread int is_copying; /* the names that are opened meanwhile are real ones */
+static __thread int is_copying; /* disables the mapping during an import */
 
-/* A database's path at the node that has never been; 0 if there is no room. */
+/* Writes an unused database path of the node to `out`. Returns 0 if it doesn't fit. */
 static int new_target(char *out, size_t size) {
   static int count = 0;
   int n = snprintf(out, size, "%s/f%d-%d.db", directory, (int)getpid(), __sync_add_and_fetch(&count, 1));
@@ -37,18 +37,18 @@ static int is_replicated(const char *path) {
   return directory != 0 && strncmp(path, directory, strlen(directory)) == 0;
 }
 
-/* Has the node create a database with a page size, of which its VFS is told by a parameter of the URI. SQLite's
-** allocator isn't asked: the tests count its calls. */
+/* Creates a replicated database, passing the page size as a URI parameter. Avoids SQLite's allocator, as the tests
+** count its calls. */
 static int create_replicated(const char *name, int page_size) {
   size_t length = strlen(name) + 1;
-  char *text = calloc(1, length + 64); /* four zeros stand before the name; no journal, no WAL after it */
-  sqlite3_file *file = calloc(1, beneath->szOsFile);
+  char *text = calloc(1, length + 64); /* four zeros precede the name; no journal or WAL name follows */
+  sqlite3_file *file = calloc(1, base_vfs->szOsFile);
   int code = SQLITE_NOMEM, flags = 0;
   if (text != 0 && file != 0) {
     memcpy(text + 4, name, length);
     strcpy(text + 4 + length, "page_size");
     snprintf(text + 4 + length + sizeof "page_size", 8, "%d", page_size);
-    code = beneath->xOpen(beneath, text + 4, file, SQLITE_OPEN_MAIN_DB | SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE,
+    code = base_vfs->xOpen(base_vfs, text + 4, file, SQLITE_OPEN_MAIN_DB | SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE,
                           &flags);
     if (file->pMethods) {
       file->pMethods->xClose(file);
@@ -73,18 +73,18 @@ static int create_plain(const char *name) {
   if (fd < 0 || write(fd, page, sizeof page) != sizeof page || close(fd) != 0) {
     return SQLITE_CANTOPEN;
   }
-  /* Of a database that has been; SQLite deletes it when it finds an empty file. */
+  /* Removes the WAL of an earlier database, as SQLite does when it finds an empty file. */
   snprintf(wal, sizeof wal, "%s-wal", name);
   unlink(wal);
   return SQLITE_OK;
 }
 
-/* Copies a database by the backup API. Sources are in plain files. */
+/* Copies a plain database file with the backup API. */
 static int copy_database(const char *from, const char *to) {
   sqlite3 *source = 0, *target = 0;
   int code = sqlite3_open_v2(from, &source, SQLITE_OPEN_READWRITE, "unix");
   if (code == SQLITE_OK) {
-    code = sqlite3_open_v2(to, &target, SQLITE_OPEN_READWRITE, beneath->zName);
+    code = sqlite3_open_v2(to, &target, SQLITE_OPEN_READWRITE, base_vfs->zName);
   }
   if (code == SQLITE_OK) {
     sqlite3_backup *backup = sqlite3_backup_init(target, "main", source, "main");
@@ -99,7 +99,7 @@ static int copy_database(const char *from, const char *to) {
   return code;
 }
 
-/* A plain file becomes a database of the node, if it is one of SQLite's. */
+/* Imports a plain file into the node, if it is a SQLite database, and replaces it with a link. */
 static void import(const char *path) {
   unsigned char head[18] = {0};
   char target[PATH_MAX], other[PATH_MAX + 16];
@@ -123,7 +123,7 @@ static void import(const char *path) {
 }
 
 static int full_pathname(sqlite3_vfs *vfs, const char *name, int size, char *out) {
-  int code = beneath->xFullPathname(beneath, name, size, out);
+  int code = base_vfs->xFullPathname(base_vfs, name, size, out);
   char link[PATH_MAX + 8], wal[PATH_MAX + 8], target[PATH_MAX];
   struct stat there;
   (void)vfs;
@@ -142,14 +142,14 @@ static int full_pathname(sqlite3_vfs *vfs, const char *name, int size, char *out
       is_copying = 0;
     }
     snprintf(link, sizeof link, "%s", out);
-    code = beneath->xFullPathname(beneath, link, size, out);
+    code = base_vfs->xFullPathname(base_vfs, link, size, out);
   } else if (name[0] == '/') {
     snprintf(link, sizeof link, "%s", name);
   } else if (getcwd(wal, sizeof wal) == 0 || snprintf(link, sizeof link, "%s/%s", wal, name) >= PATH_MAX) {
     return code;
   }
   if (is_replicated(out)) {
-    /* The host's VFS follows links, and says so. It is no news to the test that there is one. */
+    /* The host's VFS reports that it followed a symlink. The test must not see that. */
     code = SQLITE_OK;
     strncat(link, "-wal", sizeof link - strlen(link) - 1);
     snprintf(wal, sizeof wal, "%s-wal", out);
@@ -160,7 +160,7 @@ static int full_pathname(sqlite3_vfs *vfs, const char *name, int size, char *out
   return code;
 }
 
-/* A file that is to be created is one of a node's, or plain. */
+/* Whether this open would create a main database file. */
 static int is_new(const char *name, int flags) {
   return name != 0 && (flags & SQLITE_OPEN_MAIN_DB) && (flags & SQLITE_OPEN_CREATE) && access(name, F_OK) != 0;
 }
@@ -173,10 +173,10 @@ static int open_file(sqlite3_vfs *vfs, const char *name, sqlite3_file *file, int
     if (is_replicated(name)) {
       code = create_replicated(name, PAGE);
     } else if (directory == 0 && is_wal) {
-      create_plain(name); /* where it can't be, SQLite can't open it either, and says so */
+      create_plain(name); /* if this fails, so does SQLite's open, which reports it */
     }
   }
-  return code == SQLITE_OK ? beneath->xOpen(beneath, name, file, flags, out) : code;
+  return code == SQLITE_OK ? base_vfs->xOpen(base_vfs, name, file, flags, out) : code;
 }
 
 static void load(const char *extension) {
@@ -194,7 +194,7 @@ static void load(const char *extension) {
 /* SQLite's SQLITE_EXTRA_INIT: called at the end of each sqlite3_initialize(), which makes the host's VFS the default. */
 int fixture_names(const char *unused) {
   (void)unused;
-  if (beneath == 0) {
+  if (base_vfs == 0) {
     const char *extension = getenv("QUIRE_EXTENSION");
     directory = extension ? getenv("QUIRE_FIXTURE_DB") : 0;
     is_vacuum = getenv("QUIRE_FIXTURE_VACUUM") != 0;
@@ -202,8 +202,8 @@ int fixture_names(const char *unused) {
     if (extension != 0) {
       load(extension);
     }
-    beneath = sqlite3_vfs_find(0);
-    names = *beneath;
+    base_vfs = sqlite3_vfs_find(0);
+    names = *base_vfs;
     names.pNext = 0;
     names.zName = "names";
     names.xOpen = open_file;

@@ -1,5 +1,5 @@
-/* Linked to SQLite's own test programs, which can't load extensions: before main() they learn to take URIs, and the
-** VFS of the extension that QUIRE_EXTENSION names, if it does. */
+/* Linked into SQLite's own test programs, which can't load extensions. Before main(), this enables URI file names, and
+** loads the extension that QUIRE_EXTENSION names, if it is set. */
 #include <sqlite3.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -1,4 +1,4 @@
-//! Apps write on whichever node they are: fairly, over leader changes, and with outcomes that are true.
+//! Apps write on any node: with fair scheduling, across leader changes, and with correctly reported outcomes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
@@ -14,7 +14,7 @@ fn apps_write_on_any_node() {
     if !have_app() {
         return;
     }
-    // A leader that stays on a busy machine, but not for long when it is killed.
+    // Long enough to keep the leader on a busy machine, short enough for a quick failover.
     let steady = ["--heartbeat-ms", "150", "--election-timeout-ms", "1500"];
     let mut fixture =
         Fixture::start(&[&steady[..], &["--lease-timeout-ms", "2000", "--part-kib", "256"]].concat());
@@ -26,7 +26,7 @@ fn apps_write_on_any_node() {
     fixture.check();
 }
 
-/// Each node's apps see what the others wrote, and write on it.
+/// An app on each node writes, and sees the writes of the others.
 fn each_node(fixture: &Fixture) {
     let mut apps: Vec<App> = (1..=3).map(|node| fixture.app(node)).collect();
     for round in 0..4 {
@@ -39,7 +39,7 @@ fn each_node(fixture: &Fixture) {
     apps.into_iter().for_each(App::quit);
 }
 
-/// All progress, and none much less than the others.
+/// All writers make progress, and none starves.
 fn twelve_writers(fixture: &Fixture) {
     let mut apps: Vec<App> = (0..12).map(|n| fixture.app(1 + n % 3)).collect();
     apps.iter_mut().for_each(|app| fixture.load(app));
@@ -47,18 +47,18 @@ fn twelve_writers(fixture: &Fixture) {
     let counts: Vec<usize> = apps.iter().map(|app| app.verdicts("ack")).collect();
     println!("commits of each writer: {counts:?}");
     let all: usize = counts.iter().sum();
-    assert!(counts.iter().all(|&count| count * 12 * 4 >= all), "somebody starves: {counts:?}");
+    assert!(counts.iter().all(|&count| count * 12 * 4 >= all), "a writer starves: {counts:?}");
     for app in &mut apps {
         app.ask("sql SELECT 1", &["loaded"]);
         app.until(&["done"]);
-        // None has to be, but on a busy machine leaders may change, and that is no matter of fairness.
+        // Refusals are tolerated: on a busy machine the leader may change, which is unrelated to fairness.
         let refused = |line: &&String| line.starts_with("refused ") || line.starts_with("busy ");
         app.lines().iter().filter(refused).for_each(|line| println!("{line}"));
     }
     apps.into_iter().for_each(App::quit);
 }
 
-/// Several parts, from an app of a follower; and one that is given up.
+/// An app on a follower commits one multi-part transaction and rolls back another.
 fn large(fixture: &Fixture) {
     let follower = fixture.followers()[0];
     let mut app = fixture.app(follower);
@@ -76,36 +76,36 @@ fn large(fixture: &Fixture) {
     }
 }
 
-/// An app that is stopped in a transaction gives way, wherever it is; its COMMIT then fails, definitely.
+/// An app that is stopped in a transaction loses its lease, on any node. Its COMMIT is then refused.
 fn stopped(fixture: &Fixture) {
     let leader = fixture.leader();
     for node in [fixture.followers()[0], leader] {
         let elsewhere = (1..=3).find(|&other| other != node && other != leader).unwrap();
-        let mut asleep = fixture.app(node);
-        let mut beside = fixture.app_with(node, &[], 0);
+        let mut stopped_app = fixture.app(node);
+        let mut same_node_app = fixture.app_with(node, &[], 0);
         let mut other = fixture.app(elsewhere);
         let n = fixture.number();
-        asleep.ask(&format!("hold {n}"), &["held"]);
-        asleep.signal(Signal::SIGSTOP);
+        stopped_app.ask(&format!("hold {n}"), &["held"]);
+        stopped_app.signal(Signal::SIGSTOP);
         fixture.must_write(&mut other);
         fixture.must_write(&mut other);
-        // Its neighbour on the same node has to wait for the WAL, and keeps nobody else from writing.
-        let verdict = fixture.write(&mut beside);
+        // An app on the same node has to wait for the WAL, but doesn't block writers on other nodes.
+        let verdict = fixture.write(&mut same_node_app);
         assert!(verdict.starts_with("busy "), "{verdict}");
         fixture.must_write(&mut other);
-        asleep.signal(Signal::SIGCONT);
-        let verdict = asleep.ask("commit", &["ack", "refused", "unknown"]);
+        stopped_app.signal(Signal::SIGCONT);
+        let verdict = stopped_app.ask("commit", &["ack", "refused", "unknown"]);
         assert!(verdict.starts_with(&format!("refused {n} ")), "{verdict}");
-        assert!(verdict.contains("lease"), "it says why: {verdict}");
-        fixture.must_write(&mut asleep);
-        fixture.must_write(&mut beside);
-        [asleep, beside, other].into_iter().for_each(App::quit);
+        assert!(verdict.contains("lease"), "the error names the cause: {verdict}");
+        fixture.must_write(&mut stopped_app);
+        fixture.must_write(&mut same_node_app);
+        [stopped_app, same_node_app, other].into_iter().for_each(App::quit);
     }
     fixture.check();
 }
 
-/// Nodes are killed and paused while apps on all nodes commit: every outcome is what the log says, and an id that an
-/// app was left with can be looked up.
+/// Nodes are killed and paused while apps on all nodes commit. Every outcome matches the log, and each transaction id
+/// in an error message can be looked up.
 fn killed_leaders(fixture: &mut Fixture) {
     let before = fixture.verdicts().acked.len();
     let mut apps: Vec<(u64, App)> = (1..=3).map(|node| (node, fixture.app(node))).collect();
@@ -117,12 +117,12 @@ fn killed_leaders(fixture: &mut Fixture) {
         fixture.wait_acks(20);
         let leader = fixture.leader();
         if round == 1 {
-            // To the others as good as cut off; when it goes on, it doesn't know that it was deposed.
+            // The others see a partition. When the leader resumes, it doesn't know that it was deposed.
             fixture.test.node(leader).signal(Signal::SIGSTOP).unwrap();
             fixture.wait_acks(10);
             fixture.test.node(leader).signal(Signal::SIGCONT).unwrap();
         } else {
-            // Also one that doesn't lead: its apps reconnect, and ask.
+            // The last round kills a follower: its apps reconnect and query their outcomes.
             let node = if round == 3 { fixture.followers()[0] } else { leader };
             fixture.test.kill(node);
             fixture.wait_acks(10);
@@ -152,7 +152,7 @@ fn killed_leaders(fixture: &mut Fixture) {
     let never = "00000000000000000000000000000007";
     let outcome = quire_json(&["tx", never, "--db", DATABASE, "--http-addr", &http]);
     assert_eq!(outcome["outcome"], "not in the log", "{outcome}");
-    // Certain if the node remembers everything after the transaction's base.
+    // The result is definite if the node remembers everything after the transaction's base.
     let since = outcome["databases"][0]["since"].as_u64().unwrap();
     let base = (since - 1).to_string();
     let outcome = quire_json(&["tx", never, "--db", DATABASE, "--base", &base, "--http-addr", &http]);
@@ -162,7 +162,7 @@ fn killed_leaders(fixture: &mut Fixture) {
     apps.into_iter().for_each(|(_, app)| app.quit());
 }
 
-/// Looks up the transactions whose ids the apps were told of since the last time.
+/// Looks up the outcomes of transaction ids that the apps have reported since the last call.
 fn look_up(fixture: &Fixture, apps: &[(u64, App)], outcomes: &mut BTreeMap<u64, Value>) {
     let http = fixture.test.node(fixture.leader()).http.clone();
     for line in apps.iter().flat_map(|(_, app)| app.lines()) {

@@ -1,4 +1,4 @@
-//! The archive: every transaction can be restored and read, whichever node uploads, and whatever ends meanwhile.
+//! The archive: every transaction can be restored and queried, regardless of which node uploads and which nodes crash.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use anyhow::ensure;
@@ -39,7 +39,7 @@ impl Archived {
         &self.fixture.test.node(node).http
     }
 
-    /// Runs statements that write, on any node that does, and returns the entry.
+    /// Executes a statement on the leader, with retries, and returns its log index.
     fn write(&self, sql: &str) -> u64 {
         self.write_to("main", sql)
     }
@@ -47,9 +47,9 @@ impl Archived {
     fn write_to(&self, database: &str, sql: &str) -> u64 {
         let path = format!("/db/execute?db={database}&transaction&raft_index&timeout=5s");
         let written = retry(|| {
-            let answer = post(self.address(self.fixture.leader()), &path, &json!([sql]).to_string());
-            ensure!(answer.is_done(), "{sql}: {answer:?}");
-            Ok(answer.json()["raft_index"].as_u64().unwrap())
+            let response = post(self.address(self.fixture.leader()), &path, &json!([sql]).to_string());
+            ensure!(response.is_done(), "{sql}: {response:?}");
+            Ok(response.json()["raft_index"].as_u64().unwrap())
         });
         written.unwrap()
     }
@@ -62,11 +62,11 @@ impl Archived {
         });
     }
 
-    /// Has a node's database files take what was committed. The log leaves out pages that they have.
+    /// Checkpoints a node. Later log entries omit unchanged pages that the database files already contain.
     fn checkpoint(&self, node: u64) {
-        let answer = snapshot(self.address(node), "");
-        // 204: the log was purged as far as it may be.
-        assert!(matches!(answer.status, 200 | 204), "{answer:?}");
+        let response = snapshot(self.address(node), "");
+        // 204: the log was already purged as far as possible.
+        assert!(matches!(response.status, 200 | 204), "{response:?}");
     }
 
     fn checkpoint_all(&self) {
@@ -74,7 +74,7 @@ impl Archived {
         (1..=3).for_each(|node| self.checkpoint(node));
     }
 
-    /// What a node says of the archive.
+    /// The archive section of a node's status.
     fn status(&self, node: u64) -> Value {
         self.fixture.test.node(node).store()["archive"].take()
     }
@@ -93,13 +93,13 @@ impl Archived {
 
     fn query(&self, node: u64, parameters: &str, sql: &str) -> Value {
         let path = format!("/db/query?{parameters}&level=none");
-        let answer = post(self.address(node), &path, &json!([sql]).to_string());
-        assert!(answer.is_done(), "{answer:?}");
-        answer.json()["results"][0]["values"][0][0].take()
+        let response = post(self.address(node), &path, &json!([sql]).to_string());
+        assert!(response.is_done(), "{response:?}");
+        response.json()["results"][0]["values"][0][0].take()
     }
 }
 
-/// The rows that were there after each entry, as the writer has counted them.
+/// The row count of each restored state must equal the count that the writer recorded.
 #[test]
 fn every_transaction_is_restorable_across_leader_crashes() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -114,7 +114,7 @@ fn every_transaction_is_restorable_across_leader_crashes() {
             archived.fixture.restart(leader);
         }
     }
-    // One that travels in parts.
+    // A multi-part transaction.
     let large = archived.write(
         "INSERT INTO t(body) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 400) \
          SELECT randomblob(50000) FROM n",
@@ -157,7 +157,7 @@ fn a_database_is_diffed_forked_and_reverted() {
     let (code, printed) = run(&["shell", "--at", &at, archived.address(node), "DELETE FROM t"]);
     assert!(code == Some(1) && printed.contains("a past state can't be changed"), "{printed}");
 
-    // Each node has the pages already, in the other database.
+    // Each node already has the pages in the source database, so they aren't sent.
     let counter = || {
         let leader = archived.address(archived.fixture.leader());
         let vars = get(leader, "/debug/vars?key=quire_raft_sent_bytes_total").json();
@@ -181,13 +181,13 @@ fn a_database_is_diffed_forked_and_reverted() {
     let sent = logged() - before;
     assert!(sent < 100_000, "{sent} bytes for a few pages of 9 MB that differ");
     assert_eq!(archived.query(node, "level=weak", "SELECT count(*) FROM t"), 2);
-    // The way back stays open.
+    // The state before the revert can still be read.
     assert_eq!(archived.query(node, &format!("at={bad}"), "SELECT count(*) FROM t"), 1);
     let (code, printed) = run(&["db", "diff", "main", "--from", "99999999"]);
     assert!(code == Some(1) && printed.contains("is yet to come"), "{printed}");
 }
 
-/// It is the newest state also for what was committed right after a large transaction, whichever node is asked.
+/// On every node, the latest state includes a commit that directly follows a large transaction.
 #[test]
 fn the_latest_point_in_time_includes_all_commits() {
     let archived = Archived::start(&[]);
@@ -206,7 +206,7 @@ fn the_latest_point_in_time_includes_all_commits() {
     }
 }
 
-/// Rows count by their values, each of equal ones, and what isn't a table is compared, too.
+/// Rows are compared by value, duplicates included. Indexes and views are compared, too.
 #[test]
 fn diff_reports_only_real_differences() {
     let archived = Archived::start(&[]);
@@ -225,7 +225,7 @@ fn diff_reports_only_real_differences() {
         assert!(output.status.code().is_some_and(|code| code < 2), "{output:?}");
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    // Rows get other places, and are the same.
+    // Rows move to other pages and rowids, but keep their values.
     archived.write("DELETE FROM t WHERE a = 'other'");
     archived.write("INSERT INTO t VALUES ('other', x'00ff')");
     archived.write("UPDATE long SET body = NULL");
@@ -235,15 +235,15 @@ fn diff_reports_only_real_differences() {
     archived.write("DELETE FROM t WHERE rowid = 2");
     archived.write("UPDATE k SET v = 3 WHERE id = 'two'");
     archived.write("DROP VIEW v");
-    // The last of three pages that this row alone has.
+    // Changes only the last overflow page of this row.
     archived.write("UPDATE long SET body = hex(zeroblob(9000)) || 'END' WHERE id = 1");
     let after = archived.write("CREATE INDEX i ON t(a)").to_string();
     let [end, other] = ["end", "END"].map(|end| format!("1 | '{}{end}'", "0".repeat(18_000)));
     let tables = format!(
         "table k\n- 'two' | 2.5\n+ 'two' | 3.0\ntable long\n- {end}\n+ {other}\ntable t\n- 'same' | 1\n"
     );
-    let there = "index i\n+ CREATE INDEX i ON t(a)\nview v\n- CREATE VIEW v AS SELECT a FROM t\n";
-    assert_eq!(differences(&before, &after), format!("{tables}{there}"));
+    let forward = "index i\n+ CREATE INDEX i ON t(a)\nview v\n- CREATE VIEW v AS SELECT a FROM t\n";
+    assert_eq!(differences(&before, &after), format!("{tables}{forward}"));
     let tables = format!(
         "table k\n- 'two' | 3.0\n+ 'two' | 2.5\ntable long\n- {other}\n+ {end}\ntable t\n+ 'same' | 1\n"
     );
@@ -258,7 +258,7 @@ fn changes_lists_the_rows_of_each_transaction() {
     let first = archived.write("INSERT INTO orders VALUES (41, 'tea', 0), (42, 'milk', 9e999)");
     archived.write("CREATE TABLE other(x)");
     archived.write("INSERT INTO other VALUES (42)");
-    // One that travels in parts.
+    // A multi-part transaction.
     archived
         .write(&format!("INSERT INTO orders {}", rows(7000).replace("SELECT i AS n", "SELECT i + 100, 1")));
     let paid = archived.write("UPDATE orders SET paid = 1.5 WHERE id = 42");
@@ -276,7 +276,7 @@ fn changes_lists_the_rows_of_each_transaction() {
         assert!(line["commit_timestamp"].as_u64() > Some(1_700_000_000_000), "{line}");
         line["events"].clone()
     };
-    // From a time when there was no database.
+    // Starts at a time before the database existed.
     let all = changes(&["--from", "@1000000000", "--tables", "orders", "--key", "42"]);
     assert_eq!(all.len(), 4, "{all:?}");
     let milk = |paid: Value| json!({ "id": 42, "item": "milk", "paid": paid });
@@ -300,7 +300,7 @@ fn changes_lists_the_rows_of_each_transaction() {
     assert!(why.contains("there was no table order in that time"), "{why}");
 }
 
-/// The leader uploads once an hour, or when somebody waits for that.
+/// The leader uploads once an hour, or as soon as a client waits for the archive.
 #[test]
 fn reading_the_latest_state_triggers_an_upload() {
     let archived = Archived::start(&["--archive-interval", "3600"]);
@@ -308,8 +308,8 @@ fn reading_the_latest_state_triggers_an_upload() {
     archived.write("INSERT INTO t VALUES (1)");
     let time = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
     let written = time();
-    // A time that is nearer means the present, which the log has.
-    wait("another time", || time() > written + 200).unwrap();
+    // A more recent time would resolve to the current state, which doesn't need the archive.
+    wait("the clock to advance", || time() > written + 200).unwrap();
     let at = format!("at=@{}.{:03}", written / 1000, written % 1000);
     for node in 1..=3 {
         assert_eq!(archived.query(node, &at, "SELECT count(*) FROM t"), 1, "node {node}");
@@ -320,13 +320,14 @@ fn reading_the_latest_state_triggers_an_upload() {
     assert_eq!((restored["index"].as_u64(), archived.count("t")), (Some(last), 2), "{restored}");
 }
 
-/// Its pages that have not changed since are here. The archive is needed to find out what there is, and for the others.
+/// Pages that haven't changed since are read locally. The archive is needed only to resolve the point in time, and for
+/// the other pages.
 #[test]
 fn unchanged_pages_of_a_historical_view_are_read_from_the_replica() {
     let archived = Archived::start(&[]);
     let created = archived.write(&format!("CREATE TABLE t AS {}", rows(300)));
     let at = format!("at={created}");
-    // With a file of its own, whose pages are read one by one.
+    // Gives this state its own archive file, whose pages are read on demand.
     archived.await_entry(created);
     let last = "SELECT hex(body) FROM t WHERE rowid = 300";
     let before = archived.query(archived.fixture.leader(), "db=main", last);
@@ -376,7 +377,7 @@ fn an_app_attaches_a_historical_view() {
     }
 }
 
-/// The log keeps what the archive lacks, up to a limit; past that, the archive goes on with a gap.
+/// The log retains unarchived entries up to a limit. Beyond it, the archive continues with a gap.
 #[test]
 fn an_archive_catches_up_after_an_outage() {
     let mut archived = Archived::start(&["--archive-log-mib", "8", "--log-retain-mib", "1"]);
@@ -398,7 +399,7 @@ fn an_archive_catches_up_after_an_outage() {
         let leader = archived.fixture.leader();
         archived.checkpoint(leader);
         if gaps > 0 {
-            // The leader keeps what it is about to send to the node that was away.
+            // The leader retains the entries that it still has to send to the restarted node.
             archived.fixture.test.wait("the log to be purged", || {
                 archived.checkpoint(leader);
                 archived.fixture.test.node(leader).raft()["purged_index"].as_u64() >= Some(entries[0])
@@ -418,7 +419,7 @@ fn an_archive_catches_up_after_an_outage() {
     }
 }
 
-/// Files that somebody removes, and a directory that is away for a moment, as an unmounted disk is.
+/// Covers deleted archive files, and a directory that is temporarily unavailable, like an unmounted disk.
 #[test]
 fn files_missing_from_an_archive_are_detected_and_archived_again() {
     let archived = Archived::start(&["--log-retain-mib", "1"]);
@@ -431,13 +432,13 @@ fn files_missing_from_an_archive_are_detected_and_archived_again() {
     };
     let entries: Vec<u64> = (0..4).map(|_| write(&archived)).collect();
 
-    // Whatever is committed meanwhile comes there once it is back, and nothing where it was.
+    // Commits during the outage are uploaded once the directory is back. No new directory is created meanwhile.
     let away = folder.with_extension("away");
     std::fs::rename(&folder, &away).unwrap();
     let while_away: Vec<u64> = (0..3).map(|_| archived.write("INSERT INTO t DEFAULT VALUES")).collect();
     let leader = archived.fixture.leader();
-    let is_missed = || archived.status(leader)["error"].is_string();
-    archived.fixture.test.wait("the archive to be missed", is_missed);
+    let has_error = || archived.status(leader)["error"].is_string();
+    archived.fixture.test.wait("an archive error", has_error);
     assert!(!folder.exists());
     std::fs::rename(&away, &folder).unwrap();
     archived.await_entry(while_away[2]);
@@ -474,7 +475,7 @@ fn files_missing_from_an_archive_are_detected_and_archived_again() {
     assert!(gap["before"]["index"].as_u64() > Some(entries[1]), "{list}");
 }
 
-/// It was uploaded again and again with all others, and nothing else was.
+/// Regression: the corrupt database was retried endlessly with all others, and blocked their uploads.
 #[test]
 fn a_corrupt_database_does_not_block_archiving_of_others() {
     let dir = tempfile::tempdir().unwrap();
@@ -495,15 +496,15 @@ fn a_corrupt_database_does_not_block_archiving_of_others() {
         ok(address, &format!("/db/create?db={database}"), "");
         await_entry(write(database, "CREATE TABLE t AS SELECT randomblob(90000) AS x"));
     }
-    // So that the file has it, and not just the WAL.
+    // Checkpoints the pages into the database file.
     assert!(verify(address, true, false, scaled_timeout()).unwrap().identical);
     let file = File::options().write(true).open(test.node(1).database("bad")).unwrap();
     file.write_all_at(&[0xa5; 4096], 3 * 4096).unwrap();
     let _ = verify(address, true, true, scaled_timeout());
-    test.wait("the damage to be found", || test.node(1).database_status("bad")["fenced"].is_string());
+    test.wait("the corruption to be detected", || test.node(1).database_status("bad")["fenced"].is_string());
     std::fs::remove_dir_all(folder.join("bad")).unwrap();
-    let names_it = || archive()["error"].as_str().is_some_and(|why| why.starts_with("bad: page 4 "));
-    test.wait("the archive to name it", names_it);
+    let is_reported = || archive()["error"].as_str().is_some_and(|why| why.starts_with("bad: page 4 "));
+    test.wait("the archive status to report the database", is_reported);
     await_entry(write("good", "INSERT INTO t VALUES (2)"));
     let out = dir.path().join("good.db");
     quire_json(&["restore", "--from", &url, "--db", "good", out.to_str().unwrap()]);
@@ -513,7 +514,8 @@ fn a_corrupt_database_does_not_block_archiving_of_others() {
     assert!(why.contains("no snapshot of database bad"), "{why}");
 }
 
-/// What had not been archived when the nodes ended was dated to their next start, and a clock that is ahead hid what came after it.
+/// Regression: transactions that were unarchived at shutdown got the time of the next start, and a fast clock hid later
+/// ones.
 #[test]
 fn transactions_keep_their_times_over_restarts() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -527,9 +529,11 @@ fn transactions_keep_their_times_over_restarts() {
         let entry = archived.write("INSERT INTO t DEFAULT VALUES");
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis();
         seen.push((format!("@{}.{:03}", time / 1000, time % 1000), entry, count));
-        // The next one is later.
-        wait("another time", || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() > time + 2)
-            .unwrap();
+        // Ensures that the next commit gets a later time.
+        wait("the clock to advance", || {
+            SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() > time + 2
+        })
+        .unwrap();
     }
     for node in 1..=3 {
         archived.fixture.test.kill(node);
@@ -548,7 +552,8 @@ fn transactions_keep_their_times_over_restarts() {
     }
 }
 
-/// Of two clocks the earlier one counted, even if it was behind the log. So the archive's time stood still for two hours.
+/// Regression: with two clocks, the earlier one was used even if it was behind the log, so commit time stood still for
+/// two hours.
 #[test]
 fn commit_time_advances_with_one_clock_behind_and_one_node_down() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -570,7 +575,7 @@ fn commit_time_advances_with_one_clock_behind_and_one_node_down() {
     });
 }
 
-/// What a leader uploads to a directory shortly before its machine loses power may be there by name, and be empty.
+/// A file that is written to a directory archive shortly before a power cut may exist but be empty.
 #[test]
 fn a_file_lost_in_a_power_cut_is_archived_again() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -589,7 +594,7 @@ fn a_file_lost_in_a_power_cut_is_archived_again() {
     for node in 1..=3 {
         archived.fixture.test.kill(node);
     }
-    // As if the power had gone before the next record.
+    // Simulates a power cut before the next update of the record.
     std::fs::write(&record, before).unwrap();
     let mut lost = 0;
     for kind in ["ltx/0", "journal"] {
@@ -612,7 +617,8 @@ fn a_file_lost_in_a_power_cut_is_archived_again() {
     assert_eq!(archived.count("t"), 4);
 }
 
-/// The next leader took its first transaction for one that lacks others before it, and archived only what came of several.
+/// Regression: the next leader assumed a gap before the first transaction, and archived only the combined result of
+/// several.
 #[test]
 fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_transaction() {
     let mut archived = Archived::start(&[QUICK_ELECTIONS]);
@@ -620,7 +626,7 @@ fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_tra
     ok(archived.address(leader), "/db/create?db=late", "");
     let record = Path::new(archived.url.strip_prefix("file://").unwrap()).join("quire.json");
     let is_known = || std::fs::read_to_string(&record).is_ok_and(|text| text.contains("late"));
-    archived.fixture.test.wait("a record of it", is_known);
+    archived.fixture.test.wait("the archive's record to list the database", is_known);
     archived.fixture.test.kill(leader);
     let first = archived.write_to("late", "CREATE TABLE t AS SELECT 1");
     archived.await_entry(archived.write_to("late", "INSERT INTO t VALUES (2)"));
@@ -628,7 +634,8 @@ fn a_database_that_was_empty_when_the_leader_died_is_archived_from_its_first_tra
     assert_eq!(archived.count("t"), 1);
 }
 
-/// Each transaction comes in two files. When the second could not be written, it never came, and Litestream refused all that followed.
+/// Each transaction is archived as two files. Regression: a failed upload of the second was never retried, and
+/// Litestream rejected all later files.
 #[test]
 fn a_failed_upload_is_retried() {
     let archived = Archived::start(&[]);
@@ -644,8 +651,8 @@ fn a_failed_upload_is_retried() {
         files.any(|file| file.unwrap().file_name().to_str().unwrap().ends_with(&journal))
     };
     archived.fixture.test.wait("the first file", has_journal);
-    let is_missed = || archived.status(archived.fixture.leader())["error"].is_string();
-    archived.fixture.test.wait("an error", is_missed);
+    let has_error = || archived.status(archived.fixture.leader())["error"].is_string();
+    archived.fixture.test.wait("an error", has_error);
     std::fs::remove_file(&pages).unwrap();
     std::fs::rename(&away, &pages).unwrap();
     archived.await_entry(archived.write("INSERT INTO t DEFAULT VALUES"));

@@ -1,4 +1,4 @@
-//! The archive is complete when the nodes stop, and every node says when it isn't.
+//! The archive is complete when the nodes stop, and every node reports when it isn't.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
@@ -40,7 +40,7 @@ impl Archived {
         last.json()["raft_index"].as_u64().unwrap()
     }
 
-    /// Rows of the newest state.
+    /// The row count of the latest archived state.
     fn restored(&self) -> u64 {
         let (url, out) = (format!("file://{}", self.folder().display()), self.dir.path().join("out.db"));
         quire_json(&["restore", "--from", &url, "--force", out.to_str().unwrap()]);
@@ -51,7 +51,7 @@ impl Archived {
         self.test.node(node).store()["archive"].take()
     }
 
-    /// Takes its disk away: nothing can be created in its place.
+    /// Makes the archive unavailable by replacing its directory with a file. Returns the directory's new path.
     fn block(&self) -> PathBuf {
         let away = self.folder().with_extension("away");
         std::fs::rename(self.folder(), &away).unwrap();
@@ -65,7 +65,7 @@ impl Archived {
     }
 }
 
-/// Of 500 rows, 337 were there, and of a short run none.
+/// Regression: only 337 of 500 rows were archived at shutdown, and none after a short run.
 #[test]
 fn the_last_node_to_stop_leaves_nothing_unarchived() {
     let mut alone = Archived::start(1, &[]);
@@ -76,14 +76,14 @@ fn the_last_node_to_stop_leaves_nothing_unarchived() {
     let mut archived = Archived::start(3, &[]);
     let mut rows = 100;
     archived.write(rows);
-    // One after the other, the leader first; then the last two have lost the quorum.
+    // One at a time, starting with the leader. The last node has no quorum.
     let (leader, followers) = archived.test.roles();
     for node in [leader, followers[0], followers[1]] {
         archived.test.stop(node);
     }
     assert_eq!(archived.restored(), rows);
 
-    // All at once, as a machine that shuts down does it.
+    // All at once, as at a machine's shutdown.
     (1..=3).for_each(|node| archived.test.start_node(node));
     rows += 100;
     archived.write(100);
@@ -115,7 +115,7 @@ impl Archived {
     }
 }
 
-/// An archive that is away must not keep a node from ending. What it lacks is uploaded after the next start.
+/// An unavailable archive must not block shutdown. The missing transactions are uploaded after the next start.
 #[test]
 fn shutdown_with_an_unavailable_archive_times_out_and_logs_it() {
     let mut archived = Archived::start(1, &["--archive-stop-s", "5"]);
@@ -132,13 +132,14 @@ fn shutdown_with_an_unavailable_archive_times_out_and_logs_it() {
     archived.unblock(&away);
     archived.test.start_node(1);
     let node = archived.test.node(1);
-    // One that is stopped before leaves the upload to its next start.
+    // A node that is stopped before it is ready would postpone the upload again.
     archived.test.wait("the node to be ready", || node.answers() && get(&node.http, "/readyz").status == 200);
     archived.test.stop(1);
     assert_eq!(archived.restored(), 20, "{}", archived.test.node(1).log());
 }
 
-/// The metric was 0 in 67 of 70 samples while the archive failed, `quire status` exited 0, and the other nodes knew nothing.
+/// Regression: the metric was 0 in 67 of 70 samples while the archive failed, `quire status` exited 0, and the
+/// followers reported nothing.
 #[test]
 fn every_node_reports_an_archive_failure_until_it_catches_up() {
     let archived = Archived::start(3, &[]);
@@ -150,10 +151,10 @@ fn every_node_reports_an_archive_failure_until_it_catches_up() {
     test.wait("the archive to be up to date", || (1..=3).all(|node| code(node) == Some(0)));
     let away = archived.block();
     archived.write(5);
-    test.wait("all to say that it fails", || (1..=3).all(fails));
+    test.wait("all nodes to report the failure", || (1..=3).all(fails));
     test.wait("all to report a delay of four seconds", || {
         for node in 1..=3 {
-            assert!(fails(node), "node {node} says that the archive is well: {}", archived.status(node));
+            assert!(fails(node), "node {node} reports a healthy archive: {}", archived.status(node));
         }
         (1..=3).all(|node| archived.status(node)["delay_ms"].as_u64() > Some(4000))
     });
@@ -165,19 +166,20 @@ fn every_node_reports_an_archive_failure_until_it_catches_up() {
     let status = quire(&["status", "--http-addr", &address(1)]);
     let output = String::from_utf8(status.stdout).unwrap();
     assert!(output.contains("the archive fails on node "), "{output}");
-    // The next leader goes on saying it.
+    // The next leader continues to report the failure.
     let (_, followers) = test.roles();
     test.make_leader(followers[0]);
     let last = archived.write(1);
     assert!((1..=3).all(fails));
     archived.unblock(&away);
-    test.wait("all to say that it is well again", || !(1..=3).any(fails));
+    test.wait("all nodes to report a healthy archive", || !(1..=3).any(fails));
     assert!(archived.status(followers[0])["index"].as_u64() >= Some(last));
     assert!((1..=3).all(|node| code(node) == Some(0)));
     assert_eq!(archived.restored(), 11);
 }
 
-/// The record was compared with the log only after each read, so a read that never returned left every check green.
+/// Regression: the record was compared with the log only after each read, so a read that never returned left every
+/// check green.
 #[test]
 fn an_archive_that_hangs_is_reported() {
     let archived = Archived::start(1, &[]);
@@ -199,7 +201,7 @@ fn an_archive_that_hangs_is_reported() {
     });
 }
 
-/// All nodes start while the mount point is empty: they began a new archive there, and went on in it.
+/// Regression: nodes that started with an empty mount point created a new archive there.
 #[test]
 fn a_node_waits_for_an_archive_that_is_unmounted_at_startup() {
     let mut archived = Archived::start(1, &[]);
@@ -209,11 +211,11 @@ fn a_node_waits_for_an_archive_that_is_unmounted_at_startup() {
     std::fs::rename(&folder, &away).unwrap();
     std::fs::create_dir(&folder).unwrap();
     archived.test.start_node(1);
-    let is_missed = || {
+    let has_error = || {
         let why = archived.status(1)["error"].take();
         why.as_str().is_some_and(|why| why.contains("disk is unmounted, mount it"))
     };
-    archived.test.wait("the archive to be missed", is_missed);
+    archived.test.wait("an archive error", has_error);
     archived.write(5);
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0, "a new archive has begun");
     std::fs::remove_dir(&folder).unwrap();
@@ -221,7 +223,7 @@ fn a_node_waits_for_an_archive_that_is_unmounted_at_startup() {
     archived.test.stop(1);
     assert_eq!(archived.restored(), 15);
 
-    // One that doesn't come back is started again.
+    // If the archive's directory doesn't come back, a new archive is created.
     std::fs::remove_dir_all(&folder).unwrap();
     archived.test.start_node(1);
     assert!(!folder.exists());

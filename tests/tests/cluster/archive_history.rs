@@ -53,7 +53,7 @@ impl Site {
         });
     }
 
-    /// Makes the record as old as if its writer had been gone for an hour.
+    /// Backdates the record's writer lease by an hour.
     fn expire_lease(&self) {
         let mut record = self.record();
         record["writer"]["time"] = (record["writer"]["time"].as_u64().unwrap() - 3_600_000).into();
@@ -81,10 +81,10 @@ pub(crate) fn write(test: &TestCluster, database: &str, row: u64) -> u64 {
         post(address, &format!("/db/create?db={database}"), "");
     }
     let sql = json!(["CREATE TABLE IF NOT EXISTS t(n)", format!("INSERT INTO t VALUES ({row})")]);
-    let answer =
+    let response =
         post(address, &format!("/db/execute?db={database}&transaction&raft_index"), &sql.to_string());
-    assert!(answer.is_done(), "{answer:?}\n{}", test.cluster.logs(20));
-    answer.json()["raft_index"].as_u64().unwrap()
+    assert!(response.is_done(), "{response:?}\n{}", test.cluster.logs(20));
+    response.json()["raft_index"].as_u64().unwrap()
 }
 
 fn read(test: &TestCluster, node: u64, database: &str) -> Value {
@@ -92,8 +92,8 @@ fn read(test: &TestCluster, node: u64, database: &str) -> Value {
     test.wait("the node to be ready", || {
         test.node(node).answers() && get(address, "/readyz?sync").status == 200
     });
-    let answer = post(address, &format!("/db/query?db={database}&level=none"), &json!([ROWS]).to_string());
-    answer.json()["results"][0]["values"][0][0].take()
+    let response = post(address, &format!("/db/query?db={database}&level=none"), &json!([ROWS]).to_string());
+    response.json()["results"][0]["values"][0][0].take()
 }
 
 /// Kills the node, and replaces its disk.
@@ -108,13 +108,13 @@ fn copy(from: &Path, to: &Path) {
     assert!(Command::new("cp").arg("-aT").arg(from).arg(to).status().unwrap().success());
 }
 
-/// Waits until a text in the node's status contains these words.
-fn wait_says(test: &TestCluster, node: u64, pointer: &str, words: &str) {
-    let says = |found: &Value| found.as_str().is_some_and(|text| text.contains(words));
-    test.wait(words, || test.node(node).store().pointer(pointer).is_some_and(says));
+/// Waits until the status field at this JSON pointer contains `words`.
+fn wait_status(test: &TestCluster, node: u64, pointer: &str, words: &str) {
+    let matches = |found: &Value| found.as_str().is_some_and(|text| text.contains(words));
+    test.wait(words, || test.node(node).store().pointer(pointer).is_some_and(matches));
 }
 
-/// The node served an empty database, and later mixed its history into the archive.
+/// Regression: the node served an empty database, and later mixed its history into the archive.
 #[test]
 fn a_new_disk_restores_the_archive_and_continues_it() {
     let site = Site::new();
@@ -129,7 +129,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     lose_disk(&mut test, 1);
 
     test.start_node(1);
-    wait_says(&test, 1, "/restoring", "may still be writing it");
+    wait_status(&test, 1, "/restoring", "may still be writing it");
     let address = test.node(1).http.clone();
     assert_eq!(get(&address, "/readyz?noleader").status, 503);
     site.expire_lease();
@@ -148,11 +148,11 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     assert_eq!(quire_json(&["verify", "--archive", "--files", "--http-addr", &address])["identical"], true);
     assert_eq!(site.record()["epochs"].as_array().unwrap().len(), 2);
 
-    // A position that the archive lacked, and one that the cluster hasn't reached.
+    // A position that was never archived, and one that the cluster hasn't reached.
     let reached = test.node(1).store()["fsm_index"].as_u64().unwrap();
     for (from, why) in [(last + 100, "may be lost"), (reached + 100, "another history")] {
-        let answer = get(&address, &format!("/db/changes?from={from}"));
-        assert!(answer.status == 410 && answer.body.contains(why), "{answer:?}");
+        let response = get(&address, &format!("/db/changes?from={from}"));
+        assert!(response.status == 410 && response.body.contains(why), "{response:?}");
     }
     let older = get(&address, &format!("/db/changes?from={}&to=now", last + 100));
     assert!(older.status != 200 && older.body.contains("may be lost"), "{older:?}");
@@ -171,7 +171,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     assert_eq!(site.rows(&[]), "1,2,3,4,5");
 }
 
-/// The last archived state was returned as that of a later commit.
+/// Regression: the last archived state was returned as that of a later commit.
 #[test]
 fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     let site = Site::new();
@@ -182,7 +182,7 @@ fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     let (archive, away) = (site.path(), site.0.path().join("away"));
     std::fs::rename(&archive, &away).unwrap();
     std::fs::write(&archive, "").unwrap();
-    wait_says(&test, 1, "/archive/error", "");
+    wait_status(&test, 1, "/archive/error", "");
     let (lost, time) = (write(&test, "main", 8), rfc3339(now()));
     lose_disk(&mut test, 1);
     std::fs::remove_file(&archive).unwrap();
@@ -198,7 +198,7 @@ fn points_in_time_that_a_restore_may_have_lost_are_refused() {
     assert_eq!(site.rows(&["--at", &last.to_string()]), "1,2");
 }
 
-/// The state of the first time was returned, without commits that were acknowledged before the second.
+/// Regression: the state of the first pass was returned, without commits that were acknowledged before the second.
 #[test]
 fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     let site = Site::new();
@@ -222,11 +222,11 @@ fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     let recorded_until =
         || site.record()["uncertain"].as_array()?.iter().filter_map(|it| it["to"].as_u64()).max();
     test.wait("the step to be recorded", || recorded_until().is_some());
-    let (second, twice) = (write(&test, "main", 2), now() - 7_200_000);
-    test.wait("the commit's time to be recorded", || recorded_until() > Some(twice));
+    let (second, ambiguous) = (write(&test, "main", 2), now() - 7_200_000);
+    test.wait("the commit's time to be recorded", || recorded_until() > Some(ambiguous));
     set_clock(0);
 
-    let (at, out) = (rfc3339(twice), site.0.path().join("twice.db"));
+    let (at, out) = (rfc3339(ambiguous), site.0.path().join("twice.db"));
     let printed =
         quire_fails(&["restore", "--from", &site.path(), "--db", "main", "--at", &at, out.to_str().unwrap()]);
     assert!([first, second].iter().all(|entry| printed.contains(&format!("at entry {entry} "))), "{printed}");
@@ -268,10 +268,10 @@ fn a_leader_that_cannot_reach_the_archive_hands_over() {
     let leader = test.leader();
     let link = mount(leader).join("archive");
     std::fs::remove_file(&link).and_then(|()| std::fs::write(&link, "")).unwrap();
-    // The node has the directory open, and notices when it takes the lead again.
+    // The node has the directory open, and notices the failure when it becomes leader again.
     test.stop(leader);
     test.start_node(leader);
-    wait_says(&test, leader, "/archive/error", "");
+    wait_status(&test, leader, "/archive/error", "");
     let term = || test.node(leader).raft()["term"].as_u64();
     let before = term();
     test.wait("a transfer to the node", || {
@@ -287,7 +287,8 @@ fn a_leader_that_cannot_reach_the_archive_hands_over() {
     assert_eq!(site.rows(&[]), "1,2");
 }
 
-/// Its log began after the archive's end, so it skipped states that the previous leader still had.
+/// Regression: the new leader's log began after the archive's end, so it skipped states that the previous leader still
+/// had.
 #[test]
 fn a_new_member_that_leads_at_once_leaves_no_gap() {
     let site = Site::new();
@@ -360,7 +361,7 @@ fn a_takeover_stops_the_previous_writer() {
     let new = TestCluster::start(1, &["--archive", &site.path(), TAKEOVER]);
     assert_eq!(read(&new, 1, "main"), "1,2");
     write(&old, "main", 8);
-    wait_says(&old, 1, "/archive/error", "has taken it over");
+    wait_status(&old, 1, "/archive/error", "has taken it over");
     assert_eq!(site.rows(&[]), "1,2");
     site.wait_recorded(&new, write(&new, "main", 3));
     assert_eq!(site.rows(&[]), "1,2,3");
@@ -391,7 +392,7 @@ fn an_archive_that_cannot_be_read_or_restored_does_not_count_as_empty() {
     std::fs::rename(&archive, &away).unwrap();
     std::fs::write(&archive, "").unwrap();
     test.start_node(1);
-    wait_says(&test, 1, "/restoring", "waiting for the archive");
+    wait_status(&test, 1, "/restoring", "waiting for the archive");
     assert!(!quire(&["status", "--http-addr", &test.node(1).http]).status.success());
     test.stop(1);
 
@@ -407,7 +408,7 @@ fn an_archive_that_cannot_be_read_or_restored_does_not_count_as_empty() {
     assert_eq!(read(&test, 1, "main"), "1,2");
 }
 
-/// `restore --all` went by the record alone, which is written up to two seconds after the files.
+/// Regression: `restore --all` relied on the record alone, which is written up to two seconds after the files.
 #[test]
 fn databases_missing_from_the_record_are_restored() {
     let site = Site::new();
@@ -433,7 +434,8 @@ fn databases_missing_from_the_record_are_restored() {
     assert_eq!(site.rows(&["--db", "late"]), "7,8");
 }
 
-/// Only the record was compared with the log, so the lost rows stayed the newest state under "archive ok".
+/// Regression: only the record was compared with the log, so the lost rows remained the latest state while the status
+/// was "archive ok".
 #[test]
 fn a_recovery_that_loses_archived_commits_is_reported() {
     let site = Site::new();
@@ -450,10 +452,10 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     quire_json(&["recover", "--data-dir", &dir, "--yes-i-know-what-may-be-lost"]);
     test.start_node(survivor);
     (2..=4).for_each(|row| _ = write(&test, "main", row));
-    wait_says(&test, survivor, "/archive/error", "that this cluster has lost");
+    wait_status(&test, survivor, "/archive/error", "that this cluster has lost");
     let address = &test.node(survivor).http;
     assert!(!quire(&["verify", "--archive", "--http-addr", address]).status.success());
-    // A revert brought the lost row into the database.
+    // Regression: a revert brought the lost row into the database.
     let printed = quire_fails(&["db", "revert", "main", "--at", &lost.to_string(), "--http-addr", address]);
     assert!(printed.contains("another history"), "{printed}");
 
@@ -464,7 +466,7 @@ fn a_recovery_that_loses_archived_commits_is_reported() {
     assert_eq!(new.record()["epochs"].as_array().unwrap().len(), 2);
 }
 
-/// Index, term and epoch are all the same, so only the checksum tells the two histories apart.
+/// Index, term and epoch are all the same, so only the checksum distinguishes the two histories.
 #[test]
 fn a_lone_node_on_an_older_disk_does_not_continue_the_archive() {
     let site = Site::new();
@@ -486,11 +488,11 @@ fn a_lone_node_on_an_older_disk_does_not_continue_the_archive() {
     write(&test, "main", 4);
     std::fs::remove_file(&archive).unwrap();
     std::fs::rename(&away, &archive).unwrap();
-    wait_says(&test, 1, "/archive/error", "that this cluster has lost");
+    wait_status(&test, 1, "/archive/error", "that this cluster has lost");
     assert_eq!(site.rows(&[]), "1,2,8");
 }
 
-/// The clone uploaded first, and the original was refused.
+/// Regression: the clone uploaded first, and the original was refused.
 #[test]
 fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     let site = Site::new();
@@ -505,13 +507,13 @@ fn a_clone_of_a_lone_node_leaves_the_archive_to_the_original() {
     std::fs::write(site.record_path(), record.to_string()).unwrap();
     clone.start_node(1);
     write(&clone, "main", 8);
-    wait_says(&clone, 1, "/archive/error", "this node is a clone");
+    wait_status(&clone, 1, "/archive/error", "this node is a clone");
     original.node(1).signal(Signal::SIGCONT).unwrap();
     site.wait_recorded(&original, write(&original, "main", 3));
     assert_eq!(site.rows(&[]), "1,2,3");
 }
 
-/// It restored the archive, and the two others then ran beside it as a second cluster.
+/// Regression: the node restored the archive alone, and the other two then ran as a second cluster.
 #[test]
 fn one_of_three_voters_does_not_restore_alone() {
     let site = Site::new();
@@ -521,7 +523,7 @@ fn one_of_three_voters_does_not_restore_alone() {
     lose_disk(&mut test, 1);
     site.expire_lease();
     test.start_node(1);
-    wait_says(&test, 1, "/restoring", "its cluster has 3 voters");
+    wait_status(&test, 1, "/restoring", "its cluster has 3 voters");
     test.stop(1);
     test.node_mut(1).flags.push(TAKEOVER.into());
     test.start_node(1);
@@ -551,7 +553,7 @@ fn files_of_another_cluster_are_not_continued_without_their_record() {
     let other = TestCluster::start(1, &[]);
     (100..120).for_each(|row| _ = write(&other, "main", row));
     quire_json(&["config", "set", "archive", &site.path(), "--http-addr", &other.node(1).http]);
-    wait_says(&other, 1, "/archive/error", "that this cluster has lost");
+    wait_status(&other, 1, "/archive/error", "that this cluster has lost");
     assert_eq!(site.files(), before);
 }
 

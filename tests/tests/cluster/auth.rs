@@ -1,5 +1,5 @@
-//! Every path of the HTTP API asks for its permission: the routes are taken from the sources, so that a new one which nobody
-//! made a rule for is found here. And who guesses passwords is put off.
+//! Every route of the HTTP API requires its permission, and password guessing is rate-limited. The routes are extracted
+//! from the sources, so a new route without a rule fails this test.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_node::PERMISSIONS;
@@ -9,7 +9,7 @@ use quire_tests::http::{Answer, request};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
-/// What each route needs.
+/// The method, path and required permissions of each route.
 const RULES: &[(&str, &str, &[&str])] = &[
     ("POST", "/db/execute", &["execute"]),
     ("GET", "/db/query", &["query"]),
@@ -88,14 +88,15 @@ fn name(perms: &BTreeSet<&str>) -> String {
     perms.iter().copied().collect::<Vec<_>>().join("+")
 }
 
-/// Exactly what a rule needs, the last of those that it takes for another, and all that lacks one thing of it.
-fn enough_and_too_little(needed: &[&'static str]) -> (BTreeSet<&'static str>, Vec<BTreeSet<&'static str>>) {
+/// Returns a minimal permission set that satisfies a rule (using the last of any alternatives), and for each
+/// requirement the largest set that lacks it.
+fn permission_sets(needed: &[&'static str]) -> (BTreeSet<&'static str>, Vec<BTreeSet<&'static str>>) {
     let all_but = |lacks: &str| {
         let lacks: Vec<_> = lacks.split(" or ").chain(["all"]).collect();
         PERMISSIONS.into_iter().filter(|perm| !lacks.contains(perm)).collect()
     };
-    let enough = needed.iter().filter_map(|perms| perms.split(" or ").last());
-    (enough.collect(), needed.iter().map(|lacks| all_but(lacks)).collect())
+    let sufficient = needed.iter().filter_map(|perms| perms.split(" or ").last());
+    (sufficient.collect(), needed.iter().map(|lacks| all_but(lacks)).collect())
 }
 
 #[test]
@@ -106,9 +107,9 @@ fn every_route_requires_its_permission() {
 
     let mut users = BTreeSet::new();
     for (_, _, needed) in RULES {
-        let (enough, too_little) = enough_and_too_little(needed);
-        users.insert(enough);
-        users.extend(too_little);
+        let (sufficient, insufficient) = permission_sets(needed);
+        users.insert(sufficient);
+        users.extend(insufficient);
     }
     let user =
         |perms: &BTreeSet<&str>| json!({ "username": name(perms), "password": "secret", "perms": perms });
@@ -120,54 +121,58 @@ fn every_route_requires_its_permission() {
     test.node_mut(1).set_flags(&["--auth", file.to_str().unwrap()]);
     test.start_node(1);
     let address = test.cluster.nodes[0].http.clone();
-    let ask = |method: &str, path: &str, who: Option<(&str, &str)>| -> Option<Answer> {
+    let send = |method: &str, path: &str, login: Option<(&str, &str)>| -> Option<Answer> {
         let path = path.replace("{id}", "none").replace("{what}", "rollback").replace("{file}", "main.js");
-        let header = who.map(|(name, password)| format!("Authorization: Basic {}", base64(name, password)));
+        let header = login.map(|(name, password)| format!("Authorization: Basic {}", base64(name, password)));
         let headers: Vec<&str> = header.as_deref().into_iter().collect();
         request(&address, method, &path, &headers, b"").ok()
     };
-    let status = |method: &str, path: &str, who: Option<(&str, &str)>| {
-        ask(method, path, who).map(|answer| answer.status)
+    let status = |method: &str, path: &str, login: Option<(&str, &str)>| {
+        send(method, path, login).map(|response| response.status)
     };
-    test.wait("the node to answer", || status("GET", "/status", None) == Some(401));
+    test.wait("the node to respond", || status("GET", "/status", None) == Some(401));
 
     for (method, path, needed) in RULES {
-        let (enough, too_little) = enough_and_too_little(needed);
+        let (sufficient, insufficient) = permission_sets(needed);
         assert_eq!(status(method, path, None), Some(401), "{method} {path} without a user");
-        for perms in too_little {
-            let who = name(&perms);
-            assert_eq!(status(method, path, Some((&who, "secret"))), Some(401), "{method} {path} with {who}");
+        for perms in insufficient {
+            let login = name(&perms);
+            assert_eq!(
+                status(method, path, Some((&login, "secret"))),
+                Some(401),
+                "{method} {path} with {login}"
+            );
         }
-        let who = name(&enough);
-        let found = status(method, path, Some((&who, "secret")));
-        assert!(!matches!(found, None | Some(401 | 429)), "{method} {path} with {who}: {found:?}");
+        let login = name(&sufficient);
+        let found = status(method, path, Some((&login, "secret")));
+        assert!(!matches!(found, None | Some(401 | 429)), "{method} {path} with {login}: {found:?}");
     }
-    // The command read the list of nodes and of databases, too, with permissions of their own.
+    // Regression: the command also listed nodes and databases, which required other permissions.
     let verified = quire(&["verify", "--http-addr", &address, "--user", "leader-ops:secret"]);
     assert!(verified.status.success(), "{verified:?}");
     for path in ["/", "/nothing", "/db/nothing", "//status", "/status/", "/STATUS", "/db/../status"] {
-        let found = ask("GET", path, None).unwrap();
+        let found = send("GET", path, None).unwrap();
         assert_eq!((found.status, found.body.as_str()), (401, ""), "{path}");
     }
 
-    // Guesses: at first each is answered, then none is even looked at.
+    // Wrong passwords get 401 at first, and then 429 without being checked.
     let guesses: Vec<_> =
-        (0..40).map(|n| ask("GET", "/status", Some(("victim", &format!("guess {n}")))).unwrap()).collect();
+        (0..40).map(|n| send("GET", "/status", Some(("victim", &format!("guess {n}")))).unwrap()).collect();
     assert_eq!(guesses[0].status, 401);
-    let put_off =
-        guesses.iter().find(|answer| answer.status == 429).expect("somebody who guesses is put off");
+    let throttled =
+        guesses.iter().find(|response| response.status == 429).expect("password guessing is rate-limited");
     assert!(
-        put_off.header("retry-after").is_some_and(|seconds| seconds.parse::<u64>().is_ok()),
-        "{put_off:?}"
+        throttled.header("retry-after").is_some_and(|seconds| seconds.parse::<u64>().is_ok()),
+        "{throttled:?}"
     );
-    assert!(guesses.iter().all(|answer| matches!(answer.status, 401 | 429)));
+    assert!(guesses.iter().all(|response| matches!(response.status, 401 | 429)));
     assert_eq!(
         status("GET", "/status", Some(("status", "secret"))),
         Some(200),
-        "another user is not held up"
+        "other users are not throttled"
     );
     let is_admitted = || status("GET", "/status", Some(("victim", "secret"))) == Some(200);
-    test.wait("the user to be let in again", is_admitted);
+    test.wait("the rate limit to expire", is_admitted);
     test.stop(1);
 }
 

@@ -1,5 +1,5 @@
-//! Databases go in and out as files and scripts, from and to any node, while everything goes on; what is no database,
-//! or only a part of one, changes nothing.
+//! Import and export of databases as files and SQL scripts, on any node and under load. Invalid or truncated input
+//! changes nothing.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod point_in_time;
@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// No node may grow by more than this, in KiB, while it takes or sends a file of [`LARGE`] rows.
-const GROWTH: u64 = 200 << 10;
+/// The maximum memory growth of a node, in KiB, while it receives or sends a file of [`LARGE`] rows.
+const MAX_GROWTH_KIB: u64 = 200 << 10;
 /// Rows of 1 MB.
 const LARGE: u32 = 60;
 
-/// All that is in a database, as a script.
+/// The contents of a database as a SQL script.
 fn contents(connection: &Connection) -> String {
     connection.execute_batch("BEGIN").unwrap();
     let mut script = Vec::new();
@@ -37,8 +37,8 @@ fn contents(connection: &Connection) -> String {
 
 fn of_file(path: &Path) -> String {
     let connection = Connection::open(path).unwrap();
-    let whole = connection.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
-    assert_eq!(whole.as_deref(), Ok("ok"), "{}", path.display());
+    let integrity = connection.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
+    assert_eq!(integrity.as_deref(), Ok("ok"), "{}", path.display());
     contents(&connection)
 }
 
@@ -54,7 +54,7 @@ fn sorted(script: &str) -> Vec<&str> {
     lines
 }
 
-/// A database with something of everything.
+/// Creates a database with a table, an index, a view, a trigger and a full-text index.
 fn make(path: &Path, page_size: u32, journal: &str) -> Connection {
     let connection = Connection::open(path).unwrap();
     let setup =
@@ -143,11 +143,11 @@ fn every_page_size_and_format_is_imported_and_exported() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
 
-    step("every page size and journal mode comes in, and goes out the same", || {
+    step("every page size and journal mode round-trips", || {
         for (page_size, journal) in [(512, "delete"), (4096, "wal"), (65536, "wal")] {
             let name = format!("pages-{page_size}");
             let path = file(&format!("{name}.src"));
-            // Open, so that with a WAL everything is in that alone.
+            // Stays open, so that in WAL mode all content is only in the WAL.
             let source = make(&path, page_size, journal);
             let expected = contents(&source);
             quire_json(&["db", "import", text(&path), "--db", &name, "--http-addr", &follower]);
@@ -163,7 +163,7 @@ fn every_page_size_and_format_is_imported_and_exported() {
         }
     });
 
-    step("scripts, compressed and packed files", || {
+    step("scripts, compressed and vacuumed files", || {
         let expected = of_file(&file("pages-512.delete"));
         for (n, flags) in [
             vec!["--fmt", "sql"],
@@ -188,11 +188,13 @@ fn every_page_size_and_format_is_imported_and_exported() {
         let args = ["--db", "pages-512", "--fmt", "sql", "--tables", "words,t", "--http-addr", &leader];
         quire_json(&[["backup", text(&some)].as_slice(), &args].concat());
         let some = std::fs::read_to_string(some).unwrap();
-        // A full-text table has its rows in others.
+        // A full-text table stores its rows in shadow tables.
         assert!(some.contains("INTO \"t\"") && some.contains("words_data"), "{some}");
     });
 
-    step("all of it goes to another cluster", || copy_to_another_cluster(&leader, &follower, dir.path()));
+    step("all databases are restored in another cluster", || {
+        copy_to_another_cluster(&leader, &follower, dir.path())
+    });
 }
 
 #[test]
@@ -215,7 +217,7 @@ fn an_import_replaces_a_database_only_on_request() {
     assert!(why.contains("not empty") && why.contains("--force"), "{why}");
     quire_json(&[into.as_slice(), &["--replace"]].concat());
     fixture.test.wait_applied("pages-65536");
-    // The schema is as large, and another: a statement that was prepared must notice.
+    // The new schema has the same size but isn't the same one: prepared statements must notice.
     assert_eq!(
         reader.number("SELECT count(*) + (SELECT page_size FROM pragma_page_size) FROM t"),
         240 + 65536
@@ -277,8 +279,8 @@ fn backups_under_load_are_consistent_and_have_all_acknowledged_commits() {
             assert_eq!(number("SELECT sum(amount) FROM account"), 1000);
             let moved = number("SELECT amount FROM account WHERE id = 2");
             assert!(moved >= before, "backup {n} has {moved} of {before} acknowledged transactions");
-            let whole = backup.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
-            assert_eq!(whole.as_deref(), Ok("ok"));
+            let integrity = backup.query_row("PRAGMA integrity_check", [], |row| row.get::<_, String>(0));
+            assert_eq!(integrity.as_deref(), Ok("ok"));
         }
         ended.store(true, Ordering::Relaxed);
         writer.join().unwrap();
@@ -295,7 +297,7 @@ fn a_large_file_is_imported_and_backed_up() {
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str| dir.path().join(name);
 
-    step("a large file takes no memory", || {
+    step("memory stays bounded for a large file", || {
         let large = make_large(&file("large.db"));
         let begin = |node: &LocalNode| Peak::begin(node.pid().unwrap().as_raw());
         let peaks: Vec<_> = fixture.test.cluster.nodes.iter().map(begin).collect();
@@ -306,28 +308,28 @@ fn a_large_file_is_imported_and_backed_up() {
         assert_eq!(hash_of(&out), hash_of(&large));
         for growth in peaks.iter().map(Peak::growth) {
             println!("a node took {} MiB more", growth >> 10);
-            assert!(growth < GROWTH, "a node grew by {growth} KiB");
+            assert!(growth < MAX_GROWTH_KIB, "a node grew by {growth} KiB");
         }
     });
 
-    step("hashing a large file keeps nobody from writing", || {
-        let is_beside = || {
+    step("hashing a large file doesn't block writes", || {
+        let is_concurrent = || {
             let index = post(&leader, "/verify?files", "").json()["index"].clone();
             post(&leader, "/db/execute?db=large", r#"["INSERT INTO big(body) VALUES(NULL)"]"#);
             let complete =
                 |address: &str| get(address, &format!("/verify?index={index}")).json()["complete"].take();
-            let is_beside = complete(&leader) == false;
+            let is_concurrent = complete(&leader) == false;
             // A later verification of the files waits only ten seconds for this one.
             let nodes = &fixture.test.cluster.nodes;
             fixture
                 .test
                 .wait("all files to be hashed", || nodes.iter().all(|node| complete(&node.http) == true));
-            is_beside
+            is_concurrent
         };
-        fixture.test.wait("a write that ends before the hashing does", is_beside);
+        fixture.test.wait("a write that ends before the hashing does", is_concurrent);
     });
 
-    step("a client that doesn't read is left alone", || {
+    step("stalled and disconnected clients are dropped", || {
         let mut stalled = TcpStream::connect(&follower).unwrap();
         write!(stalled, "GET /db/backup?db=large&timeout=1s HTTP/1.1\r\nHost: q\r\n\r\n").unwrap();
         let mut gone = TcpStream::connect(&follower).unwrap();
@@ -336,14 +338,16 @@ fn a_large_file_is_imported_and_backed_up() {
         drop(gone);
         let node = fixture.test.node(fixture.followers()[0]);
         let printed = || node.log().contains("reads too slowly") && node.log().contains("the client is gone");
-        fixture.test.wait("the backups to be given up", printed);
+        fixture.test.wait("the backups to be aborted", printed);
         drop(stalled);
     });
 
-    step("all of it goes to another cluster", || copy_to_another_cluster(&leader, &follower, dir.path()));
+    step("all databases are restored in another cluster", || {
+        copy_to_another_cluster(&leader, &follower, dir.path())
+    });
 }
 
-/// A database is dropped while an app and a reader have it open; one of the same name is another one.
+/// A database is dropped while two apps have it open. A new database of the same name is unrelated to it.
 #[test]
 fn a_database_is_dropped_while_apps_have_it_open() {
     if !have_app() {
@@ -361,7 +365,7 @@ fn a_database_is_dropped_while_apps_have_it_open() {
     let mut app = open();
     app.rows("CREATE TABLE first(a)").unwrap();
     app.rows("INSERT INTO first VALUES (1)").unwrap();
-    // One that has opened the database, and not written yet.
+    // An app that has opened the database but not written yet.
     let mut idle = open();
     fixture.test.wait_applied("short-lived");
     let why = quire_fails(&["db", "drop", "short-lived", "--http-addr", follower]);
@@ -376,7 +380,7 @@ fn a_database_is_dropped_while_apps_have_it_open() {
     let mut second = open();
     second.rows("CREATE TABLE second(a, b)").unwrap();
     second.rows("INSERT INTO second VALUES (1, 2)").unwrap();
-    // The old one is readable to its end, and neither writes to the new one.
+    // The dropped database stays readable, and neither app can write to the new one.
     assert_eq!(app.number("SELECT count(*) FROM first"), 1);
     assert!(app.rows("INSERT INTO first VALUES (2)").is_err());
     assert!(idle.rows("SELECT count(*) FROM second").is_err());
@@ -387,7 +391,7 @@ fn a_database_is_dropped_while_apps_have_it_open() {
     }
 }
 
-/// Nodes that are killed, and one that was away so long that it needs a snapshot, know of a drop afterwards.
+/// A drop survives crashes, and reaches a node that catches up by snapshot.
 #[test]
 fn a_dropped_database_stays_dropped() {
     if !have_app() {
@@ -451,7 +455,7 @@ fn a_dropped_database_stays_dropped() {
     };
     fixture.test.wait("nothing to be left of the dropped databases", left);
 
-    // A reader of an old state makes the WAL of its node grow, which that node says.
+    // A reader of an old snapshot makes the WAL grow, and its node reports that.
     let mut reader = fixture.idle_app();
     fixture.open_file(&mut reader, &fixture.test.node(leader).database("large"), 15);
     reader.rows("BEGIN").unwrap();
@@ -460,12 +464,12 @@ fn a_dropped_database_stays_dropped() {
     import(&large, "large");
     fixture.test.wait("the WAL to be kept", || kept() == Some(true));
     let printed = || fixture.test.node(leader).log().contains("its WAL grows: a reader");
-    fixture.test.wait("the node to say so", printed);
+    fixture.test.wait("the node to log the WAL's growth", printed);
     reader.rows("COMMIT").unwrap();
     fixture.test.wait("the WAL to be free", || kept() == Some(false));
 }
 
-/// A script that takes longer than it may, or that nobody waits for, keeps neither the database nor a place.
+/// A script that times out, or whose client disconnects, releases both the database and its load slot.
 #[test]
 fn endless_scripts_are_interrupted() {
     const FOREVER: &str = "INSERT INTO t(b) WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) \
@@ -477,10 +481,10 @@ fn endless_scripts_are_interrupted() {
     let alone = format!("CREATE TABLE t(b); {FOREVER}");
     for (flags, script) in [("", FOREVER), ("&replace", &alone)] {
         let path = format!("/db/load?db=app&timeout=300ms{flags}");
-        let answer = post(leader, &path, script);
-        assert!(answer.status == 408 && answer.body.contains("timeout"), "{answer:?}");
+        let response = post(leader, &path, script);
+        assert!(response.status == 408 && response.body.contains("timeout"), "{response:?}");
     }
-    // More than the places.
+    // More scripts than there are load slots.
     for _ in 0..6 {
         let is_written = || !node.database_status("app")["writer"].is_null();
         test.wait("the previous writer to end", || !is_written());
@@ -500,8 +504,8 @@ fn invalid_input_is_refused_and_changes_nothing() {
     let test = TestCluster::start(1, &[]);
     let (leader, dir) = (test.node(1).http.as_str(), test.dir.path());
     let source = import_sample(leader, dir, "app", 512);
-    let whole = std::fs::read(&source).unwrap();
-    let mut corrupted = whole.clone();
+    let intact = std::fs::read(&source).unwrap();
+    let mut corrupted = intact.clone();
     corrupted[512..700].fill(0x55);
     let file = |name: &str, bytes: &[u8]| {
         let path = dir.join(name);
@@ -509,11 +513,11 @@ fn invalid_input_is_refused_and_changes_nothing() {
         path
     };
     for (bytes, printed) in [
-        (&whole[..whole.len() - 512], "truncated"),
-        (&whole[..700], "truncated"),
-        (&whole[..10], "truncated"),
+        (&intact[..intact.len() - 512], "truncated"),
+        (&intact[..700], "truncated"),
+        (&intact[..10], "truncated"),
         (&corrupted[..], "damaged"),
-        (&whole[100..5000], "neither"),
+        (&intact[100..5000], "neither"),
         (b"", "empty"),
         (b"CREATE TABLE t(a); INSERT INTO none VALUES (1);", "no such table: none"),
         (b"CREATE TABLE t(a);\nATTACH 'x' AS y;", "line 2: a script may not use other databases"),
@@ -547,20 +551,23 @@ fn invalid_input_is_refused_and_changes_nothing() {
         ("POST", "/db/create?db=x&page_size=1000", 400, "power of two"),
         ("GET", "/db/load", 405, "method"),
     ] {
-        let answer = request(leader, method, path, &[], b"").unwrap();
-        assert!(answer.status == code && answer.body.contains(printed), "{method} {path}: {answer:?}");
+        let response = request(leader, method, path, &[], b"").unwrap();
+        assert!(response.status == code && response.body.contains(printed), "{method} {path}: {response:?}");
     }
-    // What fails creates nothing either.
+    // A failed import creates no database.
     for (name, bytes) in [
         ("new-script", b"CREATE TABLE t(a); INSERT INTO none VALUES (1);".as_slice()),
-        ("new-file", &whole[..700]),
+        ("new-file", &intact[..700]),
     ] {
         let path = file("bad", bytes);
         quire_fails(&["db", "import", text(&path), "--db", name, "--http-addr", leader]);
-        let answer = get(leader, &format!("/db/backup?db={name}"));
-        assert!(answer.status == 404 && answer.body.contains("there is no database"), "{name}: {answer:?}");
+        let response = get(leader, &format!("/db/backup?db={name}"));
+        assert!(
+            response.status == 404 && response.body.contains("there is no database"),
+            "{name}: {response:?}"
+        );
     }
-    // A client that stops sending keeps no place: more of them than there are.
+    // Clients that stop sending release their load slots. There are more clients here than slots.
     let stalled: Vec<_> = (0..6)
         .map(|n| {
             let mut stream = TcpStream::connect(leader).unwrap();
@@ -574,27 +581,27 @@ fn invalid_input_is_refused_and_changes_nothing() {
             stream
         })
         .collect();
-    let mut given_up = 0;
+    let mut timed_out = 0;
     for mut stream in stalled {
-        let mut answer = String::new();
-        std::io::Read::read_to_string(&mut stream, &mut answer).unwrap();
-        let late = answer.contains(" 408 ") && answer.contains("the upload was not completed");
-        assert!(late || answer.contains("too many loads"), "{answer}");
-        given_up += u32::from(late);
+        let mut response = String::new();
+        std::io::Read::read_to_string(&mut stream, &mut response).unwrap();
+        let late = response.contains(" 408 ") && response.contains("the upload was not completed");
+        assert!(late || response.contains("too many loads"), "{response}");
+        timed_out += u32::from(late);
     }
-    assert!(given_up >= 4, "{given_up}");
-    assert_eq!(post(leader, "/db/load?db=app", "SELECT 1").status, 200, "all places are free");
-    // More than any disk has.
+    assert!(timed_out >= 4, "{timed_out}");
+    assert_eq!(post(leader, "/db/load?db=app", "SELECT 1").status, 200, "all load slots are free");
+    // An upload that is larger than any disk.
     let mut stream = TcpStream::connect(leader).unwrap();
     let head = "POST /db/load?db=app HTTP/1.1\r\nHost: q\r\nConnection: close\r\nContent-Length: 1000000000000000\r\n";
     write!(stream, "{head}\r\n").unwrap();
-    let mut answer = String::new();
-    std::io::Read::read_to_string(&mut stream, &mut answer).unwrap();
-    assert!(answer.contains("507") && answer.contains("not enough room"), "{answer}");
-    // One that is made by hand.
+    let mut response = String::new();
+    std::io::Read::read_to_string(&mut stream, &mut response).unwrap();
+    assert!(response.contains("507") && response.contains("not enough room"), "{response}");
+    // An explicitly created database.
     let created = quire_json(&["db", "create", "by-hand", "--page-size", "1024", "--http-addr", leader]);
     assert_eq!(created["page_size"], 1024);
-    // Nothing of all that has changed anything.
+    // None of the failed requests has changed the database.
     let out = dir.join("app.after");
     quire_json(&["backup", text(&out), "--db", "app", "--http-addr", leader]);
     assert!(of_file(&out) == of_file(&source));
@@ -646,7 +653,7 @@ fn an_interrupted_import_changes_nothing() {
         .flat_map(|node| node.dir.join("staging").read_dir().unwrap())
         .collect();
     assert!(left.is_empty(), "{left:?}");
-    // And now all of it, where the old leader was.
+    // The same import succeeds after the failover.
     quire_json(&["db", "import", text(&large), "--db", "goods", "--replace", "--http-addr", &http]);
     fixture.test.assert_identical("goods", &["SELECT count(*), sum(length(body)) FROM big"]);
 }

@@ -1,6 +1,6 @@
-//! What SQLite does beside plain statements: forks, threads, interrupts, backups, `VACUUM INTO`, `serialize`, blobs,
-//! temporary tables, attached databases. `behaviour.py` does it all on plain files in WAL mode, then on replicated
-//! databases, and both must come to the same.
+//! SQLite features beyond plain statements: forks, threads, interrupts, backups, `VACUUM INTO`, `serialize`, blobs,
+//! temporary tables, attached databases. `behaviour.py` runs them on plain files in WAL mode and on replicated
+//! databases, and the results must match.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// What came of each case, and what SQLite logged.
+/// Returns the result of each case, and SQLite's error log.
 fn run(extension: &str, directory: &Path, outside: &Path, mode: &str) -> (Value, String) {
     std::fs::create_dir_all(outside).unwrap();
     let mut command = Command::new(Program::Apsw.path());
@@ -51,7 +51,7 @@ fn sqlite_features_behave_as_on_a_plain_file() {
             assert!(!failed(expected), "{case} on plain files: {}", expected.as_str().unwrap());
             let mut expected = expected.clone();
             if case == "attached_writing" {
-                // Plain SQLite commits one file after the other; here the second is not to be written.
+                // Plain SQLite commits one file after the other; Quire refuses the write to the second.
                 assert_eq!((expected[0].take(), expected[2].take()), (Value::Null, Value::Null));
                 (expected[0], expected[2]) = (json!("ReadOnlyError"), json!("ReadOnlyError"));
             }
@@ -68,7 +68,7 @@ fn sqlite_features_behave_as_on_a_plain_file() {
     }
 }
 
-/// Connections of one library are nothing to the functions of another: that ended the process.
+/// Regression: a connection of one SQLite library was passed to the functions of another, which crashed the process.
 #[test]
 fn each_sqlite_library_of_a_process_can_load_the_extension() {
     const SCRIPT: &str = "

@@ -1,4 +1,4 @@
-//! `quire bench all`: every measurement, beside another server.
+//! `quire bench all` runs every measurement, including the comparison with another server.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::cluster::TestCluster;

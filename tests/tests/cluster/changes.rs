@@ -1,4 +1,5 @@
-//! The change feed: a client that goes on where it was has all that the database has, whatever happens to the nodes, and holds up nobody.
+//! The change feed: a client that resumes from its last position gets every change despite node failures, and never
+//! blocks writers.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
@@ -14,9 +15,9 @@ use std::thread::{scope, sleep};
 
 fn write(address: &str, sql: &str) -> u64 {
     let body = json!([sql]).to_string();
-    let answer = post(address, "/db/execute?transaction&raft_index&timeout=10s", &body);
-    assert!(answer.is_done(), "{sql:.100}: {answer:?}");
-    answer.json()["raft_index"].as_u64().unwrap()
+    let response = post(address, "/db/execute?transaction&raft_index&timeout=10s", &body);
+    assert!(response.is_done(), "{sql:.100}: {response:?}");
+    response.json()["raft_index"].as_u64().unwrap()
 }
 
 fn feed(address: &str, query: &str) -> Lines {
@@ -26,10 +27,10 @@ fn feed(address: &str, query: &str) -> Lines {
     opened.unwrap()
 }
 
-/// Lets the client end, whatever becomes of the test.
-struct Ended<'a>(&'a OnceLock<u64>);
+/// Stops the client on drop, even if the test panics.
+struct StopClient<'a>(&'a OnceLock<u64>);
 
-impl Drop for Ended<'_> {
+impl Drop for StopClient<'_> {
     fn drop(&mut self) {
         let _ = self.0.set(0);
     }
@@ -61,7 +62,7 @@ fn a_feed_client_gets_every_row_across_node_crashes() {
             }
             failures
         });
-        let _ended = Ended(&end);
+        let _stop_client = StopClient(&end);
         let mut rng = Rng::new(seed());
         let start = |fixture: &Fixture, id| {
             let mut app = fixture.app_with(id, &[], 1);
@@ -74,7 +75,7 @@ fn a_feed_client_gets_every_row_across_node_crashes() {
             fixture.test.kill(id);
             let app = &mut apps[id as usize - 1];
             if rng.below(3) == 0 {
-                // Nobody is attached when the node comes back.
+                // No app is attached when the node restarts.
                 app.take().into_iter().for_each(App::kill);
             }
             fixture.test.start_node(id);
@@ -90,7 +91,7 @@ fn a_feed_client_gets_every_row_across_node_crashes() {
         let leader = fixture.test.node(fixture.leader());
         end.set(leader.database_status("main")["index"].as_u64().unwrap()).unwrap();
         let failures = following.join().unwrap();
-        println!("{transactions} transactions; the client asked anew {} times", failures.len());
+        println!("{transactions} transactions; the client reconnected {} times", failures.len());
     });
     let address = &addresses[fixture.leader() as usize - 1];
     assert!(replica.prove(address, "log", "n, part").unwrap() > 0);
@@ -115,10 +116,10 @@ fn the_feed_is_identical_on_all_nodes_and_survives_restarts() {
     let tea = live.next_change().unwrap();
     let insert = json!([{ "op": "INSERT", "table": "t", "new_row_id": 1, "after": { "id": 1, "a": "tea" } }]);
     assert_eq!((&tea["events"], tea["index"].as_u64()), (&insert, Some(first)));
-    // One of a table that isn't asked for is told of by its entry alone.
+    // A transaction on a filtered-out table is reported by its index alone.
     let other = write(address, "INSERT INTO other VALUES (1)");
     wait("the entry", || live.next_line().unwrap()["index"].as_u64() >= Some(other)).unwrap();
-    // Enough for checkpoints, and one that comes in parts.
+    // Enough data to trigger checkpoints, and one multi-part transaction.
     for n in 0..30 {
         write(address, &format!("INSERT INTO t(a) VALUES (hex(randomblob(20000 + {n})))"));
     }
@@ -139,7 +140,7 @@ fn the_feed_is_identical_on_all_nodes_and_survives_restarts() {
     let received = all(address);
     assert!(received.iter().filter(|line| line["more"] == true).count() > 2);
     for (node, address) in (1..).zip(&addresses) {
-        assert!(all(address) == received, "node {node} says something else");
+        assert!(all(address) == received, "the feed of node {node} differs");
     }
     for (id, is_killed) in [(1, true), (2, false)] {
         if is_killed {
@@ -150,7 +151,7 @@ fn the_feed_is_identical_on_all_nodes_and_survives_restarts() {
         test.start_node(id);
         assert!(
             all(&addresses[id as usize - 1]) == received,
-            "node {id} says something else after a restart"
+            "the feed of node {id} differs after a restart"
         );
     }
     let mut live = feed(address, &format!("from={last}"));
@@ -175,13 +176,13 @@ fn a_stalled_reader_does_not_block_writes_and_is_notified_of_the_gap() {
         test.node(1).database_status("main")["durable_index"].as_u64() >= Some(last - 5)
     });
     let kept = || test.node(1).feed();
-    test.wait("the oldest changes to go", || kept()["bytes"].as_u64() < Some(2 << 20));
+    test.wait("the oldest changes to expire", || kept()["bytes"].as_u64() < Some(2 << 20));
     let oldest = kept()["oldest"].as_u64().unwrap();
     assert!(oldest > first, "{}", kept());
     let (code, why) = Lines::open(address, &format!("from={first}"), &[]).unwrap().unwrap_err();
     let why: Value = serde_json::from_str(&why).unwrap();
     assert!(code == 410 && why["oldest"].as_u64() >= Some(oldest), "{code} {why}");
-    // Who was reading is told the same, once he has read what was on its way.
+    // The stalled reader gets the same error after the buffered lines.
     let end = std::iter::from_fn(|| stalled.next_text().unwrap()).last().unwrap();
     assert!(end.contains("\"oldest\":"), "{end:.200}");
     let mut events =
@@ -204,7 +205,7 @@ fn expired_changes_are_read_from_the_archive() {
         written.push(write(address, "INSERT INTO t VALUES (hex(randomblob(50000)))"));
     }
     let oldest = || test.node(1).feed()["oldest"].as_u64();
-    test.wait("the oldest changes to go", || oldest() > Some(written[0]));
+    test.wait("the oldest changes to expire", || oldest() > Some(written[0]));
     let mut lines = feed(address, "from=0");
     let reported: Vec<u64> =
         written.iter().map(|_| lines.next_change().unwrap()["index"].as_u64().unwrap()).collect();
@@ -220,10 +221,10 @@ fn a_node_without_a_feed_explains_how_to_enable_it() {
     assert!(code == 409 && why.contains("--changes main") && why.contains("to=now"), "{code} {why}");
 }
 
-/// Nodes that forget their logs soon.
-const SMALL: &str = "--changes main --checkpoint-mib 1 --log-segment-mib 1 --log-retain-mib 0";
+/// Flags that make nodes purge their logs early.
+const SHORT_LOG: &str = "--changes main --checkpoint-mib 1 --log-segment-mib 1 --log-retain-mib 0";
 
-/// Has a node purge its log up to an entry.
+/// Makes a node purge its log up to an entry.
 fn purge(test: &TestCluster, id: u64, last: u64) {
     let node = test.node(id);
     test.wait("the log to be purged", || {
@@ -232,27 +233,29 @@ fn purge(test: &TestCluster, id: u64, last: u64) {
     });
 }
 
-/// A node that was away for long gets the pages of a database, and no changes.
+/// A node that catches up by snapshot gets the pages of a database, but not the changes.
 #[test]
 fn changes_missed_during_downtime_are_fetched_from_a_peer() {
-    let mut test = TestCluster::start(3, &[SMALL]);
-    let away = test.followers()[0];
-    let (there, back) = (test.node(test.leader()).http.clone(), test.node(away).http.clone());
-    let mut written = vec![write(&there, "CREATE TABLE t(a)"), write(&there, "CREATE TABLE other(a)")];
+    let mut test = TestCluster::start(3, &[SHORT_LOG]);
+    let offline = test.followers()[0];
+    let (leader_addr, follower_addr) =
+        (test.node(test.leader()).http.clone(), test.node(offline).http.clone());
+    let mut written =
+        vec![write(&leader_addr, "CREATE TABLE t(a)"), write(&leader_addr, "CREATE TABLE other(a)")];
     test.wait("the table", || {
-        test.node(away).database_status("main")["index"].as_u64() >= written.last().copied()
+        test.node(offline).database_status("main")["index"].as_u64() >= written.last().copied()
     });
-    test.kill(away);
+    test.kill(offline);
     let before = written[0];
-    // Small ones, and one that takes several pieces.
+    // Small transactions, and one that spans several lines.
     for _ in 0..20 {
-        written.push(write(&there, "INSERT INTO t VALUES (hex(randomblob(100000)))"));
+        written.push(write(&leader_addr, "INSERT INTO t VALUES (hex(randomblob(100000)))"));
     }
     let series = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 3000)";
-    written.push(write(&there, &format!("INSERT INTO t {series} SELECT hex(randomblob(700)) FROM n")));
+    written.push(write(&leader_addr, &format!("INSERT INTO t {series} SELECT hex(randomblob(700)) FROM n")));
     purge(&test, test.leader(), written[written.len() - 1]);
-    test.start_node(away);
-    written.push(write(&there, "INSERT INTO other VALUES (1)"));
+    test.start_node(offline);
+    written.push(write(&leader_addr, "INSERT INTO other VALUES (1)"));
     let all = |address: &str, query: &str| {
         let mut lines = feed(address, query);
         let mut all: Vec<Value> = Vec::new();
@@ -262,50 +265,51 @@ fn changes_missed_during_downtime_are_fetched_from_a_peer() {
         all
     };
     let from = format!("from={before}");
-    let received = all(&back, &from);
+    let received = all(&follower_addr, &from);
     assert!(received.iter().filter(|line| line["more"] == true).count() > 2);
-    assert!(received == all(&there, &from), "the two nodes say something else");
-    // What is left out is not taken for what has come.
-    let other = all(&back, &format!("{from}&tables=other"));
+    assert!(received == all(&leader_addr, &from), "the feeds of the two nodes differ");
+    // Filtered-out transactions aren't delivered as changes.
+    let other = all(&follower_addr, &format!("{from}&tables=other"));
     assert_eq!(
         other.iter().map(|line| line["index"].as_u64()).collect::<Vec<_>>(),
         [Some(written[1]), written.last().copied()]
     );
 }
 
-/// It was told that there was nothing.
+/// Regression: the reader was notified that there had been no changes.
 #[test]
 fn a_reader_of_a_paused_node_misses_no_change() {
-    let test = TestCluster::start(3, &[SMALL]);
-    let (leader, still) = (test.leader(), test.followers()[0]);
-    let (there, here) = (test.node(leader).http.clone(), test.node(still).http.clone());
-    let first = write(&there, "CREATE TABLE t(a)");
-    let mut live = feed(&here, "from=0");
+    let test = TestCluster::start(3, &[SHORT_LOG]);
+    let (leader, paused) = (test.leader(), test.followers()[0]);
+    let (leader_addr, follower_addr) = (test.node(leader).http.clone(), test.node(paused).http.clone());
+    let first = write(&leader_addr, "CREATE TABLE t(a)");
+    let mut live = feed(&follower_addr, "from=0");
     assert_eq!(live.next_change().unwrap()["index"].as_u64(), Some(first));
-    test.node(still).signal(Signal::SIGSTOP).unwrap();
+    test.node(paused).signal(Signal::SIGSTOP).unwrap();
     // The first round may reach it from socket and stream buffers. The leader purges only once it has given up that
     // stream, so the node certainly lacks the second one.
     let mut written = Vec::new();
     for _ in 0..2 {
-        written.extend((0..10).map(|_| write(&there, "INSERT INTO t VALUES (hex(randomblob(100000)))")));
+        written
+            .extend((0..10).map(|_| write(&leader_addr, "INSERT INTO t VALUES (hex(randomblob(100000)))")));
         purge(&test, leader, written[written.len() - 1]);
     }
-    test.node(still).signal(Signal::SIGCONT).unwrap();
-    let mut due = written.iter().copied().peekable();
+    test.node(paused).signal(Signal::SIGCONT).unwrap();
+    let mut expected = written.iter().copied().peekable();
     loop {
         let line = live.next_line().unwrap();
         if line["error"].is_string() {
             break;
         }
-        let (index, next) = (line["index"].as_u64().unwrap(), *due.peek().expect("a gap"));
+        let (index, next) = (line["index"].as_u64().unwrap(), *expected.peek().expect("a gap"));
         if line["events"].is_null() {
-            assert!(index < next, "it was told that there was nothing up to {next}: {line}");
+            assert!(index < next, "the feed reported no changes up to {next}: {line}");
         } else {
             assert_eq!(index, next, "a transaction was skipped");
-            due.next_if(|_| line["more"] != true);
+            expected.next_if(|_| line["more"] != true);
         }
     }
-    let mut again = feed(&here, &format!("from={first}"));
+    let mut again = feed(&follower_addr, &format!("from={first}"));
     let reported: Vec<_> = written.iter().map(|_| again.next_change().unwrap()["index"].as_u64()).collect();
     assert_eq!(reported, written.into_iter().map(Some).collect::<Vec<_>>());
 }

@@ -1,6 +1,6 @@
-//! Every client of `tests/clients` at the same time, as it comes from its registry: what it can do, each with tables of
-//! its own; then all write, and the leader, which each was given first, is killed. What each has written it reads, and
-//! so does stock SQLite on every node.
+//! Runs every client of `tests/clients` concurrently, unmodified from its registry. Each checks its features on its own
+//! tables. Then all write while the leader, which is first in their host lists, is killed. Each client reads its writes
+//! back, and so does stock SQLite on every node.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -10,10 +10,10 @@ use quire_tests::matrix::{MatrixHost, all_end_with, build_clients, until};
 use std::sync::mpsc::channel;
 use std::time::Instant;
 
-/// Numbers that are written before the leader dies, and in all.
+/// How many numbers are written before the leader is killed, and in total.
 const FIRST: u64 = 8;
 const LAST: u64 = 40;
-/// What each client shows that it can do.
+/// The features that each client checks.
 const CHECKS: [&str; 6] = ["connect", "ddl", "parameters", "types", "transactions", "errors"];
 
 /// The table with a client's numbers.
@@ -79,5 +79,5 @@ fn every_client_works_and_survives_a_failover() {
         }
     }
     test.assert_identical("main", &["SELECT * FROM sqlite_schema ORDER BY name"]);
-    println!("all of it in {:.0?}", began.elapsed());
+    println!("finished in {:.0?}", began.elapsed());
 }

@@ -1,5 +1,5 @@
-//! The command line on a bad day: it works on the right database, keeps its input, asks before it destroys, and finds
-//! and undoes a commit.
+//! Safety of the command line: it picks the right database, never overwrites its input, prompts before destructive
+//! actions, and helps to find and undo a commit.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::cluster::TestCluster;
@@ -9,7 +9,7 @@ use quire_tests::terminal::Terminal;
 use serde_json::{Value, json};
 use std::process::{Command, Stdio};
 
-const QUESTION: &str = "Continue? [y/N] ";
+const CONFIRM_PROMPT: &str = "Continue? [y/N] ";
 const CTRL_C: &str = "\x03";
 
 /// A node with an archive, and a user in a directory two hours east of UTC.
@@ -39,9 +39,9 @@ impl User {
 
     /// Commits a statement to `app`, and returns its index.
     fn write(&self, sql: &str) -> u64 {
-        let answer = post(self.address(), "/db/execute?db=app&raft_index", &json!([sql]).to_string());
-        assert!(answer.is_done(), "{sql}: {answer:?}");
-        answer.json()["raft_index"].as_u64().unwrap()
+        let input = post(self.address(), "/db/execute?db=app&raft_index", &json!([sql]).to_string());
+        assert!(input.is_done(), "{sql}: {input:?}");
+        input.json()["raft_index"].as_u64().unwrap()
     }
 
     fn rows(&self) -> String {
@@ -97,7 +97,7 @@ impl User {
     }
 }
 
-/// Whether a command succeeds, and all that it prints.
+/// Returns whether a command succeeds, and its combined output.
 fn run(mut command: Command) -> (bool, String) {
     let output = command.output().unwrap();
     (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
@@ -111,7 +111,7 @@ fn hint<'a>(text: &'a str, label: &str) -> &'a str {
 }
 
 #[track_caller]
-fn assert_has(text: &str, part: &str) {
+fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in:\n{text}");
 }
 
@@ -139,21 +139,21 @@ fn reads_create_no_database() {
 fn the_only_database_is_the_default() {
     let user = User::with_app();
     assert_eq!(user.ok("shell 'SELECT count(*) FROM t' .db"), "300\napp\n");
-    assert_has(&user.ok("backup night.db"), "app: ");
-    assert_has(&user.ok("restore night.db --db app --force"), "app: ");
-    assert_has(&user.ok("restore --archive $ARCHIVE copy.db"), "app: ");
-    assert_has(&user.ok("db import - --table u <<<$'a,b\\n1,2'"), "app: 1 row");
-    assert_has(&user.ok("changes --from 1 --table u"), "INSERT");
-    assert_has(
+    assert_contains(&user.ok("backup night.db"), "app: ");
+    assert_contains(&user.ok("restore night.db --db app --force"), "app: ");
+    assert_contains(&user.ok("restore --archive $ARCHIVE copy.db"), "app: ");
+    assert_contains(&user.ok("db import - --table u <<<$'a,b\\n1,2'"), "app: 1 row");
+    assert_contains(&user.ok("changes --from 1 --table u"), "INSERT");
+    assert_contains(
         &user.fails("restore --archive $ARCHIVE --db main x.db"),
         "no database \"main\" in the archive. It has: app.",
     );
-    assert_has(&user.fails("changes"), "give --from -1h or --follow");
-    // The node takes a fork onto itself for a revert.
-    assert_has(&user.fails("db fork app --at 1"), "needs another name");
+    assert_contains(&user.fails("changes"), "give --from -1h or --follow");
+    // The node would treat a fork onto the same name as a revert.
+    assert_contains(&user.fails("db fork app --at 1"), "needs another name");
     assert_eq!(user.databases(), ["app"]);
 
-    assert_has(&user.ok("db fork other --at now"), "Created other from app");
+    assert_contains(&user.ok("db fork other --at now"), "Created other from app");
     for line in [
         "backup b.db",
         "restore night.db --force",
@@ -166,18 +166,18 @@ fn the_only_database_is_the_default() {
         "changes --from 5",
         "restore --archive $ARCHIVE x.db",
     ] {
-        assert_has(&user.fails(line), "several databases: app, other. Choose one with --db");
+        assert_contains(&user.fails(line), "several databases: app, other. Choose one with --db");
     }
-    assert_has(&user.ok("shell .dbs '.db other' 'SELECT count(*) FROM t'"), "\n300\n");
-    // Too long for a host's name, so no resolver is asked.
+    assert_contains(&user.ok("shell .dbs '.db other' 'SELECT count(*) FROM t'"), "\n300\n");
+    // Too long for a host name, so no DNS lookup happens.
     let name = "a".repeat(64);
     user.ok(&format!("db create {name}"));
     assert_eq!(user.ok(&format!("shell {name} .db")).trim(), name);
 
     user.ok("db create main");
-    assert_has(&user.ok("backup main.db"), "warning: main is empty");
+    assert_contains(&user.ok("backup main.db"), "warning: main is empty");
     user.ok("db drop other --force");
-    assert_has(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
+    assert_contains(&user.ok("restore --archive $ARCHIVE --all all"), "Skipped other: it was dropped.");
 }
 
 #[test]
@@ -194,27 +194,30 @@ fn no_command_overwrites_its_input() {
     let mut misspelt = user.command("restore nigth.db --db app --force");
     misspelt.env("QUIRE_ARCHIVE", user.archive.path());
     assert!(!run(misspelt).0);
-    assert_has(&user.fails("restore night.db --force"), "name the database to overwrite");
+    assert_contains(&user.fails("restore night.db --force"), "name the database to overwrite");
     let all = user.test.dir.path().join("all");
     std::fs::create_dir(&all).unwrap();
     std::fs::write(all.join("a.db"), &backup).unwrap();
     std::fs::write(all.join("b.db"), &backup[..backup.len() / 2]).unwrap();
-    assert_has(&user.fails("restore --all all"), "restored 1 of 2, but not b; all/b.db");
+    assert_contains(&user.fails("restore --all all"), "restored 1 of 2, but not b; all/b.db");
     user.ok("db drop a --force");
 
     std::os::unix::fs::symlink(user.test.node(1).database("app"), user.test.dir.path().join("app.db"))
         .unwrap();
     for file in ["night.db", "app.db"] {
-        assert_has(&user.fails(&format!("shell '.output {file}'")), "this is a database");
+        assert_contains(&user.fails(&format!("shell '.output {file}'")), "this is a database");
     }
     assert_eq!((user.file("night.db"), user.rows()), (backup, "0".into()));
     std::fs::write(user.test.dir.path().join("s.sql"), ".output s.sql\n").unwrap();
     for line in ["shell <s.sql", "shell '.read s.sql'"] {
-        assert_has(&user.fails(line), "s.sql is being read");
+        assert_contains(&user.fails(line), "s.sql is being read");
     }
     assert_eq!(user.file("s.sql"), b".output s.sql\n");
-    assert_has(&user.fails("restore --archive $ARCHIVE $ARCHIVE/quire.json --force"), "is in the archive");
-    assert_has(&user.fails("restore --archive backups --list"), "a directory must begin with / or ./");
+    assert_contains(
+        &user.fails("restore --archive $ARCHIVE $ARCHIVE/quire.json --force"),
+        "is in the archive",
+    );
+    assert_contains(&user.fails("restore --archive backups --list"), "a directory must begin with / or ./");
 }
 
 #[test]
@@ -226,30 +229,30 @@ fn destructive_commands_prompt_at_a_terminal() {
     let deletion = user.write("DELETE FROM t WHERE id > 100");
     let revert = format!("db revert --at {}", deletion - 1);
     for (line, prompt, loss) in [
-        (&*revert, QUESTION, "t: 200 deleted"),
-        (&*format!("undo {deletion}"), QUESTION, "t: 200 rows reverted"),
+        (&*revert, CONFIRM_PROMPT, "t: 200 deleted"),
+        (&*format!("undo {deletion}"), CONFIRM_PROMPT, "t: 200 rows reverted"),
         ("db drop app --force", "Type app to continue: ", "tables: t"),
-        ("restore night.db --force", QUESTION, "replaces the content of database app"),
-        ("restore --archive $ARCHIVE --into --force", QUESTION, "replaces the content of database app"),
-        ("restore --archive $ARCHIVE night.db --force", QUESTION, "overwrites the file night.db"),
-        ("backup night.db --force", QUESTION, "overwrites the file night.db"),
-        ("db import night.db --force", QUESTION, "replaces the content of database app"),
-        ("db import t.csv --force", QUESTION, "deletes 100 rows of table t"),
+        ("restore night.db --force", CONFIRM_PROMPT, "replaces the content of database app"),
+        ("restore --archive $ARCHIVE --into --force", CONFIRM_PROMPT, "replaces the content of database app"),
+        ("restore --archive $ARCHIVE night.db --force", CONFIRM_PROMPT, "overwrites the file night.db"),
+        ("backup night.db --force", CONFIRM_PROMPT, "overwrites the file night.db"),
+        ("db import night.db --force", CONFIRM_PROMPT, "replaces the content of database app"),
+        ("db import t.csv --force", CONFIRM_PROMPT, "deletes 100 rows of table t"),
         ("remove 1", "Type 1 to continue: ", "leader, up"),
-        ("config set archive-keep-days 1", QUESTION, "older than 1 days"),
+        ("config set archive-keep-days 1", CONFIRM_PROMPT, "older than 1 days"),
     ] {
-        for answer in ["\n", CTRL_C] {
+        for input in ["\n", CTRL_C] {
             let mut terminal = Terminal::start(user.command(line));
-            assert_has(&terminal.answer(prompt, answer), loss);
+            assert_contains(&terminal.answer(prompt, input), loss);
             let (succeeded, text) = terminal.finish();
             assert!(!succeeded && text.contains("cancelled; nothing was changed"), "{line}: {text}");
         }
     }
-    assert_has(&user.ok(&format!("{revert} --dry-run")), "t: 200 deleted");
+    assert_contains(&user.ok(&format!("{revert} --dry-run")), "t: 200 deleted");
     assert_eq!((user.rows(), user.file("night.db")), ("100".into(), backup));
 
     let mut terminal = Terminal::start(user.command(&revert));
-    terminal.answer(QUESTION, "y\n");
+    terminal.answer(CONFIRM_PROMPT, "y\n");
     let (succeeded, text) = terminal.finish();
     assert!(succeeded && text.contains("Reverted app to ") && user.rows() == "300", "{text}");
     let (succeeded, text) =
@@ -263,9 +266,9 @@ fn recover_prompts_at_a_terminal() {
     user.test.kill(2);
     user.test.kill(1);
     let recover = format!("recover --data-dir {}", user.test.node(1).dir.display());
-    for (answer, is_done) in [("y\n", false), ("1\n", true)] {
+    for (input, is_done) in [("y\n", false), ("1\n", true)] {
         let mut terminal = Terminal::start(user.command(&recover));
-        assert_has(&terminal.answer("Type 1 to continue: ", answer), "What may be lost");
+        assert_contains(&terminal.answer("Type 1 to continue: ", input), "What may be lost");
         assert_eq!(terminal.finish().0, is_done);
     }
 }
@@ -282,14 +285,14 @@ fn a_deletion_is_found_and_undone_by_following_the_hints() {
     let newest = user.ok("history");
     assert_eq!(newest.matches("+02:00  t: 1 inserted").count(), 20, "{newest}");
     let found = user.ok(hint(&newest, "Large deletions:"));
-    assert_has(&found, "t: 200 deleted  <- large deletion");
-    assert_has(&user.ok(hint(&found, "Show its rows:")), "    - 101 | 'v'\n");
+    assert_contains(&found, "t: 200 deleted  <- large deletion");
+    assert_contains(&user.ok(hint(&found, "Show its rows:")), "    - 101 | 'v'\n");
     let undo = hint(&found, "Undo a commit:");
-    assert_has(undo, &format!("undo {deletion} "));
-    assert_has(&user.ok(&format!("{undo} --dry-run")), "skipped key 300: ");
+    assert_contains(undo, &format!("undo {deletion} "));
+    assert_contains(&user.ok(&format!("{undo} --dry-run")), "skipped key 300: ");
     assert_eq!(user.rows(), "1201");
     let done = user.fails(undo); // A row is skipped.
-    assert_has(&done, "t: 199 rows reverted, 1 row skipped\n    skipped key 300: ");
+    assert_contains(&done, "t: 199 rows reverted, 1 row skipped\n    skipped key 300: ");
     assert_eq!(user.rows(), "1400");
     user.ok(hint(&done, "To undo this:"));
     assert_eq!(user.rows(), "1201");
@@ -308,16 +311,19 @@ fn history_is_filtered_by_table_row_time_and_kind() {
     assert_eq!(user.commits("--kind update,delete --min-rows 2"), [updated]);
     assert_eq!(user.commits("--kind schema")[0], created);
     assert_eq!(user.commits(&format!("--table T --key 1 --from {created}")), [updated]);
-    assert_has(&user.ok(hint(&user.ok("history -n 2"), "Older commits:")), "1 inserted");
-    assert_has(&user.ok("history --table tt"), "Tables with changes: t, x");
+    assert_contains(&user.ok(hint(&user.ok("history -n 2"), "Older commits:")), "1 inserted");
+    assert_contains(&user.ok("history --table tt"), "Tables with changes: t, x");
 
     let found = user.ok("history --table $'x\\'; echo $HOME\\e[2J' --key '-a b'");
     assert!(!found.contains('\x1b'), "{found:?}");
-    assert_has(&user.ok(hint(&found, "Undo a commit:")), "^[[2J: 1 row reverted");
-    assert_has(&user.fails(&format!("undo {updated} --key 77")), "changed no rows that match");
+    assert_contains(&user.ok(hint(&found, "Undo a commit:")), "^[[2J: 1 row reverted");
+    assert_contains(&user.fails(&format!("undo {updated} --key 77")), "changed no rows that match");
     user.ok("db create other");
     let foreign = post(user.address(), "/db/execute?db=other&raft_index", r#"["CREATE TABLE o(n)"]"#).json();
-    assert_has(&user.fails(&format!("undo {} --db app", foreign["raft_index"])), "is not a commit of app");
+    assert_contains(
+        &user.fails(&format!("undo {} --db app", foreign["raft_index"])),
+        "is not a commit of app",
+    );
     let dropped = user.write("DROP TABLE t");
     user.write("CREATE TABLE last(n)");
     assert_eq!(user.commits("--db app --table t --limit 1"), [dropped]);
@@ -327,7 +333,7 @@ fn history_is_filtered_by_table_row_time_and_kind() {
 fn history_without_an_archive_explains_how_to_configure_one() {
     let user = User { test: TestCluster::start(1, &[]), archive: tempfile::tempdir().unwrap() };
     for line in ["history", "undo 5"] {
-        assert_has(&user.fails(line), "quire config set archive URL");
+        assert_contains(&user.fails(line), "quire config set archive URL");
     }
 }
 
@@ -339,18 +345,18 @@ fn local_times_are_resolved_by_the_client() {
         command.env("TZ", zone);
         run(command).1
     };
-    assert_has(&printed("XYZ-2", "11:04"), " 11:04:00 +02:00\n");
-    assert_has(&printed("XYZ-2", "11:04 UTC"), " 11:04:00 UTC\n");
+    assert_contains(&printed("XYZ-2", "11:04"), " 11:04:00 +02:00\n");
+    assert_contains(&printed("XYZ-2", "11:04 UTC"), " 11:04:00 UTC\n");
     let yesterday = printed("XYZ-2", "yesterday");
     assert!(yesterday.contains(" 00:00:00 +02:00\n") && yesterday.contains("300 inserted"), "{yesterday}");
-    assert_has(&printed("XYZ-2", "2020-05-01 10:20"), "so it is UTC: 2020-05-01 12:20:00 +02:00");
+    assert_contains(&printed("XYZ-2", "2020-05-01 10:20"), "so it is UTC: 2020-05-01 12:20:00 +02:00");
     let chicago = "CST6CDT,M3.2.0,M11.1.0";
-    assert_has(&printed("XYZ-2", "Wed Jan  1 10:00:00 CST 2020"), "the zone CST is ambiguous");
-    assert_has(&printed(chicago, "Wed Jan  1 10:00:00 CST 2020"), "2020-01-01 10:00:00 -06:00");
-    assert_has(&printed(chicago, "Sun Nov  1 01:30:00 2020"), "twice");
-    assert_has(&printed(chicago, "Sun Nov  1 01:30:00 CDT 2020"), "01:30:00 -05:00");
-    assert_has(&printed(chicago, "Sun Mar  8 02:30:00 2020"), "skipped");
-    assert_has(&printed("UTC", "soon"), "such as 11:04 or yesterday");
+    assert_contains(&printed("XYZ-2", "Wed Jan  1 10:00:00 CST 2020"), "the zone CST is ambiguous");
+    assert_contains(&printed(chicago, "Wed Jan  1 10:00:00 CST 2020"), "2020-01-01 10:00:00 -06:00");
+    assert_contains(&printed(chicago, "Sun Nov  1 01:30:00 2020"), "twice");
+    assert_contains(&printed(chicago, "Sun Nov  1 01:30:00 CDT 2020"), "01:30:00 -05:00");
+    assert_contains(&printed(chicago, "Sun Mar  8 02:30:00 2020"), "skipped");
+    assert_contains(&printed("UTC", "soon"), "such as 11:04 or yesterday");
 }
 
 #[test]
@@ -365,6 +371,6 @@ fn completions_and_man_pages_have_the_visible_commands() {
     }
     assert!(quire_tests::admin::quire(&["man", dir.path().to_str().unwrap()]).status.success());
     let page = std::fs::read_to_string(dir.path().join("quire-db-revert.1")).unwrap();
-    assert_has(&page, r"\-\-dry\-run");
+    assert_contains(&page, r"\-\-dry\-run");
     assert!(dir.path().join("quire.1").exists() && !dir.path().join("quire-host.1").exists());
 }

@@ -1,6 +1,6 @@
-//! SQLite's own test programs: `speedtest1`, whose results are hashed, and `mptester`, many processes on one database, some of
-//! which die. On plain files, through the VFS, and under `quire run` without the extension, they must come to the same. The
-//! long form: `QUIRE_CONFORMANCE=long cargo test -p quire-tests --test cluster conformance`.
+//! SQLite's own test programs: `speedtest1`, whose results are hashed, and `mptester`, which runs and crashes many
+//! processes on one database. They must give the same results on plain files, through the VFS, and under `quire run`
+//! without the extension. Long form: `QUIRE_CONFORMANCE=long cargo test --test cluster conformance`.
 //!
 //! The programs get their database as a URI, so that their attempt to delete its file does nothing. Of `mptester`'s scripts,
 //! `config01` and `config02` aren't run: they need all journal modes, and a replicated database stays in WAL mode.
@@ -21,59 +21,58 @@ struct TestPrograms {
     scripts: PathBuf,
 }
 
-/// Where a test program finds its databases.
-enum Place {
+/// How a test program accesses its databases.
+enum Target {
     Plain(PathBuf),
-    /// Those of a node, by the extension.
+    /// A node's databases, through the extension.
     Extension(PathBuf),
-    /// The same, through a supervisor.
+    /// A node's databases, through the supervisor.
     Supervised(PathBuf),
 }
 
 /// This repository's files for SQLite's test programs.
-pub(crate) fn here() -> PathBuf {
+pub(crate) fn support_dir() -> PathBuf {
     quire_tests::package_file("conformance")
 }
 
 /// Where the test programs are built.
-pub(crate) fn place() -> PathBuf {
+pub(crate) fn build_dir() -> PathBuf {
     programs().extension.parent().and_then(Path::parent).unwrap().join("conformance")
 }
 
 /// SQLite's source tree, fetched once.
 pub(crate) fn source() -> Result<PathBuf, String> {
-    let place = place();
-    std::fs::create_dir_all(&place).map_err(|error| error.to_string())?;
+    let dir = build_dir();
+    std::fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
     // Each test may be a process of its own.
-    let _fetching = alone(&place)?;
-    let source = place.join("source");
+    let _fetching = alone(&dir)?;
+    let source = dir.join("source");
     if !source.exists() {
-        step(Command::new("bash").arg(here().join("fetch.sh")).arg(&place))?;
+        step(Command::new("bash").arg(support_dir().join("fetch.sh")).arg(&dir))?;
     }
     Ok(source)
 }
 
 fn build() -> Result<TestPrograms, String> {
-    let (place, source) = (place(), source()?);
+    let (dir, source) = (build_dir(), source()?);
     let compile = |file: PathBuf| {
-        let program = place.join(file.file_stem().unwrap());
+        let program = dir.join(file.file_stem().unwrap());
         let mut gcc = Command::new("gcc");
         gcc.args(["-O1", "-w", "-DSQLITE_ENABLE_RTREE", "-o"])
             .arg(&program)
             .arg(file)
-            .arg(here().join("preload.c"));
+            .arg(support_dir().join("preload.c"));
         step(gcc.args(["-lsqlite3", "-lpthread"])).map(|()| program)
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
-    let mptester =
-        compile(with_long_timeouts(&source, &place).map_err(|error| format!("mptest.c: {error}"))?)?;
+    let mptester = compile(with_long_timeouts(&source, &dir).map_err(|error| format!("mptest.c: {error}"))?)?;
     Ok(TestPrograms { speedtest, mptester, scripts: source.join("mptest") })
 }
 
-/// mptester's source, which waits here until its other processes have added what they counted to the sum: as it is, it
-/// gives them a tenth of a second for that, since `trySql` never returns the `SQLITE_ROW` that its loop waits on. A busy machine
-/// also needs more than 10 s for some of its tasks.
-fn with_long_timeouts(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
+/// Patches mptester's source to wait until its other processes have added their counters to the total. Unpatched, it
+/// waits only 0.1 s, since `trySql` never returns the `SQLITE_ROW` that its loop checks for. Also raises the 10 s
+/// timeouts, which are too short on a busy machine.
+fn with_long_timeouts(source: &Path, dir: &Path) -> std::io::Result<PathBuf> {
     const READS_THE_SUM: &str = r#"pStmt = prepareSql("SELECT nError, nTest FROM counters");"#;
     const WAITS: &str = r#"pStmt = prepareSql("SELECT 1 FROM client");
     for(iTimeout=60000; iTimeout>0 && sqlite3_step(pStmt)!=SQLITE_DONE; iTimeout-=10){
@@ -93,29 +92,31 @@ fn with_long_timeouts(source: &Path, place: &Path) -> std::io::Result<PathBuf> {
         assert!(text.contains(short), "{short}");
         text = text.replace(short, long);
     }
-    let patched = place.join("mptest.c");
+    let patched = dir.join("mptest.c");
     std::fs::write(&patched, text)?;
     Ok(patched)
 }
 
 /// Runs a test program on a database and returns its output.
-fn run(executable: &Path, place: &Place, name: &str, arguments: &[&str]) -> String {
-    let (mut command, database) = match place {
-        Place::Plain(directory) => {
+fn run(executable: &Path, target: &Target, name: &str, arguments: &[&str]) -> String {
+    let (mut command, database) = match target {
+        Target::Plain(directory) => {
             (Command::new(executable), directory.join(format!("{name}.db")).display().to_string())
         }
-        Place::Extension(directory) => (Command::new(executable), uri(&directory.join(format!("{name}.db")))),
-        Place::Supervised(directory) => {
+        Target::Extension(directory) => {
+            (Command::new(executable), uri(&directory.join(format!("{name}.db"))))
+        }
+        Target::Supervised(directory) => {
             let mut command = Command::new(&programs().quire);
-            command.env("XDG_CACHE_HOME", self::place());
+            command.env("XDG_CACHE_HOME", build_dir());
             command.args(["run", "--data-dir"]).arg(directory.parent().unwrap());
-            // It would load the extension.
+            // With this variable, `preload.c` would load the extension.
             command.args(["--", "env", "-u", "QUIRE_EXTENSION"]).arg(executable);
             (command, format!("file:{}", directory.join(format!("{name}-supervised.db")).display()))
         }
     };
     command.env_remove("QUIRE_SOCKET").env_remove("QUIRE_DEFAULT_VFS").env_remove("QUIRE_EXTENSION");
-    if matches!(place, Place::Extension(_)) {
+    if matches!(target, Target::Extension(_)) {
         command.env("QUIRE_EXTENSION", &programs().extension);
     }
     let output = command.arg(&database).args(arguments).stdin(Stdio::null()).output().unwrap();
@@ -144,20 +145,20 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
         (&[("main", "10"), ("orm", "10")], "1")
     };
     let clusters = [TestCluster::start(1, &[]), TestCluster::start(3, &[])];
-    // On a plain file, on a node alone, and in both ways on a node that leads others.
+    // On a plain file, on a single node, and on a leader both with the extension and supervised.
     let [alone, leading] = [0, 1].map(|n| {
         let test: &TestCluster = &clusters[n];
         test.node(test.leader()).database("app").parent().unwrap().to_owned()
     });
-    let places = [
-        Place::Plain(clusters[0].dir.path().to_owned()),
-        Place::Extension(alone),
-        Place::Extension(leading.clone()),
-        Place::Supervised(leading),
+    let targets = [
+        Target::Plain(clusters[0].dir.path().to_owned()),
+        Target::Extension(alone),
+        Target::Extension(leading.clone()),
+        Target::Supervised(leading),
     ];
-    let everywhere = |run_at: &(dyn Fn(&Place) -> String + Sync), what: &str| {
+    let everywhere = |run_at: &(dyn Fn(&Target) -> String + Sync), what: &str| {
         let verdicts: Vec<_> = std::thread::scope(|scope| {
-            let running: Vec<_> = places.iter().map(|place| scope.spawn(move || run_at(place))).collect();
+            let running: Vec<_> = targets.iter().map(|target| scope.spawn(move || run_at(target))).collect();
             running.into_iter().map(|thread| verdict(&thread.join().unwrap(), what)).collect()
         });
         assert!(verdicts.iter().all(|verdict| *verdict == verdicts[0]), "{what}: {verdicts:?}");
@@ -166,13 +167,14 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
     for (testset, size) in testsets {
         let arguments = ["--verify", "--journal", "wal", "--size", size, "--testset", testset];
         let run_at =
-            |place: &Place| run(&test_programs.speedtest, place, &format!("speed-{testset}"), &arguments);
+            |target: &Target| run(&test_programs.speedtest, target, &format!("speed-{testset}"), &arguments);
         println!("{testset}: {}", everywhere(&run_at, "Verification Hash"));
     }
     for script in ["multiwrite01", "crash01"] {
         let path = test_programs.scripts.join(format!("{script}.test"));
         let arguments = ["--journalmode", "wal", "--repeat", repeat, path.to_str().unwrap()];
-        let found = everywhere(&|place| run(&test_programs.mptester, place, script, &arguments), "Summary:");
+        let found =
+            everywhere(&|target| run(&test_programs.mptester, target, script, &arguments), "Summary:");
         println!("{script}: {found}");
         assert!(found.contains("Summary: 0 errors out of"), "{found}");
     }

@@ -13,7 +13,7 @@ use std::sync::mpsc::channel;
 
 const CHROMIUM: &str = "/usr/bin/chromium";
 
-/// The program, with the driver of the browser.
+/// The command that drives the browser.
 fn driver() -> Result<Command, String> {
     need(CHROMIUM, "--version")?;
     let mut command = Sort("").node("console", |_| Ok(()))?;
@@ -22,7 +22,7 @@ fn driver() -> Result<Command, String> {
     Ok(command)
 }
 
-/// A node whose user `reader` may see the console and read, and no more. It has a change feed, and no archive.
+/// A node whose user `reader` may only open the console and read. It has a change feed, but no archive.
 fn guarded() -> TestCluster {
     let mut test = TestCluster::prepare(1, &[]);
     let file = test.dir.path().join("auth.json");
@@ -38,8 +38,8 @@ fn guarded() -> TestCluster {
     let headers = ["Authorization: Basic d3JpdGVyOnNlY3JldA=="];
     let fill = br#"["CREATE TABLE IF NOT EXISTS things(name)", "INSERT INTO things VALUES('kettle')"]"#;
     let is_filled = || {
-        let answer = request(&address, "POST", "/db/execute?transaction", &headers, fill);
-        answer.is_ok_and(|answer| answer.status == 200 && !answer.body.contains("error"))
+        let response = request(&address, "POST", "/db/execute?transaction", &headers, fill);
+        response.is_ok_and(|response| response.status == 200 && !response.body.contains("error"))
     };
     test.wait("the guarded node to write", is_filled);
     test
@@ -56,15 +56,16 @@ fn the_console_works_in_a_browser() {
     let mut test = TestCluster::start(3, &[&format!("--archive file://{}", archive.path().display())]);
     let leader = test.leader();
     let mut command = driver;
-    // The console of the leader, which dies.
+    // The leader comes first: its console is used, and it is killed.
     let mut nodes: Vec<_> = test.cluster.nodes.iter().map(|node| (node.id != leader, &node.http)).collect();
     nodes.sort();
     command.args(nodes.iter().map(|(_, address)| address)).arg(&guarded.cluster.nodes[0].http);
     let (tx, lines) = channel();
     let errors = test.dir.path().join("console.errors");
     let browser = [MatrixHost::start("console", command, &errors, tx)];
-    // Each case has its own time.
-    let next = || until(&browser, &lines, "go on", |found| !found["console"].is_empty())["console"].concat();
+    // Each case gets its own timeout.
+    let next =
+        || until(&browser, &lines, "continue", |found| !found["console"].is_empty())["console"].concat();
     loop {
         let line = next();
         println!("{line}");

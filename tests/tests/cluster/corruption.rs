@@ -1,5 +1,5 @@
-//! Many databases of which one is corrupt, several nodes that are corrupt at once, pages that rot, a node that was away
-//! for long: only the corrupt database stops, only what differs is sent, and no operator is needed.
+//! Corruption in one of many databases, corruption on several nodes at once, bit rot, and a node that was down for
+//! long. Only the corrupt database stops, only differing pages are sent, and no operator is needed.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -14,7 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// A dead member's connections end after four times the shortest election timeout, and a few MiB make the log go.
+/// A dead member's connections time out after four minimum election timeouts, and the log is purged after a few MiB.
 const FLAGS: &str = "--heartbeat-ms 200 --election-timeout-ms 2500 --log-segment-mib 1 --log-retain-mib 0 \
                      --checkpoint-mib 1 --scrub-rate-mib 4 --scrub-pause-s 1";
 const QUERIES: &[&str] = &["SELECT count(*), sum(id), sum(length(b)) FROM t"];
@@ -24,8 +24,8 @@ fn only_the_corrupt_database_stops() {
     let mut test = TestCluster::start(3, &[FLAGS]);
     step("one of many databases", || one_of_many(&test));
     step("several nodes", || several_nodes(&test));
-    step("a scrub goes on after a restart", || scrub_goes_on(&mut test));
-    step("a node that was away, and its source dies", || away(&mut test));
+    step("a scrub resumes after a restart", || scrub_resumes(&mut test));
+    step("a node catches up while its source crashes", || source_crashes(&mut test));
 }
 
 /// Opens a new database on the leader, with some rows of about 1 KiB.
@@ -47,7 +47,7 @@ fn others(test: &TestCluster) -> (u64, [u64; 2]) {
     (leader, [others[0], others[1]])
 }
 
-/// Changes some bytes of a page as a disk that rots does: nothing but the page tells.
+/// Simulates bit rot: corrupts a page and preserves the file's mtime.
 fn corrupt_page(path: &Path, page: u64) {
     let file = File::options().write(true).open(path).unwrap();
     let before = file.metadata().unwrap().modified().unwrap();
@@ -69,25 +69,25 @@ fn assert_fenced_for(test: &TestCluster, node: u64, name: &str, page: u64) {
 }
 
 fn wait_repaired(test: &TestCluster, node: u64, name: &str) {
-    let healed = || {
+    let is_repaired = || {
         let status = test.node(node).database_status(name);
         let repairs = &status["repairs"];
         repairs["fences"].as_u64() > Some(0)
             && repairs["installs"].as_u64() > Some(0)
             && status["fenced"].is_null()
     };
-    test.wait(&format!("the repair of {name} on node {node}"), healed);
+    test.wait(&format!("the repair of {name} on node {node}"), is_repaired);
 }
 
-/// One page of one database is corrupt on one node: the others go on committing there and everywhere.
+/// One page of one database is corrupt on one node. The other databases keep committing on all nodes.
 fn one_of_many(test: &TestCluster) {
     let count = if is_long("QUIRE_STORAGE") { 100 } else { 12 };
     let (_, [node, _]) = others(test);
-    let victim = create(test, "wounded", 1000);
+    let victim = create(test, "corrupt", 1000);
     drop(victim);
-    let others: Vec<_> = (1..count).map(|n| create(test, &format!("sound-{n}"), 3)).collect();
-    test.assert_identical("wounded", QUERIES);
-    let pages = test.node(node).database_status("wounded")["pages"].as_u64().unwrap();
+    let others: Vec<_> = (1..count).map(|n| create(test, &format!("intact-{n}"), 3)).collect();
+    test.assert_identical("corrupt", QUERIES);
+    let pages = test.node(node).database_status("corrupt")["pages"].as_u64().unwrap();
     assert!(pages > 200, "{pages}");
 
     let (ended, rounds) = (AtomicBool::new(false), AtomicU64::new(0));
@@ -103,16 +103,16 @@ fn one_of_many(test: &TestCluster) {
         });
         let more = |what: &str| {
             let goal = rounds.load(Ordering::Relaxed) + 2;
-            let gone_on = || rounds.load(Ordering::Relaxed) >= goal || writer.is_finished();
-            test.wait(what, gone_on);
+            let has_progressed = || rounds.load(Ordering::Relaxed) >= goal || writer.is_finished();
+            test.wait(what, has_progressed);
             assert!(!writer.is_finished(), "a commit failed");
         };
         more("commits before");
-        corrupt_page(&test.node(node).database("wounded"), 150);
+        corrupt_page(&test.node(node).database("corrupt"), 150);
         // The background scrub may be faster.
         let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
         println!("identical: {}", report.identical);
-        wait_repaired(test, node, "wounded");
+        wait_repaired(test, node, "corrupt");
         more("commits after");
         ended.store(true, Ordering::Relaxed);
         writer.join().unwrap();
@@ -120,19 +120,19 @@ fn one_of_many(test: &TestCluster) {
     for id in 1..=3 {
         let store = test.node(id).store();
         for database in store["databases"].as_array().unwrap() {
-            let is_corrupt = id == node && database["name"] == "wounded";
+            let is_corrupt = id == node && database["name"] == "corrupt";
             assert_eq!(database["repairs"]["fences"], u64::from(is_corrupt), "node {id}: {database}");
         }
     }
-    assert_fenced_for(test, node, "wounded", 150);
+    assert_fenced_for(test, node, "corrupt", 150);
     assert!(get(&test.node(node).http, "/metrics").body.contains("\nquire_fences_total 1\n"));
-    let sent = repairs(test, node, "wounded")["installed_pages"].as_u64().unwrap();
+    let sent = repairs(test, node, "corrupt")["installed_pages"].as_u64().unwrap();
     println!("{} bytes of {} were sent", sent * 4096, pages * 4096);
     assert!((1..=8).contains(&sent), "{sent} pages were sent for one that differs");
     for n in 1..count {
-        assert_identical_quickly(test, &format!("sound-{n}"));
+        assert_identical_quickly(test, &format!("intact-{n}"));
     }
-    test.assert_identical("wounded", QUERIES);
+    test.assert_identical("corrupt", QUERIES);
 }
 
 /// The same index and the same checksum everywhere; the files of all are compared by the caller.
@@ -142,7 +142,7 @@ fn assert_identical_quickly(test: &TestCluster, name: &str) {
     assert!(all[0].is_string() && all.iter().all(|checksum| *checksum == all[0]), "{name}: {all:?}");
 }
 
-/// Different pages and databases on two nodes: of some each has what the other lacks, of one only the leader has all.
+/// Two followers have corrupt pages: in different databases, and in one database that only the leader has intact.
 fn several_nodes(test: &TestCluster) {
     let (leader, [one, other]) = others(test);
     for name in ["left", "right", "both"] {
@@ -161,12 +161,12 @@ fn several_nodes(test: &TestCluster) {
         fill(&test.open(leader, name), 10, 900);
         test.assert_identical(name, QUERIES);
     }
-    let sound = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
-    assert!(sound.identical, "{sound:#?}");
+    let report = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
+    assert!(report.identical, "{report:#?}");
 }
 
-/// A node that dies in the middle of a scrub doesn't start over, and finds what has rotted by itself.
-fn scrub_goes_on(test: &mut TestCluster) {
+/// A node that crashes during a scrub resumes it, and then detects bit rot on its own.
+fn scrub_resumes(test: &mut TestCluster) {
     let (_, [node, _]) = others(test);
     let cold = create(test, "cold", 1);
     for _ in 0..12 {
@@ -176,62 +176,63 @@ fn scrub_goes_on(test: &mut TestCluster) {
     test.assert_identical("cold", QUERIES);
     let pages = test.node(node).database_status("cold")["pages"].as_u64().unwrap();
     let mut found = Value::Null;
-    let is_at_it = || {
+    let is_scrubbing = || {
         found = test.node(node).database_status("cold");
         found["scrub_page"].as_u64() > Some(1)
     };
-    test.wait("the middle of a scrub", is_at_it);
-    // Of that same moment: a scrub that ended a moment later counts as one that went on.
+    test.wait("the middle of a scrub", is_scrubbing);
+    // From the same status: a scrub that finishes just afterwards counts as resumed.
     let ended = found["scrubbed_at"].as_u64();
     test.kill(node);
     test.start_node(node);
-    let there = || {
+    let is_back = || {
         found = test.node(node).database_status("cold");
         found["index"].as_u64() > Some(0)
     };
-    test.wait("the node to be back", there);
-    let goes_on = found["scrub_page"].as_u64() > Some(1) || found["scrubbed_at"].as_u64() > ended;
-    assert!(goes_on, "{found}");
+    test.wait("the node to be back", is_back);
+    let has_resumed = found["scrub_page"].as_u64() > Some(1) || found["scrubbed_at"].as_u64() > ended;
+    assert!(has_resumed, "{found}");
     corrupt_page(&test.node(node).database("cold"), pages - 1);
     wait_repaired(test, node, "cold");
     assert_fenced_for(test, node, "cold", pages - 1);
     test.assert_identical("cold", QUERIES);
 }
 
-/// A node that missed more transactions than the log keeps gets what differs, though its source dies halfway.
-fn away(test: &mut TestCluster) {
+/// A node that missed more transactions than the log retains gets only the differing pages, even if its source crashes
+/// halfway.
+fn source_crashes(test: &mut TestCluster) {
     let transactions = if is_long("QUIRE_STORAGE") { 100_000 } else { 1500 };
-    // Of about 80.
+    // The source crashes after this many messages, of about 80.
     let messages = 35;
     test.stop(1);
     test.start_with(1, Some(&format!("transfer.sent:{messages}")));
     test.make_leader(1);
-    let away = 3;
+    let lagging = 3;
     let writer = create(test, "history", 20);
     for _ in 0..4 {
         fill(&writer, 10_000, 900);
     }
     test.assert_identical("history", QUERIES);
-    let last = test.node(away).raft()["last_log_index"].clone();
-    test.stop(away);
+    let last = test.node(lagging).raft()["last_log_index"].clone();
+    test.stop(lagging);
     let mut update = writer.prepare("UPDATE t SET b = randomblob(900) WHERE id = ?").unwrap();
     for n in 0..transactions {
         update.execute([1 + n % 20]).unwrap();
     }
     drop(update);
-    // Half of it, so that there is much to send, and much that isn't.
+    // Changes half of the rows, so that many pages differ and many don't.
     writer.execute("UPDATE t SET b = randomblob(900) WHERE id < 20000", []).unwrap();
     let purged = || [1, 2].iter().all(|id| test.node(*id).raft()["purged_index"].as_u64() > last.as_u64());
     test.wait("the log to be purged", purged);
     drop(writer);
     assert_eq!(test.leader(), 1, "the leader changed\n{}", test.cluster.logs(20));
-    test.start_node(away);
+    test.start_node(lagging);
     let status = test.wait_exit(1);
     assert!(was_killed(status), "{status}");
-    // It comes from the other one, which leads now.
-    let arrived = || repairs(test, away, "history")["installs"].as_u64() > Some(0);
+    // The state comes from the remaining node, which is now the leader.
+    let arrived = || repairs(test, lagging, "history")["installs"].as_u64() > Some(0);
     test.wait("the state from the other node", arrived);
-    let sent = repairs(test, away, "history")["installed_pages"].as_u64().unwrap();
+    let sent = repairs(test, lagging, "history")["installed_pages"].as_u64().unwrap();
     test.start_with(1, None);
     let new = test.open(test.leader(), "history");
     new.execute("UPDATE t SET b = randomblob(900) WHERE id = 1", []).unwrap();

@@ -1,5 +1,5 @@
-//! Apps that die, pause, fork or leave in the middle of a transaction. The node completes what the cluster
-//! has committed, undoes nothing that it hasn't, and lets the next writer in.
+//! Apps that crash, pause, fork or disconnect in the middle of a transaction. The node completes what the cluster has
+//! committed, and admits the next writer.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::{Signal, kill};
@@ -8,8 +8,8 @@ use quire_raft::rng::{Rng, seed};
 use quire_tests::crash::{App, Fixture, have_app};
 use quire_tests::{step, was_killed};
 
-/// The app's fault points in the order of a commit, and whether the transaction has committed by then; an
-/// app that is killed right after sending it can't know.
+/// The app's fault points in commit order, and whether the transaction has committed at each. `None`: either outcome is
+/// possible.
 const POINTS: [(&str, Option<bool>); 6] = [
     ("commit.begin", Some(false)),
     ("commit.sent", None),
@@ -36,11 +36,11 @@ fn commits_survive_app_crashes_and_pauses() {
     watcher.quit();
 }
 
-/// Another app that was there all along sees a consistent state, and writes on at once.
-fn goes_on(fixture: &Fixture, other: &mut App) {
-    // In one statement: the node may complete what the dead app has left at any moment.
-    let whole = other.number("SELECT (SELECT count(*) FROM log) = 4 * n FROM total");
-    assert_eq!(whole, 1, "a transaction that isn't whole is visible");
+/// Checks that another app sees a consistent state and can write immediately.
+fn assert_writable(fixture: &Fixture, other: &mut App) {
+    // In one statement: the node may complete the dead app's commit at any time.
+    let is_consistent = other.number("SELECT (SELECT count(*) FROM log) = 4 * n FROM total");
+    assert_eq!(is_consistent, 1, "a partial transaction is visible");
     fixture.must_write(other);
 }
 
@@ -57,16 +57,16 @@ fn fault_points(fixture: &Fixture, watcher: &mut App) {
             assert!(was_killed(app.wait_exit()), "{fault}");
             {
                 let mut verdicts = fixture.verdicts();
-                assert!(!verdicts.acked.contains(&n), "{fault}: said so after its death");
+                assert!(!verdicts.acked.contains(&n), "{fault}: acknowledged after the app was killed");
                 match committed {
                     Some(true) => verdicts.acked.insert(n),
                     Some(false) => verdicts.refused.insert(n),
                     None => false,
                 };
             }
-            goes_on(fixture, watcher);
+            assert_writable(fixture, watcher);
             let mut next = fixture.app(fixture.leader());
-            goes_on(fixture, &mut next);
+            assert_writable(fixture, &mut next);
             next.quit();
         }
         fixture.check();
@@ -78,14 +78,14 @@ fn random_kills(fixture: &Fixture, watcher: &mut App) {
     for round in 0..30 {
         let mut app = fixture.app(fixture.leader());
         fixture.load(&mut app);
-        // The time of the kill is what is random here; it waits for nothing.
+        // The sleep only randomizes the time of the kill.
         std::thread::sleep(rng.millis(0, 120));
         app.kill();
         if round % 5 == 0 {
-            goes_on(fixture, watcher);
+            assert_writable(fixture, watcher);
         }
     }
-    goes_on(fixture, watcher);
+    assert_writable(fixture, watcher);
     fixture.check();
 }
 
@@ -95,22 +95,22 @@ fn paused(fixture: &Fixture, watcher: &mut App) {
     app.ask(&format!("hold {held}"), &["held"]);
     app.signal(Signal::SIGSTOP);
     // Others time out on this database, and for this one only.
-    let mut hasty = fixture.app_with(fixture.leader(), &[], 1);
-    let verdict = fixture.write(&mut hasty);
+    let mut contender = fixture.app_with(fixture.leader(), &[], 1);
+    let verdict = fixture.write(&mut contender);
     assert!(verdict.starts_with("busy "), "{verdict}");
     watcher.number("SELECT count(*) FROM log");
     let other = fixture.test.node(fixture.leader()).database("other");
-    fixture.open_file(&mut hasty, &other, 15);
+    fixture.open_file(&mut contender, &other, 15);
     for statement in
         ["CREATE TABLE IF NOT EXISTS t(a)", "INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)"]
     {
-        hasty.rows(statement).unwrap();
+        contender.rows(statement).unwrap();
     }
-    hasty.quit();
+    contender.quit();
     app.signal(Signal::SIGCONT);
     let verdict = app.ask("commit", &["ack", "busy", "refused", "unknown"]);
     assert!(verdict.starts_with("ack "), "{verdict}");
-    goes_on(fixture, watcher);
+    assert_writable(fixture, watcher);
     app.quit();
 }
 
@@ -121,7 +121,7 @@ fn paused_then_killed(fixture: &Fixture, watcher: &mut App) {
     app.signal(Signal::SIGSTOP);
     app.kill();
     fixture.verdicts().refused.insert(held);
-    goes_on(fixture, watcher);
+    assert_writable(fixture, watcher);
     fixture.check();
 }
 
@@ -137,12 +137,12 @@ fn forks(fixture: &Fixture, watcher: &mut App) {
     let verdict = app.ask("commit", &["ack", "busy", "refused", "unknown"]);
     assert!(verdict.starts_with("ack "), "{verdict}");
     fixture.must_write(&mut app);
-    goes_on(fixture, watcher);
+    assert_writable(fixture, watcher);
     app.quit();
     fixture.check();
 }
 
-/// A child that was forked in the middle of a transaction keeps nothing of it, whether its parent commits or dies.
+/// A child that was forked during a transaction holds none of its locks, whether the parent commits or dies.
 fn outlived(fixture: &Fixture, watcher: &mut App) {
     for commits in [true, false] {
         let mut app = fixture.app(fixture.leader());
@@ -160,8 +160,8 @@ fn outlived(fixture: &Fixture, watcher: &mut App) {
         }
         app.kill();
         kill(child, None).expect("the child is alive");
-        goes_on(fixture, watcher);
-        goes_on(fixture, watcher);
+        assert_writable(fixture, watcher);
+        assert_writable(fixture, watcher);
         kill(child, Signal::SIGKILL).unwrap();
     }
     fixture.check();
@@ -173,7 +173,7 @@ fn closes(fixture: &Fixture, watcher: &mut App) {
     app.ask(&format!("hold {held}"), &["held"]);
     app.quit();
     fixture.verdicts().refused.insert(held);
-    goes_on(fixture, watcher);
+    assert_writable(fixture, watcher);
     let transactions = fixture.check();
     println!("{transactions} transactions");
 }

@@ -1,4 +1,4 @@
-//! Nodes that are killed, paused or cut off from a quorum, with apps attached that write all the while.
+//! Nodes that are killed, paused or lose their quorum while attached apps write continuously.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
@@ -43,11 +43,11 @@ fn random_nodes_are_killed_under_load() {
     for round in 0..rounds {
         let id = rng.below(3) + 1;
         fixture.test.kill(id);
-        // What happens meanwhile is left to chance; nothing is waited for.
+        // The sleep only randomizes the downtime.
         sleep(rng.millis(0, 400));
         let replaced = rng.below(3) == 0;
         if replaced {
-            // Nobody is attached when the node comes back: it rebuilds instead of going on.
+            // No app is attached when the node restarts, so it rebuilds the WAL instead of resuming.
             std::mem::replace(&mut apps[id as usize - 1], fixture.idle_app()).kill();
         }
         fixture.test.start_node(id);
@@ -73,7 +73,7 @@ fn random_nodes_are_killed_under_load() {
     );
 }
 
-/// Has each of these apps write, and returns the first that is told of its commit, with its node.
+/// Starts a write on each app. Returns the first app whose commit is acknowledged, with its node.
 fn first_to_write<'a>(fixture: &Fixture, apps: &'a mut [(u64, App)]) -> &'a mut (u64, App) {
     let write = |(_, app): &mut (u64, App)| {
         let number = fixture.number();
@@ -89,7 +89,7 @@ fn first_to_write<'a>(fixture: &Fixture, apps: &'a mut [(u64, App)]) -> &'a mut 
     &mut apps[first.unwrap()]
 }
 
-/// One app on each follower, in the middle of `BEGIN IMMEDIATE` until its node leads.
+/// Starts an app on each follower, with a busy timeout that outlasts a failover.
 fn stand_by(fixture: &Fixture) -> Vec<(u64, App)> {
     fixture.followers().into_iter().map(|id| (id, fixture.app_with(id, &[], 60))).collect()
 }
@@ -108,8 +108,8 @@ fn leader_killed(fixture: &mut Fixture) {
         let (new, first) = first_to_write(fixture, &mut others);
         let (time, _) = first.hear(&["ack"]).unwrap();
         times.push(time.duration_since(began).as_secs_f64());
-        // The app of the dead node was never stuck: its COMMIT has come back by now or will, and its reads
-        // go on. It moves to the new leader.
+        // The dead node's app doesn't hang: its COMMIT returns, and its reads still work. It then moves to the new
+        // leader.
         let line = app.ask("stop", &["loaded"]);
         slowest = slowest.max(app.slowest());
         assert!(app.number("SELECT count(*) FROM log") > 0, "{line}");
@@ -143,7 +143,7 @@ fn follower_points(fixture: &mut Fixture) {
         let fault = format!("{point}:{pass}");
         let node = fixture.followers()[0];
         fixture.restart_with(node, &fault);
-        // Sometimes nobody is attached to the node that dies, sometimes a reader is.
+        // Some cases have a reader attached to the node that crashes.
         let mut reader = (pass == 3).then(|| fixture.app(node));
         let before = reader.as_mut().map(|reader| {
             reader.rows("BEGIN").unwrap();
@@ -176,7 +176,7 @@ fn leader_points(fixture: &mut Fixture) {
         reader.number("SELECT count(*) FROM log");
         let n = fixture.number();
         if point == "gate.decided" {
-            // The node dies before it tells the app, and is back while the app waits.
+            // The node crashes before it responds to the app, and restarts while the app waits.
             let mut app = fixture.app(node);
             app.tell(&format!("write {n}"));
             fixture.test.dies(node);
@@ -188,7 +188,7 @@ fn leader_points(fixture: &mut Fixture) {
             assert!(!verdict.starts_with("refused "), "{verdict}");
             app.quit();
         } else {
-            // The app dies, so that the leader has to apply by itself.
+            // The app dies, so the leader's applier has to publish the commit.
             let mut app = fixture.app_with(node, &[("QUIRE_FAULT", "commit.decided")], 15);
             app.tell(&format!("write {n}"));
             assert!(was_killed(app.wait_exit()));
@@ -274,8 +274,8 @@ fn no_quorum(fixture: &mut Fixture) {
     app.quit();
 }
 
-/// The app's question for its transaction can't be answered for want of a quorum. That must not leave the
-/// node with a transaction that nobody ever hears of, and that keeps writers out for ever.
+/// Without a quorum, the app's outcome query can't be resolved. That must not leave the node with a pending transaction
+/// that blocks writers forever.
 fn leader_restarts_without_quorum(fixture: &mut Fixture) {
     let leader = fixture.leader();
     let mut app = fixture.app(leader);

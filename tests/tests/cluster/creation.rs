@@ -1,4 +1,4 @@
-//! Databases of one name that several create at once.
+//! Concurrent creation of databases with the same name.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::quire;
@@ -7,15 +7,15 @@ use quire_tests::hosts::{Host, Load, Program, uri};
 use quire_tests::http::{Answer, ok, post};
 
 const SIZES: [u32; 3] = [512, 4096, 65536];
-/// What a client of the HTTP API asks for.
+/// The page size that the HTTP client requests.
 const OVER_HTTP: u32 = 1024;
 
 fn page_size(host: &mut Host) -> u32 {
     host.sql("PRAGMA page_size").unwrap()[0].parse().unwrap()
 }
 
-/// An app on each node, and a client of the API, create the same name with different page sizes. The first one in the log
-/// wins, on all nodes; the others are told which size it has, or, where they name none, take that.
+/// An app on each node and an HTTP client create the same database with different page sizes. The first one in the log
+/// wins on all nodes. The others get an error with its page size, unless they specified none.
 #[test]
 fn concurrent_creates_agree_on_one_page_size() {
     if !Program::Cli.is_here() {
@@ -46,11 +46,11 @@ fn create(test: &TestCluster, name: &str) -> u32 {
         let created = post(&test.cluster.nodes[0].http, &url, "");
         (opening.into_iter().map(|thread| thread.join().unwrap()).collect(), created)
     });
-    // Who names no size takes what there is.
+    // An app that specifies no page size gets the existing one.
     let mut any = Host::open(Program::Cli, &path(0));
     let winner = page_size(&mut any);
     any.sql("CREATE TABLE t(a); INSERT INTO t VALUES (zeroblob(100000))").unwrap();
-    // SQLite looks for the table in the copy of the app's node, which may be a moment behind.
+    // SQLite looks up the table in the local replica, which may lag.
     test.wait_applied(name);
     assert!(SIZES.contains(&winner) || winner == OVER_HTTP, "{winner}");
     let why = format!("pages of {winner} bytes");
@@ -67,7 +67,7 @@ fn create(test: &TestCluster, name: &str) -> u32 {
         200 => {
             assert_eq!((created.json()["page_size"].as_u64(), winner), (Some(OVER_HTTP.into()), OVER_HTTP))
         }
-        // Found there, or by the one that it lost against.
+        // The database already existed, or another creator won the race.
         409 => {}
         status => panic!("{status}: {created:?}"),
     }
@@ -77,12 +77,12 @@ fn create(test: &TestCluster, name: &str) -> u32 {
     winner
 }
 
-/// 7 of 20 first writes got 404: the node that was asked had yet to hear of the database.
+/// Regression: 7 of 20 first writes got 404, as the receiving node hadn't applied the creation yet.
 #[test]
 fn a_new_database_is_known_to_every_node_at_once() {
     let test = TestCluster::start(3, &[]);
     let http = |node: usize| &test.cluster.nodes[node % 3].http;
-    let one = |answer: &Answer| answer.json()["results"][0]["values"][0][0].clone();
+    let one = |response: &Answer| response.json()["results"][0]["values"][0][0].clone();
     let levels = ["none", "weak", "auto", "strong", "linearizable"];
     for n in 0..50 {
         let (name, level) = (format!("new{n}"), levels[n % levels.len()]);
@@ -95,7 +95,7 @@ fn a_new_database_is_known_to_every_node_at_once() {
             let read = post(http(n + 2), &path, r#"["SELECT count(*) FROM sqlite_master"]"#);
             assert!(read.is_done() && one(&read) == 0, "{path}: {read:?}");
         }
-        // Another one of that name.
+        // A new database with the same name.
         ok(http(n + 2), &format!("/db/drop?db={name}"), "");
         ok(http(n), &format!("/db/create?db={name}"), "");
         let level = if level == "none" { "weak" } else { level };

@@ -1,4 +1,4 @@
-//! Disks that go back in time: a node catches up, or it stops and keeps its files.
+//! Disks that are rolled back to an older state: the node either catches up, or stops and keeps its files.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
@@ -26,8 +26,8 @@ fn start(count: u64) -> TestCluster {
 fn insert(test: &TestCluster, kind: &str, count: usize) {
     let leader = test.node(test.leader());
     for _ in 0..count {
-        let answer = ok(&leader.http, "/db/execute", &format!(r#"["INSERT INTO t VALUES ('{kind}')"]"#));
-        assert!(!answer.contains("error"), "{answer}");
+        let response = ok(&leader.http, "/db/execute", &format!(r#"["INSERT INTO t VALUES ('{kind}')"]"#));
+        assert!(!response.contains("error"), "{response}");
     }
     test.wait_applied("main");
 }
@@ -47,7 +47,7 @@ fn back_up(test: &TestCluster, id: u64) {
     node.signal(Signal::SIGCONT).unwrap();
 }
 
-/// Kills a node, and puts its copy in place.
+/// Kills a node, and replaces its directory with the backup.
 fn restore(test: &mut TestCluster, id: u64) {
     test.kill(id);
     let dir = &test.node(id).dir;
@@ -81,9 +81,9 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-/// Whether a node answers a request without an error.
+/// Whether a request to a node succeeds.
 fn serves(test: &TestCluster, id: u64, path: &str) -> bool {
-    request(&test.node(id).http, "GET", path, &[], b"").is_ok_and(|answer| answer.is_done())
+    request(&test.node(id).http, "GET", path, &[], b"").is_ok_and(|response| response.is_done())
 }
 
 fn assert_caught_up(test: &TestCluster, id: u64) {
@@ -93,7 +93,7 @@ fn assert_caught_up(test: &TestCluster, id: u64) {
     test.assert_identical("main", &[COUNTS]);
 }
 
-/// Waits until a node ends because it has diverged.
+/// Waits until a node exits because it has diverged.
 fn assert_stops(test: &mut TestCluster, id: u64) {
     let status = test.wait_exit(id);
     assert_eq!(status.code(), Some(1), "{}", test.cluster.logs(20));
@@ -149,12 +149,12 @@ fn a_node_with_commits_that_a_restored_cluster_lacks_stops_and_keeps_them() {
         assert_stops(&mut test, newest);
         assert!(files(&dir) == before);
     });
-    step("its commits are there for the owner", || {
+    step("its commits are still readable", || {
         let plan = quire(&["recover", "--data-dir", &dir.display().to_string()]);
         assert!(String::from_utf8(plan.stdout).unwrap().contains("it has diverged"));
         assert_eq!(rows(&database, COUNTS), ["common 3", "lost 20"]);
     });
-    step("the cluster goes on without it", || {
+    step("the cluster continues without it", || {
         quire_json(&["remove", &newest.to_string(), "--http-addr", &test.node(test.leader()).http]);
         test.cluster.forget(newest).unwrap();
         insert(&test, "new", 1);

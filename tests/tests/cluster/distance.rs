@@ -1,7 +1,7 @@
-//! Nodes that are far from each other, with default flags; and how soon a dead leader is replaced.
+//! Clusters with high network latency and default flags, and failover times.
 //!
-//! Over a long distance nothing but round trips counts, so that is what is counted: the quickest of some attempts, in round
-//! trips, is a whole number and what this machine needs.
+//! With high latency, round trips dominate, so the tests count those. The fastest of several attempts takes a whole
+//! number of round trips plus local processing time.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use anyhow::ensure;
@@ -34,19 +34,19 @@ fn read(fixture: &Fixture, node: u64, level: &str) -> f64 {
     let address = &fixture.test.node(node).http;
     let path = format!("/db/query?level={level}&q=SELECT+count(*)+FROM+log");
     let began = Instant::now();
-    let answer = http::request(address, "GET", &path, &[], b"").unwrap();
-    assert!(answer.status == 200 && answer.body.contains("values"), "{level}: {}", answer.body);
+    let response = http::request(address, "GET", &path, &[], b"").unwrap();
+    assert!(response.status == 200 && response.body.contains("values"), "{level}: {}", response.body);
     began.elapsed().as_secs_f64()
 }
 
-/// Has a leader insert rows of 100 bytes until it sends each follower no more than `most` bytes for one, beside what it sends
-/// anyway: a new connection probes for some seconds how large its packets may be.
-fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, most: f64) {
+/// Inserts rows of 100 bytes on the leader until it sends each follower at most `limit` bytes per row. Idle traffic is
+/// subtracted: a new connection probes the path MTU for several seconds.
+fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, limit: f64) {
     const COMMITS: u32 = 8;
     let address = &fixture.test.node(leader).http;
     let sent = || {
-        let answer = http::request(address, "GET", "/debug/vars?key=quire_raft_sent_bytes_total", &[], b"");
-        let vars: Value = serde_json::from_str(&answer.unwrap().body).unwrap();
+        let response = http::request(address, "GET", "/debug/vars?key=quire_raft_sent_bytes_total", &[], b"");
+        let vars: Value = serde_json::from_str(&response.unwrap().body).unwrap();
         vars["quire_raft_sent_bytes_total"].as_f64().unwrap()
     };
     app.rows("CREATE TABLE wire(id INTEGER PRIMARY KEY, body)").unwrap();
@@ -56,17 +56,17 @@ fn await_bytes_for_a_row(fixture: &Fixture, leader: u64, app: &mut App, most: f6
         (sent() - before, began.elapsed().as_secs_f64())
     };
     let insert = "INSERT INTO wire(body) VALUES (hex(randomblob(50)))";
-    // What is sent first has no history.
+    // The first entry has no compression history.
     app.rows(insert).unwrap();
     let deadline = Instant::now() + scaled_timeout();
     loop {
         let (bytes, seconds) = measure(&mut || (0..COMMITS).for_each(|_| drop(app.rows(insert).unwrap())));
-        let (idle, pause) = measure(&mut || std::thread::sleep(Duration::from_secs(1)));
-        let for_one = (bytes - idle * seconds / pause) / f64::from(2 * COMMITS);
-        if for_one <= most {
-            return println!("  {for_one:.0} bytes to each follower for a row of 100");
+        let (idle, idle_seconds) = measure(&mut || std::thread::sleep(Duration::from_secs(1)));
+        let per_row = (bytes - idle * seconds / idle_seconds) / f64::from(2 * COMMITS);
+        if per_row <= limit {
+            return println!("  {per_row:.0} bytes to each follower for a row of 100");
         }
-        assert!(Instant::now() < deadline, "{for_one:.0} bytes to each follower for a row of 100");
+        assert!(Instant::now() < deadline, "{per_row:.0} bytes to each follower for a row of 100");
     }
 }
 
@@ -95,9 +95,9 @@ fn commits_and_reads_take_few_round_trips() {
     let mut app = fixture.app(leader);
     let trips = await_round_trips("a commit on the leader", 1.9, || commit(&fixture, &mut app));
     assert!(trips >= 1.0, "a commit on the leader takes {trips:.2} round trips");
-    for (level, most) in [("none", 0.9), ("weak", 1.9), ("linearizable", 2.9), ("strong", 3.9)] {
+    for (level, limit) in [("none", 0.9), ("weak", 1.9), ("linearizable", 2.9), ("strong", 3.9)] {
         let what = format!("a read at level {level} on a follower");
-        await_round_trips(&what, most, || read(&fixture, follower, level));
+        await_round_trips(&what, limit, || read(&fixture, follower, level));
     }
     await_bytes_for_a_row(&fixture, leader, &mut app, 400.0);
     app.quit();
@@ -108,7 +108,7 @@ fn default_flags_serve_nodes_that_are_far_apart() {
     if !have_app() {
         return;
     }
-    // That all three vote in the end is the first half of it.
+    // The startup is part of the test: all three nodes must become voters.
     let mut fixture = Fixture::start_far(&[QUICK_ELECTIONS], ONE_WAY_DELAY);
     if !fixture.can_cut() {
         return;
@@ -133,26 +133,26 @@ fn default_flags_serve_nodes_that_are_far_apart() {
     fixture.restart(follower);
     fixture.check();
 
-    // Too far for heartbeats, and not yet for a connection, without which nothing could be measured.
+    // Too much latency for heartbeats, but not for a connection, which is needed to measure it.
     fixture.spread(ONE_WAY_DELAY * 7 / 3);
-    let says_so = || {
+    let is_reported = || {
         fixture.test.node(leader).store()["too_far"]
             .as_str()
             .is_some_and(|why| why.contains("a round trip to"))
     };
-    fixture.test.wait("the node to say that the others are too far away", says_so);
+    fixture.test.wait("the node to report excessive latency", is_reported);
     app.quit();
 }
 
-/// Its process has ended, which the kernel tells who asks. With these flags, silence would have to last for longer than this
-/// test waits.
+/// The kernel refuses packets to the dead leader's port, which triggers the election. The election timeout is longer
+/// than this test's deadline.
 #[test]
 fn a_killed_leader_is_replaced_before_the_election_timeout() {
     if !have_app() {
         return;
     }
-    let silence = (2 * MAX_SCALED_TIMEOUT).as_millis().to_string();
-    let mut fixture = Fixture::start(&["--election-timeout-ms", &silence]);
+    let election_timeout = (2 * MAX_SCALED_TIMEOUT).as_millis().to_string();
+    let mut fixture = Fixture::start(&["--election-timeout-ms", &election_timeout]);
     for _ in 0..2 {
         let leader = fixture.leader();
         fixture.test.kill(leader);
@@ -191,13 +191,13 @@ fn times(delay: Duration) {
     assert!(fixture.can_cut(), "needs root and /dev/net/tun");
     let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
     let many = |one: &mut dyn FnMut() -> f64| (0..COUNT).map(|_| one()).collect();
-    for (place, node) in [("the leader", leader), ("a follower", follower)] {
+    for (role, node) in [("the leader", leader), ("a follower", follower)] {
         let mut app = fixture.app(node);
         commit(&fixture, &mut app);
-        show(&format!("commit on {place}"), many(&mut || commit(&fixture, &mut app)));
+        show(&format!("commit on {role}"), many(&mut || commit(&fixture, &mut app)));
         app.quit();
     }
-    // A large transaction has to fill the line.
+    // A large transaction should saturate the link.
     let mut app = fixture.app(leader);
     app.rows("CREATE TABLE large(body)").unwrap();
     let began = Instant::now();
@@ -209,8 +209,8 @@ fn times(delay: Duration) {
     }
 }
 
-/// How long it takes from the end of a leader to the next acknowledged write, which an app on another node tries all the
-/// time.
+/// Measures the time from the leader's crash to the next acknowledged write of an app on another node, which writes
+/// continuously.
 #[test]
 fn times_of_failovers() {
     if !is_measured() {
@@ -226,7 +226,7 @@ fn times_of_failovers() {
         app.until(&["ack"]);
         let killed = Instant::now();
         fixture.test.kill(leader);
-        // One that was on its way back when the leader died doesn't count.
+        // An acknowledgement that was in flight when the leader died doesn't count.
         let back = loop {
             let (at, line) = app.hear(&["ack"]).unwrap();
             let took = Duration::from_secs_f64(line.split(' ').nth(2).unwrap().parse().unwrap());
@@ -245,8 +245,8 @@ fn times_of_failovers() {
     fixture.check();
 }
 
-/// For ten minutes, twelve apps write all they can on disks that take up to 400 ms to sync. That is no reason to replace the
-/// leader.
+/// For ten minutes, twelve apps write at full speed on disks that take up to 400 ms to sync. The leader must not
+/// change.
 #[test]
 fn leadership_is_stable_under_load_on_slow_disks() {
     if !is_measured() {

@@ -1,4 +1,4 @@
-//! A Django project as `startproject` makes it, on three machines, by `quire run` alone.
+//! A Django project straight from `startproject`, run on three machines with only `quire run`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::run::{Machine, printed};
@@ -23,7 +23,7 @@ struct Served {
 }
 
 impl Drop for Served {
-    /// Ends the whole machine. `runserver` serves from a child, which outlives a `quire run` that is killed.
+    /// Kills the process group: `runserver` serves from a child, which would outlive a killed `quire run`.
     fn drop(&mut self) {
         let _ = killpg(Pid::from_raw(self.process.0.id() as i32), Signal::SIGKILL);
     }
@@ -33,24 +33,24 @@ fn python() -> PathBuf {
     Program::Apsw.path()
 }
 
-fn manage(place: &Path, arguments: &[&str]) {
+fn manage(dir: &Path, arguments: &[&str]) {
     let mut command = Command::new(python());
-    command.current_dir(place).arg("manage.py").args(arguments);
+    command.current_dir(dir).arg("manage.py").args(arguments);
     printed(&command.env("DJANGO_SUPERUSER_PASSWORD", "secret").output().unwrap());
 }
 
 impl Served {
     fn start(machine: Machine, join: &[&str]) -> Served {
-        let place = machine.place(PROJECT);
+        let dir = machine.app_dir(PROJECT);
         let site = machine.site();
-        let mut command = machine.quire(&place, &["run", "--db", "db.sqlite3"]);
+        let mut command = machine.quire(&dir, &["run", "--db", "db.sqlite3"]);
         command.args(join).arg("--").arg(python()).args(["manage.py", "runserver", &site]);
         let log = File::create(machine.log()).unwrap();
         let child = command.process_group(0).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         Served { machine, process: Owned(child) }
     }
 
-    /// Adds a group on the admin site, as soon as there is one, and returns all groups.
+    /// Adds a group through the admin site once it is up, and returns all groups.
     fn add(&self, group: &str) -> String {
         let script = quire_tests::package_file("src/admin_site.py");
         let added = retry(|| {
@@ -72,16 +72,16 @@ fn an_unmodified_project_runs_on_three_nodes_and_survives_a_failover() {
     }
     let [one, two, three] = [1, 2, 3].map(Machine::numbered);
     let mut made = Command::new(python());
-    made.args(["-m", "django", "startproject", PROJECT]).arg(one.place(PROJECT));
+    made.args(["-m", "django", "startproject", PROJECT]).arg(one.app_dir(PROJECT));
     printed(&made.output().unwrap());
     for other in [&two, &three] {
-        let copied = Command::new("cp").arg("-r").arg(one.place(PROJECT)).arg(other.place(".")).output();
+        let copied = Command::new("cp").arg("-r").arg(one.app_dir(PROJECT)).arg(other.app_dir(".")).output();
         printed(&copied.unwrap());
     }
     // The project was in use before.
-    manage(&one.place(PROJECT), &["migrate"]);
+    manage(&one.app_dir(PROJECT), &["migrate"]);
     manage(
-        &one.place(PROJECT),
+        &one.app_dir(PROJECT),
         &["createsuperuser", "--noinput", "--username=admin", "--email=admin@example.org"],
     );
 

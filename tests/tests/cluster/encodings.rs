@@ -1,4 +1,4 @@
-//! A database is replaced by one whose texts are in another encoding.
+//! A database is replaced by one with a different text encoding.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::quire_json;
@@ -7,25 +7,25 @@ use quire_tests::http::post;
 use rusqlite::Connection;
 use serde_json::json;
 
-/// Connections that the node keeps for HTTP had the encoding of what was there before, for 30 s and longer.
+/// Regression: the node's pooled HTTP connections kept the previous encoding for 30 s or more.
 #[test]
 fn a_database_may_be_replaced_by_one_of_another_encoding() {
     let test = TestCluster::start(3, &[]);
     test.leader();
     let nodes: Vec<String> = test.cluster.nodes.iter().map(|node| node.http.clone()).collect();
     let dir = tempfile::tempdir().unwrap();
-    let ask = |address: &str, path: &str, sql: &str| {
-        let answer = post(address, path, &json!([sql]).to_string());
-        assert!(answer.is_done(), "{address} {path} {sql}: {answer:?}");
-        answer.body
+    let run = |address: &str, path: &str, sql: &str| {
+        let response = post(address, path, &json!([sql]).to_string());
+        assert!(response.is_done(), "{address} {path} {sql}: {response:?}");
+        response.body
     };
-    ask(&nodes[0], "/db/execute", "CREATE TABLE t(a)");
+    run(&nodes[0], "/db/execute", "CREATE TABLE t(a)");
     for encoding in ["UTF-16le", "UTF-8", "UTF-16be"] {
-        // Each of these keeps a connection.
+        // Each of these requests leaves a pooled connection.
         for address in &nodes {
-            ask(address, "/db/execute", "INSERT INTO t VALUES('old')");
-            ask(address, "/db/query", "SELECT a FROM t");
-            ask(address, "/db/request", "SELECT a FROM t");
+            run(address, "/db/execute", "INSERT INTO t VALUES('old')");
+            run(address, "/db/query", "SELECT a FROM t");
+            run(address, "/db/request", "SELECT a FROM t");
         }
         let path = dir.path().join(encoding);
         let script =
@@ -33,10 +33,10 @@ fn a_database_may_be_replaced_by_one_of_another_encoding() {
         Connection::open(&path).unwrap().execute_batch(&script).unwrap();
         quire_json(&["db", "import", path.to_str().unwrap(), "--replace", "--http-addr", &nodes[0]]);
         for address in &nodes {
-            assert!(ask(address, "/db/query", "SELECT a FROM t").contains(encoding));
-            assert!(ask(address, "/db/request", "SELECT a FROM t").contains(encoding));
-            ask(address, "/db/execute", "INSERT INTO t VALUES('new')");
-            ask(address, "/db/execute?transaction", "UPDATE t SET a = a || 'er' WHERE a = 'new'");
+            assert!(run(address, "/db/query", "SELECT a FROM t").contains(encoding));
+            assert!(run(address, "/db/request", "SELECT a FROM t").contains(encoding));
+            run(address, "/db/execute", "INSERT INTO t VALUES('new')");
+            run(address, "/db/execute?transaction", "UPDATE t SET a = a || 'er' WHERE a = 'new'");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The changes of a database as they come: to a pipe, to webhooks, and in the examples of the documentation.
+//! Streaming a database's changes: to a pipe, to webhooks, and in the examples of the documentation.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use anyhow::ensure;
@@ -22,7 +22,7 @@ mod examples;
 
 const DATABASE: &str = "shop";
 
-/// Nodes that keep their changes, and a table.
+/// A cluster with a change feed and one table.
 pub(crate) struct Shop {
     pub(crate) test: TestCluster,
 }
@@ -39,13 +39,13 @@ impl Shop {
         &self.test.node(node).http
     }
 
-    /// Runs a statement on any node that does, and returns its entry.
+    /// Executes a statement on the leader, with retries, and returns its log index.
     pub(crate) fn write(&self, sql: &str) -> u64 {
         let path = format!("/db/execute?db={DATABASE}&raft_index&timeout=5s");
         let written = retry(|| {
-            let answer = post(self.address(self.test.leader()), &path, &json!([sql]).to_string());
-            ensure!(answer.is_done(), "{sql}: {answer:?}");
-            Ok(answer.json()["raft_index"].as_u64().unwrap())
+            let response = post(self.address(self.test.leader()), &path, &json!([sql]).to_string());
+            ensure!(response.is_done(), "{sql}: {response:?}");
+            Ok(response.json()["raft_index"].as_u64().unwrap())
         });
         written.unwrap()
     }
@@ -54,7 +54,7 @@ impl Shop {
         self.test.dir.path().join("errors")
     }
 
-    /// `quire changes shop` with these arguments, asking a node first.
+    /// `quire changes shop` with these arguments, connecting to this node first.
     fn command(&self, node: u64, arguments: &[&str]) -> Command {
         let mut command = Command::new(&programs().quire);
         command.args(["changes", DATABASE, "--http-addr", self.address(node)]).args(arguments);
@@ -75,12 +75,12 @@ impl Shop {
         Follower { child: Owned(child), lines }
     }
 
-    /// How far the only webhook is, once it has begun.
+    /// The stored position of the only webhook, once it has started.
     fn position(&self) -> Option<u64> {
-        let answer = get(self.address(1), "/db/query?db=changes&q=SELECT+position+FROM+webhook");
+        let response = get(self.address(1), "/db/query?db=changes&q=SELECT+position+FROM+webhook");
         // There may be no such database yet.
-        let answer = Some(answer).filter(|answer| answer.status == 200)?.json();
-        answer["results"][0]["values"][0][0].as_u64()
+        let response = Some(response).filter(|response| response.status == 200)?.json();
+        response["results"][0]["values"][0][0].as_u64()
     }
 
     fn stderr_text(&self) -> String {
@@ -95,7 +95,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// Waits until a transaction has come, and returns all lines that have events.
+    /// Waits until a transaction has been delivered, and returns all lines that have events.
     fn until(&self, index: u64) -> Vec<Value> {
         let is_last = |line: &Value| line["index"].as_u64() >= Some(index) && line["more"] != true;
         let is_there = || self.lines.lock().unwrap().iter().any(is_last);
@@ -104,7 +104,7 @@ impl Follower {
         lines.iter().filter(|line| !line["events"].is_null()).cloned().collect()
     }
 
-    /// Waits for any line: what is written from then on will come.
+    /// Waits for the first line. All later commits are then delivered.
     fn begin(&self) {
         wait("a first line", || !self.lines.lock().unwrap().is_empty()).unwrap();
     }
@@ -123,7 +123,7 @@ fn each_change_is_delivered_once_across_node_crashes() {
     let follower = shop.follow(node, &["--follow"]);
     follower.begin();
     shop.write("INSERT INTO item VALUES (1, 'tea')");
-    // One that takes several lines.
+    // A transaction that spans several lines.
     let rows = "WITH RECURSIVE n(i) AS (SELECT 100 UNION ALL SELECT i + 1 FROM n WHERE i < 399)";
     let large = shop.write(&format!("INSERT INTO item {rows} SELECT i, hex(zeroblob(5000)) FROM n"));
     follower.until(large);
@@ -148,14 +148,14 @@ fn a_reader_waits_for_a_node_and_warns_once() {
     let mut follower = shop.follow(1, &["-f"]);
     follower.begin();
     shop.test.kill(1);
-    wait("a word about it", || shop.stderr_text().contains("waiting for a node that can go on")).unwrap();
+    wait("a warning", || shop.stderr_text().contains("waiting for a node that can go on")).unwrap();
     shop.test.start_node(1);
     follower.until(shop.write("INSERT INTO item VALUES (1, 'tea')"));
     assert_eq!(shop.stderr_text().lines().count(), 1, "{}", shop.stderr_text());
     assert!(follower.child.0.try_wait().unwrap().is_none());
 }
 
-/// The node kept writing to deleted files, so readers got no changes until it restarted.
+/// Regression: the node kept writing to deleted files, so readers got no changes until it restarted.
 #[test]
 fn readers_continue_after_the_feed_files_are_deleted() {
     let shop = Shop::start(1, &[]);
@@ -178,7 +178,7 @@ fn readers_continue_after_the_feed_files_are_deleted() {
     // An entry without a transaction, after which the reader still has all changes.
     quire_json(&["verify", "--http-addr", shop.address(1)]);
 
-    // While nothing is written, a new reader notices, and one that has all changes goes on.
+    // Without writes, a new reader detects the loss, and a reader that is up to date continues.
     remove();
     let newcomer = shop.follow(1, &["--follow", "--from", "0"]);
     await_beginning(1);
@@ -194,13 +194,13 @@ fn readers_continue_after_the_feed_files_are_deleted() {
     assert_eq!(ids(&follower.until(shop.write("INSERT INTO item VALUES (4, 'milk')"))), [4]);
 }
 
-/// It stayed until there was something to print.
+/// Regression: the command kept running until it had something to print.
 #[test]
 fn a_reader_exits_when_its_pipe_is_closed() {
     let shop = Shop::start(1, &[]);
     let mut child = shop.command(1, &["--follow"]).spawn().unwrap();
     drop(child.stdout.take());
-    wait("its end", || child.try_wait().unwrap().is_some()).unwrap();
+    wait("the command to exit", || child.try_wait().unwrap().is_some()).unwrap();
     assert_eq!(shop.stderr_text(), "");
 }
 
@@ -230,7 +230,7 @@ fn an_initial_snapshot_delivers_each_row_exactly_once() {
     assert_eq!(of_pair[0]["op"], "SCHEMA");
     let row = json!({ "op": "READ", "table": "pair", "after": { "a": "x", "b": 1, "v": 2.0 } });
     assert_eq!(of_pair[1..], [&row]);
-    // A reader may only keep the entry of a last line.
+    // A reader may store an index as its position only after the last line of that transaction.
     let first = lines[0]["index"].as_u64();
     let parts: Vec<_> = lines.iter().filter(|line| line["index"].as_u64() == first).collect();
     assert!(parts.len() > 2 && parts.iter().rev().skip(1).all(|line| line["more"] == true));
@@ -240,7 +240,7 @@ fn an_initial_snapshot_delivers_each_row_exactly_once() {
 #[test]
 fn a_webhook_gets_each_change_despite_errors_and_restarts() {
     let shop = Shop::start(3, &[]);
-    // Neither a failure nor a redirect means that it was received.
+    // Neither a failure nor a redirect counts as a delivery.
     let receiver = Receiver::start(|request| match request {
         0 => Some(302),
         1 => None,
@@ -250,13 +250,13 @@ fn a_webhook_gets_each_change_despite_errors_and_restarts() {
     let secret = shop.test.dir.path().join("secret");
     std::fs::write(&secret, "a secret\n").unwrap();
     let arguments = ["--to", &receiver.url, "--secret-file", secret.to_str().unwrap()];
-    let came = || ids(&receiver.transactions()).into_iter().collect::<BTreeSet<u64>>();
+    let received = || ids(&receiver.transactions()).into_iter().collect::<BTreeSet<u64>>();
     let mut follower = shop.follow(1, &arguments);
     wait("a position", || shop.position().is_some()).unwrap();
     for id in 1..=3 {
         shop.write(&format!("INSERT INTO item VALUES ({id}, 'one')"));
     }
-    wait("three rows", || came().len() == 3).unwrap();
+    wait("three rows", || received().len() == 3).unwrap();
     for id in 4..=30 {
         if id % 9 == 0 {
             drop(follower);
@@ -266,7 +266,7 @@ fn a_webhook_gets_each_change_despite_errors_and_restarts() {
     }
     let last = shop.write("DELETE FROM item WHERE id = 30");
     wait("the last one to be stored", || shop.position() >= Some(last)).unwrap();
-    assert_eq!(came(), (1..=30).collect());
+    assert_eq!(received(), (1..=30).collect());
     let requests = receiver.requests();
     assert_eq!(requests[0].body, requests[1].body);
     let body = &requests[2].body;
@@ -301,17 +301,17 @@ fn a_webhook_is_served_by_one_node_at_a_time() {
     let runs = || (1..=3).find(|node| printed(*node).contains("hook runs here now"));
     wait("one to run", || runs().is_some()).unwrap();
     let first = runs().unwrap();
-    let came = |id: u64| wait("a row", || ids(&receiver.transactions()).contains(&id)).unwrap();
+    let received = |id: u64| wait("a row", || ids(&receiver.transactions()).contains(&id)).unwrap();
     wait("a position", || shop.position().is_some()).unwrap();
     shop.write("INSERT INTO item VALUES (1, 'tea')");
-    came(1);
+    received(1);
     commands.remove(&first);
     shop.test.kill(first);
     shop.write("INSERT INTO item VALUES (2, 'coffee')");
-    came(2);
+    received(2);
 }
 
-/// A recovery reuses indexes, so readers skipped new commits once the log had grown past their positions.
+/// Regression: a recovery reuses indexes, so readers skipped new commits once the log had grown past their positions.
 #[test]
 fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
     let mut shop = Shop::start(3, &[]);
@@ -335,14 +335,14 @@ fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
     while shop.write("INSERT INTO item DEFAULT VALUES") <= lost {}
 
     let status = |from: u64| {
-        let answer = retry(|| {
-            let answer =
+        let response = retry(|| {
+            let response =
                 Lines::open(shop.address(1), &format!("db={DATABASE}&from={from}&epoch={old}"), &[])?;
-            let status = answer.err().map_or(200, |(status, _)| status);
+            let status = response.err().map_or(200, |(status, _)| status);
             ensure!(status != 503, "the recovery is not complete");
             Ok(status)
         });
-        answer.unwrap()
+        response.unwrap()
     };
     assert_eq!((status(kept), status(lost)), (410, 410));
     assert_eq!(
@@ -363,14 +363,14 @@ fn readers_are_refused_after_a_recovery_that_reuses_their_positions() {
     );
 }
 
-/// After a restart, the feed reported no changes for the commits that its replica lacked.
+/// Regression: after a restart, the feed reported no changes for the commits that its replica lacked.
 #[test]
 fn a_replica_that_a_snapshot_left_behind_serves_no_feed() {
     let mut shop = Shop::start(3, &[]);
     let (leader, followers) = shop.test.roles();
     let (node, from) = (followers[0], shop.write("INSERT INTO item VALUES (1, 'tea')"));
     shop.test.wait_applied(DATABASE);
-    // As a stalled app does. While the database is open, a restarted node can't write to the file directly.
+    // Simulates a stalled app. While the database is open, a restarted node can't write to the file directly.
     let app = shop.test.open(node, DATABASE);
     app.execute_batch("SELECT * FROM item").unwrap();
     shop.test.stop(node);

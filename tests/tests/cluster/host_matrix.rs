@@ -1,5 +1,5 @@
-//! Every host of `tests/hosts` at the same time, each with a database of its own, which it writes on all three nodes in
-//! turn; their leader is killed meanwhile. What each has written it then reads on every node, and so does stock SQLite.
+//! Runs every host of `tests/hosts` concurrently. Each writes its own database on all three nodes in turn while the
+//! leader is killed. Each host then reads its writes on every node, and so does stock SQLite.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -10,7 +10,7 @@ use quire_tests::programs;
 use std::sync::mpsc::channel;
 use std::time::Instant;
 
-/// Numbers that are written before the leader dies, and in all.
+/// How many numbers are written before the leader is killed, and in total.
 const FIRST: u64 = 8;
 const LAST: u64 = 40;
 
@@ -22,7 +22,7 @@ fn every_host_writes_and_reads_on_every_node_across_a_failover() {
     if built.is_empty() {
         return;
     }
-    // A commit that is under way when its node dies is unknown only after this time.
+    // A commit that is in flight when its node dies returns "unknown" only after this timeout.
     let mut test = TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms", "4000"]);
     let (tx, lines) = channel();
     let mut hosts: Vec<_> = built
@@ -67,5 +67,5 @@ fn every_host_writes_and_reads_on_every_node_across_a_failover() {
         }
     }
     test.assert_identical(names[0], &["SELECT * FROM t ORDER BY n"]);
-    println!("all of it in {:.0?}", began.elapsed());
+    println!("finished in {:.0?}", began.elapsed());
 }

@@ -1,5 +1,5 @@
-//! Stock hosts write through the VFS on the leader; stock SQLite without it reads the followers' files while
-//! they are appended to, and writes nowhere.
+//! Stock hosts write through the VFS. Stock SQLite without the VFS can read the followers' files while commits are
+//! applied, but can't write on any node.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -18,7 +18,7 @@ fn three_rows(n: u32) -> String {
     )
 }
 
-/// The programs of this machine.
+/// The host programs that are installed.
 fn programs() -> Vec<Program> {
     Program::ALL.into_iter().filter(|program| program.is_here()).collect()
 }
@@ -37,7 +37,7 @@ fn writes_on_the_leader_are_visible_on_every_follower() {
     first.sql(SCHEMA).unwrap();
     test.wait_applied("app");
 
-    // Readers with different versions of SQLite, if there are, watch all nodes while hosts write.
+    // Readers watch all nodes while the hosts write, with different versions of SQLite if available.
     let newer = programs.iter().copied().rfind(|program| *program != Program::Cli).unwrap();
     let mut watchers = Vec::new();
     for (node, program) in [(1, reader), (2, reader), (2, newer), (3, newer), (3, reader)] {
@@ -56,7 +56,7 @@ fn writes_on_the_leader_are_visible_on_every_follower() {
         assert_eq!(count, [format!("{}|{number}", 3 * number)], "{program:?}");
         host.close();
 
-        // The same host, which can't or won't name a VFS.
+        // The same host with Quire as its default VFS, for drivers that can't select one.
         let mut host = Host::start(program, Load::Default);
         host.connect(path.to_str().unwrap()).unwrap();
         host.sql("PRAGMA busy_timeout = 20000").unwrap();
@@ -74,7 +74,7 @@ fn writes_on_the_leader_are_visible_on_every_follower() {
         assert_eq!(found, expected, "node {node}");
     }
     for (node, program, mut watcher) in watchers {
-        // What the files show now, a reader that has been there all the time sees too, at its next look.
+        // A long-lived reader sees the latest state at its next read.
         let found = watcher.request(json!({ "watched": true }));
         let found = found.unwrap_or_else(|why| panic!("{program:?} on node {node}: {why}"));
         println!("{program:?} on node {node}: reads and rows {found:?}");
@@ -132,7 +132,7 @@ fn interactive_transactions_work_and_stock_writers_are_refused() {
         interactive(&mut Host::open(program, &path), program);
     }
 
-    // Stock SQLite writes on no node.
+    // Stock SQLite can't write on any node.
     test.wait_applied("app");
     for node in 1..=3 {
         let file = test.node(node).database("app");
@@ -142,7 +142,7 @@ fn interactive_transactions_work_and_stock_writers_are_refused() {
             let refused = stock(&file, sql).unwrap_err();
             assert!(refused.contains("database is locked"), "node {node}: {sql}: {refused}");
         }
-        // It checkpoints nothing either, and trying changes nothing.
+        // It can't checkpoint either, and the attempt changes nothing.
         assert!(stock(&file, "PRAGMA wal_checkpoint(TRUNCATE)").unwrap().starts_with("1|"), "node {node}");
         assert!(stock(&file, "PRAGMA journal_mode = DELETE").is_err(), "node {node}");
     }
@@ -163,7 +163,7 @@ fn interactive_transactions_work_and_stock_writers_are_refused() {
     test.assert_identical("app", &["SELECT * FROM log ORDER BY id"]);
 }
 
-/// Statement by statement, as a user at a prompt: rolled back, kept in part, and given up in the middle.
+/// Runs transactions statement by statement, as at a prompt: with rollbacks, savepoints and errors.
 fn interactive(host: &mut Host, program: Program) {
     let mut run = |sql: &str| host.sql(sql).unwrap_or_else(|why| panic!("{program:?}: {sql}: {why}"));
     let count = "SELECT count(*) FROM log";

@@ -1,4 +1,4 @@
-//! `quire db import` takes files as people and their programs save them: right, or not at all.
+//! `quire db import` handles text files as common programs save them: it imports them correctly or not at all.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::{quire, quire_fails, quire_json};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Imports files and looks at what has become of them.
+/// Imports files and queries the results.
 struct Importer {
     test: TestCluster,
     /// The node that gets the requests.
@@ -48,9 +48,9 @@ impl Importer {
     }
 
     fn rows(&self, sql: &str) -> Value {
-        let answer = post(self.address(), "/db/query?exact", &json!([sql]).to_string());
-        assert!(answer.is_done(), "{sql}: {answer:?}");
-        answer.json()["results"][0]["values"].take()
+        let response = post(self.address(), "/db/query?exact", &json!([sql]).to_string());
+        assert!(response.is_done(), "{sql}: {response:?}");
+        response.json()["results"][0]["values"].take()
     }
 
     fn schema(&self, table: &str) -> Value {
@@ -66,7 +66,7 @@ fn utf_16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
 fn csv_dialects_and_encodings_are_detected() {
     let importer = Importer::start(1);
     let plain = "id;name;city\n007;Müller, Eva;Köln\n8;\"say \"\"hi\"\"\nto; all\";\n";
-    let right = json!([["007", "Müller, Eva", "Köln"], ["8", "say \"hi\"\nto; all", null]]);
+    let expected = json!([["007", "Müller, Eva", "Köln"], ["8", "say \"hi\"\nto; all", null]]);
     let windows: Vec<u8> = plain.chars().map(|c| u8::try_from(u32::from(c)).unwrap()).collect();
     let latin: &[&str] = &["--encoding", "latin1"];
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -99,7 +99,7 @@ fn csv_dialects_and_encodings_are_detected() {
         let done = importer.import(name, &bytes, flags);
         let table = name.split('.').next().unwrap();
         assert_eq!((&done["table"], &done["rows"]), (&json!(table), &json!(2)), "{done}");
-        assert_eq!(importer.rows(&format!("SELECT * FROM {table}")), right, "{name}");
+        assert_eq!(importer.rows(&format!("SELECT * FROM {table}")), expected, "{name}");
     }
     for (name, end) in [("dos", "\r\n"), ("mac", "\r")] {
         let text = "a,b\n1,\"x\"\n2,y\n".replace('\n', end);
@@ -117,12 +117,12 @@ fn column_type_inference_is_lossless() {
     importer.import("types.csv", text.as_bytes(), &[]);
     let schema = "CREATE TABLE types(n INTEGER, amount REAL, zip TEXT, long TEXT, exp TEXT, none TEXT)";
     assert_eq!(importer.schema("types"), schema);
-    let right = json!([
+    let expected = json!([
         [1, 4.5, "01234", "12345678901234567890", "1e5", null],
         [null, 12.0, "90210", "1", "2", null]
     ]);
-    assert_eq!(importer.rows("SELECT * FROM types"), right);
-    // Most of Europe's spreadsheets write them so; the sum was 13.234.
+    assert_eq!(importer.rows("SELECT * FROM types"), expected);
+    // Decimal commas, as most European spreadsheets write them. Regression: the sum was 13.234.
     importer.import("comma.csv", b"item;price;n\ntea;12,50;1\ncups;1.234,50;2\n", &[]);
     assert_eq!(importer.schema("comma"), "CREATE TABLE comma(item TEXT, price REAL, n INTEGER)");
     assert_eq!(importer.rows("SELECT sum(price) FROM comma"), json!([[1247.0]]));
@@ -132,7 +132,7 @@ fn column_type_inference_is_lossless() {
     assert_eq!(importer.rows("SELECT b FROM lists"), json!([["1,2"]]));
     importer.import("said.csv", b"a,b\nx,\"1,2\"\n", &["--decimal-comma"]);
     assert_eq!(importer.rows("SELECT b FROM said"), json!([[1.2]]));
-    // English ones write 1,234.50; the sum was 5.5.
+    // English spreadsheets write 1,234.50. Regression: the sum was 5.5.
     importer.import("thousands.csv", b"item,price\ntea,4.50\ncups,\"1,234.50\"\n", &[]);
     assert_eq!(importer.rows("SELECT sum(price) FROM thousands"), json!([[1239.0]]));
     importer.import("whole.csv", b"a;b\nx;1,234\n", &["--thousands-comma"]);
@@ -148,7 +148,7 @@ fn column_type_inference_is_lossless() {
     }
     importer.import("quoted.csv", b"\"a\",b\n\"1\",\"\"\n\"\",\"x\"\n", &[]);
     assert_eq!(importer.rows("SELECT * FROM quoted"), json!([[1, ""], [null, "x"]]));
-    // A program that quotes all, or has a space behind each separator, says nothing by it.
+    // If every field is quoted, or a space follows every separator, that carries no meaning.
     importer.import("all.csv", b"\"a\",\"b\"\n\"\",\"x\"\n\"1\",\"\"\n", &[]);
     assert_eq!(importer.rows("SELECT * FROM \"all\""), json!([[null, "x"], [1, null]]));
     importer.import("spaces.csv", b"a, b\n1, x\n2, \n,,\n", &[]);
@@ -170,7 +170,7 @@ fn headers_name_the_columns() {
     );
     importer.import("values.csv", b"1,tea\n2,cups\n", &["--no-header"]);
     assert_eq!(importer.rows("SELECT column_2 FROM \"values\""), json!([["tea"], ["cups"]]));
-    // What a file holds doesn't command the terminal.
+    // Escape sequences in a file don't reach the terminal.
     for (text, is_done) in [("a\x1b[31m,b\n1,2\n", true), ("a\x1b[31m,b,c\n1,2,3\n", false)] {
         let path = importer.write("escape.csv", text.as_bytes());
         let ran = quire(&["db", "import", &path, "--header", "--http-addr", importer.address()]);
@@ -207,8 +207,8 @@ fn a_shell_export_is_imported_unchanged() {
     let table = "CREATE TABLE kinds(i INTEGER, r REAL, t TEXT)";
     let rows = "INSERT INTO kinds VALUES(1, 1.5, 'a;b'), (-2, 2.0, ''), (9007199254740993, NULL, ' \"é\",\nx'), \
                 (4, 0.1, '\u{feff}'), (5, 3.25, NULL)";
-    let answer = post(importer.address(), "/db/execute", &json!([table, rows]).to_string());
-    assert!(answer.is_done(), "{answer:?}");
+    let response = post(importer.address(), "/db/execute", &json!([table, rows]).to_string());
+    assert!(response.is_done(), "{response:?}");
     let exported = quire(&["shell", importer.address(), "--csv", "--headers", "SELECT * FROM kinds"]).stdout;
     importer.import("again.csv", &exported, &[]);
     assert_eq!(importer.schema("again"), "CREATE TABLE again(i INTEGER, r REAL, t TEXT)");
@@ -236,9 +236,9 @@ fn rows_are_imported_over_http() {
     let importer = Importer::start(2);
     ok(importer.address(), "/db/execute", r#"["CREATE TABLE one(n INTEGER PRIMARY KEY)"]"#);
     let send = |query: &str, bytes: &[u8]| {
-        let answer =
+        let response =
             request(importer.address(), "POST", &format!("/db/load/rows?{query}"), &[], bytes).unwrap();
-        (answer.status, answer.json())
+        (response.status, response.json())
     };
     let file = utf_16("id;price\n1;12,50\n2;1.234,50\n", u16::to_le_bytes);
     let (status, found) = send("table=sent&preview", &file);
@@ -261,7 +261,7 @@ fn rows_are_imported_over_http() {
         assert!(status == 400 && printed["error"].as_str().unwrap().contains(why), "{status}: {printed}");
     }
     assert_eq!(importer.rows("SELECT count(*) FROM one"), json!([[0]]));
-    // As many as go into the table at once.
+    // More rows than one batch of inserts holds.
     let many: String = (1..=5000).map(|n| format!("{n}\n")).collect();
     assert_eq!(send("table=one&header=no", many.as_bytes()).1["rows"], 5000);
     assert_eq!(importer.rows("SELECT count(*) FROM one"), json!([[5000]]));
@@ -290,7 +290,8 @@ fn standard_input_and_scripts_are_imported() {
     assert!(printed.contains("ü, x"), "{printed}");
 }
 
-/// Equal headings took cubic time, each comma took 240 bytes, and the rows to skip were counted beyond the end.
+/// Regression: duplicate headings took cubic time, each comma took 240 bytes, and skipping continued past the end of
+/// the input.
 #[test]
 fn texts_beyond_the_limits_are_refused() {
     let test = TestCluster::start(1, &[]);
@@ -301,12 +302,12 @@ fn texts_beyond_the_limits_are_refused() {
         ("separator=,", ",".repeat(5 << 20), "more than 16384 fields"),
         ("skip=18446744073709551615", "a,b\n1,2\n".into(), "no rows"),
     ] {
-        let answer = quire_tests::http::post(http, &format!("/db/load/rows?table=t&{query}"), &text);
+        let response = quire_tests::http::post(http, &format!("/db/load/rows?table=t&{query}"), &text);
         assert!(
-            answer.status == 400 && answer.body.contains(why),
+            response.status == 400 && response.body.contains(why),
             "{query}: {} {:.300}",
-            answer.status,
-            answer.body
+            response.status,
+            response.body
         );
     }
 }

@@ -1,4 +1,4 @@
-//! No replica is silently different, and no repair loses a commit, where two rare states meet.
+//! Combinations of two rare states: no replica diverges silently, and no repair loses a commit.
 //!
 //! Apps are stopped at fault points, so each test reaches its states in a fixed order. A replica is checked before
 //! anything more is written to its database, as the next commit would expose and repair a stale one.
@@ -23,7 +23,7 @@ pub(crate) const FLAGS: &[&str] = &["--part-kib 64 --commit-timeout-ms 120000 --
 const SHORT_LOG: &str = "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
 /// Rows of the large transaction, 40 kB each.
 pub(crate) const ROWS: u64 = 12;
-/// Parts that it has in the log when its app stops.
+/// How many of its parts are in the log when its app stops.
 const PARTS: u64 = 3;
 
 fn start(flags: &[&str]) -> Fixture {
@@ -39,8 +39,8 @@ pub(crate) fn create_table(fixture: &Fixture) {
 
 fn execute(fixture: &Fixture, database: &str, sql: &str) {
     let path = format!("/db/execute?db={database}");
-    let answer = post(&fixture.test.node(fixture.leader()).http, &path, &json!([sql]).to_string());
-    assert!(answer.is_done(), "{sql}: {answer:?}\n{}", fixture.test.cluster.logs(15));
+    let response = post(&fixture.test.node(fixture.leader()).http, &path, &json!([sql]).to_string());
+    assert!(response.is_done(), "{sql}: {response:?}\n{}", fixture.test.cluster.logs(15));
 }
 
 fn status(fixture: &Fixture, node: u64) -> Value {
@@ -55,7 +55,7 @@ fn running(fixture: &Fixture) -> Vec<u64> {
 pub(crate) struct LargeCommit(App);
 
 impl LargeCommit {
-    /// Returns when each node whose copy isn't fenced has the first parts.
+    /// Returns once every replica that isn't fenced has the first parts.
     pub(crate) fn begin(fixture: &Fixture, node: u64) -> LargeCommit {
         let insert = format!(
             "INSERT INTO big WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {ROWS}) \
@@ -85,14 +85,15 @@ impl LargeCommit {
 pub(crate) fn large_rows(fixture: &Fixture, node: u64) -> u64 {
     let count = retry(|| {
         let path = format!("/db/query?db={DATABASE}&level=linearizable");
-        let answer = post(&fixture.test.node(node).http, &path, r#"["SELECT count(*) FROM big"]"#);
-        let results: Value = serde_json::from_str(&answer.body).unwrap_or_default();
-        results["results"][0]["values"][0][0].as_u64().with_context(|| format!("{answer:?}"))
+        let response = post(&fixture.test.node(node).http, &path, r#"["SELECT count(*) FROM big"]"#);
+        let results: Value = serde_json::from_str(&response.body).unwrap_or_default();
+        results["results"][0]["values"][0][0].as_u64().with_context(|| format!("{response:?}"))
     });
     count.unwrap_or_else(|why| panic!("node {node}: {why}\n{}", fixture.test.cluster.logs(15)))
 }
 
-/// Every node has the large transaction, and all copies are identical. Writes nothing to the database.
+/// Asserts that every node has the large transaction, and that all replicas are identical. Writes nothing to the
+/// database.
 pub(crate) fn assert_everywhere(fixture: &Fixture) {
     for node in running(fixture) {
         assert_eq!(large_rows(fixture, node), ROWS, "node {node}\n{}", fixture.test.cluster.logs(15));
@@ -107,7 +108,7 @@ pub(crate) fn remove_wal_index(fixture: &Fixture, node: u64) {
     fixture.test.wait("new files", || index.exists() && status(fixture, node)["index"].is_u64());
 }
 
-/// Has a node lead, and commit twice through its own copy.
+/// Transfers leadership to a node, and commits twice through its replica.
 pub(crate) fn lead_and_write(fixture: &Fixture, node: u64) {
     fixture.test.make_leader(node);
     let mut app = fixture.app(node);
@@ -132,7 +133,7 @@ pub(crate) fn purge_log(fixture: &Fixture, entry: u64) {
     }
 }
 
-/// The repair brought the state before the transaction, and the replica had discarded the first parts.
+/// Regression: the repair installed the state before the transaction, and the replica had discarded the first parts.
 #[test]
 fn a_replica_that_is_repaired_amid_a_large_transaction_gets_the_commit() {
     if !have_app() {
@@ -140,7 +141,7 @@ fn a_replica_that_is_repaired_amid_a_large_transaction_gets_the_commit() {
     }
     let fixture = start(&["--queue-mib 1"]);
     let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
-    // It has given up its turn, but keeps its node from applying entries.
+    // This app no longer holds the lease, but blocks its node from applying entries.
     let stalled =
         fixture.app_stopped_at(follower, "commit.decided", "CREATE TABLE ballast AS SELECT 0 AS body");
     fixture.test.wait("the follower to lag", || {
@@ -163,7 +164,7 @@ fn a_replica_that_is_repaired_amid_a_large_transaction_gets_the_commit() {
     assert_everywhere(&fixture);
 }
 
-/// The new files began without the parts that the old ones had.
+/// Regression: the rebuilt files lacked the parts that the old ones had received.
 #[test]
 fn a_replica_that_loses_its_wal_index_amid_a_large_transaction_gets_the_commit() {
     if !have_app() {
@@ -176,7 +177,7 @@ fn a_replica_that_loses_its_wal_index_amid_a_large_transaction_gets_the_commit()
     assert_everywhere(&fixture);
 }
 
-/// The others took its commits for a gap of their own, and were repaired from its stale copy.
+/// Regression: the other nodes treated its commits as a gap of their own, and were repaired from its stale replica.
 #[test]
 fn a_replica_that_lost_parts_does_not_roll_back_others_as_leader() {
     if !have_app() {
@@ -197,7 +198,7 @@ fn a_replica_that_lost_parts_does_not_roll_back_others_as_leader() {
     assert_everywhere(&fixture);
 }
 
-/// The fenced copy skipped the entry, and took the next term for proof that it would never commit.
+/// Regression: the fenced replica skipped the entry, and treated the next term as proof that it would never commit.
 #[test]
 fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
     if !have_app() {
@@ -219,14 +220,14 @@ fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
     let before = leader.raft()["last_log_index"].as_u64();
     app.tell("commit");
     fixture.test.wait("the entry", || leader.raft()["last_log_index"].as_u64() > before);
-    // No repair begins while it can't create this file, as if a large database were still being read.
+    // A repair can't start while this path is blocked, which simulates a slow transfer of a large database.
     let obstacle = leader.database(DATABASE).with_extension("db-incoming");
     std::fs::create_dir(&obstacle).unwrap();
     let file = File::options().write(true).open(leader.database(DATABASE)).unwrap();
     file.write_all_at(b"corrupt", file.metadata().unwrap().len() - 1000).unwrap();
-    fixture.test.wait("the copy to be fenced", || status(&fixture, 1)["fenced"].is_string());
+    fixture.test.wait("the replica to be fenced", || status(&fixture, 1)["fenced"].is_string());
 
-    // Nodes 1 and 3 elect nobody who lacks the entry, so it commits.
+    // Nodes 1 and 3 elect no candidate that lacks the entry, so it commits.
     followers[1].signal(Signal::SIGCONT).unwrap();
     fixture.test.wait("node 3 to lead", || {
         post(&leader.http, "/leader?wait", r#"{"id":"3"}"#);
@@ -241,12 +242,12 @@ fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
     assert_eq!(fixture.check(), 1, "{verdict}");
 }
 
-/// The machine of an app dies amid its large transaction, and nobody writes to that database afterwards.
+/// An app's machine dies during its large transaction, and the database gets no further writes.
 fn abandon_large_transaction(on_leader: bool, restarts: bool) {
     if !have_app() {
         return;
     }
-    // A node that has died can't say that its app has, so the usual timeouts apply.
+    // A dead node can't report its app's death, so the default timeouts apply.
     let mut fixture = Fixture::start(&["--part-kib 64 --commit-timeout-ms 60000", SHORT_LOG]);
     create_table(&fixture);
     let node = if on_leader { fixture.leader() } else { fixture.followers()[0] };
@@ -287,7 +288,7 @@ fn a_large_transaction_whose_leader_dies_does_not_pin_the_log() {
     abandon_large_transaction(true, false);
 }
 
-/// The new chain began without the first parts, skipped the last one, and reported its entry as archived.
+/// Regression: the new chain began without the first parts, skipped the last one, and reported its entry as archived.
 #[test]
 fn an_archive_that_begins_amid_a_large_transaction_has_the_commit() {
     if !have_app() {

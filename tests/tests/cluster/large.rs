@@ -1,5 +1,4 @@
-//! Transactions larger than one message: they are as whole as small ones, whoever dies halfway, and nobody takes
-//! memory for all of one.
+//! Transactions larger than one message are atomic despite crashes, and no process holds an entire one in memory.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
@@ -11,9 +10,9 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// Nobody may grow by more than this, in KiB, whatever is written: less than one of the transactions below. It is
-/// the same for larger ones (`LARGE_MB=1000`): Raft's cache of 64 MiB, its windows, and what the allocator keeps.
-const GROWTH: u64 = 200 << 10;
+/// The maximum memory growth of any process, in KiB: less than the two transactions below. It also holds for larger
+/// ones (`LARGE_MB=1000`), as it covers Raft's cache of 64 MiB, its send windows, and allocator overhead.
+const MAX_GROWTH_KIB: u64 = 200 << 10;
 
 const TABLE: &str = "CREATE TABLE big(batch INTEGER, n INTEGER, body BLOB)";
 
@@ -29,13 +28,13 @@ fn count(app: &mut App, batch: u64) -> u64 {
     app.number(&format!("SELECT count(*) FROM big WHERE batch = {batch}"))
 }
 
-/// What a node says of the parts of an unfinished transaction; `None` if it doesn't answer.
+/// The number of parts of an unfinished transaction on a node; `None` if the node doesn't respond.
 fn unfinished(fixture: &Fixture, node: u64) -> Option<u64> {
     fixture.test.node(node).database_status(DATABASE)["unfinished_parts"].as_u64()
 }
 
-/// Waits until no running node has anything of an unfinished transaction.
-fn nothing_remains(fixture: &Fixture) {
+/// Waits until no running node holds parts of an unfinished transaction.
+fn wait_no_unfinished_parts(fixture: &Fixture) {
     let running: Vec<_> =
         fixture.test.cluster.nodes.iter().filter(|n| n.is_running()).map(|n| n.id).collect();
     let done = || running.iter().all(|&node| unfinished(fixture, node) == Some(0));
@@ -43,7 +42,7 @@ fn nothing_remains(fixture: &Fixture) {
 }
 
 /// Begins a large transaction, and waits until a node has some parts of it.
-fn halfway(fixture: &Fixture, app: &mut App, batch: u64, on: u64) {
+fn begin_large(fixture: &Fixture, app: &mut App, batch: u64, on: u64) {
     app.tell(&format!("sql {}", insert(batch, 300, 40_000)));
     let has_some = || unfinished(fixture, on).is_some_and(|parts| parts >= 3);
     fixture.test.wait("some parts", has_some);
@@ -57,13 +56,13 @@ fn verdict(app: &mut App) -> Result<(), String> {
     }
 }
 
-/// Writes, reads and other databases go on beside a large transaction, and nobody holds it in memory.
+/// Reads, and writes to other databases, continue during a large transaction, and no process holds it in memory.
 #[test]
 fn a_large_transaction_is_atomic_and_uses_bounded_memory() {
     if !have_app() {
         return;
     }
-    // The log is kept, to be looked at in the end.
+    // Retains the log for inspection at the end.
     let fixture = Fixture::start(&["--log-retain-mib 4096"]);
     let leader = fixture.leader();
     let mut app = fixture.app(leader);
@@ -76,7 +75,7 @@ fn a_large_transaction_is_atomic_and_uses_bounded_memory() {
     neighbour.rows("CREATE TABLE t(a)").unwrap();
     fixture.test.wait_applied(DATABASE);
 
-    // Twice: a node that still publishes the one takes the parts of the other.
+    // Two transactions, so that a node receives parts of the second while it still publishes the first.
     let usual = if quire_tests::is_long("QUIRE_LARGE") { 1024 } else { 120 };
     let rows_each = std::env::var("LARGE_MB").ok().and_then(|mb| mb.parse().ok()).unwrap_or(usual);
     let mut peaks: Vec<_> =
@@ -114,16 +113,16 @@ fn a_large_transaction_is_atomic_and_uses_bounded_memory() {
         println!("{commits} commits of another database meanwhile");
         assert!(commits > 20, "{commits}");
         let seen = reader.join().unwrap();
-        let whole = seen.is_sorted() && seen.iter().all(|rows| rows % rows_each == 0);
-        assert!(whole && seen.first() == Some(&0), "a part of it was visible: {seen:?}");
+        let is_atomic = seen.is_sorted() && seen.iter().all(|rows| rows % rows_each == 0);
+        assert!(is_atomic && seen.first() == Some(&0), "a part of it was visible: {seen:?}");
     });
     for (n, peak) in peaks.iter().enumerate() {
         let who = if n < 3 { format!("node {}", n + 1) } else { "app".into() };
         let growth = peak.growth();
         println!("{who}{}: {} MiB more", if n as u64 + 1 == leader { ", leader" } else { "" }, growth >> 10);
-        assert!(growth < GROWTH, "{who} grew by {growth} KiB");
+        assert!(growth < MAX_GROWTH_KIB, "{who} grew by {growth} KiB");
     }
-    nothing_remains(&fixture);
+    wait_no_unfinished_parts(&fixture);
     fixture
         .test
         .assert_identical(DATABASE, &["SELECT batch, count(*), sum(length(body)) FROM big GROUP BY batch"]);
@@ -137,8 +136,7 @@ fn a_large_transaction_is_atomic_and_uses_bounded_memory() {
     }
 }
 
-/// With tiny parts almost everything is a large transaction: growing with pages that SQLite doesn't write,
-/// shrinking, page sizes.
+/// With tiny parts, almost every transaction is split. Covers growth by unwritten pages, shrinking, and page sizes.
 #[test]
 fn workloads_replicate_with_tiny_parts() {
     if !Program::Cli.is_here() {
@@ -210,23 +208,23 @@ fn a_crash_mid_transaction_leaves_no_partial_commit() {
     fixture.check();
 }
 
-/// A large transaction that must succeed, from an app of its own, and is on all nodes as a whole.
-fn next_works(fixture: &Fixture, batch: &mut u64) {
+/// Checks that a new app can commit a large transaction, and that all nodes get all of it.
+fn assert_next_commits(fixture: &Fixture, batch: &mut u64) {
     *batch += 1;
     let mut app = fixture.app(fixture.leader());
     app.rows(&insert(*batch, 30, 40_000))
         .unwrap_or_else(|why| panic!("{why}\n{}", fixture.test.cluster.logs(15)));
     fixture.must_write(&mut app);
     app.quit();
-    nothing_remains(fixture);
+    wait_no_unfinished_parts(fixture);
     fixture.check();
     for node in 1..=3 {
-        assert_eq!(on_node(fixture, node, *batch), 30, "node {node}");
+        assert_eq!(count_on_node(fixture, node, *batch), 30, "node {node}");
     }
 }
 
 /// Rows of a batch in a node's files.
-fn on_node(fixture: &Fixture, node: u64, batch: u64) -> u64 {
+fn count_on_node(fixture: &Fixture, node: u64, batch: u64) -> u64 {
     let file = fixture.test.node(node).database(DATABASE);
     let rows = quire_tests::hosts::rows(&file, &format!("SELECT count(*) FROM big WHERE batch = {batch}"));
     rows[0].parse().unwrap()
@@ -249,7 +247,7 @@ fn app_points(fixture: &Fixture, batch: &mut u64) {
         let mut app = fixture.app_with(fixture.leader(), &[("QUIRE_FAULT", point)], 15);
         app.tell(&format!("sql {}", insert(*batch, 30, 40_000)));
         assert!(was_killed(app.wait_exit()), "{point}");
-        // In one statement: the node may complete what the dead app has left at any moment.
+        // In one statement: the node may complete the dead app's commit at any time.
         let rows = count(&mut watcher, *batch);
         assert!(rows == 0 || rows == 30, "{point}: {rows} rows are visible");
         fixture.must_write(&mut watcher);
@@ -258,26 +256,26 @@ fn app_points(fixture: &Fixture, batch: &mut u64) {
             Some(committed) => assert_eq!(rows, if committed { 30 } else { 0 }, "{point}"),
             None => assert!(rows == 0 || rows == 30, "{point}: {rows}"),
         }
-        nothing_remains(fixture);
+        wait_no_unfinished_parts(fixture);
         fixture.test.wait_applied(DATABASE);
         for node in 1..=3 {
-            assert_eq!(on_node(fixture, node, *batch), rows, "{point}: node {node}");
+            assert_eq!(count_on_node(fixture, node, *batch), rows, "{point}: node {node}");
         }
     }
     watcher.quit();
-    next_works(fixture, batch);
+    assert_next_commits(fixture, batch);
 }
 
 fn app_killed(fixture: &Fixture, batch: &mut u64) {
     *batch += 1;
     let leader = fixture.leader();
     let mut app = fixture.app(leader);
-    halfway(fixture, &mut app, *batch, leader);
+    begin_large(fixture, &mut app, *batch, leader);
     app.kill();
-    // By itself, without a writer after it.
-    nothing_remains(fixture);
-    assert_eq!(on_node(fixture, leader, *batch), 0);
-    next_works(fixture, batch);
+    // The parts are discarded even if no other writer follows.
+    wait_no_unfinished_parts(fixture);
+    assert_eq!(count_on_node(fixture, leader, *batch), 0);
+    assert_next_commits(fixture, batch);
 }
 
 fn leader_killed(fixture: &mut Fixture, batch: &mut u64) {
@@ -285,31 +283,31 @@ fn leader_killed(fixture: &mut Fixture, batch: &mut u64) {
         *batch += 1;
         let leader = fixture.leader();
         let mut app = fixture.app(leader);
-        halfway(fixture, &mut app, *batch, leader);
+        begin_large(fixture, &mut app, *batch, leader);
         fixture.test.kill(leader);
         let why = verdict(&mut app).unwrap_err();
         assert!(why.contains("refused at part"), "{why}");
-        // On the app's side nothing is left of it either.
+        // The app doesn't see any of it either.
         assert_eq!(count(&mut app, *batch), 0);
         if !attached {
             app.kill();
             fixture.leader();
-            next_works_without(fixture, leader, batch);
+            assert_next_commits_without(fixture, leader, batch);
             fixture.restart(leader);
         } else {
             fixture.restart(leader);
             assert_eq!(count(&mut app, *batch), 0);
             app.quit();
         }
-        next_works(fixture, batch);
+        assert_next_commits(fixture, batch);
     }
 }
 
-/// The next transaction works while a node is away.
-fn next_works_without(fixture: &Fixture, away: u64, batch: &mut u64) {
+/// Checks that a large transaction commits while a node is down.
+fn assert_next_commits_without(fixture: &Fixture, down: u64, batch: &mut u64) {
     *batch += 1;
     let leader = fixture.leader();
-    assert_ne!(leader, away);
+    assert_ne!(leader, down);
     let mut app = fixture.app(leader);
     app.rows(&insert(*batch, 30, 40_000)).unwrap();
     assert_eq!(count(&mut app, *batch), 30);
@@ -320,16 +318,16 @@ fn follower_killed(fixture: &mut Fixture, batch: &mut u64) {
     *batch += 1;
     let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
     let mut app = fixture.app(leader);
-    halfway(fixture, &mut app, *batch, follower);
+    begin_large(fixture, &mut app, *batch, follower);
     fixture.test.kill(follower);
     // The others are a majority.
     verdict(&mut app).unwrap();
     assert_eq!(count(&mut app, *batch), 300);
     fixture.restart(follower);
     fixture.test.wait_applied(DATABASE);
-    assert_eq!(on_node(fixture, follower, *batch), 300);
+    assert_eq!(count_on_node(fixture, follower, *batch), 300);
     app.quit();
-    next_works(fixture, batch);
+    assert_next_commits(fixture, batch);
 }
 
 fn follower_points(fixture: &mut Fixture, batch: &mut u64) {
@@ -344,7 +342,7 @@ fn follower_points(fixture: &mut Fixture, batch: &mut u64) {
     for (n, fault) in points.into_iter().enumerate() {
         let node = fixture.followers()[0];
         fixture.restart_with(node, fault);
-        // Sometimes nobody is attached to the node that dies, sometimes a reader is.
+        // Some cases have a reader attached to the node that crashes.
         let mut reader = (n % 2 == 1).then(|| fixture.app(node));
         if let Some(reader) = &mut reader {
             reader.rows("BEGIN").unwrap();
@@ -362,8 +360,8 @@ fn follower_points(fixture: &mut Fixture, batch: &mut u64) {
             reader.rows("COMMIT").unwrap();
         }
         fixture.check();
-        assert_eq!(on_node(fixture, node, *batch), 30, "{fault}");
-        nothing_remains(fixture);
+        assert_eq!(count_on_node(fixture, node, *batch), 30, "{fault}");
+        wait_no_unfinished_parts(fixture);
     }
 }
 
@@ -399,15 +397,15 @@ fn leader_points(fixture: &mut Fixture, batch: &mut u64) {
             app.quit();
         }
         fixture.wait_ready(node);
-        nothing_remains(fixture);
+        wait_no_unfinished_parts(fixture);
         fixture.check();
         for node in 1..=3 {
             assert_eq!(
-                on_node(fixture, node, *batch),
+                count_on_node(fixture, node, *batch),
                 if committed { 30 } else { 0 },
                 "{fault}: node {node}"
             );
         }
     }
-    next_works(fixture, batch);
+    assert_next_commits(fixture, batch);
 }

@@ -1,5 +1,5 @@
-//! Nodes that come with an empty directory: a voter whose disk was lost is not let in again under its id, and neither
-//! votes nor takes entries meanwhile; new ones are let in, also if they are killed on the way.
+//! Nodes that start with an empty directory. A voter that lost its disk isn't readmitted under its id, and neither
+//! votes nor accepts entries meanwhile. New nodes are admitted, even if they are killed while joining.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_node::cli::local::LocalNode;
@@ -29,7 +29,7 @@ fn write_some(fixture: &Fixture) {
     app.quit();
 }
 
-/// A node that has been started ends by itself, with the reason and the way out.
+/// Asserts that a started node exits on its own, and logs the cause and the remedy.
 fn assert_refused(fixture: &mut Fixture, id: u64, before: usize, what: &str) {
     let status = fixture.test.wait_exit(id);
     let log = node(fixture, id).log();
@@ -41,8 +41,9 @@ fn assert_refused(fixture: &mut Fixture, id: u64, before: usize, what: &str) {
     assert!(!node(fixture, id).dir.join("raft/log/admitted").exists());
 }
 
-/// Starts a node whose disk was lost. Twice: had it taken a vote or an entry, it would know itself for a member.
-fn is_refused(fixture: &mut Fixture, id: u64, what: &str) {
+/// Starts a node that lost its disk, and asserts that it is refused. Does so twice: had it stored a vote or an entry,
+/// it would consider itself a member the second time.
+fn start_and_assert_refused(fixture: &mut Fixture, id: u64, what: &str) {
     for _ in 0..2 {
         let before = node(fixture, id).log().len();
         fixture.test.start_node(id);
@@ -58,7 +59,7 @@ fn a_voter_that_lost_its_disk_cannot_rejoin_with_its_id() {
     let mut fixture = Fixture::start(&[QUICK_ELECTIONS, "--commit-timeout-ms", "5000"]);
     step("a read replica that lost its disk", || lost_replica(&mut fixture));
     step("a follower with --join", || lost_follower(&mut fixture));
-    step("a quorum only with it", || no_quorum(&mut fixture));
+    step("it doesn't count towards a quorum", || no_quorum(&mut fixture));
 }
 
 fn lost_replica(fixture: &mut Fixture) {
@@ -69,7 +70,7 @@ fn lost_replica(fixture: &mut Fixture) {
     write_some(fixture);
     fixture.check();
     lose_disk(fixture, id);
-    is_refused(fixture, id, "belongs to a member that has entries of the log");
+    start_and_assert_refused(fixture, id, "belongs to a member that has entries of the log");
     write_some(fixture);
     fixture.test.cluster.forget(id).unwrap();
 }
@@ -77,20 +78,20 @@ fn lost_replica(fixture: &mut Fixture) {
 fn lost_follower(fixture: &mut Fixture) {
     fixture.test.make_leader(1);
     lose_disk(fixture, 3);
-    is_refused(fixture, 3, "node id 3 is a voter");
-    // Also where only one is left that could say so.
+    start_and_assert_refused(fixture, 3, "node id 3 is a voter");
+    // It is also refused if only one other member is running.
     fixture.test.kill(2);
-    is_refused(fixture, 3, "node id 3 is a voter");
+    start_and_assert_refused(fixture, 3, "node id 3 is a voter");
     fixture.restart(2);
     write_some(fixture);
 }
 
-/// Node 3's disk is lost, node 2 is down, and nobody who could say no is where node 3 asks.
+/// Node 3 has lost its disk and node 1 is down. Node 3's join address is its own, so no member can refuse it.
 fn no_quorum(fixture: &mut Fixture) {
     fixture.test.make_leader(2);
-    let asks = node(fixture, 3).raft.clone();
+    let join = node(fixture, 3).raft.clone();
     fixture.test.kill(1);
-    fixture.test.node_mut(3).set_flags(&[QUICK_ELECTIONS, "--join", &asks]);
+    fixture.test.node_mut(3).set_flags(&[QUICK_ELECTIONS, "--join", &join]);
     fixture.test.start_node(3);
     fixture.wait_ready(3);
     let mut app = fixture.app_with(2, &[], 1);
@@ -109,7 +110,7 @@ fn no_quorum(fixture: &mut Fixture) {
     write_some(fixture);
 }
 
-/// It was started without --join, so it asks nobody, and begins a cluster of its own. The old one has nothing to do with it.
+/// Without --join, the node contacts no peer and starts its own cluster. The old cluster must not affect it.
 #[test]
 fn a_first_node_that_lost_its_disk_forms_a_separate_cluster() {
     if !have_app() {
@@ -123,7 +124,7 @@ fn a_first_node_that_lost_its_disk_forms_a_separate_cluster() {
     fixture.test.start_node(1);
     fixture.test.wait("node 1 to lead its own cluster", || fixture.test.node(1).leads());
     let own = fixture.test.node(1).raft();
-    // Node 2 sends to it all the time, and so does who stands for election.
+    // Node 2 keeps sending to it, and so does any candidate.
     let mut app = fixture.app(2);
     (0..20).for_each(|_| fixture.must_write(&mut app));
     app.quit();
@@ -137,14 +138,14 @@ fn a_first_node_that_lost_its_disk_forms_a_separate_cluster() {
         assert_eq!(now[what], own[what], "{what}: {now}");
     }
     assert_eq!(node(&fixture, 1).voters(), Some(vec![1]));
-    // With --join it asks.
+    // With --join, it requests admission and is refused.
     lose_disk(&mut fixture, 1);
     fixture.test.node_mut(1).set_flags(&[QUICK_ELECTIONS, "--join", &join]);
-    is_refused(&mut fixture, 1, "node id 1 is a voter");
+    start_and_assert_refused(&mut fixture, 1, "node id 1 is a voter");
 }
 
-/// Three nodes with the same flags.
-fn together() -> TestCluster {
+/// Prepares three nodes that bootstrap a cluster together.
+fn prepare_bootstrap() -> TestCluster {
     let mut test = TestCluster::prepare(3, &[]);
     let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
     let flags =
@@ -158,7 +159,7 @@ fn a_bootstrapped_voter_that_lost_its_disk_is_refused() {
     if !have_app() {
         return;
     }
-    let mut test = together();
+    let mut test = prepare_bootstrap();
     for id in 1..=3 {
         test.start_node(id);
     }
@@ -167,7 +168,7 @@ fn a_bootstrapped_voter_that_lost_its_disk_is_refused() {
     write_some(&fixture);
     for id in [1, 3] {
         lose_disk(&mut fixture, id);
-        // All others are down: nobody says that there is a cluster, or that there is none.
+        // All other nodes are down, so the node can't find out whether a cluster exists.
         let others: Vec<u64> = (1..=3).filter(|other| *other != id).collect();
         let before = node(&fixture, id).log().len();
         for &other in &others {
@@ -184,7 +185,7 @@ fn a_bootstrapped_voter_that_lost_its_disk_is_refused() {
             fixture.test.start_node(other);
         }
         assert_refused(&mut fixture, id, before, &format!("node id {id} is a voter"));
-        is_refused(&mut fixture, id, &format!("node id {id} is a voter"));
+        start_and_assert_refused(&mut fixture, id, &format!("node id {id} is a voter"));
         if back.len() == 2 {
             back.iter().for_each(|&other| fixture.wait_ready(other));
             write_some(&fixture);
@@ -198,7 +199,7 @@ fn a_new_node_killed_after_admission_still_joins() {
         return;
     }
     for victim in [1, 3] {
-        let mut test = together();
+        let mut test = prepare_bootstrap();
         test.node_mut(victim).env = vec![("QUIRE_FAULT".into(), FAULT.into())];
         for id in 1..=3 {
             test.start_node(id);
@@ -210,7 +211,7 @@ fn a_new_node_killed_after_admission_still_joins() {
         let mut fixture = Fixture::on(test);
         write_some(&fixture);
         fixture.check();
-        // The same for one that joins.
+        // The same for a node that joins an existing cluster.
         let id = fixture.test.cluster.add().unwrap();
         fixture.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--log-segment-mib", "1"]);
         fixture.test.start_with(id, Some(FAULT));

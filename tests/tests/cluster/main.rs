@@ -1,5 +1,5 @@
-//! Clusters of real processes and the apps that write through them. One program, as its tests mostly wait: for
-//! elections, for nodes that start, for what has to be caught up.
+//! End-to-end tests with real node processes and apps. They share one test binary, as they mostly wait: for elections,
+//! startups and catch-up.
 
 mod any_node;
 mod archive;

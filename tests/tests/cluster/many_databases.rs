@@ -1,5 +1,5 @@
-//! More databases than a node keeps open: what that costs stays bounded, nothing is lost by closing and opening, and
-//! what a stranger does to a closed one is found and undone.
+//! More databases than a node keeps open: resource use stays bounded, closing and reopening loses nothing, and external
+//! writes to a closed database are adopted or undone.
 //!
 //! The short form has 200 databases and 20 of them open, the long one (`QUIRE_MANY=long`, `QUIRE_LONG=1`) 5,000 and 256.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
@@ -13,33 +13,33 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
-/// Descriptors of an open database, with connections of the HTTP API to it, at most.
-const EACH: usize = 24;
+/// The maximum number of descriptors per open database, including its HTTP connections.
+const DESCRIPTORS_PER_DATABASE: usize = 24;
 /// Threads that create or write.
 const CLIENTS: usize = 8;
 
 struct Size {
     databases: usize,
-    most: usize,
+    max_open: usize,
 }
 
-/// What a node takes.
+/// A node's resource use.
 #[derive(Clone, Copy, Debug)]
-struct Cost {
+struct Usage {
     descriptors: usize,
     maps: usize,
     threads: usize,
     resident_kib: usize,
 }
 
-fn cost(test: &TestCluster, node: u64) -> Cost {
+fn usage(test: &TestCluster, node: u64) -> Usage {
     let pid = test.node(node).pid().unwrap();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let number = |key: &str| {
         let line = status.lines().find(|line| line.starts_with(key)).unwrap();
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     };
-    Cost {
+    Usage {
         descriptors: std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count(),
         maps: std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap().lines().count(),
         threads: number("Threads:"),
@@ -52,7 +52,7 @@ fn address(test: &TestCluster, node: u64) -> String {
 }
 
 /// The databases that a node has open.
-fn open_ones(test: &TestCluster, node: u64) -> Vec<String> {
+fn open_databases(test: &TestCluster, node: u64) -> Vec<String> {
     let store = test.node(node).store();
     let open = store["databases"].as_array().unwrap().iter().filter(|db| db["open"] == true);
     open.map(|db| db["name"].as_str().unwrap().to_owned()).collect()
@@ -62,7 +62,7 @@ fn name(n: usize) -> String {
     format!("db{n}")
 }
 
-/// Does something for each number, some at a time.
+/// Runs `each` for every number, on [`CLIENTS`] threads.
 fn in_parallel(numbers: usize, each: impl Fn(usize) + Sync) {
     std::thread::scope(|scope| {
         for client in 0..CLIENTS {
@@ -78,13 +78,13 @@ fn resource_use_is_bounded_with_many_databases() {
         return;
     }
     let size = match is_long("QUIRE_MANY") {
-        true => Size { databases: 5000, most: 256 },
-        false => Size { databases: 200, most: 20 },
+        true => Size { databases: 5000, max_open: 256 },
+        false => Size { databases: 200, max_open: 20 },
     };
-    let most = size.most.to_string();
+    let most = size.max_open.to_string();
     let flags = ["--max-open-databases", &most, "--idle-timeout-ms", "1000", "--http-threads", "2"];
     let mut test = TestCluster::start(3, &flags);
-    let before: Vec<_> = (1..=3).map(|node| cost(&test, node)).collect();
+    let before: Vec<_> = (1..=3).map(|node| usage(&test, node)).collect();
     step("create", || {
         in_parallel(size.databases, |n| {
             ok(&address(&test, 1 + n as u64 % 3), &format!("/db/create?db={}", name(n)), "");
@@ -99,8 +99,8 @@ fn resource_use_is_bounded_with_many_databases() {
     }
     step("idle", || {
         for node in 1..=3 {
-            let most = size.most.div_ceil(4);
-            test.wait("idle databases to be closed", || open_ones(&test, node).len() <= most);
+            let most = size.max_open.div_ceil(4);
+            test.wait("idle databases to be closed", || open_databases(&test, node).len() <= most);
         }
     });
     report(&test, "idle", &before, &size);
@@ -118,12 +118,14 @@ fn resource_use_is_bounded_with_many_databases() {
         test.kill(node);
         test.start_node(node);
         test.wait("the node to be ready", || test.node(node).is_ready());
-        test.wait("no more to be open than should be", || open_ones(&test, node).len() <= size.most);
+        test.wait("the open databases to be within the limit", || {
+            open_databases(&test, node).len() <= size.max_open
+        });
     });
     report(&test, "end", &before, &size);
 }
 
-/// A new member gets the state of databases of which it may not have all open at the same time.
+/// A new member receives more databases than it can have open at once.
 #[test]
 fn a_member_with_few_descriptors_joins_many_databases() {
     const DESCRIPTORS: usize = 300;
@@ -137,11 +139,11 @@ fn a_member_with_few_descriptors_joins_many_databases() {
         });
         in_parallel(databases, |n| write(&test, 1, n, 0));
     });
-    // Has that database checkpointed, and the manifest stored.
-    let answer =
+    // Triggers a checkpoint of this database, and a write of the manifest.
+    let response =
         ok(&address(&test, 1), "/db/execute?db=db0", r#"["INSERT INTO t VALUES (randomblob(3000000))"]"#);
-    assert!(!answer.contains("error"), "{answer}");
-    // What is gone from the log comes as a snapshot: all that was created.
+    assert!(!response.contains("error"), "{response}");
+    // Once the creations are purged from the log, the new member needs a snapshot.
     let created = Some(databases as u64);
     test.wait("the log to be purged", || test.node(1).raft()["purged_index"].as_u64() > created);
 
@@ -149,7 +151,7 @@ fn a_member_with_few_descriptors_joins_many_databases() {
     test.node_mut(id).flags = test.node(1).flags.clone();
     let time_limit = scaled_timeout() * if is_long("QUIRE_MANY") { 10 } else { 2 };
     let mut most = 0;
-    // Killed when it has some of them, it goes on.
+    // The node is killed partway, and resumes.
     for (what, least) in [("some", databases / 4), ("all", databases)] {
         test.start_node(id);
         let pid = test.node(id).pid().unwrap();
@@ -158,10 +160,10 @@ fn a_member_with_few_descriptors_joins_many_databases() {
         assert!(limited.unwrap().success());
         step(what, || {
             let known = |_: &_| {
-                most = most.max(cost(&test, id).descriptors);
+                most = most.max(usage(&test, id).descriptors);
                 test.node(id).store()["databases"].as_array().is_some_and(|all| all.len() >= least)
             };
-            test.cluster.wait(&format!("{what} databases to come"), time_limit, known).unwrap();
+            test.cluster.wait(&format!("{what} databases to arrive"), time_limit, known).unwrap();
         });
         if least < databases {
             test.kill(id);
@@ -174,31 +176,31 @@ fn a_member_with_few_descriptors_joins_many_databases() {
     assert!(test.node(id).raft()["last_snapshot_index"].as_u64() > created, "{}", test.node(id).raft());
     let log = test.node(id).log();
     assert!(!log.contains("Too many open files"), "{log}");
-    // And it is a member like any other.
+    // The new member accepts writes.
     write(&test, id, databases / 2, 1);
 }
 
-/// One more row for a database; its table is created in the first round.
+/// Inserts a row into a database. The first round also creates the table.
 fn write(test: &TestCluster, node: u64, n: usize, round: usize) {
     let sql = match round {
         0 => format!(r#"["CREATE TABLE t(a)", "INSERT INTO t VALUES ({n})"]"#),
         _ => format!(r#"["INSERT INTO t VALUES ({n})"]"#),
     };
     let path = format!("/db/execute?db={}&timeout=60s", name(n));
-    let answer = ok(&address(test, node), &path, &sql);
-    assert!(!answer.contains("error"), "{n}: {answer}");
+    let response = ok(&address(test, node), &path, &sql);
+    assert!(!response.contains("error"), "{n}: {response}");
 }
 
-/// Prints what the nodes take, and sees to it that it isn't too much.
-fn report(test: &TestCluster, what: &str, before: &[Cost], size: &Size) {
+/// Prints the resource use of the nodes, and asserts that it is within bounds.
+fn report(test: &TestCluster, what: &str, before: &[Usage], size: &Size) {
     for node in 1..=3 {
-        let (now, before) = (cost(test, node), before[node as usize - 1]);
-        println!("{what}, node {node}: {now:?}, {} open", open_ones(test, node).len());
-        // Some more are open while those that they take the place of are in use.
-        let open = size.most + 2 * CLIENTS;
-        let bound = before.descriptors + EACH * open;
+        let (now, before) = (usage(test, node), before[node as usize - 1]);
+        println!("{what}, node {node}: {now:?}, {} open", open_databases(test, node).len());
+        // The limit may be exceeded while the databases to evict are still in use.
+        let open = size.max_open + 2 * CLIENTS;
+        let bound = before.descriptors + DESCRIPTORS_PER_DATABASE * open;
         assert!(now.descriptors <= bound, "{what}, node {node}: {now:?}, before {before:?}");
-        let bound = before.maps + EACH * open;
+        let bound = before.maps + DESCRIPTORS_PER_DATABASE * open;
         assert!(now.maps <= bound, "{what}, node {node}: {now:?}, before {before:?}");
         // The pools' threads, and one for each database that is written over HTTP.
         assert!(now.threads <= 128 + open, "{what}, node {node}: {now:?}, before {before:?}");
@@ -210,14 +212,14 @@ fn report(test: &TestCluster, what: &str, before: &[Cost], size: &Size) {
 /// Apps open databases that are closed, on any node, read what is there, and write.
 fn apps(test: &TestCluster, size: &Size) {
     for node in 1..=3 {
-        let open = open_ones(test, node);
+        let open = open_databases(test, node);
         let closed = (0..size.databases).map(name).filter(|name| !open.contains(name));
         for name in closed.step_by(size.databases / 5) {
             let mut host = Host::open(Program::Cli, &test.node(node).database(&name));
             let rows: usize = host.sql("SELECT count(*) FROM t").unwrap()[0].parse().unwrap();
             host.sql("INSERT INTO t VALUES (-1)").unwrap();
             assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), [(rows + 1).to_string()]);
-            assert!(open_ones(test, node).contains(&name), "it is in use");
+            assert!(open_databases(test, node).contains(&name), "it is in use");
             host.close();
         }
     }
@@ -242,29 +244,29 @@ fn a_closed_database_is_dropped_and_its_name_reused() {
     let leader = address(&test, test.leader());
     ok(&leader, &format!("/db/drop?db={name}"), "");
     ok(&leader, &format!("/db/create?db={name}"), "");
-    let answer = ok(&leader, &format!("/db/execute?db={name}"), r#"["CREATE TABLE other(b)"]"#);
-    assert!(!answer.contains("error"), "{answer}");
+    let response = ok(&leader, &format!("/db/execute?db={name}"), r#"["CREATE TABLE other(b)"]"#);
+    assert!(!response.contains("error"), "{response}");
 }
 
 /// Waits until a node has closed a database.
 fn wait_closed(test: &TestCluster, node: u64, name: &str) {
     let mut others = 1..;
-    // Those that were used last stay open: others have to be used.
+    // The most recently used databases stay open, so this uses others.
     test.wait(&format!("{name} to be closed"), || {
         let path = format!("/db/create?db={name}-other{node}-{}", others.next().unwrap());
-        // 503: it was late, and may be there by now.
+        // 503: the request timed out, and the database may exist by now.
         let created = post(&address(test, node), &path, "");
         assert!([200, 503].contains(&created.status), "{created:?}");
         if created.status == 200 {
             let path = path.replace("create", "query") + "&level=none";
             ok(&address(test, node), &path, r#"["SELECT 1"]"#);
         }
-        !open_ones(test, node).contains(&name.to_owned())
+        !open_databases(test, node).contains(&name.to_owned())
     });
 }
 
-/// Stock SQLite writes a database that a node has closed: into the file, which is taken over, or into a WAL that it still has
-/// open. Whoever opens it through the node then sees the cluster's state.
+/// Stock SQLite writes to a database that a node has closed. A change in the file is adopted. A change in a WAL that
+/// the writer still has open is undone.
 #[test]
 fn external_writes_to_a_closed_database_are_adopted_or_undone() {
     if !Program::Cli.is_here() {
@@ -273,19 +275,19 @@ fn external_writes_to_a_closed_database_are_adopted_or_undone() {
     let test = &start_with_few_open(3, 3);
     let leader = test.leader();
     let node = if leader == 1 { 2 } else { 1 };
-    for (n, stays) in [(1, false), (2, true)] {
+    for (n, stays_open) in [(1, false), (2, true)] {
         let (name, path) = (name(n), test.node(node).database(&name(n)));
         wait_closed(test, node, &name);
-        let truth = stock(&path, "SELECT * FROM t").unwrap();
-        let mut stranger = Host::start(Program::Cli, Load::Nothing);
-        stranger.connect(path.to_str().unwrap()).unwrap();
-        stranger.sql("PRAGMA wal_autocheckpoint = 0").unwrap();
-        stranger.sql("INSERT INTO t VALUES ('forged'), ('forged')").unwrap();
-        if !stays {
-            stranger.close();
+        let expected = stock(&path, "SELECT * FROM t").unwrap();
+        let mut external = Host::start(Program::Cli, Load::Nothing);
+        external.connect(path.to_str().unwrap()).unwrap();
+        external.sql("PRAGMA wal_autocheckpoint = 0").unwrap();
+        external.sql("INSERT INTO t VALUES ('forged'), ('forged')").unwrap();
+        if !stays_open {
+            external.close();
             let changed = stock(&path, "SELECT * FROM t").unwrap();
             assert!(changed.contains("forged"));
-            // It is the owner's file: the next use of it has the change on all nodes.
+            // The next use of the database commits the change on all nodes.
             let others = (1..=3).filter(|other| *other != node);
             for node in std::iter::once(node).chain(others) {
                 let (address, path) = (address(test, node), format!("/db/query?db={name}&level=none"));
@@ -294,35 +296,35 @@ fn external_writes_to_a_closed_database_are_adopted_or_undone() {
             }
             assert_eq!(stock(&path, "SELECT * FROM t").unwrap(), changed);
         } else {
-            heals(test, node, &name, &path, &truth);
-            // Its own view is healed, too; and from now on it is kept out.
-            let refused = stranger.sql("INSERT INTO t VALUES ('forged')").unwrap_err();
+            assert_repaired(test, node, &name, &path, &expected);
+            // The external writer sees the repaired state, too, and is locked out from now on.
+            let refused = external.sql("INSERT INTO t VALUES ('forged')").unwrap_err();
             assert!(refused.contains("database is locked"), "{refused}");
-            assert_eq!(stranger.sql("SELECT * FROM t").unwrap().join("\n"), truth);
-            stranger.close();
+            assert_eq!(external.sql("SELECT * FROM t").unwrap().join("\n"), expected);
+            external.close();
         }
     }
 }
 
-/// The next use finds out, and gets the pages from another node.
-fn heals(test: &TestCluster, node: u64, name: &str, path: &Path, truth: &str) {
+/// Asserts that the next read detects the change, and that the replica is repaired from another node.
+fn assert_repaired(test: &TestCluster, node: u64, name: &str, path: &Path, expected: &str) {
     let address = address(test, node);
     let read = || {
-        let answer = post(&address, &format!("/db/query?db={name}&level=none"), r#"["SELECT a FROM t"]"#);
-        (answer.status == 200).then(|| answer.json())
+        let response = post(&address, &format!("/db/query?db={name}&level=none"), r#"["SELECT a FROM t"]"#);
+        (response.status == 200).then(|| response.json())
     };
-    let is_true = |found: &Value| {
+    let is_correct = |found: &Value| {
         let rows = found["results"][0]["values"].as_array().unwrap();
         !rows.iter().any(|row| row[0] == "forged")
     };
     let mut last = None;
     test.wait("the database to be repaired", || {
         last = read();
-        // Refused, or right: never wrong.
-        assert!(last.as_ref().is_none_or(is_true), "{last:?}");
+        // A read is either refused or correct.
+        assert!(last.as_ref().is_none_or(is_correct), "{last:?}");
         last.is_some()
     });
-    assert_eq!(stock(path, "SELECT * FROM t").unwrap(), truth);
+    assert_eq!(stock(path, "SELECT * FROM t").unwrap(), expected);
     let status = test.node(node).database_status(name);
     assert!(status["repairs"]["installs"].as_u64() > Some(0), "{status}");
 }

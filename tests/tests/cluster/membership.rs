@@ -1,5 +1,5 @@
-//! Clusters that change while apps write: nodes join and are removed, leaders step down and are stopped, addresses
-//! change. What was written before and after is on all nodes that remain.
+//! Membership changes while apps write: nodes join and are removed, leaders step down and are stopped, addresses
+//! change. All remaining nodes have every commit.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_node::cli::local::{LocalCluster, LocalNode};
@@ -38,21 +38,21 @@ fn add(fixture: &mut Fixture, flags: &[&str]) -> u64 {
     id
 }
 
-/// A node that waits to be taken in is asked to take another one in, and must not keep that one waiting.
+/// A node that hasn't joined yet receives a join request, and must not keep the sender waiting.
 #[test]
 fn a_node_without_a_cluster_does_not_block_a_join() {
     let mut test = TestCluster::prepare(3, &[]);
     let founder = test.cluster.nodes[0].raft.clone();
-    // The first in the list is whom all are told to join: itself only, so that it waits for ever.
+    // All nodes join through the first in the list. Node 3 thus has only its own address, and waits forever.
     test.cluster.nodes.rotate_right(1);
     test.start_node(1);
     test.start_node(3);
-    test.wait("the lonely node", || test.node(3).answers());
+    test.wait("the isolated node", || test.node(3).answers());
     test.node_mut(2).set_flags(&["--join", &founder]);
     test.start_node(2);
-    // A request to the isolated node timed out after 65 s.
+    // Regression: a request to the isolated node timed out after 65 s.
     let votes = |c: &LocalCluster| c.node(2).unwrap().voters().is_some_and(|voters| voters == [1, 2]);
-    test.cluster.wait("the node to be taken in", scaled_timeout() / 2, votes).unwrap();
+    test.cluster.wait("the node to join", scaled_timeout() / 2, votes).unwrap();
 }
 
 #[test]
@@ -60,35 +60,35 @@ fn a_follower_is_removed_and_replaced() {
     if !have_app() {
         return;
     }
-    // A node has rarely caught up when an attempt to join gives up waiting for it.
+    // With this catch-up timeout, the first join attempts usually time out.
     let mut fixture = Fixture::start(&[QUICK_ELECTIONS, MAX_COMMIT_TIMEOUT, "--catch-up-ms", "1"]);
-    follower_removed(&mut fixture);
-    joined(&mut fixture);
+    remove_follower(&mut fixture);
+    add_voter(&mut fixture);
 }
 
-/// `quire leader --step-down` waited for the new leader, asked for its name, and was told "leader not found".
+/// Regression: `quire leader --step-down` waited for the new leader, and then got "leader not found" for its name.
 #[test]
 fn a_node_reports_the_new_leader_after_waiting_for_a_transfer() {
     let test = TestCluster::start(3, &[]);
-    let asked = &test.node(1).http;
+    let via = &test.node(1).http;
     for _ in 0..12 {
         let before = test.leader();
         test.wait("the leader's name", || {
-            get(asked, "/leader").status == 200 && test.node(1).leader() == Some(before)
+            get(via, "/leader").status == 200 && test.node(1).leader() == Some(before)
         });
-        ok(asked, "/leader?wait&timeout=60s", "{}");
-        let answer = get(asked, "/leader");
-        assert_eq!(answer.status, 200, "{answer:?}");
-        assert_ne!(answer.json()["id"], before.to_string());
+        ok(via, "/leader?wait&timeout=60s", "{}");
+        let response = get(via, "/leader");
+        assert_eq!(response.status, 200, "{response:?}");
+        assert_ne!(response.json()["id"], before.to_string());
     }
 }
 
-/// Whoever tried an app on a second machine, and ended it there, had stopped the first one.
+/// Regression: stopping an app on a second machine left the first one without a quorum.
 #[test]
 fn a_two_node_cluster_stays_writable_when_either_node_stops() {
     let mut test = TestCluster::prepare(2, &[QUICK_ELECTIONS]);
     for id in [1, 2] {
-        // One that was still there asked for its vote again, got it, and ended.
+        // Regression: a stopping node that lingered requested its vote again, got it, and then exited.
         test.node_mut(id).env = vec![("QUIRE_LINGERS".into(), "1".into())];
         test.start_node(id);
     }
@@ -106,7 +106,7 @@ fn a_two_node_cluster_stays_writable_when_either_node_stops() {
         test.wait_voters(&[other]);
         test.start_node(stopped);
         test.wait_voters(&[1, 2]);
-        test.wait("the loan to be over", || !test.node(stopped).dir.join("vote-lent").exists());
+        test.wait("the lent vote to be returned", || !test.node(stopped).dir.join("vote-lent").exists());
     }
     // Both at once, as when their machines are shut down.
     test.stop(1);
@@ -124,34 +124,36 @@ fn members_can_change_their_addresses() {
         return;
     }
     let mut fixture = Fixture::on(TestCluster::start(1, &[QUICK_ELECTIONS]));
-    step("of a cluster of one", || moves(&mut fixture, &[1]));
-    // The only one that could commit the change doesn't know where the other is.
+    step("of a cluster of one", || change_addresses(&mut fixture, &[1]));
+    // The only node that could commit the change doesn't know the other's new address.
     add(&mut fixture, &[QUICK_ELECTIONS]);
     fixture.test.wait_voters(&[1, 2]);
-    step("of one of two", || moves(&mut fixture, &[2]));
-    step("of the other one", || moves(&mut fixture, &[1]));
-    step("of both", || moves(&mut fixture, &[1, 2]));
+    step("of one of two", || change_addresses(&mut fixture, &[2]));
+    step("of the other one", || change_addresses(&mut fixture, &[1]));
+    step("of both", || change_addresses(&mut fixture, &[1, 2]));
     add(&mut fixture, &[QUICK_ELECTIONS]);
     fixture.test.wait_voters(&[1, 2, 3]);
     let follower = fixture.followers()[0];
-    step("of a follower", || moves(&mut fixture, &[follower]));
+    step("of a follower", || change_addresses(&mut fixture, &[follower]));
     let leader = fixture.leader();
-    step("of the leader", || moves(&mut fixture, &[leader]));
+    step("of the leader", || change_addresses(&mut fixture, &[leader]));
     let followers = fixture.followers();
-    step("of two followers", || moves(&mut fixture, &followers));
+    step("of two followers", || change_addresses(&mut fixture, &followers));
     println!("{} transactions", fixture.check());
 }
 
-/// It warned that it couldn't update its membership, as it had nobody to ask until it led.
+/// Regression: the node warned that it couldn't update its membership, as there was no leader until it was elected.
 #[test]
 fn a_lone_node_moves_without_a_warning() {
     let mut test = TestCluster::start(1, &[]);
     test.stop(1);
     test.cluster.readdress(1).unwrap();
     test.start_node(1);
-    test.wait("its HTTP", || test.node(1).answers());
+    test.wait("the node to respond", || test.node(1).answers());
     let address = test.node(1).raft.clone();
-    test.wait("its address in the membership", || get(&test.node(1).http, "/nodes").body.contains(&address));
+    test.wait("the membership to have the new address", || {
+        get(&test.node(1).http, "/nodes").body.contains(&address)
+    });
     let log = test.node(1).log();
     assert!(!log.contains(" WARN "), "{log}");
 }
@@ -178,8 +180,11 @@ fn invalid_membership_requests_change_nothing() {
         ("POST", "/leader", "{\"id\":\"99\"}", "node 99 is not a member"),
         ("GET", "/leader?timeout=soon", "", "give a duration"),
     ] {
-        let answer = request(address, method, path, &[], body.as_bytes()).unwrap();
-        assert!(answer.status == 400 && answer.body.contains(reason), "{method} {path} {body}: {answer:?}");
+        let response = request(address, method, path, &[], body.as_bytes()).unwrap();
+        assert!(
+            response.status == 400 && response.body.contains(reason),
+            "{method} {path} {body}: {response:?}"
+        );
     }
     assert_eq!(post(address, "/remove", "{\"id\":\"2\"}").status, 405);
     assert!(quire_fails(&["remove", "0", "--http-addr", address]).contains("0"));
@@ -199,10 +204,10 @@ fn invalid_membership_requests_change_nothing() {
         (&true.into(), &true.into(), &true.into())
     );
     let after = node(fixture, fixture.leader()).raft();
-    assert_eq!((&after["term"], &after["state"]), (&before["term"], &before["state"]), "nothing came of it");
+    assert_eq!((&after["term"], &after["state"]), (&before["term"], &before["state"]), "nothing has changed");
 }
 
-/// A removed node says so, and what an app gets that writes on it says so as well.
+/// Asserts that a removed node reports its removal in its status, its log, its responses and its apps' errors.
 fn assert_removed(fixture: &Fixture, id: u64) {
     let node = node(fixture, id);
     let notices = || node.store()["removed"].is_string();
@@ -210,59 +215,59 @@ fn assert_removed(fixture: &Fixture, id: u64) {
     let output = node.store()["removed"].as_str().unwrap().to_owned();
     assert!(output.contains(&format!("node {id} was removed")), "{output}");
     assert!(node.log().contains(&output), "in its log as well");
-    let answer = get(&node.http, "/readyz");
-    assert!(answer.status == 503 && answer.body.contains("[-]member"), "{answer:?}");
-    let answer = request(&node.http, "DELETE", "/remove", &[], br#"{"id":"3"}"#).unwrap();
-    assert!(answer.status == 400 && answer.body.contains("was removed"), "{answer:?}");
+    let response = get(&node.http, "/readyz");
+    assert!(response.status == 503 && response.body.contains("[-]member"), "{response:?}");
+    let response = request(&node.http, "DELETE", "/remove", &[], br#"{"id":"3"}"#).unwrap();
+    assert!(response.status == 400 && response.body.contains("was removed"), "{response:?}");
     assert_eq!(get(&node.http, "/leader").status, 503);
     let mut app = fixture.app_with(id, &[], 1);
-    assert!(app.number("SELECT count(*) FROM log") > 0, "what it has can be read");
+    assert!(app.number("SELECT count(*) FROM log") > 0, "its replica is still readable");
     // A write that waited for the commit timeout would outlast the test's deadline.
     let verdict = fixture.write(&mut app);
     assert!(verdict.starts_with("busy ") && verdict.contains("was removed"), "{verdict}");
     app.quit();
 }
 
-fn follower_removed(fixture: &mut Fixture) {
+fn remove_follower(fixture: &mut Fixture) {
     let (leader, followers) = (fixture.leader(), fixture.followers());
-    let (gone, other) = (followers[0], followers[1]);
+    let (removed_id, other) = (followers[0], followers[1]);
     let mut app = fixture.app(leader);
     fixture.load(&mut app);
     fixture.wait_acks(5);
-    // Asked of a node that doesn't lead.
-    let output = quire_json(&["remove", &gone.to_string(), "--http-addr", &node(fixture, other).http]);
-    assert_eq!(output["removed"], gone.to_string());
+    // The request goes to a follower.
+    let output = quire_json(&["remove", &removed_id.to_string(), "--http-addr", &node(fixture, other).http]);
+    assert_eq!(output["removed"], removed_id.to_string());
     let mut left = vec![leader, other];
     left.sort();
     let voters = || [leader, other].iter().all(|&id| node(fixture, id).voters().as_ref() == Some(&left));
     fixture.test.wait("two voters", voters);
     fixture.wait_acks(5);
-    assert_removed(fixture, gone);
+    assert_removed(fixture, removed_id);
     let (term, noticed) =
-        (node(fixture, leader).raft()["term"].clone(), node(fixture, gone).raft()["term"].clone());
+        (node(fixture, leader).raft()["term"].clone(), node(fixture, removed_id).raft()["term"].clone());
     fixture.wait_acks(5);
     app.ask("stop", &["loaded"]);
     app.quit();
-    assert_eq!(node(fixture, gone).raft()["term"], noticed, "it doesn't stand for election");
-    assert_eq!(node(fixture, leader).raft()["term"], term, "and disturbs nobody");
-    // Again, when it is started again.
-    fixture.test.kill(gone);
-    fixture.test.start_node(gone);
-    fixture.wait_ready(gone);
-    assert_removed(fixture, gone);
-    come_back_empty(fixture, gone);
-    fixture.test.cluster.forget(gone).unwrap();
+    assert_eq!(node(fixture, removed_id).raft()["term"], noticed, "it doesn't stand for election");
+    assert_eq!(node(fixture, leader).raft()["term"], term, "the leader's term is unchanged");
+    // It reports the removal after a restart, too.
+    fixture.test.kill(removed_id);
+    fixture.test.start_node(removed_id);
+    fixture.wait_ready(removed_id);
+    assert_removed(fixture, removed_id);
+    assert_empty_rejoin_refused(fixture, removed_id);
+    fixture.test.cluster.forget(removed_id).unwrap();
     write_some(fixture);
     fixture.check();
 }
 
-/// A removed member that comes back with an empty directory is refused by any leader, whenever it was started.
-fn come_back_empty(fixture: &mut Fixture, gone: u64) {
-    fixture.test.kill(gone);
-    let dir = node(fixture, gone).dir.clone();
-    if gone == 1 {
+/// A removed member that returns with an empty directory is refused, also after a leader change.
+fn assert_empty_rejoin_refused(fixture: &mut Fixture, removed_id: u64) {
+    fixture.test.kill(removed_id);
+    let dir = node(fixture, removed_id).dir.clone();
+    if removed_id == 1 {
         let join = ["--join".to_owned(), node(fixture, fixture.leader()).raft.clone()];
-        fixture.test.node_mut(gone).flags.extend(join);
+        fixture.test.node_mut(removed_id).flags.extend(join);
     }
     for round in 0..2 {
         if round == 1 {
@@ -273,16 +278,16 @@ fn come_back_empty(fixture: &mut Fixture, gone: u64) {
         std::fs::remove_dir_all(&dir).unwrap();
         let output =
             |log: &str| log.matches("was removed from this cluster, and ids are not used again").count();
-        let before = output(&node(fixture, gone).log());
-        fixture.test.start_node(gone);
-        let status = fixture.test.wait_exit(gone);
+        let before = output(&node(fixture, removed_id).log());
+        fixture.test.start_node(removed_id);
+        let status = fixture.test.wait_exit(removed_id);
         assert!(!status.success() && !was_killed(status), "{round}: {status}");
-        let log = node(fixture, gone).log();
+        let log = node(fixture, removed_id).log();
         assert!(output(&log) > before, "{round}\n{log}");
     }
 }
 
-fn joined(fixture: &mut Fixture) {
+fn add_voter(fixture: &mut Fixture) {
     let id = add(fixture, &[QUICK_ELECTIONS]);
     let mut voters: Vec<u64> = fixture.test.cluster.nodes.iter().map(|node| node.id).collect();
     voters.sort();
@@ -320,12 +325,12 @@ fn a_read_replica_joins_and_is_promoted() {
             fixture.restart(id);
         }
     }
-    // It may be given a vote, by being started without the flag.
+    // A restart without the flag promotes it to a voter.
     fixture.test.stop(id);
     fixture.test.node_mut(id).flags.retain(|flag| flag != "--non-voter");
     fixture.restart(id);
     fixture.test.wait_voters(&[before, vec![id]].concat());
-    // A leader that has a majority without it removes one that is down.
+    // A dead voter can be removed while the others are a majority.
     fixture.test.kill(id);
     fixture.leader();
     let leader = fixture.leader();
@@ -371,18 +376,18 @@ fn leadership_is_transferred_under_load() {
     for round in 0..3 {
         let leader = fixture.leader();
         let term = node(fixture, leader).raft()["term"].as_u64().unwrap();
-        let (to, asked) = (fixture.followers()[0], fixture.followers()[1]);
-        let asked = node(fixture, if round == 0 { leader } else { asked }).http.clone();
+        let (to, via) = (fixture.followers()[0], fixture.followers()[1]);
+        let via = node(fixture, if round == 0 { leader } else { via }).http.clone();
         let mut app = fixture.app_with(leader, &[], 1);
         fixture.load(&mut app);
         fixture.wait_acks(3);
         let new = match round {
-            0 => quire_json(&["leader", "--to", &to.to_string(), "--http-addr", &asked])["id"].clone(),
+            0 => quire_json(&["leader", "--to", &to.to_string(), "--http-addr", &via])["id"].clone(),
             1 => {
-                ok(&asked, "/leader?wait", &format!("{{\"id\":\"{to}\"}}"));
+                ok(&via, "/leader?wait", &format!("{{\"id\":\"{to}\"}}"));
                 to.to_string().into()
             }
-            _ => quire_json(&["leader", "--step-down", "--http-addr", &asked])["id"].clone(),
+            _ => quire_json(&["leader", "--step-down", "--http-addr", &via])["id"].clone(),
         };
         if round < 2 {
             assert_eq!(new, to.to_string());
@@ -408,7 +413,7 @@ fn the_leader_and_all_voters_but_one_are_removed() {
     let leader = fixture.leader();
     let mut left = node(fixture, leader).voters().unwrap();
     left.retain(|id| *id != leader);
-    // Asked of itself: it goes on to have the request served when it leads no more.
+    // The leader gets the request for its own removal, and completes it after it has stepped down.
     quire_json(&["remove", &leader.to_string(), "--http-addr", &node(fixture, leader).http]);
     let seen = || left.iter().all(|&id| node(fixture, id).voters().as_ref() == Some(&left));
     fixture.test.wait("the others to vote alone", seen);
@@ -419,10 +424,10 @@ fn the_leader_and_all_voters_but_one_are_removed() {
     // Down to two, and to one, which can't be removed.
     while left.len() > 1 {
         let leader = fixture.leader();
-        let gone = *left.iter().find(|id| **id != leader).unwrap();
-        quire_json(&["remove", &gone.to_string(), "--http-addr", &node(fixture, leader).http]);
-        fixture.test.cluster.forget(gone).unwrap();
-        left.retain(|id| *id != gone);
+        let removed_id = *left.iter().find(|id| **id != leader).unwrap();
+        quire_json(&["remove", &removed_id.to_string(), "--http-addr", &node(fixture, leader).http]);
+        fixture.test.cluster.forget(removed_id).unwrap();
+        left.retain(|id| *id != removed_id);
         write_some(fixture);
     }
     let last = left[0].to_string();
@@ -452,8 +457,8 @@ pub(crate) fn wait_addresses(fixture: &Fixture, id: u64) {
     fixture.test.wait(&format!("node {id} to be known at {raft}, {http}"), right);
 }
 
-/// Moves nodes and checks that the cluster follows.
-fn moves(fixture: &mut Fixture, ids: &[u64]) {
+/// Restarts nodes at new addresses, and checks that the membership is updated.
+fn change_addresses(fixture: &mut Fixture, ids: &[u64]) {
     let voters = node(fixture, fixture.leader()).voters().unwrap();
     for &id in ids {
         fixture.test.stop(id);
@@ -486,7 +491,7 @@ fn a_restart_at_the_same_address_appends_nothing() {
     assert_eq!((&after["term"], &after["last_log_index"]), (&before["term"], &before["last_log_index"]));
 }
 
-/// With election timeouts that no test waits for, a new leader can only come from the old one's handing over.
+/// The election timeout exceeds the test's deadline, so a new leader can only result from a transfer.
 #[test]
 fn a_leader_that_is_stopped_hands_over() {
     if !have_app() {
@@ -526,13 +531,13 @@ fn three_nodes_start_a_cluster_together() {
         for id in order {
             test.start_node(id);
         }
-        // The one that starts the cluster, at different moments of that; and one of the others.
+        // Kills the bootstrapping node at two stages, and then one of the others.
         let victim = [1, 1, 3][round];
-        let moment = || match round {
+        let is_due = || match round {
             0 => test.node(1).answers(),
             _ => !test.node(1).raft()["last_log_index"].is_null(),
         };
-        test.wait("the moment to kill", moment);
+        test.wait("the time to kill the node", is_due);
         test.kill(victim);
         test.start_node(victim);
         test.wait_voters(&[1, 2, 3]);
@@ -544,7 +549,7 @@ fn three_nodes_start_a_cluster_together() {
     }
 }
 
-/// Nodes on two machines name 127.0.0.1:4001 each, and each took the other's for its own.
+/// Regression: nodes on two machines both advertised 127.0.0.1:4001, and each mistook itself for the other.
 #[test]
 fn a_node_that_advertises_a_peers_address_is_reported_unreachable() {
     let mut test = TestCluster::prepare(2, &[]);
@@ -563,8 +568,8 @@ fn a_node_that_advertises_a_peers_address_is_reported_unreachable() {
     );
 }
 
-/// One DNS name stands for all nodes, as that of a headless service in Kubernetes: they start a cluster together by it, and
-/// another one joins by it.
+/// One DNS name resolves to all nodes, like a headless service in Kubernetes. They bootstrap a cluster through it, and
+/// another node joins through it.
 #[test]
 fn nodes_bootstrap_and_join_through_one_dns_name() {
     let mut test = TestCluster::prepare(4, &[]);
@@ -592,7 +597,7 @@ fn nodes_bootstrap_and_join_through_one_dns_name() {
         }
     }
     std::fs::write(hosts, names).unwrap();
-    // What this adds for the others, the address of the first node, is one of the name's.
+    // The join address that the harness adds, that of the first node, is one of the name's addresses.
     for id in [3, 1, 2] {
         test.start_node(id);
     }

@@ -1,4 +1,4 @@
-//! What the metrics say of a cluster with a fault.
+//! Metrics of a cluster with a fault, and the alert rules that use them.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
@@ -10,7 +10,7 @@ fn metric(test: &TestCluster, node: u64, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
-/// A new leader reported the whole log as the lag of a member that was down.
+/// Regression: a new leader reported the whole log as the lag of a member that was down.
 #[test]
 fn the_lag_of_a_dead_member_grows_until_it_is_back() {
     let mut test = TestCluster::start(3, &[]);

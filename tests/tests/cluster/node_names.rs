@@ -1,4 +1,4 @@
-//! Nodes have names, and a node with an empty disk replaces the member that it was.
+//! Node names, and the replacement of a dead member by a node with an empty disk.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
@@ -6,7 +6,7 @@ use quire_tests::admin::{quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
 use quire_tests::http::get;
 
-/// Nodes with these names, once node 1, which leads, knows them.
+/// Starts nodes with these names, and waits until node 1, the leader, has stored them.
 fn start(names: &[&str]) -> TestCluster {
     let mut test = TestCluster::prepare(names.len() as u64, &[]);
     for (node, name) in test.cluster.nodes.iter_mut().zip(names) {
@@ -26,7 +26,7 @@ fn commands_accept_names_of_members_that_are_down() {
     test.cluster.forget(2).unwrap();
     test.stop(1);
     test.start_node(1);
-    test.wait("node 1 to answer", || test.node(1).answers());
+    test.wait("node 1 to respond", || test.node(1).answers());
     test.make_leader(1);
     let http = &test.node(1).http;
     assert_eq!(get(http, "/nodes?timeout=100ms").json()["2"]["name"], "b");
@@ -77,7 +77,7 @@ fn a_live_or_ambiguously_named_member_is_not_replaced() {
     test.wait_voters(&[1, 2, 3, twin, third]);
 }
 
-/// The first two had begun to join the third, and waited for it for ever.
+/// Regression: the first two nodes had begun to join the third, and waited for it forever.
 #[test]
 fn nodes_that_lose_their_disks_one_after_the_other_start_a_cluster() {
     let mut test = start(&["a", "b", "c"]);
@@ -95,7 +95,7 @@ fn nodes_that_lose_their_disks_one_after_the_other_start_a_cluster() {
     for address in &addresses[1..] {
         restart_empty(&mut test, address);
     }
-    test.wait("both to ask the survivor", || {
+    test.wait("both nodes to try to join the survivor", || {
         [4, 5].iter().all(|id| test.node(*id).log().contains("joining the cluster"))
     });
     test.cluster.forget(1).unwrap();

@@ -1,4 +1,4 @@
-//! Archives in object stores: slow ones, ones that fail, and ones that can't do all that S3 can. Litestream restores them, too.
+//! Archives in object stores that are slow, fail, or support only part of S3. Litestream can restore them, too.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::{Signal, kill};
@@ -39,10 +39,10 @@ impl S3 {
         S3 { _server: Owned(server), ip, address, dir: tempfile::tempdir().unwrap(), node: None }
     }
 
-    /// Tells the server something.
-    fn tell(&self, path: &str, what: &Value) {
-        let answer = request(&self.address, "PUT", path, &[], what.to_string().as_bytes()).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+    /// Sends a control request to the server.
+    fn control(&self, path: &str, what: &Value) {
+        let response = request(&self.address, "PUT", path, &[], what.to_string().as_bytes()).unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
     }
 
     /// The ids of the uploads that the server has open.
@@ -54,8 +54,8 @@ impl S3 {
         !self.uploads().is_empty()
     }
 
-    /// The ids of the uploads that the node has noted.
-    fn noted_uploads(&self) -> Vec<Value> {
+    /// The ids of the uploads that the node has recorded on disk.
+    fn recorded_uploads(&self) -> Vec<Value> {
         let notes = std::fs::read_dir(self.dir.path().join("node/uploads")).into_iter().flatten();
         let paths = notes.map(|note| note.unwrap().path());
         let complete = paths.filter(|path| path.extension() == Some("json".as_ref()));
@@ -67,10 +67,10 @@ impl S3 {
         let mut command = Command::new(program);
         let endpoint = format!("http://{}", self.address);
         command.env_remove("AWS_PROFILE").env_remove("AWS_CA_BUNDLE").current_dir(self.dir.path());
-        // Whoever has no key asks this one for a role, and not the machine's.
+        // Without a key, the client requests a role from this mock, never from the machine's metadata service.
         command.env("AWS_METADATA_ENDPOINT", &endpoint).env("AWS_ENDPOINT_URL", &endpoint);
         command.env("AWS_REGION", "us-east-1").env("LITESTREAM_S3_ENDPOINT", &endpoint);
-        // A silent server costs no more than that.
+        // Limits the wait for an unresponsive server.
         command.env("AWS_READ_TIMEOUT", "3");
         command
     }
@@ -81,7 +81,7 @@ impl S3 {
         command
     }
 
-    /// Runs `quire`; whether it succeeded, and what it said.
+    /// Runs `quire`, and returns whether it succeeded and its output.
     fn quire(&self, arguments: &[&str]) -> (bool, String) {
         run(self.with_key(&programs().quire, "secret").args(arguments))
     }
@@ -114,10 +114,11 @@ impl S3 {
 
     /// Waits until a node on an empty directory gives this reason for not starting.
     fn wait_restoring(&self, why: &str) {
-        let says = || {
-            request(&self.http(), "GET", "/readyz", &[], b"").is_ok_and(|answer| answer.body.contains(why))
+        let is_reported = || {
+            request(&self.http(), "GET", "/readyz", &[], b"")
+                .is_ok_and(|response| response.body.contains(why))
         };
-        wait(why, says).unwrap();
+        wait(why, is_reported).unwrap();
     }
 
     fn wait_writable(&self) {
@@ -150,8 +151,8 @@ impl S3 {
         let (done, printed) = self.quire(&["restore", "--from", URL, "--force", "ours.db"]);
         assert!(done && printed.contains("checksum verified"), "{printed}");
         let mut files = vec![self.dir.path().join("ours.db")];
-        // It gives up when a connection breaks.
-        self.tell("/faults", &json!({}));
+        // Litestream doesn't retry broken connections.
+        self.control("/faults", &json!({}));
         match litestream() {
             Ok(litestream) => {
                 files.push(self.restore_by(&litestream, &format!("{URL}/main?region=us-east-1")))
@@ -176,7 +177,7 @@ fn run(command: &mut Command) -> (bool, String) {
     (output.status.success(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
-/// Adds so many rows of 50,000 bytes.
+/// A statement that inserts `count` rows of 50,000 bytes.
 fn rows(count: u64) -> String {
     format!(
         "INSERT INTO t(x) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count}) \
@@ -208,7 +209,7 @@ fn an_archive_in_s3_is_written_and_restored() {
     assert!(!done && printed.contains("SignatureDoesNotMatch"), "{printed}");
 }
 
-/// Each part is repeated alone, and an upload that the store has forgotten starts over.
+/// Parts are retried individually, and an upload that the store has lost starts over.
 #[test]
 fn a_multipart_upload_survives_store_failures() {
     let faults = json!({ "refuse": 4, "drop": 5, "cut": 6, "silence": 17, "deaf": 5, "forget": 3 });
@@ -228,24 +229,25 @@ fn a_multipart_upload_survives_store_failures() {
     wait("no part to be left", || !store.has_uploads()).unwrap();
 }
 
-/// The store would keep their parts for ever, and charge for them.
+/// The store would keep their parts forever, and charge for them.
 #[test]
 fn uploads_that_a_node_did_not_finish_are_aborted() {
     let mut store = S3::start(&json!({}));
     store.start_node();
     for signal in [Signal::SIGTERM, Signal::SIGKILL] {
         store.await_archive();
-        // A node that dies before it has noted an upload can't abort it. So none ends or begins from the first one on.
-        store.tell("/faults", &json!({ "stall": 1 }));
+        // A node can't abort an upload that it died before recording. So the store stalls, and no further upload starts
+        // or ends.
+        store.control("/faults", &json!({ "stall": 1 }));
         store.write(&rows(400));
-        let are_noted = || {
-            let (open, noted) = (store.uploads(), store.noted_uploads());
-            !open.is_empty() && open.iter().all(|upload| noted.contains(upload))
+        let are_recorded = || {
+            let (open, recorded) = (store.uploads(), store.recorded_uploads());
+            !open.is_empty() && open.iter().all(|upload| recorded.contains(upload))
         };
-        wait("an upload and its note", are_noted).unwrap();
+        wait("an upload to be recorded", are_recorded).unwrap();
         store.end_node(signal);
         assert_eq!(store.has_uploads(), signal == Signal::SIGKILL, "{signal}");
-        store.tell("/faults", &json!({}));
+        store.control("/faults", &json!({}));
         store.start_node();
         let left = wait("no upload to be left", || !store.has_uploads());
         left.unwrap_or_else(|why| panic!("{signal}, {why}: {}", store.status("store.archive")));
@@ -254,20 +256,21 @@ fn uploads_that_a_node_did_not_finish_are_aborted() {
     assert_rows(&store.restore(), 800);
 }
 
-/// The journal of some transactions was there, so the file with their pages never came, and Litestream refused all that followed.
+/// Regression: the journal of some transactions existed, so their page file was never uploaded, and Litestream rejected
+/// all later files.
 #[test]
 fn a_crash_between_two_uploads_leaves_no_gap() {
     let mut store = S3::start(&json!({}));
     store.start_node();
     store.write("INSERT INTO t(x) VALUES (1)");
     store.await_archive();
-    store.tell("/faults", &json!({ "pages": 1 }));
+    store.control("/faults", &json!({ "pages": 1 }));
     store.write("INSERT INTO t(x) VALUES (2)");
     let is_refused =
         || store.status("store.archive.error").as_str().is_some_and(|why| why.contains("SlowDown"));
     wait("the pages to be refused", is_refused).unwrap();
     store.end_node(Signal::SIGKILL);
-    store.tell("/faults", &json!({}));
+    store.control("/faults", &json!({}));
     store.start_node();
     store.write("INSERT INTO t(x) VALUES (3)");
     store.await_archive();
@@ -278,7 +281,7 @@ fn a_crash_between_two_uploads_leaves_no_gap() {
     assert_eq!(list["archive"][0]["gaps"], json!([]), "{list}");
 }
 
-/// As Backblaze B2, which answers 501. Only one cluster gets it all the same.
+/// Like Backblaze B2, which responds with 501. The archive still belongs to only one cluster.
 #[test]
 fn a_store_without_conditional_writes_is_supported() {
     let mut store = S3::start(&json!({ "plain": 1 }));
@@ -311,7 +314,7 @@ fn a_new_disk_continues_an_archive_in_a_store() {
     assert_rows(&store.restore(), 21);
 }
 
-/// By `aws s3 sync` or rclone, which keep the names of files: stores have other folders than directories.
+/// `aws s3 sync` and rclone preserve file names, but stores and directories use different layouts.
 #[test]
 fn a_copied_archive_is_restored() {
     let mut store = S3::start(&json!({}));
@@ -321,10 +324,10 @@ fn a_copied_archive_is_restored() {
         store.await_archive();
     }
     let copy = store.dir.path().join("copy");
-    store.tell("/save", &json!({ "bucket": "bucket", "directory": copy }));
+    store.control("/save", &json!({ "bucket": "bucket", "directory": copy }));
     let from = format!("file://{}/site/one", copy.display());
-    store.tell("/load", &json!({ "bucket": "again", "directory": copy }));
-    // From a directory's own folders into a bucket.
+    store.control("/load", &json!({ "bucket": "again", "directory": copy }));
+    // Copies the directory layout into a bucket.
     let own = store.dir.path().join("own");
     std::fs::create_dir_all(own.join("main/ltx")).unwrap();
     for (there, here) in [("quire.json", "quire.json"), ("main/journal", "main/journal")] {
@@ -334,8 +337,8 @@ fn a_copied_archive_is_restored() {
         let there = copy.join(format!("site/one/main/{level:04x}"));
         std::fs::rename(there, own.join(format!("main/ltx/{level}"))).unwrap();
     }
-    store.tell("/load", &json!({ "bucket": "own", "directory": own }));
-    store.tell("/save", &json!({ "bucket": "again", "directory": copy }));
+    store.control("/load", &json!({ "bucket": "own", "directory": own }));
+    store.control("/save", &json!({ "bucket": "again", "directory": copy }));
     for url in [&from, "s3://again/site/one", "s3://own"] {
         let (done, printed) = store.quire(&["restore", "--from", url, "--force", "copy.db"]);
         assert!(done, "{url}: {printed}");

@@ -1,6 +1,6 @@
-//! Commits that are interrupted: the leader, or the node that the app is on, is killed, stopped or cut off from the others
-//! while apps are inside COMMIT. (Cutting off needs root and network namespaces; else the test says so.) Each is classified by what its app was told, and that is compared with the files of all nodes, with the log,
-//! and with what `quire tx` says.
+//! Interrupted commits: the leader or the app's node is killed, paused or partitioned while apps are inside COMMIT. The
+//! outcome that each app got is compared with the files of all nodes, with the log, and with `quire tx`. Partitions
+//! need root and network namespaces; without them, the test reports that.
 //!
 //! The short form interrupts 20 commits, the long one (`QUIRE_OUTCOMES=long`, `QUIRE_LONG=1`) 500. `SEED` replays which
 //! nodes fail, and how.
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread::sleep;
 use std::time::Instant;
 
-/// Apps, each with a database to itself, so that as many can be inside COMMIT at once.
+/// The number of apps. Each has its own database, so that all can be inside COMMIT at once.
 const APPS: u64 = 9;
 const VERDICTS: [&str; 4] = ["ack", "busy", "refused", "unknown"];
 
@@ -25,18 +25,18 @@ const VERDICTS: [&str; 4] = ["ack", "busy", "refused", "unknown"];
 struct ReportedOutcome {
     id: String,
     verdict: String,
-    /// The app was told on which entry it was written, so that what is not in the log is not there at all.
+    /// The app's error named the transaction's base, so "not in the log" is definite.
     is_certain: bool,
-    says: Value,
+    lookup: Value,
 }
 
 struct Writer {
     app: App,
     database: String,
-    /// Commits that a fault came into, by their numbers.
+    /// The numbers of the commits that a fault interrupted.
     interrupted: BTreeSet<u64>,
     outcomes: BTreeMap<u64, ReportedOutcome>,
-    /// Lines that have been looked at.
+    /// How many of the app's output lines have been processed.
     seen: usize,
 }
 
@@ -57,50 +57,53 @@ impl Writer {
     fn inside(&self, at: Instant) -> Option<u64> {
         let heard = self.app.heard(self.seen);
         let before = heard.iter().take_while(|(when, _)| *when <= at);
-        let (word, n) = before.filter_map(|(_, line)| word_of(line)).last()?;
+        let (word, n) = before.filter_map(|(_, line)| parse_line(line)).last()?;
         (word == "sent").then_some(n)
     }
 
-    /// What the app was told of a transaction, once it has been.
+    /// The verdict that the app reported for a transaction, if any yet.
     fn verdict(&self, n: u64) -> Option<String> {
         let mut lines = self.app.heard(self.seen).into_iter().map(|(_, line)| line);
-        lines.find(|line| word_of(line).is_some_and(|(word, of)| of == n && VERDICTS.contains(&word)))
+        lines.find(|line| parse_line(line).is_some_and(|(word, of)| of == n && VERDICTS.contains(&word)))
     }
 
-    /// Looks up what the app was told of since the last time and got an id for. Who was just restarted may not remember it:
-    /// then another node does.
+    /// Looks up the transaction ids that the app has reported since the last call. A restarted node may not remember an
+    /// outcome, so all nodes are queried.
     fn look_up(&mut self, nodes: &[String]) {
         let heard = self.app.heard(self.seen);
         self.seen += heard.len();
         for (_, line) in heard {
-            let Some((verdict @ ("refused" | "unknown"), n)) = word_of(&line) else { continue };
+            let Some((verdict @ ("refused" | "unknown"), n)) = parse_line(&line) else { continue };
             let after = |mark: &str| Some(line.split(mark).nth(1)?.split(' ').next()?.to_owned());
             let Some(id) = after("transaction ").filter(|_| !self.outcomes.contains_key(&n)) else {
                 continue;
             };
-            // SQLite's lines are short: it may have been broken before the number.
+            // SQLite's log lines are short, so the message may be wrapped before the number.
             let base = line.split("--base ").nth(1).and_then(|rest| {
                 rest.split(' ').map(|word| word.trim_matches('`')).find(|word| word.parse::<u64>().is_ok())
             });
-            let ask = |http: &String| {
-                let mut ask = vec!["tx", &id, "--db", &self.database, "--http-addr", http];
-                ask.extend(base.iter().flat_map(|base| ["--base", *base]));
-                ask.push("--json");
-                // It fails where the node doesn't know.
-                let output = quire(&ask);
+            let query = |http: &String| {
+                let mut args = vec!["tx", &id, "--db", &self.database, "--http-addr", http];
+                args.extend(base.iter().flat_map(|base| ["--base", *base]));
+                args.push("--json");
+                // The command fails if the node doesn't know the outcome.
+                let output = quire(&args);
                 serde_json::from_slice::<Value>(&output.stdout)
-                    .unwrap_or_else(|_| panic!("{ask:?}: {output:?}"))
+                    .unwrap_or_else(|_| panic!("{args:?}: {output:?}"))
             };
-            let answers: Vec<_> = nodes.iter().map(ask).collect();
-            let says =
-                answers.iter().find(|says| says["outcome"] != "unknown").unwrap_or(&answers[0]).clone();
+            let responses: Vec<_> = nodes.iter().map(query).collect();
+            let lookup = responses
+                .iter()
+                .find(|lookup| lookup["outcome"] != "unknown")
+                .unwrap_or(&responses[0])
+                .clone();
             let (verdict, is_certain) = (verdict.to_owned(), base.is_some());
-            self.outcomes.insert(n, ReportedOutcome { id, verdict, is_certain, says });
+            self.outcomes.insert(n, ReportedOutcome { id, verdict, is_certain, lookup });
         }
     }
 }
 
-fn word_of(line: &str) -> Option<(&str, u64)> {
+fn parse_line(line: &str) -> Option<(&str, u64)> {
     let mut words = line.split(' ');
     let word = words.next()?;
     (word == "sent" || VERDICTS.contains(&word)).then_some(())?;
@@ -113,7 +116,8 @@ fn interrupted_commits_have_their_reported_outcome() {
         return;
     }
     let goal = if is_long("QUIRE_OUTCOMES") { 500 } else { 20 };
-    // The log is kept, to be looked at in the end; a leader stays on a busy machine, but not for long when it is killed.
+    // Retains the log for inspection at the end. The election timeout keeps the leader on a busy machine, but allows a
+    // quick failover.
     let flags = ["--heartbeat-ms", "150", "--election-timeout-ms", "1500", "--log-retain-mib", "4096"];
     let mut fixture = Fixture::start_apart(&flags);
     let mut writers: Vec<_> = (0..APPS).map(|n| Writer::start(&fixture, n)).collect();
@@ -145,55 +149,55 @@ fn addresses(fixture: &Fixture) -> Vec<String> {
     nodes.into_iter().map(|node| node.http.clone()).collect()
 }
 
-/// What happens to a node.
+/// A fault that is injected into a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fault {
     Killed,
     Paused,
-    CutOff,
+    Partitioned,
 }
 
-/// Something happens to a node while apps are inside COMMIT, and passes; all of them are told what came of it.
+/// Injects a fault while apps are inside COMMIT, heals it, and waits for the verdicts on the interrupted commits.
 fn fault(fixture: &mut Fixture, writers: &mut [Writer], rng: &mut Rng) -> Fault {
     let leader = fixture.leader();
     let node = if rng.below(4) == 0 { fixture.followers()[rng.index(2)] } else { leader };
     let fault = match rng.below(6) {
         0..3 => Fault::Killed,
         3 => Fault::Paused,
-        _ if fixture.can_cut() => Fault::CutOff,
+        _ if fixture.can_cut() => Fault::Partitioned,
         _ => Fault::Killed,
     };
-    // At any point of what goes on; nothing is waited for.
+    // The sleep only randomizes the time of the fault.
     sleep(rng.millis(0, 30));
     let at = Instant::now();
     match fault {
         Fault::Killed => fixture.test.kill(node),
         Fault::Paused => fixture.test.node(node).signal(Signal::SIGSTOP).unwrap(),
-        Fault::CutOff => fixture.cut(node),
+        Fault::Partitioned => fixture.cut(node),
     }
     let mut inside = Vec::new();
     for (n, writer) in writers.iter().enumerate() {
         inside.extend(writer.inside(at).map(|number| (n, number)));
     }
-    // Those on the two other nodes go on, under another leader if that was it.
+    // Apps on the other two nodes continue, under a new leader if necessary.
     fixture.wait_acks(APPS as usize);
     match fault {
         Fault::Killed => fixture.restart(node),
         // It doesn't know that it was deposed.
         Fault::Paused => fixture.test.node(node).signal(Signal::SIGCONT).unwrap(),
-        Fault::CutOff => fixture.heal(),
+        Fault::Partitioned => fixture.heal(),
     }
     fixture.wait_ready(node);
     for (n, number) in inside {
         let writer = &mut writers[n];
         let has_verdict = || writer.verdict(number).is_some();
-        fixture.test.wait("a verdict on what was interrupted", has_verdict);
+        fixture.test.wait("a verdict on the interrupted commit", has_verdict);
         writer.interrupted.insert(number);
     }
     fault
 }
 
-/// The entries that a log has, by index, from all records of its files: what a deposed leader had alone was cut off.
+/// The entries of a log by index, built from all its records. Truncated entries of a deposed leader are left out.
 fn entries(records: &[u8]) -> BTreeMap<u64, String> {
     let mut log = BTreeMap::new();
     for line in String::from_utf8_lossy(records).lines() {
@@ -208,7 +212,7 @@ fn entries(records: &[u8]) -> BTreeMap<u64, String> {
     log
 }
 
-/// What was told is what the files and the log have.
+/// Checks the reported outcomes against the files and the log.
 fn check_outcomes(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<Fault, usize>) {
     for writer in writers {
         fixture.test.wait_applied(&writer.database);
@@ -227,7 +231,7 @@ fn check_outcomes(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<F
         let found = &files[0];
         let mut outcomes = BTreeMap::<u64, String>::new();
         for line in writer.app.lines() {
-            if let Some((verdict, n)) = word_of(&line).filter(|(word, _)| *word != "sent") {
+            if let Some((verdict, n)) = parse_line(&line).filter(|(word, _)| *word != "sent") {
                 outcomes.insert(n, verdict.to_owned());
             }
         }
@@ -238,19 +242,19 @@ fn check_outcomes(fixture: &mut Fixture, writers: &[Writer], faults: &BTreeMap<F
                 _ => {}
             }
         }
-        let strange: Vec<_> = found.iter().filter(|n| !outcomes.contains_key(n)).collect();
-        assert!(strange.is_empty(), "{name} has {strange:?}, of which nobody was told");
-        for (n, ReportedOutcome { id, verdict, is_certain, says }) in &writer.outcomes {
+        let unreported: Vec<_> = found.iter().filter(|n| !outcomes.contains_key(n)).collect();
+        assert!(unreported.is_empty(), "{name} has {unreported:?}, for which no outcome was reported");
+        for (n, ReportedOutcome { id, verdict, is_certain, lookup }) in &writer.outcomes {
             let (is_there, is_logged) =
                 (found.contains(n), log.values().any(|entry| entry.contains(id.as_str())));
-            let holds = match says["outcome"].as_str() {
+            let holds = match lookup["outcome"].as_str() {
                 Some("committed") => is_there && is_logged && verdict == "unknown",
                 Some("refused") => !is_there && is_logged,
                 Some("not in the log") => !is_there && (!is_logged || !is_certain),
-                // Where the app was told the base, one of the nodes can tell.
+                // An unknown outcome is acceptable only if the app didn't get the base.
                 _ => !is_there && !is_certain,
             };
-            assert!(holds, "{name}: {n} was {verdict}; there {is_there}, in the log {is_logged}: {says}");
+            assert!(holds, "{name}: {n} was {verdict}; there {is_there}, in the log {is_logged}: {lookup}");
             looked_up += 1;
         }
         for n in &writer.interrupted {

@@ -1,5 +1,5 @@
-//! An app that stands still in a transaction on one node while others write more than that node keeps for it: its memory
-//! and its log stay bounded, its other databases go on, it says what is wrong, and gets the state when the app goes on.
+//! An app is paused in a transaction while other nodes write more than its node can queue. The node's memory and log
+//! stay bounded, its other databases continue, it reports the cause, and it repairs the replica once the app resumes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
@@ -12,16 +12,16 @@ const FLAGS: &[&str] = &[
     "--heartbeat-ms 150 --election-timeout-ms 3000",
 ];
 
-/// What `/status` says of the database on a node.
+/// The database's section of a node's `/status`.
 fn status(fixture: &Fixture, node: u64) -> Value {
     fixture.test.node(node).database_status(DATABASE)
 }
 
-fn says(value: &Value, what: &str) -> bool {
+fn contains(value: &Value, what: &str) -> bool {
     value.as_str().is_some_and(|text| text.contains(what))
 }
 
-fn is_healed(status: &Value) -> bool {
+fn is_repaired(status: &Value) -> bool {
     status["name"] == DATABASE && status["fenced"].is_null() && status["lagging"].is_null()
 }
 
@@ -42,55 +42,56 @@ fn a_paused_app_causes_a_bounded_backlog() {
     let node = fixture.followers()[0];
     let mut writer = fixture.app(leader);
     writer.rows("CREATE TABLE big(body BLOB)").unwrap();
-    let mut asleep = fixture.app(node);
+    let mut stopped_app = fixture.app(node);
     let held = fixture.number();
-    asleep.ask(&format!("hold {held}"), &["held"]);
-    asleep.signal(Signal::SIGSTOP);
+    stopped_app.ask(&format!("hold {held}"), &["held"]);
+    stopped_app.signal(Signal::SIGSTOP);
 
-    // Its copy lags, and says why; what is written is kept for it.
+    // The replica lags and reports why. New entries are queued for it.
     fixture.must_write(&mut writer);
-    let lags = || says(&status(&fixture, node)["lagging"], "stopped in the middle");
-    fixture.test.wait("the node to say that it lags", lags);
+    let lags = || contains(&status(&fixture, node)["lagging"], "stopped in the middle");
+    fixture.test.wait("the node to report the lag", lags);
     assert_eq!(status(&fixture, node)["fenced"], Value::Null);
 
-    // More than it keeps.
+    // Exceeds the queue limit.
     write_mib(&mut writer, 3);
-    let fenced = || says(&status(&fixture, node)["fenced"], "has stopped in the middle");
-    fixture.test.wait("the node to give up", fenced);
+    let fenced = || contains(&status(&fixture, node)["fenced"], "has stopped in the middle");
+    fixture.test.wait("the replica to be fenced", fenced);
     let log_bytes = || fixture.test.node(node).store()["log_bytes"].as_u64().unwrap();
     // Neither its other databases nor its log wait for the app.
     let other = fixture.test.node(node).database("other");
-    let mut beside = fixture.idle_app();
-    fixture.open_file(&mut beside, &other, 15);
-    beside.rows("CREATE TABLE t(a)").unwrap();
+    let mut other_app = fixture.idle_app();
+    fixture.open_file(&mut other_app, &other, 15);
+    other_app.rows("CREATE TABLE t(a)").unwrap();
     write_mib(&mut writer, 24);
-    beside.rows("INSERT INTO t VALUES (1)").unwrap();
+    other_app.rows("INSERT INTO t VALUES (1)").unwrap();
     fixture.test.wait("the log to be purged", || log_bytes() < 16 << 20);
     assert!(status(&fixture, node)["queued"].as_u64().unwrap() < 100, "{}", status(&fixture, node));
-    beside.quit();
+    other_app.quit();
 
-    // A node that is started again knows what it lacks.
+    // The replica is still fenced after a restart.
     fixture.test.kill(node);
     fixture.restart(node);
-    let fenced = || says(&status(&fixture, node)["fenced"], "an app was stopped");
-    fixture.test.wait("the restarted node to know", fenced);
+    let fenced = || contains(&status(&fixture, node)["fenced"], "an app was stopped");
+    fixture.test.wait("the restarted node to report the fence", fenced);
 
-    asleep.signal(Signal::SIGCONT);
-    // Its connection is gone, and with it the lease. That may show only when it has sent the transaction: then the node,
-    // which lacks the state, can't say what came of it.
-    let verdict = asleep.ask("commit", &["ack", "refused", "unknown"]);
-    let is_none = ["refused", "unknown"].iter().any(|what| verdict.starts_with(&format!("{what} {held} ")));
-    assert!(is_none, "{verdict}");
-    fixture.test.wait("the state from another node", || is_healed(&status(&fixture, node)));
-    fixture.must_write(&mut asleep);
+    stopped_app.signal(Signal::SIGCONT);
+    // The app has lost its connection, and with it the lease. It may notice only after it has sent the transaction. The
+    // fenced node then can't determine the outcome.
+    let verdict = stopped_app.ask("commit", &["ack", "refused", "unknown"]);
+    let is_uncommitted =
+        ["refused", "unknown"].iter().any(|what| verdict.starts_with(&format!("{what} {held} ")));
+    assert!(is_uncommitted, "{verdict}");
+    fixture.test.wait("the state from another node", || is_repaired(&status(&fixture, node)));
+    fixture.must_write(&mut stopped_app);
     fixture.must_write(&mut writer);
     fixture.check();
     let gone = || !fixture.test.node(node).dir.join("db/main.db-behind").exists();
-    fixture.test.wait("nothing to be missing any more", gone);
-    [asleep, writer].into_iter().for_each(App::quit);
+    fixture.test.wait("the lag marker to be removed", gone);
+    [stopped_app, writer].into_iter().for_each(App::quit);
 }
 
-/// The worker waits for the app with a large transaction in hand, whose pages only the log has.
+/// The worker is blocked by the app while it holds a large transaction whose pages are only in the log.
 #[test]
 fn a_large_transaction_whose_parts_were_purged_is_fetched_from_a_peer() {
     if !have_app() {
@@ -100,9 +101,9 @@ fn a_large_transaction_whose_parts_were_purged_is_fetched_from_a_peer() {
     let node = fixture.followers()[0];
     let mut writer = fixture.app(fixture.leader());
     writer.rows("CREATE TABLE big(body BLOB)").unwrap();
-    let mut asleep = fixture.app(node);
-    asleep.ask(&format!("hold {}", fixture.number()), &["held"]);
-    asleep.signal(Signal::SIGSTOP);
+    let mut stopped_app = fixture.app(node);
+    stopped_app.ask(&format!("hold {}", fixture.number()), &["held"]);
+    stopped_app.signal(Signal::SIGSTOP);
     writer.rows("CREATE TABLE large AS SELECT randomblob(3000000)").unwrap();
     let large = status(&fixture, fixture.leader())["index"].as_u64();
     fixture.test.wait("the node to lag", || status(&fixture, node)["lagging"].is_string());
@@ -111,8 +112,8 @@ fn a_large_transaction_whose_parts_were_purged_is_fetched_from_a_peer() {
         fixture.test.node(node).raft()["purged_index"].as_u64() > large
     });
 
-    asleep.kill();
-    fixture.test.wait("the state from another node", || is_healed(&status(&fixture, node)));
+    stopped_app.kill();
+    fixture.test.wait("the state from another node", || is_repaired(&status(&fixture, node)));
     fixture.must_write(&mut writer);
     fixture.check();
     writer.quit();

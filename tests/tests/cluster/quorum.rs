@@ -9,7 +9,7 @@ use quire_tests::feed::Lines;
 use serde_json::{Value, json};
 use std::process::Command;
 
-/// The removal timed out in the joint configuration, and no write succeeded until the dead node was back.
+/// Regression: the removal timed out in the joint configuration, and no write succeeded until the dead node was back.
 #[test]
 fn a_removal_that_leaves_no_quorum_is_refused() {
     let mut test = TestCluster::start(3, &[]);
@@ -31,27 +31,28 @@ fn a_removal_that_leaves_no_quorum_is_refused() {
     assert_eq!(test.node(leader).voters().unwrap(), [leader]);
 }
 
-/// The membership flipped between the member and its clone every few seconds. Without a leader, the clone was elected.
+/// Regression: the membership flipped between the member and its clone every few seconds. Without a leader, the clone
+/// was elected.
 #[test]
 fn a_clone_of_a_running_member_stops() {
     let mut test = TestCluster::start(2, &[]);
     write(&test, "main", 1);
     test.wait_applied("main");
     let (leader, member) = (test.node(1), test.node(2));
-    let copy = test.dir.path().join("copy");
+    let clone_dir = test.dir.path().join("copy");
     member.signal(Signal::SIGSTOP).unwrap();
-    let copied = Command::new("cp").arg("-a").arg(&member.dir).arg(&copy).status().unwrap();
+    let copied = Command::new("cp").arg("-a").arg(&member.dir).arg(&clone_dir).status().unwrap();
     member.signal(Signal::SIGCONT).unwrap();
     assert!(copied.success());
 
     let (http, raft) = test.cluster.unused_ports().unwrap();
     let key = test.dir.path().join("cluster.key");
-    let (copy, key) = (copy.to_str().unwrap(), key.to_str().unwrap());
-    let start_copy = || {
+    let (clone_dir, key) = (clone_dir.to_str().unwrap(), key.to_str().unwrap());
+    let start_clone = || {
         quire_fails(&[
             "node",
             "--data-dir",
-            copy,
+            clone_dir,
             "--cluster-key",
             key,
             "--http-addr",
@@ -60,13 +61,13 @@ fn a_clone_of_a_running_member_stops() {
             &raft,
         ])
     };
-    let (output, why) = (start_copy(), format!("node 2 is already running at {}", member.raft));
+    let (output, why) = (start_clone(), format!("node 2 is already running at {}", member.raft));
     assert!(output.contains(&why), "{output}");
-    // It has not lent the member's vote either, as one of two voters does when it stops.
+    // The clone hasn't lent the member's vote either, as one of two voters does when it stops.
     assert_eq!(leader.store()["nodes"][1], json!({ "id": "2", "addr": member.raft, "suffrage": "voter" }));
     write(&test, "main", 2);
     test.kill(1);
-    let output = start_copy();
+    let output = start_clone();
     assert!(output.contains(&why), "{output}");
 }
 
@@ -75,18 +76,19 @@ fn a_clone_of_a_lone_node_runs_independently() {
     let mut test = TestCluster::start(1, &[]);
     write(&test, "main", 1);
     test.stop(1);
-    let mut copy = TestCluster::prepare(1, &[]);
-    let copied = Command::new("cp").arg("-aT").args([test.dir.path(), copy.dir.path()]).status().unwrap();
+    let mut clone = TestCluster::prepare(1, &[]);
+    let copied = Command::new("cp").arg("-aT").args([test.dir.path(), clone.dir.path()]).status().unwrap();
     assert!(copied.success());
     test.start_node(1);
     test.leader();
-    copy.start_node(1);
-    let node = copy.node(1);
-    copy.wait("the copy to have its own address", || node.store()["nodes"][0]["addr"] == node.raft.as_str());
-    write(&copy, "main", 2);
+    clone.start_node(1);
+    let node = clone.node(1);
+    clone
+        .wait("the clone to have its own address", || node.store()["nodes"][0]["addr"] == node.raft.as_str());
+    write(&clone, "main", 2);
 }
 
-/// Its readers got a line every ten seconds, as if nothing were written.
+/// Regression: the node's readers got a progress line every ten seconds, as if there were no writes.
 #[test]
 fn a_node_without_a_leader_ends_its_feeds() {
     let mut test = TestCluster::start(2, &[QUICK_ELECTIONS, "--changes main"]);
@@ -126,7 +128,7 @@ fn dead_members_are_removed_until_three_voters_remain() {
     assert_eq!(test.node(1).voters().unwrap(), [1, 2, 3]);
 }
 
-/// Each passed its check against the same four voters.
+/// Regression: both removals passed their check against the same four voters.
 #[test]
 fn concurrent_removals_cannot_break_the_quorum() {
     let mut test = TestCluster::start(4, &[]);

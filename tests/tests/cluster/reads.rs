@@ -1,5 +1,5 @@
-//! Reads as new as an app asks for, on every node, also on one that lags, was deposed, or has no quorum; and
-//! what an app can ask by pragma.
+//! Read consistency levels on every node, including one that lags, was deposed, or has no quorum. Also covers the
+//! status pragmas.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -17,8 +17,8 @@ const NEWEST: &str = "SELECT max(n) FROM t";
 /// For tests that wait until a read is refused.
 const SHORT_READ_TIMEOUT: &str = "--commit-timeout-ms 5000";
 
-/// The database on a follower, once it has all commits.
-fn follower_copy(test: &TestCluster) -> PathBuf {
+/// The path of a follower's replica, once it has all commits.
+fn follower_replica(test: &TestCluster) -> PathBuf {
     test.wait_applied("app");
     let leader = test.leader();
     test.node((1..=3).find(|id| *id != leader).unwrap()).database("app")
@@ -60,14 +60,14 @@ fn one(host: &mut Host, sql: &str) -> String {
     rows.into_iter().next().unwrap()
 }
 
-/// The statement fails, and the log tells why.
+/// Asserts that the statement fails, and that SQLite's error log has the cause.
 fn fails(host: &mut Host, sql: &str, why: &str) {
     let error = host.sql(sql).unwrap_err();
     assert!(error.contains("disk I/O error"), "{sql}: {error}");
     assert!(host.log().contains(why), "{why:?} is not in: {}", host.log());
 }
 
-/// The first read that isn't refused, as one is while no leader confirms it in time.
+/// Retries the read, which is refused until a leader confirms it in time.
 fn newest(host: &mut Host) -> Vec<String> {
     retry(|| host.sql(NEWEST).map_err(|why| anyhow!("{why}\n{}", host.log()))).unwrap()
 }
@@ -79,9 +79,9 @@ fn reads_honor_their_consistency_level() {
     }
     let test = TestCluster::start(3, &[]);
     let mut writer = write(&test, 1);
-    let here = follower_copy(&test);
+    let here = follower_replica(&test);
 
-    // On every node, at once, whoever wrote last.
+    // Linearizable and session reads see each commit immediately.
     let mut everywhere: Vec<_> = (1..=3)
         .map(|node| reader(Program::Python, &test.node(node).database("app"), "&reads=linearizable"))
         .collect();
@@ -100,7 +100,7 @@ fn reads_honor_their_consistency_level() {
     test.assert_identical("app", &["SELECT * FROM t"]);
 }
 
-/// A node's copy that is behind: somebody holds its gate lock, as a paused app would.
+/// The replica lags because the test holds its gate lock, as a paused app would.
 #[test]
 fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
     if !Program::Cli.is_here() {
@@ -108,7 +108,7 @@ fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
     }
     let test = &TestCluster::start(3, &[SHORT_READ_TIMEOUT]);
     let writer = &mut write(test, 19);
-    let here = &follower_copy(test);
+    let here = &follower_replica(test);
     let mut local = reader(Program::Cli, here, "");
     let mut linearizable = reader(Program::Cli, here, "&reads=linearizable");
     let mut bounded = reader(Program::Cli, here, "&reads=bounded:100s");
@@ -120,7 +120,7 @@ fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
     let mut session = reader(Program::Cli, here, "");
     session.sql(&format!("PRAGMA quire_session = {token}")).unwrap();
     for host in [&mut local, &mut bounded] {
-        assert_eq!(one(host, NEWEST), "19", "nothing newer is here, and nothing newer was asked for");
+        assert_eq!(one(host, NEWEST), "19", "these levels allow a stale read");
     }
     bounded.sql("PRAGMA quire_reads = 'bounded:1ms'").unwrap();
     for host in [&mut bounded, &mut session] {
@@ -131,7 +131,7 @@ fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
         let why = host.receive().unwrap_err();
         assert!(why.contains("disk I/O error"), "{why}");
     }
-    // The wait ends as soon as the copy has it.
+    // The reads complete as soon as the replica catches up.
     for host in [&mut linearizable, &mut session, &mut bounded] {
         host.send(NEWEST);
     }
@@ -140,7 +140,7 @@ fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
     for host in [&mut linearizable, &mut session, &mut bounded] {
         assert_eq!(host.receive().unwrap(), ["20"], "{}", host.log());
     }
-    // A transaction that has begun asks nothing more.
+    // An open transaction keeps its snapshot.
     linearizable.sql("BEGIN").unwrap();
     assert_eq!(one(&mut linearizable, NEWEST), "20");
     drop(write(test, 21));
@@ -159,7 +159,8 @@ fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
     }
 }
 
-/// A leader that was asleep while another was elected does not know it yet, and shows nothing old for new.
+/// A leader that was paused during an election doesn't know yet that it is deposed. It must not serve a stale
+/// linearizable read.
 #[test]
 fn a_deposed_leader_serves_no_stale_read() {
     if !Program::Cli.is_here() {
@@ -179,7 +180,7 @@ fn a_deposed_leader_serves_no_stale_read() {
     test.assert_identical("app", &["SELECT * FROM t"]);
 }
 
-/// Without a quorum nobody can say what is newest; what is here can be read.
+/// Without a quorum the latest commit can't be confirmed, but local reads still work.
 #[test]
 fn only_local_reads_are_served_without_a_quorum() {
     if !Program::Cli.is_here() || !Program::Python.is_here() {
@@ -234,7 +235,7 @@ fn pragmas(test: &TestCluster, hosts: &mut [Host]) {
         assert_eq!(here.0, expected);
         assert_eq!((&here.1, &here.2), (&found[0].1, &found[0].2), "one state has one checksum");
     }
-    // Hosts keep statements; each run gets a fresh result.
+    // Hosts cache prepared statements, and each execution must still get a fresh result.
     let before = one(&mut hosts[0], "PRAGMA quire_index");
     drop(write(test, 0));
     one(&mut hosts[0], "PRAGMA quire_barrier");

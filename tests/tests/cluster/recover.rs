@@ -1,4 +1,4 @@
-//! A cluster whose majority is gone for good goes on from one survivor.
+//! `quire recover`: a cluster that has permanently lost its majority continues from one survivor.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::admin::{quire, quire_fails};
@@ -34,16 +34,16 @@ fn a_cluster_is_recovered_from_one_survivor() {
     }
     fixture.test.kill(survivor);
 
-    // What can't be.
+    // Invalid invocations.
     let empty = fixture.test.dir.path().join("empty");
     std::fs::create_dir(&empty).unwrap();
     let why = quire_fails(&["recover", "--data-dir", &empty.display().to_string(), YES]);
     assert!(why.contains("nothing to recover"), "{why}");
-    assert_eq!(std::fs::read_dir(&empty).unwrap().count(), 0, "looking makes nothing");
+    assert_eq!(std::fs::read_dir(&empty).unwrap().count(), 0, "the check creates no files");
     let why = quire_fails(&["recover", "--data-dir", &dir, "--node-id", "1", YES]);
     assert!(why.contains("belongs to node 3, not to node 1"), "{why}");
 
-    // What would be.
+    // Dry runs.
     let dry = quire(&["recover", "--data-dir", &dir, "--node-id", "3"]);
     let text = String::from_utf8(dry.stdout).unwrap();
     assert!(!dry.status.success());
@@ -61,7 +61,7 @@ fn a_cluster_is_recovered_from_one_survivor() {
     let plan: Value = serde_json::from_slice(&plan.stdout).unwrap();
     assert_eq!((&plan["done"], plan["given_up"].as_array().unwrap().len()), (&false.into(), 2));
 
-    // The others: one directory is lost; the other one is only away.
+    // Node 1 loses its directory; node 2 is only down.
     let lost = fixture.test.node(1).dir.clone();
     std::fs::remove_dir_all(lost).unwrap();
     let done = quire(&["recover", "--data-dir", &dir, YES]);
@@ -80,10 +80,10 @@ fn a_cluster_is_recovered_from_one_survivor() {
     write_some(&fixture, 5);
     let term = fixture.test.node(survivor).raft()["term"].take();
 
-    // The one that was away comes back. It can't be elected, and asks whether it still is a member.
+    // Node 2 comes back. It can't be elected, and checks whether it is still a member.
     fixture.test.start_node(2);
     let is_notified = || fixture.test.node(2).store()["removed"].is_string();
-    fixture.test.wait("the old member to learn that it is none", is_notified);
+    fixture.test.wait("the old member to learn of its removal", is_notified);
     let log = fixture.test.node(survivor).log();
     assert!(log.contains("recovered without that node"), "{log}");
     assert_eq!(fixture.test.node(survivor).raft()["term"], term, "undisturbed");
@@ -99,7 +99,7 @@ fn a_cluster_is_recovered_from_one_survivor() {
     fixture.test.wait("three voters", three);
     write_some(&fixture, 5);
     fixture.check();
-    // And any of the three may fail again.
+    // The recovered cluster tolerates a failure again.
     fixture.test.kill(survivor);
     write_some(&fixture, 5);
     fixture.restart(survivor);

@@ -1,5 +1,5 @@
-//! Nodes that were killed and started again while nobody writes: their databases become readable, whoever leads, and
-//! whatever was purged meanwhile.
+//! Nodes that are killed and restarted in an idle cluster: their databases become readable, regardless of which node
+//! leads and what was purged meanwhile.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::cluster::{NodeState as _, TestCluster};
@@ -8,8 +8,8 @@ use rusqlite::Connection;
 
 const NAME: &str = "store";
 const QUERIES: &[&str] = &["SELECT count(*), sum(length(b)) FROM t"];
-/// A few MiB make the log go, each MiB is checkpointed, and a dead member's connections, for which a leader keeps the log, end
-/// after four times the election timeout.
+/// The log is purged after a few MiB, and checkpoints run after each MiB. A dead member's connections, for which the
+/// leader retains the log, time out after four election timeouts.
 const FLAGS: &str =
     "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1 --heartbeat-ms 200 --election-timeout-ms 2500";
 
@@ -17,13 +17,13 @@ fn open(test: &TestCluster, node: u64) -> Connection {
     test.open(node, NAME)
 }
 
-/// A transaction of so many KiB.
+/// Commits a transaction of `kib` KiB.
 fn write(writer: &Connection, kib: u32) {
     writer.execute("INSERT INTO t VALUES (randomblob(1024 * ?))", [kib]).unwrap();
 }
 
-/// Writes until the nodes that run have purged what one that doesn't has yet to get.
-fn outrun(test: &TestCluster, writer: &Connection, last: Option<u64>) {
+/// Writes until the running nodes have purged their logs past `last`.
+fn purge_past(test: &TestCluster, writer: &Connection, last: Option<u64>) {
     for _ in 0..6 {
         write(writer, 1100);
     }
@@ -32,12 +32,12 @@ fn outrun(test: &TestCluster, writer: &Connection, last: Option<u64>) {
     test.wait("the log to be purged", purged);
 }
 
-/// A read that asks nobody, as an app would do it, and what the node says of itself.
+/// Waits until a node is ready and serves a local read. It must not report ready before it is readable.
 fn wait_readable(test: &TestCluster, node: u64) {
     let node = test.node(node);
     test.wait("a restarted node to be readable", || {
         let path = format!("/db/query?db={NAME}&level=none&timeout=1s&q=SELECT+count(*)+FROM+t");
-        // Asked first, as the database may become readable in between.
+        // Readiness is checked first, as the database may become readable in between.
         let ready = http::request(&node.http, "GET", "/readyz", &[], b"");
         let read = http::request(&node.http, "GET", &path, &[], b"");
         let (Ok(ready), Ok(read)) = (&ready, &read) else { return false };
@@ -55,25 +55,25 @@ fn prepare() -> (TestCluster, Connection) {
     (test, writer)
 }
 
-/// Its checkpoint up to the last entry had begun, of which its log didn't say yet that it is committed. The leader had purged
-/// that entry and offered its state, for which the database had to be readable: it waited for itself, and with one more node
-/// down nobody could lead.
+/// Regression: the node had begun a checkpoint up to an entry that its log didn't yet mark as committed. The leader had
+/// purged that entry and offered a snapshot, but installing it required a readable database. The node deadlocked, and
+/// with one more node down there was no quorum.
 #[test]
 fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     let (mut test, writer) = prepare();
     let (leader, others) = test.roles();
-    let away = others[0];
-    test.kill(away);
-    test.start_with(away, Some("checkpoint.begun"));
+    let victim = others[0];
+    test.kill(victim);
+    test.start_with(victim, Some("checkpoint.begun"));
     write(&writer, 1100);
-    test.dies(away);
+    test.dies(victim);
     let last = test.node(leader).raft()["last_log_index"].as_u64();
-    outrun(&test, &writer, last);
+    purge_past(&test, &writer, last);
     drop(writer);
-    test.start_with(away, None);
-    wait_readable(&test, away);
+    test.start_with(victim, None);
+    wait_readable(&test, victim);
 
-    // It counts as one of a majority.
+    // The node counts towards the quorum.
     test.kill(leader);
     let next = open(&test, others[1]);
     write(&next, 1);
@@ -82,27 +82,26 @@ fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     test.assert_identical(NAME, QUERIES);
 }
 
-/// It had got a state, and was killed before it had any other trace of it than that state's own file. When it was started, its
-/// log brought an older entry once more, after which the database passed for one that lacks what the state has: until the
-/// next write nobody could open it.
+/// Regression: the node was killed when the staged file was its only record of a received state. At the restart it
+/// replayed an older entry, and then considered the database incomplete. Apps couldn't open it until the next write.
 #[test]
 fn a_node_killed_in_a_snapshot_install_is_readable_without_a_write() {
     let (mut test, writer) = prepare();
     let (leader, others) = test.roles();
-    let away = others[0];
-    // Its old snapshot keeps the next write out of the file, so that the log is read again from there.
-    let app = open(&test, away);
+    let victim = others[0];
+    // The app's read snapshot keeps the next write out of the file, so the log is replayed from there.
+    let app = open(&test, victim);
     app.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
     write(&writer, 1);
     test.wait_applied(NAME);
     let last = test.node(leader).raft()["last_log_index"].as_u64();
-    test.kill(away);
-    outrun(&test, &writer, last);
+    test.kill(victim);
+    purge_past(&test, &writer, last);
     drop(writer);
-    test.start_with(away, Some("install.published"));
-    test.dies(away);
+    test.start_with(victim, Some("install.published"));
+    test.dies(victim);
     drop(app);
-    test.start_with(away, None);
-    wait_readable(&test, away);
+    test.start_with(victim, None);
+    wait_readable(&test, victim);
     test.assert_identical(NAME, QUERIES);
 }

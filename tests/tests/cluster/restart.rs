@@ -1,5 +1,5 @@
-//! Nodes that come back: with nobody attached they rebuild WAL and wal-index from the log, with an app
-//! attached they go on where they were. What an app has read once, it reads again.
+//! Node restarts. With no app attached, a node rebuilds the WAL and wal-index from the log; with an app attached, it
+//! resumes from them. Reads never go back in time.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_raft::rng::{Rng, seed};
@@ -20,10 +20,10 @@ fn restarted_nodes_rebuild_the_wal_if_no_app_is_attached() {
         return;
     }
     let mut fixture = start();
-    step("no checkpoint", || nobody_attached(&mut fixture, &[false, true]));
+    step("no checkpoint", || restart_without_app(&mut fixture, &[false, true]));
     checkpoints(&fixture);
-    step("after checkpoints", || nobody_attached(&mut fixture, &[false]));
-    step("WAL and shm gone", || files_gone(&mut fixture));
+    step("after checkpoints", || restart_without_app(&mut fixture, &[false]));
+    step("WAL and shm gone", || remove_wal_and_shm(&mut fixture));
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn restarted_nodes_lose_nothing_when_killed_under_load() {
     step("in checkpoints", || killed_in_checkpoints(&mut fixture));
 }
 
-/// Each restart left warnings in the logs of all nodes, where nobody would have found a real one any more.
+/// Regression: each restart logged warnings on all nodes, which buried real ones.
 #[test]
 fn a_clean_restart_logs_no_warning() {
     let mut test = TestCluster::start(3, &[]);
@@ -72,8 +72,8 @@ fn a_clean_restart_logs_no_warning() {
     assert!(warnings.is_empty(), "{warnings:#?}");
 }
 
-/// A killed leader that was started again at once led again. The other nodes went on to ask its old process, and their apps couldn't
-/// write for as long as a silent connection lives.
+/// Regression: a killed leader was restarted at once and re-elected. The other nodes kept using their connections to
+/// its old process, so their apps couldn't write until those timed out.
 #[test]
 fn apps_of_other_nodes_write_once_a_killed_leader_is_back() {
     let mut test = TestCluster::start(3, &[]);
@@ -86,7 +86,7 @@ fn apps_of_other_nodes_write_once_a_killed_leader_is_back() {
     app.execute_batch("INSERT INTO t VALUES (1)").unwrap();
 }
 
-/// What `/status` of a node says of the database.
+/// The database's section of a node's `/status`.
 fn database(fixture: &Fixture, node: u64) -> Value {
     fixture.test.node(node).database_status(DATABASE)
 }
@@ -103,7 +103,7 @@ fn opening(fixture: &Fixture, node: u64) -> String {
     line.unwrap_or_else(|| panic!("node {node} never opened {DATABASE}\n{log}")).to_owned()
 }
 
-/// Writes some transactions on the leader, with nobody attached anywhere afterwards.
+/// Writes some transactions on the leader, and leaves no app attached.
 fn write_some(fixture: &Fixture, count: usize) {
     let mut app = fixture.app(fixture.leader());
     for _ in 0..count {
@@ -112,14 +112,14 @@ fn write_some(fixture: &Fixture, count: usize) {
     app.quit();
 }
 
-fn nobody_attached(fixture: &mut Fixture, roles: &[bool]) {
+fn restart_without_app(fixture: &mut Fixture, roles: &[bool]) {
     for &leads in roles {
-        for gently in [false, true] {
+        for gracefully in [false, true] {
             write_some(fixture, 10);
             let node = if leads { fixture.leader() } else { fixture.followers()[0] };
             fixture.test.wait_applied(DATABASE);
             let before = durable(fixture, node);
-            if gently {
+            if gracefully {
                 fixture.test.stop(node);
             } else {
                 fixture.test.kill(node);
@@ -152,7 +152,7 @@ fn app_attached(fixture: &mut Fixture) {
         fixture.test.wait_applied(DATABASE);
         assert_eq!(reader.number("SELECT count(*) FROM log"), before, "its snapshot");
         reader.rows("COMMIT").unwrap();
-        assert_eq!(reader.number("SELECT count(*) FROM log"), before + 12, "what came since");
+        assert_eq!(reader.number("SELECT count(*) FROM log"), before + 12, "the later commits");
         // On the same connection, as soon as its node leads.
         fixture.test.make_leader(node);
         fixture.must_write(&mut reader);
@@ -208,7 +208,7 @@ fn checkpoints(fixture: &Fixture) {
     fixture.check();
 }
 
-fn files_gone(fixture: &mut Fixture) {
+fn remove_wal_and_shm(fixture: &mut Fixture) {
     for id in 1..=3 {
         write_some(fixture, 3);
         fixture.test.kill(id);

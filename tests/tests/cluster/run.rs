@@ -29,7 +29,7 @@ mod transparency;
 
 const APPS: Sort = Sort("apps");
 
-/// A user's machine: a home, a place for the node, and an address of its own.
+/// A simulated machine, with its own home directory, data directory and IP address.
 pub(crate) struct Machine {
     dir: TempDir,
     pub(crate) ip: IpAddr,
@@ -37,13 +37,13 @@ pub(crate) struct Machine {
 
 impl Machine {
     fn new() -> Machine {
-        // Where all users can reach the hooks, so that root unpacks them here, too.
+        // World-readable, so that root unpacks the hooks here, too.
         let mode = PermissionsExt::from_mode(0o755);
         let dir = tempfile::Builder::new().prefix("quire-run-").permissions(mode).tempdir().unwrap();
         Machine { dir, ip: own_address() }
     }
 
-    /// One of several.
+    /// One of several machines, each with its own address.
     pub(crate) fn numbered(number: u8) -> Machine {
         let IpAddr::V4(own) = own_address() else { panic!("no IPv4") };
         let [a, b, c, _] = own.octets();
@@ -68,43 +68,43 @@ impl Machine {
         self.dir.path().join("data")
     }
 
-    /// A directory of an app.
-    pub(crate) fn place(&self, name: &str) -> PathBuf {
-        let place = self.dir.path().join(name);
-        std::fs::create_dir_all(&place).unwrap();
-        place
+    /// Creates a directory for an app, and returns its path.
+    pub(crate) fn app_dir(&self, name: &str) -> PathBuf {
+        let dir = self.dir.path().join(name);
+        std::fs::create_dir_all(&dir).unwrap();
+        dir
     }
 
-    pub(crate) fn quire(&self, place: &Path, arguments: &[&str]) -> Command {
-        self.command(&programs().quire, place, arguments)
+    pub(crate) fn quire(&self, dir: &Path, arguments: &[&str]) -> Command {
+        self.command(&programs().quire, dir, arguments)
     }
 
-    /// The same with this file of `quire`.
-    fn command(&self, quire: &Path, place: &Path, arguments: &[&str]) -> Command {
+    /// Like [`Machine::quire`], with the given executable.
+    fn command(&self, quire: &Path, dir: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(quire);
-        command.args(arguments).current_dir(place).env("XDG_CACHE_HOME", self.dir.path().join("cache"));
+        command.args(arguments).current_dir(dir).env("XDG_CACHE_HOME", self.dir.path().join("cache"));
         command.env("QUIRE_DATA_DIR", self.data()).env("NO_COLOR", "1").stdin(Stdio::null());
         command.env("QUIRE_HTTP_ADDR", self.http());
         command.env("QUIRE_RAFT_ADDR", format!("{}:4002", self.ip));
         command
     }
 
-    /// Runs an app to its end, and returns what it printed.
-    fn run(&self, place: &Path, arguments: &[&str], app: &Command) -> String {
-        let mut command = self.quire(place, &["run"]);
+    /// Runs an app to completion, and returns its stdout.
+    fn run(&self, dir: &Path, arguments: &[&str], app: &Command) -> String {
+        let mut command = self.quire(dir, &["run"]);
         command.args(arguments).arg("--").arg(app.get_program()).args(app.get_args());
         command.envs(app.get_envs().filter_map(|(name, value)| Some((name, value?))));
         printed(&command.output().unwrap())
     }
 
-    /// Starts an app, and waits until it says that it runs.
+    /// Starts an app, and waits until it prints "up".
     fn start(&self, arguments: &[&str], script: &str) -> Running {
-        let mut command = self.quire(&self.place("app"), &["run"]);
+        let mut command = self.quire(&self.app_dir("app"), &["run"]);
         command.args(arguments).args(["--", "sh", "-c", script]);
         self.watch(command)
     }
 
-    /// Waits until the app of a command says that it runs.
+    /// Spawns a command, and waits until its app prints "up".
     fn watch(&self, mut command: Command) -> Running {
         let errors = self.dir.path().join("errors");
         command.stdout(Stdio::piped()).stderr(File::create(&errors).unwrap());
@@ -120,7 +120,7 @@ impl Machine {
 struct Running {
     child: Owned,
     errors: PathBuf,
-    /// What else it prints; without a reader, that would end it.
+    /// Keeps the pipe open: without a reader, further output would kill the app.
     _lines: Lines<BufReader<ChildStdout>>,
 }
 
@@ -136,11 +136,11 @@ impl Running {
         children.split_whitespace().map(|pid| pid.parse().unwrap()).collect()
     }
 
-    /// Its exit status and what it said.
+    /// Waits for the command to exit, and returns its exit code and stderr.
     fn end(mut self) -> (Option<i32>, String) {
         let text = || std::fs::read_to_string(&self.errors).unwrap();
         let status =
-            retry(|| self.child.0.try_wait()?.with_context(|| format!("it doesn't end: {}", text())));
+            retry(|| self.child.0.try_wait()?.with_context(|| format!("it doesn't exit: {}", text())));
         (status.unwrap().code(), text())
     }
 }
@@ -194,22 +194,22 @@ fn apps() -> Vec<(&'static str, Command)> {
 fn unmodified_apps_write_replicated_databases() {
     let machine = Machine::new();
     for (name, mut app) in apps() {
-        let place = machine.place(name);
-        assert_eq!(printed(&app.current_dir(&place).output().unwrap()), "1", "{name}");
+        let dir = machine.app_dir(name);
+        assert_eq!(printed(&app.current_dir(&dir).output().unwrap()), "1", "{name}");
         let arguments = ["--db", "app.db", "--name", name];
-        assert_eq!(machine.run(&place, &arguments, &app), "2", "{name}");
-        assert_eq!(machine.run(&place, &arguments, &app), "3", "{name}");
+        assert_eq!(machine.run(&dir, &arguments, &app), "2", "{name}");
+        assert_eq!(machine.run(&dir, &arguments, &app), "3", "{name}");
         let replicated = machine.data().join(format!("db/{name}.db"));
-        assert_eq!(place.join("app.db").canonicalize().unwrap(), replicated.canonicalize().unwrap());
+        assert_eq!(dir.join("app.db").canonicalize().unwrap(), replicated.canonicalize().unwrap());
         assert_eq!(stock(&replicated, "SELECT count(*), min(who) FROM visit").unwrap(), format!("3|{name}"));
-        assert_eq!(stock(&place.join("app.db.before-quire"), "SELECT count(*) FROM visit").unwrap(), "1");
+        assert_eq!(stock(&dir.join("app.db.before-quire"), "SELECT count(*) FROM visit").unwrap(), "1");
 
         for _ in 0..2 {
-            let undone = machine.quire(&place, &["run", "--undo", "--db", "app.db"]).output().unwrap();
+            let undone = machine.quire(&dir, &["run", "--undo", "--db", "app.db"]).output().unwrap();
             printed(&undone);
         }
-        assert!(!place.join("app.db").is_symlink() && !place.join("app.db.before-quire").exists());
-        assert_eq!(printed(&app.current_dir(&place).output().unwrap()), "4", "{name}");
+        assert!(!dir.join("app.db").is_symlink() && !dir.join("app.db.before-quire").exists());
+        assert_eq!(printed(&app.current_dir(&dir).output().unwrap()), "4", "{name}");
     }
 }
 
@@ -237,41 +237,41 @@ fn signals_and_exit_codes_are_forwarded() {
     }
     node.signal(Signal::SIGTERM);
     assert_eq!(node.end().0, Some(143));
-    assert!(!machine.data().join("db/quire.sock").exists(), "the node was stopped in order");
+    assert!(!machine.data().join("db/quire.sock").exists(), "the node was stopped gracefully");
 }
 
-/// Nothing is left that would be in the way of the next `quire run`.
+/// Nothing is left that would block the next `quire run`.
 #[test]
 fn app_and_node_exit_when_the_command_is_killed() {
     let machine = Machine::new();
     let running = machine.start(&[], "echo $$ >pid; echo up; exec sleep 600");
-    let pid = std::fs::read_to_string(machine.place("app").join("pid")).unwrap();
+    let pid = std::fs::read_to_string(machine.app_dir("app").join("pid")).unwrap();
     running.signal(Signal::SIGKILL);
     assert_eq!(running.end().0, None);
-    // Empty for a process that has ended and whose parent has not waited for it yet.
+    // The command line of a zombie is empty.
     let runs = || std::fs::read(format!("/proc/{}/cmdline", pid.trim())).is_ok_and(|line| !line.is_empty());
     let has_ended = || !runs() && !machine.data().join("db/quire.sock").exists();
-    wait("the app and the node to end", has_ended).unwrap();
+    wait("the app and the node to exit", has_ended).unwrap();
 }
 
 #[test]
 fn an_app_is_restarted_only_with_the_restart_flag() {
     let machine = Machine::new();
-    let place = machine.place("app");
+    let dir = machine.app_dir("app");
     let fails_twice = "echo x >>tries; test $(wc -l <tries) -gt 2";
     let run = |arguments: &[&str]| {
-        let mut command = machine.quire(&place, &["run"]);
+        let mut command = machine.quire(&dir, &["run"]);
         command.args(arguments).args(["--", "sh", "-c", fails_twice]).output().unwrap()
     };
     assert_eq!(run(&[]).status.code(), Some(1));
-    std::fs::remove_file(place.join("tries")).unwrap();
+    std::fs::remove_file(dir.join("tries")).unwrap();
     let output = run(&["--restart"]);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{text}");
     assert_eq!(text.matches("is started again").count(), 2, "{text}");
 }
 
-/// The one that has started the node ends, and stops it. The other one starts a node again, and its app goes on.
+/// The command that started the node exits and stops it. The other command starts a new node, and its app continues.
 #[test]
 fn several_apps_share_a_node() {
     if !Program::Python.is_here() {
@@ -284,7 +284,7 @@ fn several_apps_share_a_node() {
     let second = machine.start(&["--db", "app.db"], &script);
     first.signal(Signal::SIGTERM);
     assert_eq!(first.end().0, Some(143));
-    File::create(machine.place("app").join("go")).unwrap();
+    File::create(machine.app_dir("app").join("go")).unwrap();
     let (code, errors) = second.end();
     assert_eq!(code, Some(0), "{errors}");
     assert_eq!(stock(&machine.data().join("db/app.db"), "SELECT count(*) FROM visit").unwrap(), "1");
@@ -293,31 +293,31 @@ fn several_apps_share_a_node() {
 #[test]
 fn a_failed_run_or_import_changes_nothing() {
     let machine = Machine::new();
-    let place = machine.place("app");
+    let dir = machine.app_dir("app");
     let run = |arguments: &[&str]| {
-        let mut command = machine.quire(&place, &["run"]);
+        let mut command = machine.quire(&dir, &["run"]);
         refused(&command.args(arguments).args(["--", "true"]).output().unwrap())
     };
-    let missing = machine.quire(&place, &["run", "--", "no-such-program"]).output().unwrap();
+    let missing = machine.quire(&dir, &["run", "--", "no-such-program"]).output().unwrap();
     assert!(refused(&missing).contains("there is no program no-such-program in PATH"));
     assert!(!machine.data().exists(), "no node was started for it");
 
-    // Somebody else has the node's port.
+    // Another program has the node's port.
     let taken = std::net::TcpListener::bind((machine.ip, 4001)).unwrap();
     let text = run(&[]);
     assert!(text.contains(":4001 (TCP) is taken by another program"), "{text}");
     drop(taken);
 
     let node = machine.start(&[], "echo up; exec sleep 600");
-    std::fs::write(place.join("notes.txt"), "no database, but a text").unwrap();
+    std::fs::write(dir.join("notes.txt"), "no database, but a text").unwrap();
     assert!(run(&["--db", "notes.txt"]).contains("this is not a SQLite database"));
     assert!(run(&["--db", "."]).contains("this is a directory"));
     assert!(run(&["--db", "missing/app.db"]).contains("missing: No such file"));
 
     let sql = "PRAGMA journal_mode = WAL; CREATE TABLE t(a); INSERT INTO t VALUES (1)";
-    stock(&place.join("app.db"), sql).unwrap();
+    stock(&dir.join("app.db"), sql).unwrap();
     let mut other = Command::new("/usr/bin/sqlite3")
-        .arg(place.join("app.db"))
+        .arg(dir.join("app.db"))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -332,18 +332,18 @@ fn a_failed_run_or_import_changes_nothing() {
     );
     other.kill().unwrap();
     other.wait().unwrap();
-    assert!(!place.join("app.db").is_symlink());
+    assert!(!dir.join("app.db").is_symlink());
 
-    // Given twice, and once more later: the same.
+    // Repeating the flag, or the command, is idempotent.
     for _ in 0..2 {
         let run = machine
-            .quire(&place, &["run", "--db", "app.db", "--db", "./app.db", "--", "true"])
+            .quire(&dir, &["run", "--db", "app.db", "--db", "./app.db", "--", "true"])
             .output()
             .unwrap();
         printed(&run);
-        assert_eq!(stock(&place.join("app.db"), "SELECT a FROM t").unwrap(), "1");
+        assert_eq!(stock(&dir.join("app.db"), "SELECT a FROM t").unwrap(), "1");
     }
-    stock(&machine.place("else").join("app.db"), "CREATE TABLE other(a)").unwrap();
+    stock(&machine.app_dir("else").join("app.db"), "CREATE TABLE other(a)").unwrap();
     let text = run(&["--db", "../else/app.db", "--name", "app"]);
     assert!(text.contains("both have content") && text.contains("--name"), "{text}");
     node.signal(Signal::SIGTERM);
@@ -354,10 +354,10 @@ fn a_failed_run_or_import_changes_nothing() {
 #[test]
 fn apps_with_the_same_file_name_do_not_share_a_database_by_accident() {
     let machine = Machine::new();
-    let (shop, blog) = (machine.place("shop"), machine.place("blog"));
+    let (shop, blog) = (machine.app_dir("shop"), machine.app_dir("blog"));
     let node = machine.start(&[], "echo up; exec sleep 600");
-    let run = |place: &Path, arguments: &[&str]| {
-        let mut command = machine.quire(place, &["run", "--db", "db.sqlite3"]);
+    let run = |dir: &Path, arguments: &[&str]| {
+        let mut command = machine.quire(dir, &["run", "--db", "db.sqlite3"]);
         command.args(arguments).args(["--", "true"]).output().unwrap()
     };
     let text = |output: &Output| {
@@ -379,7 +379,7 @@ fn apps_with_the_same_file_name_do_not_share_a_database_by_accident() {
     }
     text(&run(&blog, &["--name", "blog"]));
     assert_eq!(blog.join("db.sqlite3").canonicalize().unwrap(), database("blog"));
-    // Both keep theirs.
+    // Each app keeps its database.
     assert!(!text(&run(&blog, &[])).contains("leads to"));
     assert!(!text(&run(&shop, &[])).contains("leads to"));
 
@@ -388,16 +388,16 @@ fn apps_with_the_same_file_name_do_not_share_a_database_by_accident() {
     std::fs::rename(&shop, &moved).unwrap();
     assert!(!text(&run(&moved, &[])).contains("leads to"));
     std::fs::remove_dir_all(&moved).unwrap();
-    let shop = machine.place("shop");
+    let shop = machine.app_dir("shop");
     assert!(text(&run(&shop, &[])).contains("leads to the cluster's database db"));
     assert_eq!(stock(&shop.join("db.sqlite3"), "SELECT name FROM user").unwrap(), "Ann");
 
-    // Released versions had the second app use the first one's database, and left no record.
-    let wiki = machine.place("wiki");
+    // Released versions linked the second app to the first one's database, and left no record.
+    let wiki = machine.app_dir("wiki");
     std::os::unix::fs::symlink(database("db"), wiki.join("db.sqlite3")).unwrap();
     assert!(text(&run(&wiki, &[])).contains("shop/db.sqlite3 does"));
     assert!(!text(&run(&wiki, &[])).contains("leads to"));
-    // Two may share one.
+    // Two apps may share a database on request.
     std::fs::remove_file(wiki.join("db.sqlite3")).unwrap();
     refused(&run(&wiki, &[]));
     text(&run(&wiki, &["--name", "db"]));
@@ -406,17 +406,17 @@ fn apps_with_the_same_file_name_do_not_share_a_database_by_accident() {
     node.end();
 }
 
-/// Killed between any two steps of an import, the next start completes it, and `--undo` takes it back.
+/// If an import is killed between any two steps, the next start completes it, and `--undo` reverts it.
 #[test]
 fn an_interrupted_import_is_completed_or_undone() {
     let machine = Machine::new();
-    let place = machine.place("app");
-    let file = |name: &str| place.join(name);
+    let dir = machine.app_dir("app");
+    let file = |name: &str| dir.join(name);
     let (app, importing, kept) = (file("app.db"), file("app.db.quire-import"), file("app.db.before-quire"));
     let node = machine.start(&[], "echo up; exec sleep 600");
-    let quire = |arguments: &[&str]| printed(&machine.quire(&place, arguments).output().unwrap());
+    let quire = |arguments: &[&str]| printed(&machine.quire(&dir, arguments).output().unwrap());
     let rename = |from: &Path, to: &Path| std::fs::rename(from, to).unwrap();
-    let nowhere = || {
+    let dangle = || {
         std::fs::remove_file(&app).unwrap();
         std::os::unix::fs::symlink("app.db.quire-import/app", &app).unwrap();
     };
@@ -424,12 +424,12 @@ fn an_interrupted_import_is_completed_or_undone() {
         ("the file has its second name", &|| std::fs::hard_link(&app, &importing).unwrap()),
         ("all is copied", &|| {
             rename(&kept, &importing);
-            nowhere();
+            dangle();
         }),
-        ("the path leads to the database", &|| rename(&kept, &importing)),
+        ("the path links to the database", &|| rename(&kept, &importing)),
         ("nothing is copied yet", &|| {
             rename(&kept, &importing);
-            nowhere();
+            dangle();
             quire(&["db", "drop", "app", "--force"]);
         }),
     ];
@@ -446,8 +446,8 @@ fn an_interrupted_import_is_completed_or_undone() {
         assert!(kept.exists() && !importing.exists(), "{step}");
     }
     rename(&kept, &importing);
-    nowhere();
-    assert!(stock(&app, "SELECT a FROM t").is_err(), "nobody takes it for an empty database");
+    dangle();
+    assert!(stock(&app, "SELECT a FROM t").is_err(), "it must not look like an empty database");
     quire(&["run", "--undo", "--db", "app.db"]);
     assert!(!app.is_symlink() && !importing.exists());
     assert_eq!(stock(&app, "SELECT a FROM t; PRAGMA journal_mode").unwrap(), "1\nwal");
@@ -455,22 +455,22 @@ fn an_interrupted_import_is_completed_or_undone() {
     node.end();
 }
 
-/// It advised to go back to the file of the first day.
+/// Regression: the error advised going back to the file from before the import.
 #[test]
 fn the_same_command_restores_the_database_after_a_lost_disk() {
     if !Program::Python.is_here() {
         return;
     }
     let machine = Machine::new();
-    let place = machine.place("app");
-    stock(&place.join("app.db"), "CREATE TABLE t(n)").unwrap();
+    let dir = machine.app_dir("app");
+    stock(&dir.join("app.db"), "CREATE TABLE t(n)").unwrap();
     let script = "import sqlite3; db = sqlite3.connect('app.db'); db.execute('INSERT INTO t VALUES (1)'); db.commit(); \
                   print(db.execute('SELECT count(*) FROM t').fetchone()[0])";
     let mut app = Command::new("/usr/bin/python3");
     app.args(["-c", script]);
     for rows in 1..=3 {
         let flags = ["--archive", "./archive", "--archive-takeover", "--db", "app.db"];
-        assert_eq!(machine.run(&place, &flags, &app).trim(), rows.to_string());
+        assert_eq!(machine.run(&dir, &flags, &app).trim(), rows.to_string());
         std::fs::remove_dir_all(machine.data()).unwrap();
     }
 }
@@ -480,7 +480,7 @@ fn flags_for_a_node_that_already_runs_are_reported() {
     let machine = Machine::new();
     let _first = machine.start(&[], "echo up; exec sleep 600");
     let output = machine
-        .quire(&machine.place("app"), &["run", "--archive", "./archive", "--", "true"])
+        .quire(&machine.app_dir("app"), &["run", "--archive", "./archive", "--", "true"])
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stderr);

@@ -1,4 +1,4 @@
-//! What users of the HTTP API must not learn, and what the log records of them.
+//! Secrets that the HTTP API must not expose, the audit log, and key rotation.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::write;
@@ -42,7 +42,7 @@ fn invite(test: &TestCluster) -> String {
     String::from_utf8(invited.stdout).unwrap().trim().to_owned()
 }
 
-/// A user with only `status` read the cluster key in `/debug/vars`.
+/// Regression: a user with only `status` could read the cluster key in `/debug/vars`.
 #[test]
 fn invitations_and_passwords_in_flags_are_not_shown() {
     let mut test = TestCluster::start(1, &[]);
@@ -116,7 +116,7 @@ fn a_rotation_revokes_the_old_key_while_clients_write() {
         assert_eq!(rotations.join().unwrap()[1]["key_generation"], 2);
         acknowledged
     });
-    // Its --cluster-key still names the old one.
+    // The node's --cluster-key flag still names the old key.
     test.stop(3);
     let file = test.node(3).dir.join("cluster.key");
     let key = std::fs::read(&file).unwrap();

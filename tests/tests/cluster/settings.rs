@@ -1,4 +1,4 @@
-//! Settings are the cluster's: members inherit them, `quire config` changes them, and flags that disagree are reported.
+//! Cluster-wide settings: members inherit them, `quire config` changes them, and conflicting flags are reported.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::archive_history::{Site, write};
@@ -22,7 +22,7 @@ fn wait_setting(test: &TestCluster, key: &str, value: Option<&str>) {
     test.wait(&format!("{key} to be {value:?}"), || running().all(|node| has(&node)));
 }
 
-/// Uploads stopped when a node without `--archive` led, and every check stayed green.
+/// Regression: uploads stopped when a node without `--archive` led, and every check stayed green.
 #[test]
 fn members_without_flags_continue_the_archive() {
     let site = Site::new();
@@ -125,7 +125,7 @@ fn a_feed_is_turned_on_and_off_while_the_node_runs() {
     }
 }
 
-/// A released version stops at an entry with settings.
+/// A released version would stop at a log entry with settings, so it must neither be a member then nor join later.
 #[test]
 fn settings_require_all_members_to_be_upgraded() {
     let Some(old) = released("ed28026") else { return };

@@ -1,5 +1,4 @@
-//! `quire shell` as its users run it, in pipes and at a terminal, on real nodes, also while the leader dies;
-//! and on a server that is not Quire's.
+//! `quire shell` in pipes and at a terminal: on real nodes, across a failover, and against a mock of rqlite.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod https;
@@ -12,9 +11,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 
-/// What a shell came to.
+/// The exit code and output of a shell.
 #[derive(Debug)]
-struct Ran {
+struct ShellOutput {
     status: i32,
     out: String,
     error: String,
@@ -30,16 +29,20 @@ fn command(address: &str, args: &[&str]) -> Command {
     command
 }
 
-fn shell(address: &str, args: &[&str], input: &str) -> Ran {
+fn shell(address: &str, args: &[&str], input: &str) -> ShellOutput {
     let mut child = command(address, args).spawn().unwrap();
     // It need not read to the end.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
-    Ran { status: output.status.code().unwrap(), out: text(output.stdout), error: text(output.stderr) }
+    ShellOutput {
+        status: output.status.code().unwrap(),
+        out: text(output.stdout),
+        error: text(output.stderr),
+    }
 }
 
-/// What a shell that must succeed prints.
+/// Runs a shell that must succeed, and returns its stdout.
 fn prints(address: &str, args: &[&str], input: &str) -> String {
     let ran = shell(address, args, input);
     assert_eq!((ran.status, &*ran.error), (0, ""), "{input}\n{ran:?}");
@@ -68,11 +71,11 @@ fn statements_print_their_rows() {
     assert_eq!(rows, expected);
     let csv = prints(address, &["--csv", "--headers", "--nullvalue", "-", query], "");
     assert_eq!(csv, "id,name,data,r\n1,\"it's; \"\"é\"\"\",x'00ff',1.5\n2,-,-,1.5\n");
-    // What is exported is what is stored, whatever type its column declares.
+    // Values are exported as stored, regardless of the column's declared type.
     prints(address, &[], "CREATE TABLE day(d DATE);\nINSERT INTO day VALUES('2024-01-02');\n");
     assert_eq!(prints(address, &["--csv", "SELECT d FROM day"], ""), "2024-01-02\n");
     prints(address, &["DROP TABLE day;"], "");
-    // Without an address; what begins with a dot or has spaces is none.
+    // No positional address: an argument that starts with a dot or contains spaces is a command.
     let mut command = Command::new(&programs().quire);
     let output = command.args(["shell", "--node", address, "SELECT 1;", ".print two"]).output().unwrap();
     assert_eq!(String::from_utf8(output.stdout).unwrap(), "1\ntwo\n");
@@ -102,14 +105,14 @@ fn errors_name_their_line_and_set_the_exit_code() {
         ran.error.contains("near line 1 of /dev/zero: reading the input: a line has more than"),
         "{ran:?}"
     );
-    // What is over with its statement is said to be so.
+    // The shell warns about settings and temporary tables that last for only one statement.
     let ran = shell(address, &[], "PRAGMA busy_timeout=5;\nCREATE TEMP TABLE gone(x);\n");
     let output_text =
         ["a setting lasts as long as its statement", "what is temporary lasts as long as its statement"];
     assert_eq!((ran.status, ran.error.lines().count()), (0, 2), "{ran:?}");
     assert!(output_text.iter().all(|output_text| ran.error.contains(output_text)), "{ran:?}");
-    let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-    let ran = shell(&nobody, &["SELECT 1"], "");
+    let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    let ran = shell(&unused, &["SELECT 1"], "");
     assert!(ran.status == 1 && ran.error.contains("does not answer"), "{ran:?}");
 }
 
@@ -126,7 +129,7 @@ fn transactions_span_statements_on_a_follower() {
     assert!(ran.error.contains("the open transaction is rolled back"), "{ran:?}");
     let ran = shell(address, &[], "COMMIT; ROLLBACK; SELECT count(*) FROM x;");
     assert_eq!((ran.status, &*ran.out), (1, "1\n"), "{ran:?}");
-    // What SQLite ends takes everything up to the script's own end with it.
+    // After SQLite rolls a transaction back, the script's statements are skipped up to its COMMIT.
     let script = "CREATE TABLE u(a UNIQUE); INSERT INTO u VALUES(1);\nBEGIN; INSERT INTO u VALUES(2);\n\
         INSERT OR ROLLBACK INTO u VALUES(1);\nINSERT INTO u VALUES(3);\nCOMMIT;\nSELECT count(*) FROM u;";
     let ran = shell(address, &[], script);
@@ -163,7 +166,7 @@ fn dot_commands_describe_the_schema_and_the_cluster() {
     );
     let ran = shell(address, &[".level sometimes"], "");
     assert!(ran.status == 1 && ran.error.contains("there is no level sometimes"), "{ran:?}");
-    // Another database is there from its first use on, when it has been created.
+    // Another database can be used as soon as it has been created.
     let create =
         Command::new(&programs().quire).args(["db", "create", "shop", "--http-addr", address]).output();
     assert!(create.unwrap().status.success());
@@ -234,18 +237,18 @@ fn the_shell_works_at_a_terminal() {
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
 }
 
-/// A shell to talk with.
-struct Talk {
+/// A running shell with piped input and output.
+struct Session {
     child: Child,
     out: BufReader<std::process::ChildStdout>,
 }
 
-impl Talk {
-    fn say(&mut self, text: &str) {
+impl Session {
+    fn send(&mut self, text: &str) {
         self.child.stdin.as_mut().unwrap().write_all(text.as_bytes()).unwrap();
     }
 
-    fn hear(&mut self) -> String {
+    fn read_line(&mut self) -> String {
         let mut line = String::new();
         self.out.read_line(&mut line).unwrap();
         line.trim_end().to_owned()
@@ -258,43 +261,43 @@ fn a_shell_fails_over_when_the_leader_dies() {
     let leader = test.leader();
     let address = &test.node(leader).http;
     prints(address, &["CREATE TABLE x(a)"], "");
-    let talk = || {
+    let connect = || {
         let mut child = command(address, &[]).spawn().unwrap();
         let out = BufReader::new(child.stdout.take().unwrap());
-        Talk { child, out }
+        Session { child, out }
     };
-    let (mut plain, mut open) = (talk(), talk());
+    let (mut plain, mut open) = (connect(), connect());
     // When it prints the second line, it knows the other nodes.
-    plain.say("SELECT 'first';\n.print known\n");
-    assert_eq!((plain.hear(), plain.hear()), ("first".into(), "known".into()));
-    open.say("BEGIN;\nINSERT INTO x VALUES('lost');\nSELECT 'open';\n");
-    assert_eq!(open.hear(), "open");
+    plain.send("SELECT 'first';\n.print known\n");
+    assert_eq!((plain.read_line(), plain.read_line()), ("first".into(), "known".into()));
+    open.send("BEGIN;\nINSERT INTO x VALUES('lost');\nSELECT 'open';\n");
+    assert_eq!(open.read_line(), "open");
     test.kill(leader);
-    // A read first: a write whose connection breaks on its way would be told to be of unknown outcome.
-    plain.say("SELECT 'second';\nINSERT INTO x VALUES('kept');\nSELECT count(*) FROM x WHERE a='kept';\n");
-    assert_eq!((plain.hear(), plain.hear()), ("second".into(), "1".into()));
-    open.say("INSERT INTO x VALUES('lost');\nINSERT INTO x VALUES('not run');\nROLLBACK;\n");
-    open.say("SELECT count(*) FROM x WHERE a IN ('lost', 'not run');\n");
-    assert_eq!(open.hear(), "0");
-    for (talk, status, expected) in
+    // Starts with a read: a write on the broken connection would have an unknown outcome.
+    plain.send("SELECT 'second';\nINSERT INTO x VALUES('kept');\nSELECT count(*) FROM x WHERE a='kept';\n");
+    assert_eq!((plain.read_line(), plain.read_line()), ("second".into(), "1".into()));
+    open.send("INSERT INTO x VALUES('lost');\nINSERT INTO x VALUES('not run');\nROLLBACK;\n");
+    open.send("SELECT count(*) FROM x WHERE a IN ('lost', 'not run');\n");
+    assert_eq!(open.read_line(), "0");
+    for (session, status, expected) in
         [(plain, 0, vec!["now at"]), (open, 1, vec!["line 4: the transaction is lost", "line 5: not run"])]
     {
-        let output = talk.child.wait_with_output().unwrap();
+        let output = session.child.wait_with_output().unwrap();
         let error = String::from_utf8(output.stderr).unwrap();
         assert_eq!(output.status.code(), Some(status), "{error}");
         assert!(expected.iter().all(|text| error.contains(text)), "{error}");
     }
 }
 
-/// Answers as rqlite does, which has neither `/tx` nor several databases.
+/// Starts a mock of rqlite, which has neither `/tx` nor multiple databases.
 fn rqlite() -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || listener.incoming().for_each(|stream| answer(stream.unwrap())));
+    std::thread::spawn(move || listener.incoming().for_each(|stream| respond(stream.unwrap())));
     address
 }
 
-fn answer(mut stream: TcpStream) {
+fn respond(mut stream: TcpStream) {
     let mut input = BufReader::new(stream.try_clone().unwrap());
     let (mut head, mut length) = (String::new(), 0);
     loop {
@@ -310,7 +313,7 @@ fn answer(mut stream: TcpStream) {
     let mut body = vec![0; length];
     input.read_exact(&mut body).unwrap();
     let body = String::from_utf8(body).unwrap();
-    let (status, answer) = match head.split([' ', '?']).nth(1).unwrap() {
+    let (status, response) = match head.split([' ', '?']).nth(1).unwrap() {
         "/db/request" if body.contains("nope") => (200, r#"{"results":[{"error":"no such column: nope"}]}"#),
         "/db/request" if body.contains("INSERT") => {
             (200, r#"{"results":[{"last_insert_id":5,"rows_affected":1}]}"#)
@@ -323,7 +326,7 @@ fn answer(mut stream: TcpStream) {
         _ => (404, "404 page not found"),
     };
     let head = format!("HTTP/1.1 {status} x\r\nX-Rqlite-Version: v8.36.5\r\nConnection: close\r\n");
-    let _ = write!(stream, "{head}Content-Length: {}\r\n\r\n{answer}", answer.len());
+    let _ = write!(stream, "{head}Content-Length: {}\r\n\r\n{response}", response.len());
 }
 
 #[test]

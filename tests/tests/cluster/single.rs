@@ -22,7 +22,7 @@ fn count(database: &Path, sql: &str) -> u64 {
     stock(database, sql).ok().and_then(|rows| rows.parse().ok()).unwrap_or_default()
 }
 
-/// The one whose app runs, once that has written more, other than `last`.
+/// Waits until the app runs and has written on a node other than `last`, and returns its index in `all`.
 fn active(fixture: &Fixture, all: &[Standby], last: Option<u64>) -> usize {
     let found = retry(|| {
         for (at, standby) in all.iter().enumerate().filter(|(_, standby)| Some(standby.node) != last) {
@@ -44,7 +44,7 @@ fn an_app_with_state_in_memory_never_writes_on_two_nodes() {
     never_writes_on_two_nodes(&["/usr/bin/python3"]);
 }
 
-/// Its supervisor has the claim then.
+/// Without the extension, the supervisor holds the claim.
 #[test]
 fn a_supervised_app_never_writes_on_two_nodes() {
     never_writes_on_two_nodes(&["env", "-u", "PYTHONPATH", "/usr/bin/python3"]);
@@ -64,10 +64,11 @@ fn never_writes_on_two_nodes(python: &[&str]) {
         // One of them imports the database, or creates it.
         active(&fixture, &all, None);
     }
-    let mut moves = Vec::new();
-    for fault in ["the node dies", "the machine stands still", "the node is cut off", "the command is killed"]
+    let mut failovers = Vec::new();
+    for fault in
+        ["the node dies", "the machine is paused", "the node is partitioned", "the command is killed"]
     {
-        if fault == "the node is cut off" && !fixture.can_cut() {
+        if fault == "the node is partitioned" && !fixture.can_cut() {
             continue;
         }
         let at = active(&fixture, &all, None);
@@ -79,18 +80,18 @@ fn never_writes_on_two_nodes(python: &[&str]) {
         };
         match fault {
             "the node dies" => fixture.test.kill(node),
-            "the machine stands still" => machine(&fixture, Signal::SIGSTOP),
-            "the node is cut off" => fixture.cut(node),
+            "the machine is paused" => machine(&fixture, Signal::SIGSTOP),
+            "the node is partitioned" => fixture.cut(node),
             _ => kill(command, Signal::SIGKILL).unwrap(),
         }
         active(&fixture, &all, Some(node));
-        moves.push(format!("{fault}: {:.1} s", began.elapsed().as_secs_f64()));
+        failovers.push(format!("{fault}: {:.1} s", began.elapsed().as_secs_f64()));
         match fault {
             "the node dies" => fixture.restart(node),
-            "the machine stands still" => machine(&fixture, Signal::SIGCONT),
-            "the node is cut off" => fixture.heal(),
+            "the machine is paused" => machine(&fixture, Signal::SIGCONT),
+            "the node is partitioned" => fixture.heal(),
             _ => {
-                // Empty for a process that has ended and whose parent has not waited for it yet.
+                // The command line of a zombie is empty.
                 let runs = |app: &Pid| {
                     std::fs::read(format!("/proc/{app}/cmdline")).is_ok_and(|line| !line.is_empty())
                 };
@@ -103,19 +104,19 @@ fn never_writes_on_two_nodes(python: &[&str]) {
         let standby = all.iter().find(|standby| standby.node == node).unwrap();
         fixture.test.wait(&format!("{fault}: the old app to end"), || standby.app().is_empty());
     }
-    println!("moves: {}", moves.join(", "));
+    println!("failovers: {}", failovers.join(", "));
     let at = active(&fixture, &all, None);
     let database = all[at].database.clone();
     drop(all);
     fixture.test.wait_applied("app");
     let runs = count(&database, "SELECT count(DISTINCT run) FROM count");
-    assert!(runs as usize > moves.len(), "{runs} runs");
+    assert!(runs as usize > failovers.len(), "{runs} runs");
     let overtaken = "SELECT count(*) FROM (SELECT run, lag(run) OVER (ORDER BY id) AS before, n, lag(n) OVER (ORDER BY id) \
                      AS last FROM count) WHERE before > run OR n <> last + 1";
     assert_eq!(stock(&database, overtaken).unwrap(), "0", "a node wrote after the next one had begun");
 }
 
-/// Where the node of a command that stood by was stopped in order, the command ended, for the app "can't run here".
+/// Regression: when a standby's node was stopped gracefully, the command exited with "can't run here".
 #[test]
 fn a_standby_survives_a_restart_of_its_node() {
     if !have_app() {
@@ -137,8 +138,8 @@ fn a_standby_survives_a_restart_of_its_node() {
     active(&fixture, &all, Some(1));
 }
 
-/// One that was killed inside a COMMIT was started again under the same claim. It read the database before that transaction
-/// had come through, and went on from what it had read.
+/// Regression: an app that was killed inside COMMIT was restarted under the same claim. It read the database before
+/// that transaction was applied, and continued from stale state.
 #[test]
 fn each_start_of_an_app_has_a_claim_of_its_own() {
     let fixture = Fixture::start(&[]);
@@ -163,15 +164,15 @@ fn healthy_app(node: &LocalNode, runs_on: u64) -> Value {
     app.unwrap()
 }
 
-/// With `--restart` it was retried on the same machine for ever; without, the command ended.
+/// Regression: with `--restart` the app was retried on the same machine forever; without it, the command exited.
 #[test]
 fn a_crash_looping_app_fails_over_and_every_node_reports_it() {
     for arguments in [&["--restart"][..], &[]] {
         let test = TestCluster::start(3, &[]);
         let broken = Standby::start(test.node(1), arguments, &["/bin/sh", "-c", "exit 3"]);
         test.wait("a failure", || broken.stderr_text().contains("exit status: 3"));
-        let _sound = Standby::start(test.node(2), arguments, &["/bin/sh", "-c", "exec sleep 600"]);
-        test.wait("the move", || healthy_app(test.node(3), 2)["exits"][0].is_object());
+        let _healthy = Standby::start(test.node(2), arguments, &["/bin/sh", "-c", "exec sleep 600"]);
+        test.wait("the failover", || healthy_app(test.node(3), 2)["exits"][0].is_object());
         let app = healthy_app(test.node(3), 2);
         assert_eq!((&app["name"], &app["standby"]), (&json!("counter"), &json!(["1"])), "{app}");
         assert_eq!(
@@ -188,12 +189,13 @@ fn a_crash_looping_app_fails_over_and_every_node_reports_it() {
     }
 }
 
-/// The app saw every client as 127.0.0.1. The standby's word counts by a key from its node.
+/// Regression: the app saw every client as 127.0.0.1. The standby forwards the address, authenticated by a key from its
+/// node.
 #[test]
 fn the_app_learns_the_address_of_a_standbys_client() {
     let test = TestCluster::start(3, &[]);
     let ip = own_address();
-    // The test is the app.
+    // The test plays the app.
     let app = TcpListener::bind((ip, 0)).unwrap();
     let app_addr = app.local_addr().unwrap().to_string();
     let listen = |node: u64| format!("{ip}:{}", 8000 + node);

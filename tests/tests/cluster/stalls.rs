@@ -13,7 +13,7 @@ use std::process::Command;
 
 const INSERT: &str = r#"["INSERT INTO t VALUES (2)"]"#;
 
-/// Nodes with a table, of which node 1 leads, and the control of one node's disk.
+/// Starts nodes with a table and node 1 as leader. Also returns the fault control of one node's disk.
 fn start(count: u64, node: u64) -> (TestCluster, Disk) {
     let mut test = TestCluster::prepare(count, &["--commit-timeout-ms 10000"]);
     let disk = Disk::create(test.dir.path().join("control")).unwrap();
@@ -45,7 +45,7 @@ fn wait_recovered(test: &TestCluster, node: u64, disk: &Disk) {
     test.assert_identical("main", &["SELECT * FROM t"]);
 }
 
-/// It kept the lead: no write over HTTP succeeded on any node, and all checks were green.
+/// Regression: the node stayed leader, no HTTP write succeeded on any node, and all health checks passed.
 #[test]
 fn a_leader_with_a_frozen_file_system_hands_over() {
     let (test, disk) = start(3, 1);
@@ -56,7 +56,7 @@ fn a_leader_with_a_frozen_file_system_hands_over() {
     wait_recovered(&test, 1, &disk);
 }
 
-/// Its apps kept taking the lease, and held it until their commits timed out.
+/// Regression: the follower's apps kept taking the lease, and held it until their commits timed out.
 #[test]
 fn a_follower_with_hanging_syncs_admits_no_writers() {
     if !Program::Cli.is_here() {
@@ -74,7 +74,7 @@ fn a_follower_with_hanging_syncs_admits_no_writers() {
     wait_recovered(&test, 2, &disk);
 }
 
-/// The error blamed "other requests".
+/// Regression: the error blamed "other requests".
 #[test]
 fn a_lone_node_reports_its_stalled_disk() {
     let (test, disk) = start(1, 1);
@@ -84,7 +84,7 @@ fn a_lone_node_reports_its_stalled_disk() {
     wait_recovered(&test, 1, &disk);
 }
 
-/// The log couldn't open its next segment, and the node ended.
+/// Regression: the log couldn't open its next segment, and the node exited.
 #[test]
 fn an_app_that_leaks_connections_leaves_descriptors_for_the_node() {
     let test = TestCluster::start(1, &["--log-segment-mib 1"]);
@@ -96,8 +96,8 @@ fn an_app_that_leaks_connections_leaves_descriptors_for_the_node() {
         (0..300).map(|_| UnixStream::connect(node.dir.join("db/quire.sock")).unwrap()).collect();
     assert_eq!(leaked[299].read(&mut [0]).unwrap(), 0, "the last one is closed");
     for _ in 0..5 {
-        let answer = post(&node.http, "/db/execute", r#"["INSERT INTO t VALUES (randomblob(900000))"]"#);
-        assert!(answer.is_done(), "{answer:?}");
+        let response = post(&node.http, "/db/execute", r#"["INSERT INTO t VALUES (randomblob(900000))"]"#);
+        assert!(response.is_done(), "{response:?}");
     }
     assert_eq!(get(&node.http, "/readyz").status, 200);
 }

@@ -1,5 +1,5 @@
-//! Members that lack purged entries, files that were damaged or changed behind a node's back, nodes that die while
-//! they get a state from another one: in the end all hold the same, and no operator is needed.
+//! Members that lack purged entries, files that are corrupted or changed externally, and nodes that crash during a
+//! state transfer. All replicas converge without an operator.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-/// So that a few MiB make the log go.
-const SMALL: &[&str] = &["--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1"];
+/// The log is purged after a few MiB.
+const SHORT_LOG: &[&str] = &["--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1"];
 const NAME: &str = "store";
 const QUERIES: &[&str] = &["SELECT count(*), sum(id), sum(length(b)) FROM t", "SELECT n FROM total"];
 
@@ -52,16 +52,16 @@ fn log(test: &TestCluster, node: u64) -> String {
 }
 
 /// Writes, with a node down, until the others have purged what it lacks.
-fn outrun(test: &TestCluster, writer: &Connection, last: Option<u64>) {
+fn purge_past(test: &TestCluster, writer: &Connection, last: Option<u64>) {
     fill(writer, 30);
-    // As long as the leader takes the connection for alive, it keeps what it is about to send.
+    // While the leader considers the connection alive, it retains the entries that it has yet to send.
     test.wait("the log to be purged", || {
         let running = test.cluster.nodes.iter().filter(|node| node.is_running());
         running.map(|node| node.raft()["purged_index"].as_u64()).all(|purged| purged > last)
     });
 }
 
-/// Reads with stock SQLite, again and again: what a trigger counted must be what is there.
+/// Reads in a loop with stock SQLite, and checks that the trigger's counter matches the row count.
 struct Reader {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<u64>,
@@ -75,7 +75,7 @@ impl Reader {
             let mut reads = 0;
             while !stop_flag.load(Ordering::Relaxed) {
                 let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
-                // A file that is being rebuilt, or is being completed, may refuse.
+                // The open may fail while the file is being rebuilt or recovered.
                 let Ok(connection) = Connection::open_with_flags(&path, flags) else { continue };
                 let sql = "SELECT (SELECT n FROM total), (SELECT count(*) FROM t)";
                 let row =
@@ -99,7 +99,7 @@ impl Reader {
     }
 }
 
-/// `POST /snapshot` tried once, so any scrub, other checkpoint or short read made it fail.
+/// Regression: `POST /snapshot` tried once, so any scrub, other checkpoint or short read made it fail.
 #[test]
 fn a_checkpoint_on_request_waits_for_a_read_to_end() {
     let test = TestCluster::start(1, &["--log info,quire_node::db::database::checkpoint=debug"]);
@@ -110,10 +110,10 @@ fn a_checkpoint_on_request_waits_for_a_read_to_end() {
         fill(&writer, 1);
     };
     let address = &test.node(1).http;
-    let ask = || post(address, "/snapshot", "");
+    let request_checkpoint = || post(address, "/snapshot", "");
 
     begin_reading();
-    let refused = ask();
+    let refused = request_checkpoint();
     assert!(refused.status == 503 && refused.body.contains("store can't be checkpointed now"), "{refused:?}");
     reader.execute_batch("COMMIT").unwrap();
 
@@ -122,19 +122,19 @@ fn a_checkpoint_on_request_waits_for_a_read_to_end() {
         begin_reading();
         let attempts = || log(&test, 1).matches("done=false").count();
         let before = attempts();
-        let answer = thread::scope(|scope| {
-            let asked = scope.spawn(ask);
-            test.wait("a first attempt", || attempts() > before || asked.is_finished());
+        let response = thread::scope(|scope| {
+            let request = scope.spawn(request_checkpoint);
+            test.wait("a first attempt", || attempts() > before || request.is_finished());
             reader.execute_batch("COMMIT").unwrap();
-            asked.join().unwrap()
+            request.join().unwrap()
         });
-        ensure!(answer.status == 200, "{answer:?}");
+        ensure!(response.status == 200, "{response:?}");
         Ok(())
     });
     waited.unwrap();
 }
 
-/// `POST /snapshot` purged the entries that a member needed after its transfer, so it needed another one.
+/// Regression: `POST /snapshot` purged the entries that a member needed after its transfer, so it needed another one.
 #[test]
 fn a_purge_on_request_keeps_the_entries_after_a_snapshot_in_transit() {
     // On a busy machine, the transfer may end before the pause, or time out during it.
@@ -165,7 +165,8 @@ fn a_purge_on_request_keeps_the_entries_after_a_snapshot_in_transit() {
     spared.unwrap();
 }
 
-/// The new member found no address for the leader in the snapshot, and waited up to a minute for a newer one.
+/// Regression: the new member found no address for the leader in the snapshot, and waited up to a minute for a newer
+/// one.
 #[test]
 fn a_snapshot_is_fetched_from_a_leader_that_joined_after_it() {
     let mut test = TestCluster::start(1, &[]);
@@ -183,7 +184,8 @@ fn a_snapshot_is_fetched_from_a_leader_that_joined_after_it() {
     test.assert_identical(NAME, QUERIES);
 }
 
-/// Its file awaited a verification that was requested before the database was the node's, and so never began.
+/// Regression: the file waited for a verification that was requested before the database was registered, and so never
+/// started.
 #[test]
 fn a_new_member_that_dies_in_its_first_checkpoint_serves_the_database() {
     let mut test = TestCluster::start(1, &["--election-timeout-ms 2500"]);
@@ -201,9 +203,9 @@ fn a_new_member_that_dies_in_its_first_checkpoint_serves_the_database() {
 
 #[test]
 fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
-    // A dead member's connections end after four times the shortest election timeout; much here waits for that.
+    // A dead member's connections time out after four minimum election timeouts. Several steps wait for that.
     let mut test =
-        TestCluster::start(3, &[&["--heartbeat-ms 200 --election-timeout-ms 2500"], SMALL].concat());
+        TestCluster::start(3, &[&["--heartbeat-ms 200 --election-timeout-ms 2500"], SHORT_LOG].concat());
     let (leader, others) = test.roles();
     let writer = open(&test, leader);
     create(&writer);
@@ -212,48 +214,50 @@ fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
 
     let began = std::time::Instant::now();
     let step = |what: &str| println!("{:.1} s: {what}", began.elapsed().as_secs_f64());
-    // A member that was away, and dies at each step of getting what it missed.
-    let away = others[0];
-    let last = test.node(away).raft()["last_log_index"].as_u64();
-    test.kill(away);
-    outrun(&test, &writer, last);
-    step("purged what it lacks");
+    // A member that was down, and crashes at each step of catching up.
+    let lagging = others[0];
+    let last = test.node(lagging).raft()["last_log_index"].as_u64();
+    test.kill(lagging);
+    purge_past(&test, &writer, last);
+    step("purged the missing entries");
     writer.execute("DELETE FROM t WHERE id % 5 = 0", []).unwrap();
     writer.execute("UPDATE total SET n = (SELECT count(*) FROM t)", []).unwrap();
     for fault in ["transfer.staged:2", "install.prepared", "install.published", "install.stored"] {
-        test.start_with(away, Some(fault));
-        test.dies(away);
+        test.start_with(lagging, Some(fault));
+        test.dies(lagging);
         step(fault);
         fill(&writer, 2);
     }
-    test.node_mut(away).env.clear();
-    test.start_node(away);
-    // Not before: a stock reader that is alone with the files folds the WAL into the database.
-    test.wait("the node to be up", || test.node(away).answers());
-    let reader = Reader::start(&test.node(away).database(NAME));
+    test.node_mut(lagging).env.clear();
+    test.start_node(lagging);
+    // Starts the reader only now: a stock reader that has the files to itself checkpoints the WAL.
+    test.wait("the node to be up", || test.node(lagging).answers());
+    let reader = Reader::start(&test.node(lagging).database(NAME));
     fill(&writer, 3);
     test.assert_identical(NAME, QUERIES);
     reader.end();
-    let output = log(&test, away);
+    let output = log(&test, lagging);
     assert!(output.contains("resumed=") && output.contains("completing a state of another node"), "{output}");
 
     step("identical");
     // A new member, which never saw those entries.
     let new = test.cluster.add().unwrap();
-    test.node_mut(new).flags = test.node(away).flags.clone();
+    test.node_mut(new).flags = test.node(lagging).flags.clone();
     test.start_node(new);
     fill(&writer, 3);
-    test.wait("the new node to have it", || test.node(new).database_status(NAME)["index"].as_u64() > Some(0));
+    test.wait("the new node to have the database", || {
+        test.node(new).database_status(NAME)["index"].as_u64() > Some(0)
+    });
     test.assert_identical(NAME, QUERIES);
 
     step("a new member");
-    // It gets a state again, and dies long after that, with an app attached whose old snapshot keeps the state from
-    // the database file: so many transactions have come since that the record of the state is gone.
+    // The member gets another snapshot and crashes much later. An attached app's old read keeps that state out of the
+    // database file, and so many transactions follow that the record of the state is overwritten.
     let app = open(&test, new);
     app.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
     let last = test.node(new).raft()["last_log_index"].as_u64();
     test.kill(new);
-    outrun(&test, &writer, last);
+    purge_past(&test, &writer, last);
     // The read would block a second snapshot, so no later purge may pass the node.
     for node in test.cluster.nodes.iter().filter(|node| node.is_running()) {
         test.wait("a complete purge", || {
@@ -278,8 +282,8 @@ fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
     drop(app);
     test.assert_identical(NAME, QUERIES);
 
-    step("it resumed what it had");
-    // And all of it survives that all restart.
+    step("resumed after the crash");
+    // Everything survives a restart of all nodes.
     drop(writer);
     for node in 1..=4 {
         test.kill(node);
@@ -293,16 +297,16 @@ fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
     test.assert_identical(NAME, QUERIES);
 }
 
-fn damage(path: &Path, page: u64) {
+fn corrupt_page(path: &Path, page: u64) {
     let file = std::fs::File::options().write(true).open(path).unwrap();
-    // Where a page says what it is: a changed row might be somebody's work.
+    // Overwrites the page header: a changed row could be mistaken for a legitimate write.
     file.write_all_at(&[0xa5; 64], (page - 1) * 4096).unwrap();
 }
 
-/// As a disk damages it, as far as that can be done: the time of the file's content stays what it was.
-fn rot(path: &Path, page: u64) {
+/// Simulates bit rot: corrupts a page and preserves the file's mtime.
+fn corrupt_page_silently(path: &Path, page: u64) {
     let before = path.metadata().unwrap().modified().unwrap();
-    damage(path, page);
+    corrupt_page(path, page);
     let file = std::fs::File::options().write(true).open(path).unwrap();
     file.set_modified(before).unwrap();
 }
@@ -318,21 +322,21 @@ fn wait_repaired(test: &TestCluster, node: u64, count: u64) {
 
 #[test]
 fn corrupt_pages_are_detected_and_repaired() {
-    let mut test = TestCluster::start(3, SMALL);
+    let mut test = TestCluster::start(3, SHORT_LOG);
     let (leader, others) = test.roles();
     let writer = open(&test, leader);
     create(&writer);
     fill(&writer, 10);
     test.assert_identical(NAME, QUERIES);
-    let sound = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
-    assert!(sound.identical, "{sound:#?}");
+    let clean = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
+    assert!(clean.identical, "{clean:#?}");
 
-    // Behind the backs of running nodes: a page of rows, one of an index's root, the header, on the leader too.
+    // Corrupts the files of running nodes, including the leader: leaf pages, a root page and the header.
     let installs = |test: &TestCluster, node| repairs(test, node)["installs"].as_u64().unwrap();
     let last_fence = |test: &TestCluster, node| repairs(test, node)["last_fence"].to_string();
     for (node, page) in [(others[0], 50), (others[1], 1), (leader, 77), (others[0], 2)] {
         let before = installs(&test, node);
-        rot(&test.node(node).database(NAME), page);
+        corrupt_page_silently(&test.node(node).database(NAME), page);
         let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
         // A running node checks its files every two seconds: it may have repaired it by now.
         let is_named = report.faults.iter().any(|f| f.contains(&format!("node {node}: page {page} ")));
@@ -341,33 +345,33 @@ fn corrupt_pages_are_detected_and_repaired() {
         wait_repaired(&test, node, before + 1);
         fill(&writer, 1);
         test.assert_identical(NAME, QUERIES);
-        let sound = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
-        assert!(sound.identical, "{sound:#?}");
+        let clean = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
+        assert!(clean.identical, "{clean:#?}");
     }
 
     // A repair at the entry that the file already had: nothing is written after it, and the node is killed.
     let before = installs(&test, others[1]);
-    rot(&test.node(others[1]).database(NAME), 33);
+    corrupt_page_silently(&test.node(others[1]).database(NAME), 33);
     verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     wait_repaired(&test, others[1], before + 1);
     test.kill(others[1]);
     test.start_node(others[1]);
-    // If the repaired page was not in the file yet, the start takes the file for changed, and has it repaired again.
+    // If the repaired page wasn't in the file yet, the restarted node detects a change and repairs it again.
     let is_served = || {
         let status = test.node(others[1]).database_status(NAME);
         status["queued"] == 0 && status["fenced"].is_null()
     };
-    test.wait("the node to serve it", is_served);
-    let sound = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
-    assert!(sound.identical, "{sound:#?}\n{}", test.cluster.logs(20));
+    test.wait("the node to serve the database", is_served);
+    let clean = verify(&test.cluster.nodes[0].http, true, true, scaled_timeout()).unwrap();
+    assert!(clean.identical, "{clean:#?}\n{}", test.cluster.logs(20));
 
-    // While a node is down: flipped bytes, and an honest change by stock SQLite.
-    for change in [true, false] {
+    // While a node is down: flipped bytes, and a legitimate write by stock SQLite.
+    for corrupts in [true, false] {
         let node = others[0];
         test.stop(node);
         let path = test.node(node).database(NAME);
-        if change {
-            damage(&path, 60);
+        if corrupts {
+            corrupt_page(&path, 60);
         } else {
             let stock = Connection::open(&path).unwrap();
             stock.execute("UPDATE total SET n = n + 1", []).unwrap();
@@ -390,7 +394,7 @@ fn corrupt_pages_are_detected_and_repaired() {
     }
     test.wait_applied(NAME);
     test.kill(node);
-    damage(&test.node(node).database(NAME), 60);
+    corrupt_page(&test.node(node).database(NAME), 60);
     test.start_node(node);
     wait_repaired(&test, node, 1);
     test.assert_identical(NAME, QUERIES);
@@ -400,10 +404,10 @@ fn corrupt_pages_are_detected_and_repaired() {
     test.assert_identical(NAME, QUERIES);
 }
 
-/// A repair ends although others go on writing, and what they wrote meanwhile is not lost.
+/// A repair completes while writes continue, and loses none of them.
 #[test]
 fn a_repair_completes_under_load() {
-    let test = TestCluster::start(3, SMALL);
+    let test = TestCluster::start(3, SHORT_LOG);
     let (leader, others) = test.roles();
     let writer = open(&test, leader);
     create(&writer);
@@ -416,8 +420,8 @@ fn a_repair_completes_under_load() {
             writer.execute("INSERT INTO t(b) VALUES (randomblob(500))", []).unwrap();
         }
     });
-    damage(&test.node(others[0]).database(NAME), 90);
-    // The node may have noticed by itself, and be done with the repair before this.
+    corrupt_page(&test.node(others[0]).database(NAME), 90);
+    // The node may have detected and repaired the corruption by itself already.
     verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     wait_repaired(&test, others[0], 1);
     let index = || test.node(leader).raft()["last_log_index"].as_u64().unwrap();
@@ -429,15 +433,15 @@ fn a_repair_completes_under_load() {
     test.assert_identical(NAME, QUERIES);
 }
 
-/// Each of these transactions is larger than what a checkpoint may have left to copy while a writer waits for it, and
-/// the next one begins at once: the WAL of their node grew for as long as that went on.
+/// Each of these transactions is larger than what a checkpoint may have left to copy while a writer waits, and the next
+/// one starts immediately. Regression: the WAL grew without bound.
 #[test]
 fn back_to_back_large_transactions_keep_the_wal_bounded() {
     const TXNS: usize = 30;
-    // With --checkpoint-mib 1 a WAL is long from 16 MiB on; some transactions of 3 MB were on their way, and on a busy disk
-    // a writer that has waited for 10 s goes on. Without a bound, these would make 90 MB.
+    // With --checkpoint-mib 1, writers wait for a checkpoint from 16 MiB of WAL on. Some transactions of 3 MB may be in
+    // flight, and on a busy disk a writer continues after 10 s. Unbounded, the WAL would reach 90 MB.
     const BOUND: u64 = 64 << 20;
-    let test = TestCluster::start(1, SMALL);
+    let test = TestCluster::start(1, SHORT_LOG);
     create(&open(&test, 1));
     let mut wal = test.node(1).database(NAME).into_os_string();
     wal.push("-wal");
@@ -464,7 +468,7 @@ fn back_to_back_large_transactions_keep_the_wal_bounded() {
     println!("three apps: {} MiB", longest >> 20);
     assert!(longest <= BOUND, "three apps: {} MiB of WAL", longest >> 20);
 
-    // A reader of an old state keeps the WAL, and costs the writer some seconds at most.
+    // A reader of an old snapshot pins the WAL, and delays the writer by a few seconds at most.
     let reader = open(&test, 1);
     reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
     let began = std::time::Instant::now();

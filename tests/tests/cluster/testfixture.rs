@@ -1,14 +1,15 @@
-//! SQLite's own tests of transactions, run by its `testfixture` on plain files and through the VFS. Every case that comes
-//! out another way stands in `tests/conformance/differences.txt`, with the reason.
+//! SQLite's own transaction tests, run by its `testfixture` on plain files and through the VFS.
+//! `tests/conformance/differences.txt` lists every case with a different result, and the reason.
 //!
-//! `QUIRE_CONFORMANCE=long` runs all files, on a node alone and on the leader of three; `QUIRE_FIXTURE="wal wal2"` those.
+//! `QUIRE_CONFORMANCE=long` runs all files, on a single node and on the leader of three. `QUIRE_FIXTURE="wal wal2"`
+//! selects files.
 //!
 //! The files `wal*` run on plain files as usual. For the others a plain file starts like a node's new database: empty, in WAL
 //! mode, with pages of 1024 bytes, and for `incrvacuum*` and `autovacuum*` with `auto_vacuum`.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-use crate::conformance::{here, place, source};
+use crate::conformance::{build_dir, source, support_dir};
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::Pid;
@@ -26,7 +27,7 @@ use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// All that is run in the long form. Left out are these, for reasons of `tests/conformance/differences.txt`:
+/// The files of the long form. These are left out, for the reasons defined in `tests/conformance/differences.txt`:
 ///
 /// | file | why |
 /// |---|---|
@@ -44,7 +45,7 @@ const FILES: &str = "
     incrvacuum incrvacuum2 incrvacuum3 autovacuum autovacuum2 pager1 pager3 pager4 pageropt
     wal wal2 wal3 wal4 wal5 wal6 wal7 wal8 wal9 walbak walcksum walcrash2 walfault2 walhook walmode waloverwrite
     walpersist walshared walslow walvfs writecrash incrvacuum_ioerr savepoint6 savepointfault vacuum3";
-/// What is run in the short form, on a node alone.
+/// The files of the short form, which runs on a single node.
 const SHORT: &str = "savepoint savepoint2 vacuum incrvacuum wal2 wal6 wal8 walmode";
 /// A run without output for this long counts as hung.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -55,30 +56,30 @@ const MAX_RUN_DURATION: Duration = Duration::from_secs(120);
 /// Builds `testfixture`, unless it is there.
 fn build() -> Result<PathBuf, String> {
     let source = source()?;
-    let directory = place().join("fixture");
+    let directory = build_dir().join("fixture");
     let program = directory.join("testfixture");
     let time = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
-    let ours = ["names.c", "build.sh"].map(|file| time(&here().join(file)));
+    let ours = ["names.c", "build.sh"].map(|file| time(&support_dir().join(file)));
     if time(&program).is_none_or(|built| ours.iter().any(|changed| *changed > Some(built))) {
         let _ = fs::remove_dir_all(&directory);
-        step(Command::new("bash").arg(here().join("build.sh")).arg(&source).arg(&directory))?;
+        step(Command::new("bash").arg(support_dir().join("build.sh")).arg(&source).arg(&directory))?;
     }
     Ok(program)
 }
 
-/// What a run came to.
+/// The results of a run.
 struct Run {
     outcomes: Outcomes,
     is_cut: bool,
 }
 
-/// Runs a file of tests, through the VFS of a node whose directory `db/` is given.
+/// Runs a test file: through the VFS if a node's `db/` directory is given, and otherwise on plain files.
 fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     let directory = tempfile::Builder::new().prefix("quire-fixture-").tempdir().unwrap();
     let output = directory.path().join("said");
     let script = source().unwrap().join("test").join(format!("{file}.test"));
     let mut command = Command::new(program);
-    command.arg(here().join("fixture.tcl")).arg(script).current_dir(directory.path());
+    command.arg(support_dir().join("fixture.tcl")).arg(script).current_dir(directory.path());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("QUIRE_")) {
         command.env_remove(name);
     }
@@ -87,30 +88,30 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     }
     match node {
         Some(db) => command.env("QUIRE_EXTENSION", &programs().extension).env("QUIRE_FIXTURE_DB", db),
-        // Those that are about WAL mode see to that themselves; the VFS of the others can't do with it.
+        // The WAL tests set that mode themselves, and the crash tests' VFS doesn't support it.
         None if ["wal", "crash", "savepoint4"].iter().any(|kind| file.starts_with(kind)) => &mut command,
         None => command.env("QUIRE_FIXTURE_WAL", "1"),
     };
     let out = File::create(&output).unwrap();
     let errors = File::create(directory.path().join("errors")).unwrap();
-    // With all the children that it starts.
+    // A process group, so that its children can be killed with it.
     command.process_group(0).stdin(Stdio::null()).stdout(out).stderr(errors);
     let mut child = command.spawn().unwrap();
     let group = Pid::from_raw(i32::try_from(child.id()).unwrap());
     let began = Instant::now();
     let seconds = std::env::var("QUIRE_FIXTURE_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
     let longest = seconds.map_or(MAX_RUN_DURATION, Duration::from_secs);
-    let (mut length, mut heard) = (0, began);
+    let (mut length, mut last_output) = (0, began);
     let (mut is_cut, mut hangs) = (false, false);
-    // It is left unreaped, so that the group's number stays its own until all of the group has been ended.
+    // The child stays unreaped, so that the group id isn't reused before the group is killed.
     let ended = || waitid(Id::Pid(group), WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT);
     while !is_cut && !hangs && ended().unwrap() == WaitStatus::StillAlive {
         let now = fs::metadata(&output).unwrap().len();
         if now != length {
-            (length, heard) = (now, Instant::now());
+            (length, last_output) = (now, Instant::now());
         }
         is_cut = began.elapsed() > longest;
-        hangs = heard.elapsed() > SILENCE_TIMEOUT;
+        hangs = last_output.elapsed() > SILENCE_TIMEOUT;
         sleep(Duration::from_millis(20));
     }
     killpg(group, Signal::SIGKILL).unwrap();
@@ -124,31 +125,31 @@ fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     Run { outcomes, is_cut }
 }
 
-/// Leaves what two runs came to under `target/conformance/found`, for who wants to look: case, plain, Quire.
-fn keep(name: &str, plain: &Outcomes, quire: &Outcomes) {
+/// Saves the results of two runs under `target/conformance/found` for inspection: case, plain, Quire.
+fn save_results(name: &str, plain: &Outcomes, quire: &Outcomes) {
     let cases: BTreeSet<_> = plain.keys().chain(quire.keys()).collect();
     let of = |run: &Outcomes, case: &String| run.get(case).cloned().unwrap_or_default();
     let lines = cases.iter().map(|case| format!("{case}\t{}\t{}\n", of(plain, case), of(quire, case)));
-    let directory = place().join("found");
+    let directory = build_dir().join("found");
     fs::create_dir_all(&directory).unwrap();
     fs::write(directory.join(name), lines.collect::<String>()).unwrap();
 }
 
-/// A cluster and the directory through which it is used.
-struct Place {
+/// A cluster and its leader's database directory.
+struct Target {
     test: TestCluster,
     db: PathBuf,
 }
 
-impl Place {
-    fn start(count: u64) -> Place {
+impl Target {
+    fn start(count: u64) -> Target {
         let test = TestCluster::start(count, &[]);
         let leader = test.leader();
         let db = test.node(leader).database("app").parent().unwrap().to_owned();
-        Place { test, db }
+        Target { test, db }
     }
 
-    /// All nodes have the same. Then it goes: a file of tests makes hundreds.
+    /// Verifies the replicas, and drops the databases: a test file creates hundreds.
     fn check_and_clear(&self, file: &str) {
         let address = &self.test.cluster.nodes[0].http;
         let report = verify(address, false, false, scaled_timeout()).unwrap();
@@ -165,24 +166,26 @@ fn tcl_tests_give_the_same_results_as_on_plain_files() {
         Ok(program) => program,
         Err(why) => return skip(&format!("SQLite's testfixture: {why}")),
     };
-    let mut expected = Differences::parse(&fs::read_to_string(here().join("differences.txt")).unwrap());
+    let mut expected =
+        Differences::parse(&fs::read_to_string(support_dir().join("differences.txt")).unwrap());
     let named = std::env::var("QUIRE_FIXTURE").ok();
     let is_long = quire_tests::is_long("QUIRE_CONFORMANCE");
     let files = named.as_deref().unwrap_or(if is_long { FILES } else { SHORT });
-    let places: Vec<_> = if is_long { vec![Place::start(1), Place::start(3)] } else { vec![Place::start(1)] };
+    let targets: Vec<_> =
+        if is_long { vec![Target::start(1), Target::start(3)] } else { vec![Target::start(1)] };
     let (mut cases, mut different, mut wrong) = (0, BTreeMap::<String, usize>::new(), Vec::new());
     for file in files.split_whitespace() {
         let (plain, runs) = std::thread::scope(|scope| {
             let plain = scope.spawn(|| run(&program, file, None));
             let runs: Vec<_> =
-                places.iter().map(|p| scope.spawn(|| run(&program, file, Some(&p.db)))).collect();
+                targets.iter().map(|p| scope.spawn(|| run(&program, file, Some(&p.db)))).collect();
             (plain.join().unwrap(), runs.into_iter().map(|run| run.join().unwrap()).collect::<Vec<_>>())
         });
-        for (place, found) in places.iter().zip(runs) {
-            let nodes = place.test.cluster.nodes.len();
+        for (target, found) in targets.iter().zip(runs) {
+            let nodes = target.test.cluster.nodes.len();
             let is_cut = plain.is_cut || found.is_cut;
             cases += found.outcomes.len();
-            keep(&format!("{file}.{nodes}"), &plain.outcomes, &found.outcomes);
+            save_results(&format!("{file}.{nodes}"), &plain.outcomes, &found.outcomes);
             expected.begin(file);
             for difference in compare(&plain.outcomes, &found.outcomes, is_cut) {
                 match expected.reason(file, &difference.case) {
@@ -194,7 +197,7 @@ fn tcl_tests_give_the_same_results_as_on_plain_files() {
                 let unheard = expected.unheard(file);
                 wrong.extend(unheard.iter().map(|case| format!("{nodes} {file}: {case} does not differ")));
             }
-            place.check_and_clear(file);
+            target.check_and_clear(file);
         }
     }
     println!("{cases} cases, different: {different:?}");

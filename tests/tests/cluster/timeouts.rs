@@ -1,4 +1,4 @@
-//! How long apps wait: as long as they have asked for, and for a node that is being restarted.
+//! How long apps wait: for their busy timeout, and for a node that is restarting.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use nix::sys::signal::Signal;
@@ -9,7 +9,7 @@ use quire_tests::crash::{App, Fixture, have_app};
 use quire_tests::hosts::{Host, Load, Program, uri};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-/// A VFS that waits by itself, and then has SQLite's busy handler wait, makes an app wait for longer than it has asked for.
+/// If both the VFS and SQLite's busy handler waited, an app would wait longer than its busy timeout.
 #[test]
 fn a_busy_timeout_is_as_long_as_in_plain_sqlite() {
     if !Program::Cli.is_here() || !Program::Python.is_here() {
@@ -51,13 +51,13 @@ fn a_busy_timeout_is_as_long_as_in_plain_sqlite() {
     holder.sql("COMMIT").unwrap();
 }
 
-/// The lease ended after a while as soon as anybody waited: long migrations were lost.
+/// Regression: a lease expired after a while once another writer waited, so long migrations were lost.
 #[test]
 fn a_long_transaction_commits_however_long_others_wait() {
     if !Program::Cli.is_here() {
         return;
     }
-    // The writers below that give up do so after twice as long as a stopped app may keep its turn.
+    // The writers below time out after twice as long as a stopped app may keep its lease.
     let test = TestCluster::start(2, &["--stopped-timeout-ms", "3000"]);
     let leader = test.leader();
     let open = |node: u64| Host::open(Program::Cli, &test.node(node).database("app"));
@@ -70,11 +70,11 @@ fn a_long_transaction_commits_however_long_others_wait() {
             for other in [1, 2] {
                 let (open, pid) = (&open, long.pid());
                 scope.spawn(move || {
-                    let mut hasty = open(other);
-                    hasty.sql("PRAGMA busy_timeout = 6000").unwrap();
-                    assert!(hasty.sql("BEGIN IMMEDIATE").unwrap_err().contains("locked"));
+                    let mut contender = open(other);
+                    contender.sql("PRAGMA busy_timeout = 6000").unwrap();
+                    assert!(contender.sql("BEGIN IMMEDIATE").unwrap_err().contains("locked"));
                     let who = format!("process {pid} on node {node}, since 20");
-                    assert!(hasty.log().contains(&who), "{who}: {}", hasty.log());
+                    assert!(contender.log().contains(&who), "{who}: {}", contender.log());
                 });
             }
         });
@@ -91,7 +91,7 @@ fn a_long_transaction_commits_however_long_others_wait() {
     assert_eq!(all, ["long|2", "next|4"]);
 }
 
-/// One that is stopped doesn't hold up the cluster, also if no limit is set for those that live.
+/// A stopped app doesn't block the cluster, even if running apps have no lease limit.
 #[test]
 fn a_stopped_app_loses_its_lease() {
     if !have_app() {
@@ -99,22 +99,22 @@ fn a_stopped_app_loses_its_lease() {
     }
     let fixture = Fixture::start(&["--stopped-timeout-ms", "2000"]);
     for node in [fixture.followers()[0], fixture.leader()] {
-        let mut asleep = fixture.app(node);
+        let mut stopped_app = fixture.app(node);
         let mut other = fixture.app(fixture.followers()[1]);
         let n = fixture.number();
-        asleep.ask(&format!("hold {n}"), &["held"]);
-        asleep.signal(Signal::SIGSTOP);
+        stopped_app.ask(&format!("hold {n}"), &["held"]);
+        stopped_app.signal(Signal::SIGSTOP);
         fixture.must_write(&mut other);
-        asleep.signal(Signal::SIGCONT);
-        let verdict = asleep.ask("commit", &["ack", "refused", "unknown"]);
+        stopped_app.signal(Signal::SIGCONT);
+        let verdict = stopped_app.ask("commit", &["ack", "refused", "unknown"]);
         assert!(verdict.starts_with(&format!("refused {n} ")), "{verdict}");
-        fixture.must_write(&mut asleep);
-        [asleep, other].into_iter().for_each(App::quit);
+        fixture.must_write(&mut stopped_app);
+        [stopped_app, other].into_iter().for_each(App::quit);
     }
     fixture.check();
 }
 
-/// Frameworks open a connection for each request: they answered nothing but errors while a node was upgraded.
+/// Frameworks open a connection for each request. Regression: all requests failed while a node was upgraded.
 #[test]
 fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
     if !have_app() {
@@ -124,8 +124,8 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
     let node = fixture.followers()[0];
     let mut reader = fixture.app(node);
     reader.rows("PRAGMA quire_reads = linearizable").unwrap();
-    for gently in [true, false] {
-        if gently {
+    for gracefully in [true, false] {
+        if gracefully {
             fixture.test.stop(node);
         } else {
             fixture.test.kill(node);
@@ -135,7 +135,7 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
         for app in &mut apps {
             app.tell(&format!("open {} 15", file.display()));
         }
-        // It has to ask the node, too.
+        // A linearizable read needs the node, too.
         reader.tell("sql SELECT count(*) FROM log");
         fixture.test.start_node(node);
         for mut app in apps {
@@ -150,7 +150,7 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
     reader.quit();
     fixture.check();
 
-    // One that stays away is named in the end, and only the first open waits for it.
+    // If the node stays down, the open fails and names it. Only the first open waits.
     let path = fixture.test.node(node).database("main");
     fixture.test.kill(node);
     let mut host = Host::start(Program::Cli, Load::Vfs);
@@ -160,7 +160,7 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
     assert!(host.log().contains("no node answers at"), "{}", host.log());
 }
 
-/// The same all through a stop and a start: a node that ends serves opens for as long as it can, and the rest wait.
+/// Opens succeed throughout a restart: a stopping node serves them as long as it can, and the rest wait.
 #[test]
 fn per_request_connections_work_through_node_restarts() {
     if !have_app() {

@@ -1,4 +1,4 @@
-//! Undoing what was changed between two moments: those rows are as they were, and all else stays.
+//! Undo of the changes between two points in time: the affected rows are restored, and all other changes are kept.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_raft::rng::{Rng, seed};
@@ -25,26 +25,26 @@ impl Undoing {
 
     /// Runs statements as one transaction, and returns its entry; 0 if it has changed nothing.
     fn write(&self, statements: &[&str]) -> u64 {
-        let answer = post(
+        let response = post(
             self.address(),
             "/db/execute?transaction&raft_index&timeout=20s",
             &json!(statements).to_string(),
         );
-        assert!(answer.is_done(), "{statements:?}: {answer:?}");
-        answer.json()["raft_index"].as_u64().unwrap_or_default()
+        assert!(response.is_done(), "{statements:?}: {response:?}");
+        response.json()["raft_index"].as_u64().unwrap_or_default()
     }
 
     fn read(&self, sql: &str) -> Value {
-        let answer = post(self.address(), "/db/query?exact", &json!([sql]).to_string());
-        assert!(answer.is_done(), "{sql}: {answer:?}");
-        answer.json()["results"][0]["values"].take()
+        let response = post(self.address(), "/db/query?exact", &json!([sql]).to_string());
+        assert!(response.is_done(), "{sql}: {response:?}");
+        response.json()["results"][0]["values"].take()
     }
 
-    /// Asks for an undo: `table: rows kept`, or why there is none.
+    /// Requests an undo. Returns `table: rows kept` for each table, or the error.
     fn undo(&self, query: &str) -> Result<Vec<String>, String> {
-        let answer = post(self.address(), &format!("/db/revert/rows?{query}"), "");
-        let json = answer.json();
-        if answer.status != 200 {
+        let response = post(self.address(), &format!("/db/revert/rows?{query}"), "");
+        let json = response.json();
+        if response.status != 200 {
             return Err(json["error"].as_str().unwrap().to_owned());
         }
         let reported = |table: &Value| {
@@ -66,7 +66,7 @@ fn a_deletion_is_undone_and_later_changes_are_kept() {
         "INSERT INTO goods VALUES (1, 'tea', 1.0), (2, 'milk', x'00ff'), (3, 'salt', 9007199254740993)",
         "INSERT INTO sales VALUES (1, 'mon'), (2, 'tue')",
     ]);
-    // Rows may have referred to nothing before, as foreign keys are off.
+    // Dangling references may predate the undo, as foreign keys are off.
     write(&["INSERT INTO sales VALUES (77, 'sun')"]);
     let all = write(&["DELETE FROM sales"]);
     assert_eq!(undoing.undo(&format!("from={}&to={all}", all - 1)), Ok(vec!["sales: 3 0".into()]));
@@ -84,7 +84,7 @@ fn a_deletion_is_undone_and_later_changes_are_kept() {
     // No trigger has fired, and the later transaction is still there.
     assert_eq!(read("SELECT count(*) FROM gone"), json!([[0]]));
     assert_eq!(read("SELECT day FROM sales"), json!([["wed"], ["tue"]]));
-    // It has been done already.
+    // A repeated undo changes nothing.
     let again = post(undoing.address(), &format!("/db/revert/rows?{range}"), "").json();
     assert_eq!((&again["changes"], &again["commit"]), (&json!(false), &Value::Null), "{again}");
     assert_eq!(undoing.undo(&range), Ok(vec!["gone: 0 3".into(), "goods: 0 3".into()]));
@@ -113,14 +113,14 @@ fn a_deletion_is_undone_and_later_changes_are_kept() {
         (json!([[5]]), before)
     );
 
-    // What would leave rows that refer to nothing is refused.
+    // An undo that would leave dangling references is refused.
     let sold = write(&["INSERT INTO goods VALUES (10, 'oil', 1)"]);
     write(&["INSERT INTO sales VALUES (10, 'thu')"]);
     let why = undoing.undo(&format!("from={}&to={sold}", sold - 1)).unwrap_err();
     assert!(why.contains("rows of sales would refer to rows that aren't there"), "{why}");
     assert_eq!(undoing.undo(&format!("from={}&to={sold}&force", sold - 1)), Ok(vec!["goods: 1 0".into()]));
 
-    // A table comes back with its indexes; one that was altered is put back as a whole.
+    // A dropped table is restored. An altered table is refused, unless the filter excludes it.
     let dropped = write(&["DROP TABLE sales"]);
     assert_eq!(undoing.undo(&format!("from={}&to={dropped}", dropped - 1)), Ok(vec!["sales: 3 0".into()]));
     let altered = write(&["ALTER TABLE goods ADD COLUMN price", "DELETE FROM sales"]);
@@ -144,7 +144,7 @@ fn a_deletion_is_undone_and_later_changes_are_kept() {
     assert!(all.lines().next().unwrap().contains("\"schema\":\"created\""), "{all}");
 }
 
-/// A table alone had lost its full-text index, and with a later change nothing could be undone.
+/// Regression: the undo of a single table broke its full-text index, and after a later change nothing could be undone.
 #[test]
 fn trigger_effects_are_undone_with_and_without_a_table_filter() {
     let undoing = Undoing::start();
@@ -182,7 +182,7 @@ fn trigger_effects_are_undone_with_and_without_a_table_filter() {
     }
 }
 
-/// All kinds of tables, and whatever happens to them.
+/// Random changes to all kinds of tables.
 #[test]
 fn changes_since_a_point_in_time_can_be_undone() {
     let undoing = Undoing::start();
@@ -225,7 +225,7 @@ fn changes_since_a_point_in_time_can_be_undone() {
         let words = undoing.read("SELECT count(*) FROM f WHERE f MATCH 'tea'");
         assert_eq!(words, undoing.read("SELECT count(*) FROM f"), "round {round}");
         undoing.write(&["INSERT INTO f(f) VALUES ('integrity-check')"]);
-        // Some of it stays for the next round.
+        // Leaves some rows for the next round.
         undoing.write(&[
             "INSERT OR IGNORE INTO e VALUES (1), (2)",
             "INSERT INTO f VALUES ('tea')",
@@ -234,7 +234,7 @@ fn changes_since_a_point_in_time_can_be_undone() {
     }
 }
 
-/// The later row was overwritten, and the answer said that none was kept.
+/// Regression: the later row was overwritten, and the response reported that none was kept.
 #[test]
 fn undo_does_not_obey_a_tables_conflict_clauses() {
     let undoing = Undoing::start();
@@ -259,7 +259,7 @@ fn undo_does_not_obey_a_tables_conflict_clauses() {
     }
 }
 
-/// A new user with the id of a deleted one got that one's notes.
+/// Regression: a new user with the id of a deleted one got the deleted user's notes.
 #[test]
 fn undo_does_not_attach_rows_to_a_reused_parent_key() {
     let undoing = Undoing::start();
@@ -276,7 +276,7 @@ fn undo_does_not_attach_rows_to_a_reused_parent_key() {
     let only_notes = format!("/db/revert/rows?from={}&to={deleted}&tables=notes", deleted - 1);
     let refusal = post(undoing.address(), &only_notes, "").json();
     assert_eq!((&refusal["code"], &refusal["can_force"]), (&json!("foreign_key"), &json!(true)), "{refusal}");
-    // Nothing referred to the other one.
+    // No row referred to the other reused key.
     undoing.write(&["UPDATE users SET id = 2"]);
     let preview = format!("/db/revert/rows?from={}&to={deleted}&preview", deleted - 1);
     let skipped = json!([{ "key": ["2"], "reason": "a later row has its key" }]);
@@ -289,7 +289,7 @@ fn undo_does_not_attach_rows_to_a_reused_parent_key() {
     assert_eq!(undoing.undo(&format!("from={}&to={deleted}", deleted - 1)), Ok(vec!["notes: 1 0".into()]));
 }
 
-/// Searches found nothing afterwards, and a deletion said "malformed".
+/// Regression: searches found nothing after the revert, and a deletion failed with "malformed".
 #[test]
 fn a_reverted_table_keeps_its_indexes_and_references_intact() {
     let undoing = Undoing::start();
@@ -317,11 +317,11 @@ fn a_reverted_table_keeps_its_indexes_and_references_intact() {
     assert_eq!(undoing.read("SELECT rowid FROM search('tea')"), json!([[1]]));
     undoing.write(&["INSERT INTO search(search, rank) VALUES ('integrity-check', 1)", "DELETE FROM posts"]);
     assert!(revert("mail").body.contains("maintain the virtual table copies"));
-    // The old orphan hid the new one.
+    // Regression: an existing orphan masked the new one.
     assert!(revert("tags").body.contains("rows of tagged would refer to rows that aren't there (1)"));
 }
 
-/// The update arrived as deletions and insertions, and its undo revived a row that was deleted later.
+/// Regression: the update arrived as deletions and insertions, and its undo revived a row that was deleted later.
 #[test]
 fn the_undo_of_a_large_update_revives_no_row() {
     let undoing = Undoing::start();
@@ -336,7 +336,7 @@ fn the_undo_of_a_large_update_revives_no_row() {
     assert_eq!(undoing.read("SELECT count(*), max(version) FROM files"), json!([[399, 1]]));
 }
 
-/// The variable made the backup the output, and the command overwrote it.
+/// Regression: the variable made the backup the output, and the command overwrote it.
 #[test]
 fn the_environment_does_not_turn_a_backup_into_the_output() {
     let undoing = Undoing::start();

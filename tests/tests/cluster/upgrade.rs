@@ -1,5 +1,5 @@
-//! What was released goes on working: the data directories that an earlier build left, by `kill -9`, the apps that
-//! have its extension loaded, and its nodes beside today's while a cluster is upgraded.
+//! Compatibility with released versions: data directories that they left after `kill -9`, apps that have their
+//! extension loaded, and mixed clusters during a rolling upgrade.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use crate::integrity::{self, LargeCommit};
@@ -24,7 +24,8 @@ fn unpack(name: &str, to: &Path) {
     assert!(Command::new("tar").arg("-xJf").arg(&kept).arg("-C").arg(to).status().unwrap().success());
 }
 
-/// Two databases and one that was dropped; a clean stop; after another start one row that only the log has.
+/// The directory has two databases and a dropped one. After a clean stop and a restart, one more row was written only
+/// to the log.
 #[test]
 fn a_directory_of_an_earlier_build_opens() {
     let mut test = TestCluster::prepare(1, &[]);
@@ -48,7 +49,7 @@ fn a_directory_of_an_earlier_build_opens() {
     let names: Vec<_> =
         listed["databases"].as_array().unwrap().iter().map(|db| db["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["main", "other"]);
-    // It goes on, and comes back, as any other.
+    // The node accepts writes and restarts normally.
     ok(&address, "/db/execute", r#"["INSERT INTO t(name) VALUES('new')"]"#);
     test.stop(1);
     test.start_node(1);
@@ -70,12 +71,12 @@ fn every_state_of_an_archive_of_an_earlier_build_is_restored() {
     assert_eq!(recorded.len(), 20);
     for (n, state) in recorded.iter().enumerate() {
         let (database, time) = (state["database"].as_str().unwrap(), state["time"].as_u64().unwrap());
-        let mut moments = vec![state["entry"].to_string()];
+        let mut points_in_time = vec![state["entry"].to_string()];
         // That build's times are up to 0.1 s early.
         if recorded.get(n + 1).is_none_or(|next| next["time"].as_u64().unwrap() > time + 200) {
-            moments.push(format!("@{}.{:03}", time / 1000, time % 1000));
+            points_in_time.push(format!("@{}.{:03}", time / 1000, time % 1000));
         }
-        for at in moments {
+        for at in points_in_time {
             let restored = ["restore", "--from", &url, "--db", database, "--at", &at, "--force"];
             let restored = quire_json(&[&restored[..], &[out.to_str().unwrap()]].concat());
             assert_eq!(restored["restored"][0]["index"], state["entry"], "{database} at {at}");
@@ -85,11 +86,11 @@ fn every_state_of_an_archive_of_an_earlier_build_is_restored() {
 }
 
 const KILLED: &str = "cluster-427364e.tar.xz";
-/// Of the database that a large transaction is written to, and the rows that it has without that.
+/// The name of the large transaction's database, and its row count without that transaction.
 const WIDE: (&str, u64) = ("wide", 2000);
 
-/// Three nodes that were killed at one instant, amid commits of several apps and a large transaction. One of them had just
-/// died with a state that it had received and not installed, and a fourth had been removed.
+/// Three nodes that were killed at once, during commits of several apps and a large transaction. One had just crashed
+/// between receiving and installing a state, and a fourth had been removed.
 #[test]
 fn a_cluster_of_the_released_build_that_was_killed_under_load_opens() {
     if !have_app() {
@@ -109,7 +110,7 @@ fn a_cluster_of_the_released_build_that_was_killed_under_load_opens() {
     let recorded = Verdicts::from_lines(&std::fs::read_to_string(unpacked.join("said")).unwrap());
     assert!(recorded.acked.len() > 20);
     let mut fixture = Fixture::resume(test, recorded);
-    // All have moved; whoever asks the cluster for its nodes is to find them.
+    // All nodes have new addresses, which the membership must reflect.
     (1..=3).for_each(|id| wait_addresses(&fixture, id));
     println!("{} transactions", fixture.check());
     let found = |fixture: &Fixture, id: u64| {
@@ -125,7 +126,7 @@ fn a_cluster_of_the_released_build_that_was_killed_under_load_opens() {
         listed["databases"].as_array().unwrap().iter().map(|db| db["name"].as_str().unwrap()).collect();
     assert_eq!(names, [DATABASE, WIDE.0]);
 
-    // The fourth stays away.
+    // The removed node can't rejoin.
     let fourth = fixture.test.cluster.add().unwrap();
     fixture.test.start_node(fourth);
     assert!(!fixture.test.wait_exit(fourth).success());
@@ -133,7 +134,7 @@ fn a_cluster_of_the_released_build_that_was_killed_under_load_opens() {
     assert!(log.contains("node id 4 was removed from this cluster"), "{log}");
     fixture.test.cluster.forget(fourth).unwrap();
 
-    // It goes on as any other.
+    // The cluster accepts writes and restarts normally.
     for id in 1..=3 {
         let mut app = fixture.app(id);
         fixture.must_write(&mut app);
@@ -144,8 +145,8 @@ fn a_cluster_of_the_released_build_that_was_killed_under_load_opens() {
     fixture.check();
 }
 
-/// How the archive was made that the test above opens; `cargo test -p quire-tests --test cluster -- --ignored
-/// generate_golden_cluster` makes another one, in the directory that it prints.
+/// Generates the golden file for the test above, in a directory that it prints: `cargo test -p quire-tests --test
+/// cluster -- --ignored generate_golden_cluster`.
 #[test]
 #[ignore = "makes a golden file"]
 fn generate_golden_cluster() {
@@ -169,7 +170,7 @@ fn generate_golden_cluster() {
     (0..10).for_each(|_| fixture.must_write(&mut app));
     ok(&address, "/db/create?db=gone", "");
     ok(&address, "/db/drop?db=gone", "");
-    // What compresses well, so that the archive stays small.
+    // Compressible data, so that the tarball stays small.
     let mut wide = fixture.app_by(&released.extension, 1);
     fixture.open_file(&mut wide, &fixture.test.cluster.nodes[0].database(WIDE.0), 15);
     wide.rows("CREATE TABLE t(n INTEGER PRIMARY KEY, x)").unwrap();
@@ -231,16 +232,16 @@ fn write_over_http(addresses: &[String], journal: &Mutex<Verdicts>, first: u64, 
         let total = json!("UPDATE total SET n = n + 1");
         let body = Value::Array(parts.chain([total]).collect()).to_string();
         let path = format!("/db/execute?db={DATABASE}&transaction&timeout=5s");
-        // A node that is just being upgraded doesn't answer; an error may also hide a commit.
-        let Ok(answer) = request(address, "POST", &path, &[], body.as_bytes()) else { continue };
-        let done = answer.status == 200 && !answer.body.contains("error");
+        // A node doesn't respond during its upgrade. An error may also hide a commit.
+        let Ok(response) = request(address, "POST", &path, &[], body.as_bytes()) else { continue };
+        let done = response.status == 200 && !response.body.contains("error");
         if done {
             journal.lock().unwrap().acked.insert(n);
         }
     }
 }
 
-/// What was acknowledged over HTTP so far.
+/// The number of HTTP writes acknowledged so far.
 fn acked_over_http(fixture: &Fixture, first: u64) -> usize {
     fixture.verdicts().acked.range(first..).count()
 }
@@ -253,7 +254,7 @@ fn start_released(released: &Programs, flags: &[&str]) -> Fixture {
     Fixture::on(test)
 }
 
-/// Restarts a node with today's build.
+/// Restarts a node with the current build.
 fn upgrade(fixture: &mut Fixture, node: u64) {
     fixture.test.stop(node);
     fixture.test.node_mut(node).program.clone_from(&programs().quire);
@@ -302,8 +303,8 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
         let more = |fixture: &Fixture| {
             let goal = acked_over_http(fixture, first) + 3;
             fixture.wait_acks(20);
-            let gone_on = || acked_over_http(fixture, first) >= goal || writer.is_finished();
-            fixture.test.wait("commits over HTTP", gone_on);
+            let has_progressed = || acked_over_http(fixture, first) >= goal || writer.is_finished();
+            fixture.test.wait("commits over HTTP", has_progressed);
         };
         more(&fixture);
         // The leader last, whichever it is by then.
@@ -329,7 +330,7 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
     for node in [fixture.leader(), fixture.followers()[0]] {
         let mut app = fixture.app_by(&released.extension, node);
         fixture.must_write(&mut app);
-        // A database of its own, with what only that one's open says, and a transaction that travels in parts.
+        // A new database with URI parameters, and a multi-part transaction.
         let file = fixture.test.node(node).database(&format!("new-{node}"));
         let open = format!("open {}?vfs=quire&page_size=1024&reads=linearizable& 15", file.display());
         assert_eq!(app.ask(&open, &["open", "closed"]), "open");
@@ -359,13 +360,14 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
 fn released_and_current_nodes_exchange_snapshots(released: &Programs) {
     let flags = "--commit-timeout-ms 60000 --log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1";
     let mut fixture = start_released(released, &[flags]);
-    // First node 3 comes back with today's build, to a released leader. Then it leads, and node 2 comes back as it was.
+    // First node 3 returns with the current build, under a released leader. Then node 3 leads, and node 2 returns with
+    // the released build.
     for (leader, follower, program) in [(1, 3, &programs().quire), (3, 2, &released.quire)] {
         fixture.test.make_leader(leader);
         fixture.test.stop(follower);
         let mut app = fixture.app(leader);
         fixture.must_write(&mut app);
-        // The follower's last chance to get that commit from the log goes.
+        // Purges that commit from the log, so that the follower needs a snapshot.
         let missed = fixture.test.node(leader).database_status(DATABASE)["index"].as_u64().unwrap();
         integrity::purge_log(&fixture, missed);
         fixture.test.node_mut(follower).program.clone_from(program);
@@ -373,7 +375,7 @@ fn released_and_current_nodes_exchange_snapshots(released: &Programs) {
         fixture.check();
         assert!(fixture.test.node(follower).raft()["purged_index"].as_u64() >= Some(missed));
 
-        // It goes on from the snapshot, as a follower and as a writer.
+        // The node continues from the snapshot, as a follower and as a writer.
         fixture.must_write(&mut app);
         app.quit();
         let mut app = fixture.app(follower);
@@ -390,8 +392,8 @@ fn released_and_current_nodes_exchange_snapshots(released: &Programs) {
 /// The follower of [`with_stale_replica`] that lacks a commit.
 const STALE: u64 = 3;
 
-/// A cluster of ed28026 in which a follower has lost its wal-index amid a large transaction. That build then skips the
-/// commit, and doesn't notice. Returns the checksum of the stale copy, too.
+/// A cluster of ed28026 in which a follower has lost its wal-index during a large transaction. That build then silently
+/// skips the commit. Also returns the checksum of the stale replica.
 fn with_stale_replica() -> Option<(Fixture, String)> {
     let released = released("ed28026").filter(|_| have_app())?;
     let fixture = start_released(&released, integrity::FLAGS);
@@ -401,12 +403,12 @@ fn with_stale_replica() -> Option<(Fixture, String)> {
     integrity::remove_wal_index(&fixture, STALE);
     large.finish();
     assert_eq!(integrity::large_rows(&fixture, 2), integrity::ROWS);
-    assert_eq!(integrity::large_rows(&fixture, STALE), 0, "the released build has lost its fault");
+    assert_eq!(integrity::large_rows(&fixture, STALE), 0, "the released build no longer shows the bug");
     let checksum = fixture.test.node(STALE).database_status(DATABASE)["checksum"].as_str()?.to_owned();
     Some((fixture, checksum))
 }
 
-/// The stale copy was overruled, and is kept.
+/// Asserts that the stale replica was repaired, and that its file was kept aside.
 fn assert_kept(fixture: &Fixture, checksum: &str) {
     let kept = |node: u64| -> Vec<_> {
         let files = std::fs::read_dir(fixture.test.node(node).dir.join("db")).unwrap();
@@ -419,7 +421,7 @@ fn assert_kept(fixture: &Fixture, checksum: &str) {
     assert_eq!(rows(&file, "PRAGMA integrity_check; SELECT count(*) FROM big"), ["ok", "0"]);
 }
 
-/// No write exposes the stale copy, and no other node is upgraded yet when it leads.
+/// No write exposes the stale replica, and no other node is upgraded yet when it leads.
 #[test]
 fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit() {
     let Some((mut fixture, checksum)) = with_stale_replica() else { return };
@@ -434,7 +436,7 @@ fn a_stale_replica_that_is_upgraded_first_and_leads_loses_no_commit() {
     assert_kept(&fixture, &checksum);
 }
 
-/// Its first commits as the leader made the released nodes take its copy for the right one.
+/// Regression: its first commits as leader made the released nodes accept its replica as the correct one.
 #[test]
 fn a_stale_replica_that_is_upgraded_and_written_at_once_does_not_roll_back_others() {
     let Some((mut fixture, checksum)) = with_stale_replica() else { return };

@@ -1,6 +1,6 @@
-//! Every SQLite that apps may bring writes through the extension what it writes to a plain file: random transactions that
-//! spill, go back to savepoints and are rolled back, databases that grow and shrink, logs that restart. `SEED` replays
-//! the statements.
+//! Every supported SQLite version writes the same content through the extension as to a plain file: random transactions
+//! with spills, savepoints and rollbacks, databases that grow and shrink, and WAL restarts. `SEED` replays the
+//! statements.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -44,17 +44,17 @@ fn every_sqlite_writes_the_same_content_as_to_a_plain_file() {
         let expected = stock(&plain(test, name), ".dump").unwrap();
         for node in 1..=3 {
             let found = stock(&test.node(node).database(name), ".dump").unwrap();
-            assert!(found == expected, "{name} on node {node} is another than the plain file");
+            assert!(found == expected, "{name} on node {node} differs from the plain file");
         }
     }
-    // It compares the files of all databases.
+    // This compares the files of all databases.
     if let Some(name) = names.last() {
         test.assert_identical(name, &[STATE]);
     }
 }
 
-/// Connections that get into each other's way: they begin by reading, by writing or by saying so, have an old snapshot when they
-/// come to write, and read each other's databases. One statement runs at a time.
+/// Conflicting connections: they begin with a read, a write or `BEGIN IMMEDIATE`, write on stale snapshots, and read
+/// each other's databases. One statement runs at a time.
 #[test]
 fn lock_conflicts_are_the_same_as_on_a_plain_file() {
     let sqlites = Sqlite::all();
@@ -64,16 +64,16 @@ fn lock_conflicts_are_the_same_as_on_a_plain_file() {
     std::thread::scope(|scope| {
         for (sqlite, node) in sqlites.iter().zip((1..=3).cycle()) {
             let seed = rng.below(u64::MAX);
-            scope.spawn(move || meet(test, node, sqlite, steps, &mut Rng::new(seed)));
+            scope.spawn(move || run_conflicts(test, node, sqlite, steps, &mut Rng::new(seed)));
         }
     });
 }
 
-fn meet(test: &TestCluster, node: u64, sqlite: &Sqlite, steps: u64, rng: &mut Rng) {
+fn run_conflicts(test: &TestCluster, node: u64, sqlite: &Sqlite, steps: u64, rng: &mut Rng) {
     let names = ["a", "b"].map(|name| format!("{name}-{}", sqlite.version));
     let files = names.each_ref().map(|name| uri(&test.node(node).database(name)));
     let plain = names.each_ref().map(|name| plain(test, name).display().to_string());
-    // Whose own database is which; the other one is attached.
+    // The index of each connection's main database. The other database is attached.
     let mut pairs = [0, 0, 1].map(|own| {
         let open = |load, files: &[String; 2]| open(sqlite, load, &files[own]);
         let (quire, plain) = (open(Load::Vfs, &files), open(Load::Nothing, &plain));
@@ -108,7 +108,7 @@ fn meet(test: &TestCluster, node: u64, sqlite: &Sqlite, steps: u64, rng: &mut Rn
     for (name, plain) in names.iter().zip(&plain) {
         test.wait_applied(name);
         let found = stock(&test.node(node).database(name), ".dump").unwrap();
-        assert!(found == stock(Path::new(plain), ".dump").unwrap(), "{name} is another than the plain file");
+        assert!(found == stock(Path::new(plain), ".dump").unwrap(), "{name} differs from the plain file");
     }
 }
 
@@ -135,7 +135,7 @@ fn compare(
     pair.plain.sql(&format!("PRAGMA page_size = {page_size}; PRAGMA journal_mode = WAL")).unwrap();
     pair.same(SCHEMA);
     for _ in 0..transactions {
-        // A small cache writes pages to the log before the commit, and those that change again a second time.
+        // A small cache spills pages to the WAL before the commit, and again if they change.
         let pages = if rng.below(4) == 0 { 2000 } else { 10 };
         pair.same(&format!("PRAGMA cache_size = {pages}; PRAGMA cache_spill = {}", pages / 2));
         match rng.below(10) {
@@ -147,7 +147,7 @@ fn compare(
         pair.same(STATE);
     }
     let restarts = restarts(&file);
-    println!("{name}: {transactions} transactions, the log started anew {restarts} times");
+    println!("{name}: {transactions} transactions, the WAL restarted {restarts} times");
     pair.quire.close();
     pair.plain.close();
     name
@@ -160,7 +160,7 @@ fn open(sqlite: &Sqlite, load: Load, database: &str) -> Host {
     host
 }
 
-/// How often SQLite has restarted the log, which its header counts.
+/// How often SQLite has restarted the WAL, according to its header.
 fn restarts(database: &Path) -> u32 {
     let wal = std::fs::read(format!("{}-wal", database.display())).unwrap();
     wal.get(12..16).map_or(0, |bytes| u32::from_be_bytes(bytes.try_into().unwrap()))
@@ -225,7 +225,7 @@ impl Pair {
         let _ = self.both(sql);
     }
 
-    /// Runs it on both, which must come to the same.
+    /// Runs a statement on both, and asserts that the results match.
     fn both(&mut self, sql: &str) -> Result<Vec<String>, String> {
         self.quire.send(sql);
         let expected = self.plain.sql(sql);

@@ -1,7 +1,6 @@
-//! Whatever SQLite does to its pages, the replicas end as identical files: rebuilding and shrinking, virtual
-//! tables, triggers, values that differ at each call, transactions larger than the cache, every page size,
-//! logs that are checkpointed. By an older SQLite in a process of its own, and by the bundled one in this
-//! process.
+//! Replicas end up as identical files under any workload: rebuilding and shrinking, virtual tables, triggers,
+//! non-deterministic values, transactions larger than the cache, every page size, and checkpoints. The writers are an
+//! older SQLite in a separate process, and the bundled one in this process.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -33,7 +32,7 @@ macro_rules! rows {
 
 const TABLE: &str = "CREATE TABLE t(id INTEGER PRIMARY KEY, a TEXT, b BLOB); CREATE INDEX t_a ON t(a);";
 
-/// A name, URI parameters, and what is done, one line after the other.
+/// A name, URI parameters, and the SQL to run in order.
 type Workload = (&'static str, &'static str, &'static [&'static str]);
 
 const MIXED: &[&str] = &[
@@ -104,7 +103,7 @@ const WORKLOADS: &[Workload] = &[
             rows!("t", 100, 2500, "500"),
             "DELETE FROM t; VACUUM;",
             rows!("t", 1, 300, "3000"),
-            // Freed pages that are taken again, in one transaction.
+            // Freed pages are reused within one transaction.
             "BEGIN; DELETE FROM t WHERE id > 20;",
             rows!("t", 400, 700, "3000"),
             "COMMIT;",
@@ -173,7 +172,7 @@ const WORKLOADS: &[Workload] = &[
             TABLE,
             "BEGIN;",
             rows!("t", 1, 2000, "500"),
-            // Pages that are in the log already change again, and again.
+            // Pages that were spilled to the WAL change repeatedly.
             "UPDATE t SET a = a || 'x'; UPDATE t SET b = randomblob(400) WHERE id % 2;",
             "SAVEPOINT one;",
             rows!("t", 3000, 4000, "500"),
@@ -245,17 +244,17 @@ fn every_workload_produces_identical_replicas() {
             for line in lines {
                 writer.sql(line);
             }
-            // Read from the live logs, then from files that hold everything.
+            // Compares the replicas through their WALs, and again after a checkpoint.
             test.assert_identical(&name, &[".dump"]);
             drop(writer);
             println!("{name}: {} bytes", std::fs::metadata(&path).unwrap().len());
         }
     }
-    blobs_in_place(&test, leader);
+    incremental_blob_writes(&test, leader);
 }
 
 /// Incremental writes into a value.
-fn blobs_in_place(test: &TestCluster, leader: u64) {
+fn incremental_blob_writes(test: &TestCluster, leader: u64) {
     for program in [Program::Python, Program::Apsw] {
         if !program.is_here() {
             continue;
@@ -274,18 +273,18 @@ fn blobs_in_place(test: &TestCluster, leader: u64) {
     }
 }
 
-/// Many small commits, while logs are checkpointed beside them.
+/// Many small commits, concurrent with checkpoints.
 #[test]
 fn wals_are_checkpointed_under_many_small_commits() {
     if !Program::Cli.is_here() {
         return;
     }
     const COMMITS: u32 = 1000;
-    // On a machine that is so busy that checkpoints come late.
-    const MOST: u32 = 10 * COMMITS;
+    // The limit for a machine so busy that checkpoints are delayed.
+    const MAX_COMMITS: u32 = 10 * COMMITS;
     let test = &TestCluster::start(3, &["--checkpoint-mib", "1", "--log-segment-mib", "1"]);
     let leader = test.leader();
-    // The header counts how often SQLite has restarted the log, which it does when all of it was checkpointed.
+    // The WAL header counts restarts. SQLite restarts the WAL once all of it is checkpointed.
     let restarts = |name: &str, node: u64| {
         let wal = std::fs::read(format!("{}-wal", test.node(node).database(name).display())).unwrap();
         let restarts = wal.get(12..16).map(|bytes| u32::from_be_bytes(bytes.try_into().unwrap()));
@@ -300,7 +299,7 @@ fn wals_are_checkpointed_under_many_small_commits() {
                 let mut writer = Writer::open(is_older, &uri(&path));
                 writer.sql(TABLE);
                 writer.sql("PRAGMA journal_size_limit = 50000");
-                for n in 1..=MOST {
+                for n in 1..=MAX_COMMITS {
                     writer.sql(&format!("INSERT INTO t VALUES ({n}, 'text {n}', randomblob({n} % 3000))"));
                     if n % 100 == 0 {
                         if n >= COMMITS && all_restarted(name) {
@@ -316,10 +315,10 @@ fn wals_are_checkpointed_under_many_small_commits() {
         test.assert_identical(name, &[".dump"]);
         for node in 1..=3 {
             let (restarts, length) = restarts(name, node);
-            println!("{name} on node {node}: {length} bytes of log, started anew {restarts:?} times");
+            println!("{name} on node {node}: {length} bytes of WAL, restarted {restarts:?} times");
             assert!(
                 restarts.is_none_or(|restarts| restarts > 0),
-                "{name} on node {node}: the log only grows"
+                "{name} on node {node}: the WAL was never restarted"
             );
         }
         let count = stock(&test.node(leader).database(name), "SELECT count(*) > 600 FROM t").unwrap();

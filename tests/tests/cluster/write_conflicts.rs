@@ -1,5 +1,5 @@
-//! Transactions that read before they write, as object-relational mappers make them: they fail when somebody else commits in
-//! between. After such a failure, the next one waits for its turn before it reads.
+//! Transactions that read before they write, as ORMs issue them, fail if another connection commits in between. After
+//! such a conflict, the next transaction waits for its turn before it reads.
 //!
 //! How many fail depends on scheduling; `tests/measure/clashes.py` compares that with a plain file.
 
@@ -11,7 +11,7 @@ use quire_tests::hosts::{Host, Program, rows};
 const WORKERS: usize = 3;
 const ORDERS: u32 = 60;
 
-/// Has each host take orders, all at the same time. Returns how many were given up because the database was locked.
+/// Runs orders on all hosts concurrently. Returns how many failed because the database was locked.
 fn failures(hosts: Vec<Host>) -> u32 {
     std::thread::scope(|scope| {
         let workers: Vec<_> = hosts.into_iter().map(|host| scope.spawn(|| take_orders(host))).collect();

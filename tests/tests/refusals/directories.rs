@@ -1,5 +1,5 @@
-//! Data directories that are another's, and files that are damaged: the node says which file and where, and
-//! doesn't start; or starts without the one database whose files they are.
+//! Data directories of other nodes, and corrupt files. The node reports the file and offset, and refuses to start, or
+//! starts without the affected database.
 
 use anyhow::bail;
 use quire_tests::cluster::{TestCluster, another_key};
@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
-/// Runs a node on `dir` until it ends by itself, and returns how, and what it said.
+/// Runs a node on `dir` until it exits or has started. Returns its exit status, or `None` if it started, and its log.
 pub(crate) fn run(dir: &Path, id: u64, key: &Path, flags: &[&str]) -> (Option<ExitStatus>, String) {
     let log = dir.with_extension("run");
     let out = File::create(&log).unwrap();
@@ -28,20 +28,20 @@ pub(crate) fn run(dir: &Path, id: u64, key: &Path, flags: &[&str]) -> (Option<Ex
     let mut child = command.spawn().unwrap();
     let status = retry(|| match child.try_wait()? {
         Some(status) => Ok(Some(status)),
-        // It got past everything that could be refused.
+        // The node has passed all startup checks.
         None if std::fs::read_to_string(&log)?.contains("started") => Ok(None),
-        None => bail!("neither starts nor ends"),
+        None => bail!("the node neither starts nor exits"),
     });
     let _ = child.kill();
     let _ = child.wait();
     (status.unwrap(), std::fs::read_to_string(&log).unwrap())
 }
 
-/// The node does not start, and what it says contains all of `expected`.
+/// Asserts that the node refuses to start, and that its log contains all of `expected`.
 fn assert_refused(what: &str, dir: &Path, id: u64, key: &Path, expected: &[&str]) {
     let (status, log) = run(dir, id, key, &[]);
     let status = status.unwrap_or_else(|| panic!("{what}: it starts\n{log}"));
-    assert!(!status.success(), "{what}: it ends with success\n{log}");
+    assert!(!status.success(), "{what}: it exits with success\n{log}");
     let last = log.lines().last().unwrap_or_default();
     println!("{what}: {last}");
     for part in expected {
@@ -50,7 +50,7 @@ fn assert_refused(what: &str, dir: &Path, id: u64, key: &Path, expected: &[&str]
     assert!(!log.contains("panicked"), "{what}: {log}");
 }
 
-/// The node starts, though a database's files are damaged, and what it says contains all of `expected`.
+/// Asserts that the node starts, and that its log contains all of `expected`.
 fn assert_started(what: &str, dir: &Path, id: u64, key: &Path, expected: &[&str]) {
     let (status, log) = run(dir, id, key, &[]);
     assert!(status.is_none(), "{what}: it doesn't start\n{log}");
@@ -65,7 +65,7 @@ fn copy(from: &Path, to: &Path) {
     assert!(status.success());
 }
 
-/// A node with a database of some MiB, ended in order.
+/// A cleanly stopped node with a database of several MiB.
 fn stopped_node() -> (TestCluster, PathBuf) {
     let mut test = TestCluster::start(1, &["--log-segment-mib", "1"]);
     let mut host = Host::open(Program::Cli, &test.node(1).database("app"));
@@ -104,13 +104,13 @@ fn a_directory_serves_one_node_of_one_cluster_at_a_time() {
     assert_refused("another version", &dir, 1, &key, &[named, "version"]);
     std::fs::write(&identity, &good).unwrap();
 
-    // Only the log is another's.
-    let stranger = test.dir.path().join("stranger");
-    copy(&dir, &stranger);
-    std::fs::write(stranger.join("identity"), good.replace("node 1", "node 2")).unwrap();
-    assert_refused("another node's log", &stranger, 2, &key, &["raft/log", "node 1", "offset"]);
+    // Only the log belongs to another node.
+    let foreign = test.dir.path().join("stranger");
+    copy(&dir, &foreign);
+    std::fs::write(foreign.join("identity"), good.replace("node 1", "node 2")).unwrap();
+    assert_refused("another node's log", &foreign, 2, &key, &["raft/log", "node 1", "offset"]);
 
-    // The key.
+    // Invalid key files.
     let copied = test.dir.path().join("copied.key");
     let bytes = std::fs::read(&key).unwrap();
     for (mode, contents, expected) in [
@@ -124,16 +124,16 @@ fn a_directory_serves_one_node_of_one_cluster_at_a_time() {
     }
     assert_refused("no key", &dir, 1, &test.dir.path().join("no.key"), &["no.key"]);
 
-    // Directories in which others could put files of theirs in the place of the node's.
+    // Directories in which other users could replace the node's files.
     for (path, mode) in [(dir.clone(), 0o777), (dir.join("db"), 0o770)] {
         let was = std::fs::metadata(&path).unwrap().permissions();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).unwrap();
         let expected = [path.to_str().unwrap(), &format!("{mode:04o}"), "run: chmod go-w"];
-        assert_refused("a loose directory", &dir, 1, &key, &expected);
+        assert_refused("a directory that others can write", &dir, 1, &key, &expected);
         std::fs::set_permissions(&path, was).unwrap();
     }
 
-    // It is as it was; and once it runs, no second node may have it.
+    // The directory is unchanged. Once the node runs, a second node is refused.
     test.start_node(1);
     test.leader();
     let lock = dir.join("lock");
@@ -161,11 +161,11 @@ fn the_modes_of_a_kubernetes_volume_are_accepted() {
         assert_started("a volume", &dir, 1, &key, &[]);
     }
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o444)).unwrap();
-    assert_refused("a key for everybody", &dir, 1, &key, &["0444"]);
+    assert_refused("a world-readable key", &dir, 1, &key, &["0444"]);
 }
 
-/// The group is often the one that is the user's own, too. It was let in to the log, the vote and the manifest as well; and
-/// a directory that the node had just made itself was refused.
+/// The group is often the user's primary group. Regression: it also got access to the log, the vote and the manifest,
+/// and a directory that the node had just created was refused.
 #[test]
 fn a_socket_group_gets_the_databases_and_nothing_else() {
     let temp = tempfile::tempdir().unwrap();
@@ -193,8 +193,8 @@ fn a_socket_group_gets_the_databases_and_nothing_else() {
     }
 }
 
-/// Does something to a file's bytes.
-type Damage = fn(&mut Vec<u8>);
+/// Corrupts a file's bytes.
+type Corruption = fn(&mut Vec<u8>);
 
 #[test]
 fn corrupt_files_are_reported_with_path_and_offset() {
@@ -210,7 +210,7 @@ fn corrupt_files_are_reported_with_path_and_offset() {
     assert!(segments.len() > 2, "{segments:?}");
     let segment = segments[0].strip_prefix(&dir).unwrap().to_str().unwrap().to_owned();
     let segment = segment.as_str();
-    let cases: &[(&str, &str, Damage, &[&str])] = &[
+    let cases: &[(&str, &str, Corruption, &[&str])] = &[
         ("manifest: a flipped bit", "manifest", |b| b[20] ^= 1, &["at byte"]),
         ("manifest: cut", "manifest", |b| b.truncate(30), &["at byte"]),
         ("manifest: emptied", "manifest", Vec::clear, &["at byte"]),
@@ -247,12 +247,12 @@ fn corrupt_files_are_reported_with_path_and_offset() {
         ),
         ("vote: cut", "raft/log/vote", |b| b.truncate(100), &["offset"]),
     ];
-    for (what, file, damage, expected) in cases {
+    for (what, file, corrupt, expected) in cases {
         let scratch = test.dir.path().join("scratch");
         copy(&dir, &scratch);
         let path = scratch.join(file);
         let mut bytes = std::fs::read(&path).unwrap_or_else(|why| panic!("{}: {why}", path.display()));
-        damage(&mut bytes);
+        corrupt(&mut bytes);
         std::fs::write(&path, bytes).unwrap();
         let expected: Vec<&str> = expected.iter().copied().chain([path.to_str().unwrap()]).collect();
         let check = if file.starts_with("db/") { assert_started } else { assert_refused };
@@ -270,7 +270,7 @@ fn corrupt_files_are_reported_with_path_and_offset() {
         let scratch = test.dir.path().join("scratch");
         copy(&dir, &scratch);
         std::fs::remove_file(scratch.join(file)).unwrap();
-        // The first segment could also have been purged; then what is missing is what comes after the purge.
+        // A missing first segment looks like a purge, so this removes the second one instead.
         if file == segment {
             std::fs::remove_file(scratch.join(segments[1].strip_prefix(&dir).unwrap())).unwrap();
             copy(&segments[0], &scratch.join(segment));
@@ -280,7 +280,7 @@ fn corrupt_files_are_reported_with_path_and_offset() {
         std::fs::remove_dir_all(&scratch).unwrap();
     }
 
-    // One bad slot of two is no damage.
+    // One corrupt slot of two is tolerated.
     let vote = dir.join("raft/log/vote");
     let mut bytes = std::fs::read(&vote).unwrap();
     bytes[60] ^= 1;

@@ -1,5 +1,5 @@
-//! A full disk under the leader, which then isn't the leader any more, under a follower, and under a node that gets a
-//! state: writes are refused clearly there and go on elsewhere, reads go on; with free space again, all is as before.
+//! A full disk on the leader, which then steps down, on a follower, and on a node that receives a snapshot. Writes
+//! there fail with a clear error and continue elsewhere, reads continue, and the node recovers once space is free.
 
 use quire_node::cli::local::LocalNode;
 use quire_tests::admin::quire;
@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A small file system in memory.
-struct Small(PathBuf);
+struct Tmpfs(PathBuf);
 
-impl Small {
-    fn mount(path: &Path, mib: u32) -> Result<Small, String> {
+impl Tmpfs {
+    fn mount(path: &Path, mib: u32) -> anyhow::Result<Tmpfs> {
         std::fs::create_dir_all(path).unwrap();
         mount(path, &format!("mode=0755,size={mib}m"))?;
-        Ok(Small(path.to_owned()))
+        Ok(Tmpfs(path.to_owned()))
     }
 
     fn grow(&self, mib: u32) {
@@ -25,17 +25,13 @@ impl Small {
     }
 }
 
-fn mount(path: &Path, options: &str) -> Result<(), String> {
-    let output = Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(path).output();
-    let output = output.map_err(|error| error.to_string())?;
-    if output.status.success() {
-        Ok(())
-    } else {
-        Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
-    }
+fn mount(path: &Path, options: &str) -> anyhow::Result<()> {
+    let output = Command::new("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(path).output()?;
+    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
-impl Drop for Small {
+impl Drop for Tmpfs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
@@ -48,11 +44,11 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     }
     let mut test =
         TestCluster::prepare(3, &["--log-segment-mib 1 --checkpoint-mib 1 --commit-timeout-ms 10000"]);
-    // Only root may mount; whoever runs this as somebody else learns nothing from it.
+    // Only root may mount, so the test is skipped for other users.
     let is_root = nix::unistd::geteuid().is_root();
     let dir = test.node(1).dir.clone();
-    let small = match Small::mount(&dir, 24) {
-        Ok(small) => small,
+    let tmpfs = match Tmpfs::mount(&dir, 24) {
+        Ok(tmpfs) => tmpfs,
         Err(why) if is_root => return skip(&format!("can't mount a small tmpfs: {why}")),
         Err(why) => return eprintln!("skipped: only root may mount a small tmpfs: {why}"),
     };
@@ -77,13 +73,13 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
         assert!(acknowledged < 2000, "the disk never fills");
     };
     println!("after {acknowledged} commits: {refused}\n{}", host.log());
-    // The first to find out may stand in its COMMIT already, which SQLite can only call an I/O error.
+    // The first writer to hit the full disk may be inside COMMIT, where SQLite can only report an I/O error.
     let clear = ["database is locked", "database or disk is full"].iter().any(|text| refused.contains(text));
     let explained = refused.contains("disk I/O error") && host.log().contains("quire: ");
     assert!(clear || explained, "{refused}\n{}", host.log());
     assert!(acknowledged > 50, "{acknowledged}");
 
-    // Another node leads, and is written on; this one says why it takes nothing.
+    // Another node becomes leader and accepts writes. This one reports why it refuses them.
     let moved = || matches!(test.node(2).leader(), Some(2 | 3));
     test.wait("another node to lead", moved);
     let has_stepped_down = || !test.node(1).leads() && test.node(1).store()["disk_full"].is_string();
@@ -92,14 +88,14 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     elsewhere.sql("PRAGMA busy_timeout = 20000").unwrap();
     for n in 1..=40 {
         let sql = format!("INSERT INTO t VALUES ({}, randomblob(60000))", 10_000 + n);
-        crate::write_again(&mut elsewhere, &sql);
+        crate::write_with_retry(&mut elsewhere, &sql);
     }
     let is_full = || {
-        let answer = get(&test.node(1).http, "/readyz");
-        answer.status == 503 && answer.body.contains("[-]disk ")
+        let response = get(&test.node(1).http, "/readyz");
+        response.status == 503 && response.body.contains("[-]disk ")
     };
-    test.wait("the node to say that its disk is full", is_full);
-    // A backup would replace the intact replicas of the others.
+    test.wait("the node to report its full disk", is_full);
+    // The status must not suggest a restore, which would replace the other nodes' intact replicas.
     let ready = get(&test.node(1).http, "/readyz").body;
     assert!(!ready.contains("quire restore"), "{ready}");
     for node in 1..=3 {
@@ -113,7 +109,7 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     let why = host.sql("INSERT INTO t VALUES (20000, 1)").unwrap_err();
     assert!(why.contains("full"), "{why}\n{}", host.log());
 
-    // Reads go on, of what was acknowledged; the node lives.
+    // The node stays up, and acknowledged commits are still readable.
     let rows = format!("SELECT count(*), sum(length(b)) FROM t WHERE id <= {acknowledged}");
     let expected = format!("{acknowledged}|{}", acknowledged * 60000);
     assert_eq!(reader.sql(&rows).unwrap(), [expected.as_str()]);
@@ -127,16 +123,18 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     }
     drop(elsewhere);
 
-    small.grow(200);
-    test.wait("the node to find room again", || test.node(1).store().get("disk_full") == Some(&Value::Null));
+    tmpfs.grow(200);
+    test.wait("the node to detect free space", || {
+        test.node(1).store().get("disk_full") == Some(&Value::Null)
+    });
     host.sql("PRAGMA busy_timeout = 20000").unwrap();
-    crate::write_again(&mut host, "INSERT INTO t VALUES (100000, 'again')");
+    crate::write_with_retry(&mut host, "INSERT INTO t VALUES (100000, 'again')");
     drop((host, reader));
     test.assert_identical("app", &["SELECT id, hex(b) FROM t"]);
 }
 
-/// Followers on full disks whose leader is gone: the log accepts no entries, and Raft's core for the log, to save a vote. That
-/// must not keep a node from stopping, and whoever asks the core meanwhile must get an answer.
+/// Followers with full disks lose their leader. The log accepts no writes, and the Raft core waits for it to save a
+/// vote. That must not block shutdown, and requests to the core must still complete.
 #[test]
 fn nodes_stop_while_a_vote_waits_for_disk_space() {
     if !Program::Cli.is_here() {
@@ -145,7 +143,7 @@ fn nodes_stop_while_a_vote_waits_for_disk_space() {
     let mut test = TestCluster::prepare(3, &[QUICK_ELECTIONS, "--log-segment-mib 1 --checkpoint-mib 1"]);
     let mut disks = Vec::new();
     for node in &mut test.cluster.nodes {
-        match Small::mount(&node.dir, if node.id == 1 { 64 } else { 12 }) {
+        match Tmpfs::mount(&node.dir, if node.id == 1 { 64 } else { 12 }) {
             Ok(disk) => disks.push(disk),
             Err(why) if nix::unistd::geteuid().is_root() => {
                 return skip(&format!("can't mount a tmpfs: {why}"));
@@ -157,21 +155,26 @@ fn nodes_stop_while_a_vote_waits_for_disk_space() {
     let mut host = Host::open(Program::Cli, &test.node(1).database("app"));
     host.sql("CREATE TABLE t(b)").unwrap();
     host.sql("PRAGMA busy_timeout = 500").unwrap();
-    let says = |node: &LocalNode, what: &str| node.log().contains(what);
+    let has_logged = |node: &LocalNode, what: &str| node.log().contains(what);
     let waiting = || {
-        // Whether it is taken or refused.
+        // The write may succeed or fail.
         let _ = host.sql("INSERT INTO t VALUES (randomblob(60000))");
-        test.cluster.nodes[1..].iter().all(|node| says(node, "the log accepts no entries"))
+        test.cluster.nodes[1..].iter().all(|node| has_logged(node, "the log accepts no entries"))
     };
-    test.wait("the followers' logs to wait for room", waiting);
+    test.wait("the followers' logs to wait for free space", waiting);
     test.stop(1);
-    let stands = || test.cluster.nodes[1..].iter().any(|node| says(node, "standing for election"));
-    test.wait("a follower to stand for election", stands);
+    let is_candidate =
+        || test.cluster.nodes[1..].iter().any(|node| has_logged(node, "standing for election"));
+    test.wait("a follower to stand for election", is_candidate);
     for id in 2..=3 {
         test.stop(id);
     }
     for node in &test.cluster.nodes {
-        assert!(!says(node, "a bug") && !says(node, "didn't stop in time"), "{}", test.cluster.logs(60));
+        assert!(
+            !has_logged(node, "a bug") && !has_logged(node, "didn't stop in time"),
+            "{}",
+            test.cluster.logs(60)
+        );
     }
 }
 
@@ -183,8 +186,8 @@ fn a_full_database_disk_is_reported() {
     }
     let mut test = TestCluster::prepare(1, &[]);
     let db = test.node(1).dir.join("db");
-    let _small = match Small::mount(&db, 16) {
-        Ok(small) => small,
+    let _tmpfs = match Tmpfs::mount(&db, 16) {
+        Ok(tmpfs) => tmpfs,
         Err(why) if nix::unistd::geteuid().is_root() => return skip(&format!("can't mount a tmpfs: {why}")),
         Err(why) => return eprintln!("skipped: only root may mount a small tmpfs: {why}"),
     };
@@ -193,7 +196,7 @@ fn a_full_database_disk_is_reported() {
     host.sql("CREATE TABLE t(a)").unwrap();
     host.sql("INSERT INTO t VALUES (1)").unwrap();
     let ballast = db.join("ballast");
-    // Of the last MiB, half stays: what is small enough could still be written.
+    // Leaves 512 KiB free, so that small writes would still succeed.
     let fill = || {
         let left = nix::sys::statvfs::statvfs(&db).unwrap();
         let left = left.blocks_available() * left.fragment_size();
@@ -210,7 +213,7 @@ fn a_full_database_disk_is_reported() {
             && why.contains("left for the databases in")
             && metrics("\nquire_disk_full 1\n")
     };
-    test.wait("the node to say that its disk is full", is_full);
+    test.wait("the node to report its full disk", is_full);
     let why = host.sql("INSERT INTO t VALUES (2)").unwrap_err();
     assert!(
         why.contains("full") && host.log().contains("left for the databases in"),
@@ -220,11 +223,11 @@ fn a_full_database_disk_is_reported() {
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1"]);
     std::fs::remove_file(&ballast).unwrap();
     let has_space = || test.node(1).store()["disk_full"].is_null() && metrics("\nquire_disk_full 0\n");
-    test.wait("the node to find room again", has_space);
+    test.wait("the node to detect free space", has_space);
     host.sql("INSERT INTO t VALUES (3)").unwrap();
     assert_eq!(host.sql("SELECT a FROM t").unwrap(), ["1", "3"]);
 
-    // `POST /snapshot` blamed a reader. This one only keeps the pages in the WAL until the disk is full.
+    // Regression: `POST /snapshot` blamed a reader. This reader only keeps the pages in the WAL until the disk is full.
     let reader = test.open(1, "app");
     reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
     host.sql("INSERT INTO t VALUES (randomblob(900000))").unwrap();
@@ -234,8 +237,8 @@ fn a_full_database_disk_is_reported() {
     assert!(refused.status == 503 && refused.body.contains("disk is full"), "{refused:?}");
 }
 
-/// What was received on a disk that is too small is kept; the rest comes once there is space, and meanwhile the source
-/// goes on committing.
+/// Pages that were received before the disk filled up are kept, and the transfer resumes once there is space. The
+/// source keeps committing meanwhile.
 #[test]
 fn a_transfer_waits_for_disk_space() {
     if !Program::Cli.is_here() {
@@ -253,8 +256,8 @@ fn a_transfer_waits_for_disk_space() {
     let id = test.cluster.add().unwrap();
     let node = test.node_mut(id);
     node.set_flags(&["--non-voter", flags]);
-    let small = match Small::mount(&node.dir, 20) {
-        Ok(small) => small,
+    let tmpfs = match Tmpfs::mount(&node.dir, 20) {
+        Ok(tmpfs) => tmpfs,
         Err(why) if nix::unistd::geteuid().is_root() => return skip(&format!("can't mount a tmpfs: {why}")),
         Err(why) => return eprintln!("skipped: only root may mount a small tmpfs: {why}"),
     };
@@ -275,7 +278,7 @@ fn a_transfer_waits_for_disk_space() {
         host.sql(&format!("INSERT INTO t VALUES ({n}, randomblob(1000))")).unwrap();
     }
     assert!(progress, "it was not seen in the status");
-    small.grow(200);
+    tmpfs.grow(200);
     test.wait_applied("app");
     let resumed = log().lines().any(|line| line.contains("resumed=") && !line.contains("resumed=0"));
     assert!(resumed, "{}", log());

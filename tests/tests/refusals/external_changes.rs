@@ -1,8 +1,8 @@
-//! Anybody touches a database's files: frameworks, scripts and people empty, remove, rename and replace them, on a leader and
-//! on a follower, while the node runs and while it doesn't. Node and apps live, the other databases are served, and the
-//! database is whole again by itself.
+//! Frameworks, scripts and users empty, remove, rename and replace a database's files, on a leader and on a follower,
+//! while the node is running or stopped. The node and its apps survive, other databases are served, and the database is
+//! repaired automatically.
 
-use crate::write_again;
+use crate::write_with_retry;
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Load, Program, stock, uri};
@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
-/// What is done to a file.
+/// An external change to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Touch {
+enum FileChange {
     Emptied,
     Halved,
     Removed,
@@ -26,24 +26,24 @@ enum Touch {
     Copied,
     /// Replaced by something else.
     Replaced,
-    /// Written over in place, and its old date put back.
+    /// Overwritten in place, with its mtime restored.
     Overwritten,
-    /// Left by a stock writer that was killed.
-    Left,
+    /// Left behind by a stock writer that was killed.
+    LeftBehind,
 }
 
-use Touch::*;
+use FileChange::*;
 
-/// What is done to which file. The name of the database tells.
-const CASES: &[(&str, &[Touch])] = &[
+/// The changes to apply to each file suffix. Each case's database is named after it.
+const CASES: &[(&str, &[FileChange])] = &[
     ("", &[Emptied, Halved, Removed, Renamed, Copied, Replaced, Overwritten]),
     ("-wal", &[Emptied, Halved, Removed, Renamed, Copied, Replaced]),
     ("-shm", &[Emptied, Halved, Removed, Renamed, Copied, Replaced]),
-    ("-journal", &[Left]),
+    ("-journal", &[LeftBehind]),
 ];
 const ROWS: &str = "SELECT count(*), sum(length(b)), min(a) FROM t";
 
-fn beside(database: &Path, suffix: &str) -> PathBuf {
+fn sibling(database: &Path, suffix: &str) -> PathBuf {
     PathBuf::from(format!("{}{suffix}", database.display()))
 }
 
@@ -55,16 +55,13 @@ fn hot_journal(scratch: &Path) -> Vec<u8> {
     let fill = "CREATE TABLE t(a, b); INSERT INTO t VALUES (1, zeroblob(90000)), (2, zeroblob(90000));";
     writer.execute_batch(fill).unwrap();
     writer.execute_batch("PRAGMA cache_size = 1; BEGIN; UPDATE t SET b = randomblob(90000)").unwrap();
-    let journal = std::fs::read(beside(&path, "-journal")).unwrap();
-    assert!(
-        journal.len() > 4096 && journal[0] != 0,
-        "it would not be taken for one that is to be rolled back"
-    );
+    let journal = std::fs::read(sibling(&path, "-journal")).unwrap();
+    assert!(journal.len() > 4096 && journal[0] != 0, "the journal is not hot");
     journal
 }
 
-fn touch(database: &Path, suffix: &str, how: Touch, scratch: &Path) {
-    let path = beside(database, suffix);
+fn change_file(database: &Path, suffix: &str, how: FileChange, scratch: &Path) {
+    let path = sibling(database, suffix);
     let open = || File::options().write(true).open(&path).unwrap();
     match how {
         Emptied => open().set_len(0).unwrap(),
@@ -73,7 +70,7 @@ fn touch(database: &Path, suffix: &str, how: Touch, scratch: &Path) {
             open().set_len(len / 2 / 4096 * 4096).unwrap();
         }
         Removed => std::fs::remove_file(&path).unwrap(),
-        Renamed => std::fs::rename(&path, beside(&path, ".old")).unwrap(),
+        Renamed => std::fs::rename(&path, sibling(&path, ".old")).unwrap(),
         Copied => {
             let copy = scratch.join("copy");
             std::fs::copy(&path, &copy).unwrap();
@@ -93,13 +90,13 @@ fn touch(database: &Path, suffix: &str, how: Touch, scratch: &Path) {
             file.write_all_at(&[0xa5; 600], 2 * 4096 + 1000).unwrap();
             file.set_modified(before).unwrap();
         }
-        Left => std::fs::write(&path, hot_journal(scratch)).unwrap(),
+        LeftBehind => std::fs::write(&path, hot_journal(scratch)).unwrap(),
     }
 }
 
 /// All cases, each with a database of its own.
-fn cases(prefix: &str) -> Vec<(String, &'static str, Touch)> {
-    let all = CASES.iter().flat_map(|(suffix, touches)| touches.iter().map(move |touch| (*suffix, *touch)));
+fn cases(prefix: &str) -> Vec<(String, &'static str, FileChange)> {
+    let all = CASES.iter().flat_map(|(suffix, changes)| changes.iter().map(move |change| (*suffix, *change)));
     all.map(|(suffix, how)| {
         let file = suffix.trim_start_matches('-');
         (
@@ -112,24 +109,24 @@ fn cases(prefix: &str) -> Vec<(String, &'static str, Touch)> {
 }
 
 fn execute(address: &str, database: &str, sql: &str) -> String {
-    let answer =
+    let response =
         http::post(address, &format!("/db/execute?db={database}&timeout=60s"), &format!("[{sql:?}]"));
-    assert_eq!(answer.status, 200, "{database}: {sql}: {answer:?}");
-    assert!(!answer.body.contains("error"), "{database}: {sql}: {answer:?}");
-    answer.body
+    assert_eq!(response.status, 200, "{database}: {sql}: {response:?}");
+    assert!(!response.body.contains("error"), "{database}: {sql}: {response:?}");
+    response.body
 }
 
-/// What a node answers from its own copy.
+/// The response to a query on a node's local replica.
 fn read(test: &TestCluster, node: u64, database: &str, sql: &str) -> String {
     let sql = sql.replace(' ', "+");
     let path = format!("/db/query?db={database}&level=none&q={sql}");
-    let answer = http::request(&test.node(node).http, "GET", &path, &[], b"");
-    answer.map_or_else(|error| error.to_string(), |answer| answer.body)
+    let response = http::request(&test.node(node).http, "GET", &path, &[], b"");
+    response.map_or_else(|error| error.to_string(), |response| response.body)
 }
 
 /// Waits until a database is served by a node, with these rows.
 fn wait_intact(test: &TestCluster, node: u64, name: &str, rows: &str) {
-    let what = format!("{name} to be whole on node {node}");
+    let what = format!("{name} to be intact on node {node}");
     let is_intact = || {
         test.node(node).database_status(name)["fenced"].is_null()
             && read(test, node, name, ROWS).contains(rows)
@@ -155,8 +152,8 @@ fn create(test: &TestCluster, names: impl Iterator<Item = String>) {
     }
 }
 
-/// Those whose database file is touched have all in it, the others have it in their WALs.
-fn create_all(test: &TestCluster, cases: &[(String, &'static str, Touch)]) {
+/// Databases whose main file will be changed are checkpointed. The others keep their content in the WAL.
+fn create_all(test: &TestCluster, cases: &[(String, &'static str, FileChange)]) {
     let of = |is_file| {
         let some = cases.iter().filter(move |(_, suffix, _)| suffix.is_empty() == is_file);
         some.map(|(name, ..)| name.clone())
@@ -167,7 +164,7 @@ fn create_all(test: &TestCluster, cases: &[(String, &'static str, Touch)]) {
     create(test, of(false));
 }
 
-/// Every file, every touch, on a leader and on a follower, while they run and while they don't.
+/// Every change to every file, on a leader and on a follower, both running and stopped.
 #[test]
 fn external_changes_to_files_are_detected_and_repaired() {
     if !Program::Cli.is_here() {
@@ -191,25 +188,25 @@ fn external_changes_to_files_are_detected_and_repaired() {
             .collect();
         let pid = test.node(node).pid();
         for (name, suffix, how) in &cases {
-            touch(&test.node(node).database(name), suffix, *how, &scratch);
+            change_file(&test.node(node).database(name), suffix, *how, &scratch);
         }
-        // The others are served meanwhile, and writes go on through every node.
+        // Other databases are served meanwhile, and accept writes through every node.
         for other in 1..=3 {
             let address = test.node(other).http.clone();
             execute(&address, "witness", "UPDATE t SET a = a");
         }
         for (n, ((name, suffix, how), app)) in cases.iter().zip(&mut apps).enumerate() {
-            let path = beside(&test.node(node).database(name), suffix);
+            let path = sibling(&test.node(node).database(name), suffix);
             let is_found = || {
                 let log = test.node(node).log();
-                let is_it = |line: &str| match how {
+                let matches_case = |line: &str| match how {
                     Overwritten => line.contains(&format!("{name:?}")) && line.contains("changed or damaged"),
                     _ => line.contains(path.to_str().unwrap()),
                 };
-                log.lines().any(is_it)
+                log.lines().any(matches_case)
             };
-            test.wait(&format!("{how:?} {} to be found", path.display()), is_found);
-            // An app that had it open has an answer, be it an error, and can go on once it opens the database again.
+            test.wait(&format!("{how:?} {} to be detected", path.display()), is_found);
+            // An app that had the database open gets correct rows or an error, and can continue after reopening it.
             if let Ok(rows) = app.sql(ROWS) {
                 assert_eq!(rows, ["2|200000|1"], "{name}");
             }
@@ -217,7 +214,7 @@ fn external_changes_to_files_are_detected_and_repaired() {
             execute(&writer, name, "INSERT INTO t VALUES (3, zeroblob(5))");
             wait_intact(&test, node, name, "[3,200005,1]");
             let mut again = Host::open(Program::Cli, &test.node(node).database(name));
-            write_again(&mut again, "INSERT INTO t VALUES (4, zeroblob(5))");
+            write_with_retry(&mut again, "INSERT INTO t VALUES (4, zeroblob(5))");
             assert_eq!(again.sql(ROWS).unwrap(), ["4|200010|1"], "{name}");
             again.close();
         }
@@ -231,7 +228,7 @@ fn external_changes_to_files_are_detected_and_repaired() {
         let cases = cases(&format!("stopped-{role}"));
         let node = roles(&test)[n];
         create_all(&test, &cases);
-        // Apps that outlive the node, for every other one: what they have open is not what the node finds.
+        // Every second database has an app that outlives the node, and keeps the old files open.
         let mut apps: Vec<_> = cases
             .iter()
             .step_by(2)
@@ -245,8 +242,8 @@ fn external_changes_to_files_are_detected_and_repaired() {
         test.kill(node);
         for (name, suffix, how) in &cases {
             let path = test.node(node).database(name);
-            if beside(&path, suffix).exists() || *how == Left {
-                touch(&path, suffix, *how, &scratch);
+            if sibling(&path, suffix).exists() || *how == LeftBehind {
+                change_file(&path, suffix, *how, &scratch);
             }
         }
         test.start_node(node);
@@ -260,7 +257,7 @@ fn external_changes_to_files_are_detected_and_repaired() {
             wait_intact(&test, node, name, "[3,200005,1]");
         }
         for (name, app) in &mut apps {
-            // Some state of the database, or an error; never pages of several.
+            // A consistent state or an error, never a mix of states.
             if let Ok(rows) =
                 app.sql("SELECT count(*), sum(length(b)), min(a), count(DISTINCT hex(b)) FROM t")
             {
@@ -290,7 +287,8 @@ fn is_replaced(path: &Path, old: &File) -> bool {
     path.metadata().is_ok_and(|new| new.ino() != old.metadata().unwrap().ino())
 }
 
-/// A replaced database file had a second connection of the node truncate the wal-index under the node's own mapping.
+/// Regression: after the file was replaced, a second connection of the node truncated the wal-index under the node's
+/// own mapping.
 #[test]
 fn a_replaced_database_file_does_not_crash_the_node() {
     let test = TestCluster::start(1, &[]);
@@ -302,7 +300,7 @@ fn a_replaced_database_file_does_not_crash_the_node() {
     std::fs::copy(&path, &copy).unwrap();
     let old = File::open(&copy).unwrap();
     std::fs::rename(&copy, &path).unwrap();
-    // There is no other node, and nothing was lost.
+    // The node rebuilds the files without a peer, and loses nothing.
     let read = || read(&test, 1, "main", ROWS);
     let has_new_files = || {
         let _ = read();
@@ -311,10 +309,10 @@ fn a_replaced_database_file_does_not_crash_the_node() {
     test.wait("new files", has_new_files);
     wait_intact(&test, 1, "main", "[1,500000,1]");
     execute(&address, "main", "INSERT INTO t VALUES (2, zeroblob(5))");
-    // Nor is it when it is removed, with all that belongs to it.
+    // Nothing is lost either when all of the database's files are removed.
     let old = File::open(&path).unwrap();
     for suffix in ["", "-wal", "-shm", "-quire", "-gate"] {
-        std::fs::remove_file(beside(&path, suffix)).unwrap();
+        std::fs::remove_file(sibling(&path, suffix)).unwrap();
     }
     test.wait("new files again", || is_replaced(&path, &old));
     wait_intact(&test, 1, "main", "[2,500005,1]");
@@ -323,7 +321,8 @@ fn a_replaced_database_file_does_not_crash_the_node() {
     assert!(test.cluster.nodes[0].answers());
 }
 
-/// `: > t.db`, `rm t.db` and `rm t.db-wal` were never found. On the leader, no HTTP write went through any node after that.
+/// Regression: `: > t.db`, `rm t.db` and `rm t.db-wal` were never detected. On the leader, they made HTTP writes fail
+/// on all nodes.
 #[test]
 fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     let test = TestCluster::start(3, &[]);
@@ -332,7 +331,7 @@ fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     for (n, (suffix, how)) in [("", Emptied), ("", Removed), ("-wal", Removed)].into_iter().enumerate() {
         let path = test.node(leader).database("app");
         let old = File::open(&path).unwrap();
-        touch(&path, suffix, how, test.dir.path());
+        change_file(&path, suffix, how, test.dir.path());
         for node in 1..=3 {
             let address = test.node(node).http.clone();
             execute(&address, "app", &format!("INSERT INTO t VALUES ({n}, zeroblob(1))"));
@@ -345,7 +344,7 @@ fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
     }
 }
 
-/// A stopped node whose database file was removed did not start at all.
+/// Regression: a stopped node whose database file was removed did not start at all.
 #[test]
 fn a_corrupt_database_does_not_prevent_startup() {
     let mut test = TestCluster::start(3, &[]);
@@ -353,32 +352,32 @@ fn a_corrupt_database_does_not_prevent_startup() {
     let [_, node] = roles(&test);
     test.stop(node);
     std::fs::remove_file(test.node(node).database("bad")).unwrap();
-    std::fs::write(beside(&test.node(node).database("worse"), "-quire"), "what is this").unwrap();
-    // SQLite can't open a directory. Until it is one no more, that database is not served.
+    std::fs::write(sibling(&test.node(node).database("worse"), "-quire"), "what is this").unwrap();
+    // SQLite can't open a directory, so the database isn't served until it is removed.
     let worst = test.node(node).database("worst");
     std::fs::remove_file(&worst).unwrap();
     std::fs::create_dir(&worst).unwrap();
     test.start_node(node);
-    let says = || {
+    let is_reported = || {
         let ready = http::request(&test.node(node).http, "GET", "/readyz", &[], b"");
-        ready.is_ok_and(|answer| {
-            let line = answer.body.lines().find(|line| line.contains("database worst")).map(str::to_owned);
-            answer.status == 503 && line.is_some_and(|line| line.contains(worst.to_str().unwrap()))
+        ready.is_ok_and(|response| {
+            let line = response.body.lines().find(|line| line.contains("database worst")).map(str::to_owned);
+            response.status == 503 && line.is_some_and(|line| line.contains(worst.to_str().unwrap()))
         })
     };
-    test.wait("the node to say what is wrong", says);
+    test.wait("the node to report the database", is_reported);
     for name in ["good", "bad", "worse"] {
         wait_intact(&test, node, name, "[2,200000,1]");
     }
     let report = verify(&test.cluster.nodes[0].http, false, false, scaled_timeout()).unwrap();
-    let is_it = |fault: &String| fault.contains("worst") && fault.contains(&format!("node {node}"));
-    assert!(report.faults.iter().any(is_it), "{report:#?}");
+    let matches_case = |fault: &String| fault.contains("worst") && fault.contains(&format!("node {node}"));
+    assert!(report.faults.iter().any(matches_case), "{report:#?}");
     std::fs::remove_dir(&worst).unwrap();
     wait_intact(&test, node, "worst", "[2,200000,1]");
 }
 
-/// What a stock writer that was killed left beside a database kept that copy from being opened for ever, though it was said to
-/// be repaired.
+/// Regression: the journal of a killed stock writer kept the replica from ever opening, although it was reported as
+/// repaired.
 #[test]
 fn a_hot_journal_does_not_keep_a_database_closed() {
     if !Program::Python.is_here() {
@@ -397,18 +396,18 @@ fn a_hot_journal_does_not_keep_a_database_closed() {
         db.execute('UPDATE t SET b = randomblob(100000)')\n\
         os.kill(os.getpid(), signal.SIGKILL)";
     let output = Command::new(Program::Python.path()).args(["-c", killed]).arg(&path).output().unwrap();
-    assert!(!output.status.success() && beside(&path, "-journal").exists(), "{output:?}");
+    assert!(!output.status.success() && sibling(&path, "-journal").exists(), "{output:?}");
     test.start_node(node);
     wait_intact(&test, node, "app", "[2,200000,1]");
     let mut app = Host::start(Program::Python, Load::Vfs);
     app.connect(&uri(&path)).unwrap();
     assert_eq!(app.sql(ROWS).unwrap(), ["2|200000|1"]);
     app.close();
-    assert!(!beside(&path, "-journal").exists());
+    assert!(!sibling(&path, "-journal").exists());
     test.assert_identical("app", &[ROWS]);
 }
 
-/// A change whose time was put back was served as data until somebody asked for a scrub.
+/// Regression: a change with a restored mtime was served until the next scrub.
 #[test]
 fn a_change_with_a_preserved_mtime_is_detected_at_startup() {
     let mut test = TestCluster::start(3, &[]);
@@ -435,7 +434,7 @@ fn a_change_with_a_preserved_mtime_is_detected_at_startup() {
     for node in 1..=3 {
         assert!(read(&test, node, "app", "SELECT x FROM small").contains("written"), "node {node}");
     }
-    // All was read, and isn't again.
+    // After a changed mtime, the file is read in full only once.
     let reads = |test: &TestCluster| test.node(node).log().matches("comparing it with the log").count();
     test.stop(node);
     let file = File::options().write(true).open(&path).unwrap();
@@ -449,35 +448,35 @@ fn a_change_with_a_preserved_mtime_is_detected_at_startup() {
     assert_eq!(reads(&test), count + 1, "{}", test.node(node).log());
 }
 
-/// Where there is no other node, somebody puts the file back, or restarts the node for what the log has.
+/// Without a peer, the operator restores the file, or restarts the node so that it replays the log.
 #[test]
 fn a_lone_node_reports_missing_files_and_recovers_them() {
     let mut test = TestCluster::start(1, &[]);
     create(&test, ["moved", "emptied"].map(str::to_owned).into_iter());
-    let says = |test: &TestCluster, name: &str, text: &str| {
+    let wait_fenced = |test: &TestCluster, name: &str, text: &str| {
         let fenced = || test.node(1).database_status(name)["fenced"].take();
         test.wait(&format!("{text:?}"), || fenced().as_str().is_some_and(|why| why.contains(text)));
     };
     // The WAL had what the database file lacked, and the log has it.
-    let emptied = beside(&test.node(1).database("emptied"), "-wal");
+    let emptied = sibling(&test.node(1).database("emptied"), "-wal");
     File::options().write(true).open(&emptied).unwrap().set_len(0).unwrap();
-    says(&test, "emptied", emptied.to_str().unwrap());
-    says(&test, "emptied", "a restart of the node reads it from the log");
-    says(&test, "emptied", "there is no other node to get its pages from");
+    wait_fenced(&test, "emptied", emptied.to_str().unwrap());
+    wait_fenced(&test, "emptied", "a restart of the node reads it from the log");
+    wait_fenced(&test, "emptied", "there is no other node to get its pages from");
     wait_intact(&test, 1, "moved", "[2,200000,1]");
     test.stop(1);
     let moved = test.node(1).database("moved");
-    std::fs::rename(&moved, beside(&moved, ".old")).unwrap();
+    std::fs::rename(&moved, sibling(&moved, ".old")).unwrap();
     test.start_node(1);
     test.leader();
     wait_intact(&test, 1, "emptied", "[2,200000,1]");
-    says(&test, "moved", &format!("{} was removed or renamed", moved.display()));
-    std::fs::rename(beside(&moved, ".old"), &moved).unwrap();
+    wait_fenced(&test, "moved", &format!("{} was removed or renamed", moved.display()));
+    std::fs::rename(sibling(&moved, ".old"), &moved).unwrap();
     wait_intact(&test, 1, "moved", "[2,200000,1]");
     execute(&test.cluster.nodes[0].http, "moved", "INSERT INTO t VALUES (3, zeroblob(5))");
 }
 
-/// The new files are the only copy there is, once the node that had the removed ones open has died.
+/// Once the node that held the removed files open has died, the rebuilt files are the only copy.
 #[test]
 fn an_interrupted_file_rebuild_completes_at_the_next_start() {
     for point in ["renewal.written", "renewal.begun"] {
@@ -495,7 +494,7 @@ fn an_interrupted_file_rebuild_completes_at_the_next_start() {
 }
 
 /// Overwrites a page of a database's file on each node.
-fn damage_all(test: &TestCluster, name: &str) {
+fn corrupt_all(test: &TestCluster, name: &str) {
     for node in 1..=test.cluster.nodes.len() as u64 {
         let mut file = File::options().write(true).open(test.node(node).database(name)).unwrap();
         file.write_all_at(&[0xa5; 4096], 3 * 4096).unwrap();
@@ -511,7 +510,7 @@ pub(crate) fn quire(test: &TestCluster, args: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// With damage on all nodes a backup is the remedy, and was refused because of the damage.
+/// If all replicas are corrupt, a backup is the remedy. Regression: the restore was refused because of the corruption.
 #[test]
 fn a_backup_restores_a_database_that_is_corrupt_on_all_nodes() {
     for nodes in [1, 3] {
@@ -523,12 +522,12 @@ fn a_backup_restores_a_database_that_is_corrupt_on_all_nodes() {
         assert!(done, "{printed}");
         // So that the files have it, and not just the WALs.
         assert!(verify(&test.cluster.nodes[0].http, true, false, scaled_timeout()).unwrap().identical);
-        damage_all(&test, "app");
-        let says = || {
+        corrupt_all(&test, "app");
+        let is_reported = || {
             let (healthy, printed) = quire(&test, &["status"]);
             !healthy && printed.contains("page 4 ") && printed.contains("quire restore FILE --db app --force")
         };
-        test.wait("the way out to be named", says);
+        test.wait("the status to suggest a restore", is_reported);
         let alone = quire(&test, &["status"]).1.contains("there is no other node to get its pages from");
         assert_eq!(alone, nodes == 1);
         let (done, printed) = quire(&test, &["restore", backup, "--db", "app", "--force"]);

@@ -1,4 +1,5 @@
-//! An app whose socket isn't a node's, or whose node has another version or user: a clear error, and nothing changes.
+//! An app whose socket isn't served by a node, or whose node has another version or user, gets a clear error and
+//! changes nothing.
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, skip, uri};
@@ -13,19 +14,19 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Answers each connection's first message with the first of these, and so on; then it hangs up.
-fn impostor(socket: &Path, answers: Vec<Vec<u8>>) {
+/// Serves a socket that sends these responses in order, one per request, and then closes the connection.
+fn fake_node(socket: &Path, responses: Vec<Vec<u8>>) {
     let listener = UnixListener::bind(socket).unwrap();
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            serve(stream, &answers);
+            serve(stream, &responses);
         }
     });
 }
 
-fn serve(mut stream: UnixStream, answers: &[Vec<u8>]) {
+fn serve(mut stream: UnixStream, responses: &[Vec<u8>]) {
     stream.set_read_timeout(Some(scaled_timeout())).unwrap();
-    for answer in answers {
+    for response in responses {
         let mut prefix = [0; 4];
         if stream.read_exact(&mut prefix).is_err() {
             return;
@@ -33,7 +34,7 @@ fn serve(mut stream: UnixStream, answers: &[Vec<u8>]) {
         let mut body = vec![0; message_length(prefix, MAX_SMALL).unwrap()];
         stream.read_exact(&mut body).unwrap();
         assert!(Request::decode(&body).is_ok());
-        if let Err(error) = stream.write_all(answer) {
+        if let Err(error) = stream.write_all(response) {
             assert_eq!(error.kind(), ErrorKind::BrokenPipe);
         }
     }
@@ -63,10 +64,10 @@ fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
     keeper.connect(path.to_str().unwrap()).unwrap();
     keeper.sql("PRAGMA journal_mode = WAL; CREATE TABLE t(a)").unwrap();
     let mut count = 0;
-    let mut host_of = |answers: Vec<Vec<u8>>| {
+    let mut host_of = |responses: Vec<Vec<u8>>| {
         count += 1;
         let socket = dir.path().join(format!("{count}.sock"));
-        impostor(&socket, answers);
+        fake_node(&socket, responses);
         let mut host = Host::start(Program::Cli, Load::Vfs);
         let opened = host.connect(&format!("{}&node={}", uri(&path), socket.display()));
         (host, opened)
@@ -76,21 +77,21 @@ fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
     newer[6..8].copy_from_slice(&99u16.to_le_bytes());
     let long = (MAX_SMALL as u32 + 1).to_le_bytes().to_vec();
     let outcome = Response::Outcome(Outcome::Committed(1)).encode();
-    for (what, answer, why) in [
+    for (what, response, why) in [
         ("another version", newer, "the node speaks gate protocol 99, this VFS 3: use the libquire_vfs"),
         ("zeros", vec![0; 64], "does not speak this VFS's protocol"),
         ("text", b"HTTP/1.1 400 Bad Request\r\n\r\n".to_vec(), "does not speak this VFS's protocol"),
-        ("a length that is too much", long, "does not speak this VFS's protocol"),
-        ("the wrong answer", outcome.clone(), "in response to Hello"),
-        ("half an answer", welcome()[..20].to_vec(), "the node closed the connection"),
+        ("an oversized length", long, "does not speak this VFS's protocol"),
+        ("the wrong response", outcome.clone(), "in response to Hello"),
+        ("a truncated response", welcome()[..20].to_vec(), "the node closed the connection"),
         ("nothing", vec![], "the node closed the connection"),
     ] {
-        let (host, opened) = host_of(vec![answer]);
+        let (host, opened) = host_of(vec![response]);
         assert!(opened.unwrap_err().contains("unable to open database"), "{what}");
         assert!(host.log().contains(why), "{what}: {}", host.log());
     }
 
-    // One that is well-behaved at first.
+    // A server whose first response is valid.
     let (mut host, opened) = host_of(vec![welcome(), outcome]);
     opened.unwrap();
     let printed = host.sql("PRAGMA quire_status").unwrap_err();
@@ -115,7 +116,7 @@ fn missing_permission_for_the_socket_is_reported() {
     let test = TestCluster::start(1, &[]);
     let path = test.node(1).database("app");
     Host::open(Program::Cli, &path).close();
-    // Everybody may come as far as the socket.
+    // Makes the path to the socket accessible to all users.
     let directory = path.parent().unwrap();
     let extension = test.dir.path().join("libquire_vfs.so");
     std::fs::copy(&programs().extension, &extension).unwrap();
@@ -127,7 +128,7 @@ fn missing_permission_for_the_socket_is_reported() {
     if nix::unistd::geteuid().is_root() {
         sqlite.uid(65534).gid(65534);
     } else {
-        // Nor may its own user, then.
+        // Without root, denies access to the socket's owner instead.
         std::fs::set_permissions(&socket, Permissions::from_mode(0o000)).unwrap();
     }
     sqlite.args(["-batch", ":memory:", ".log stderr", &format!(".load {}", extension.display())]);
@@ -135,7 +136,7 @@ fn missing_permission_for_the_socket_is_reported() {
     let output = sqlite.output().unwrap();
     let printed = String::from_utf8_lossy(&output.stderr).replace("\n(14) quire: ...", "");
     if printed.contains("Operation not permitted") {
-        return skip("another user can't be had here");
+        return skip("switching users is not permitted here");
     }
     let why = format!("this user may not talk to the node at {}: Permission denied", socket.display());
     assert!(printed.contains(&why) && printed.contains("--socket-group"), "{printed}");

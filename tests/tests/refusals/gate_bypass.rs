@@ -1,4 +1,5 @@
-//! A process that writes a replica's files past the VFS and past SQLite's locks: the node finds out, and puts things right.
+//! A process writes to a replica's files, bypassing the VFS and SQLite's locks. The node detects that and repairs the
+//! replica.
 
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
@@ -9,20 +10,20 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// What is done to a word.
+/// A change to a 32-bit word.
 type Change = fn(u32) -> u32;
 
-/// A header of the wal-index is so long, and stands there twice.
+/// The length of the wal-index header, which is stored twice.
 const HEADER: usize = 48;
 
-fn beside(database: &Path, suffix: &str) -> File {
+fn open_sibling(database: &Path, suffix: &str) -> File {
     let path = PathBuf::from(format!("{}{suffix}", database.display()));
     File::options().read(true).write(true).open(path).unwrap()
 }
 
-/// Changes a word of the wal-index's header, and seals it.
+/// Changes a word of the wal-index header, and updates its checksum.
 fn forge(database: &Path, word: usize, change: impl Fn(u32) -> u32) {
-    let index = beside(database, "-shm");
+    let index = open_sibling(database, "-shm");
     let mut header = [0; HEADER];
     index.read_exact_at(&mut header, 0).unwrap();
     let bytes = &mut header[4 * word..4 * word + 4];
@@ -35,8 +36,8 @@ fn forge(database: &Path, word: usize, change: impl Fn(u32) -> u32) {
     index.write_all_at(&header, 0).unwrap();
 }
 
-/// Waits until the replica was fenced so many times, last for this reason, and is repaired.
-fn heals(test: &TestCluster, node: u64, name: &str, why: &str, times: usize) {
+/// Waits until the replica has been fenced `times` times, most recently for this reason, and is repaired.
+fn wait_repaired(test: &TestCluster, node: u64, name: &str, why: &str, times: usize) {
     test.wait(&format!("{why:?}, and the repair"), || {
         let status = test.node(node).database_status(name);
         let repairs = &status["repairs"];
@@ -61,8 +62,8 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     let mut reader = Host::open(Program::Cli, &path);
     assert_eq!(reader.sql("SELECT count(*) FROM t").unwrap(), ["1"]);
     let mut rows = 1;
-    // Others write, and all nodes have the same, also in their files.
-    let mut goes_on = |reader: &mut Host| {
+    // Checks that writes continue, and that all replicas are identical.
+    let mut assert_writable = |reader: &mut Host| {
         rows += 1;
         writer.sql(&format!("INSERT INTO t VALUES ({rows}, randomblob(9000))")).unwrap();
         test.wait_applied("app");
@@ -71,25 +72,25 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
         writer.sql(&format!("UPDATE t SET b = randomblob(9000) WHERE a = {rows}")).unwrap();
         test.wait_applied("app");
     };
-    goes_on(&mut reader);
+    assert_writable(&mut reader);
 
-    // The index: more frames, fewer, another size of the database, no header at all.
+    // The wal-index: more frames, fewer frames, another database size, an invalid header.
     let why = "a process past the gate has changed the wal-index";
     let forgeries: [(usize, Change); 4] =
         [(4, |frames| frames + 1), (4, |frames| frames - 1), (5, |pages| pages - 1), (0, |_| 7)];
     for (times, (word, change)) in forgeries.into_iter().enumerate() {
         forge(&path, word, change);
-        heals(&test, node, "app", why, times + 1);
-        goes_on(&mut reader);
+        wait_repaired(&test, node, "app", why, times + 1);
+        assert_writable(&mut reader);
     }
 
-    // A frame: found by whoever reads all pages.
-    let wal = beside(&path, "-wal");
+    // A WAL frame: detected by a scrub.
+    let wal = open_sibling(&path, "-wal");
     let end = wal.metadata().unwrap().len();
     let mut page = vec![0; 4096];
     let header: [u8; HEADER] = {
         let mut bytes = [0; HEADER];
-        beside(&path, "-shm").read_exact_at(&mut bytes, 0).unwrap();
+        open_sibling(&path, "-shm").read_exact_at(&mut bytes, 0).unwrap();
         bytes
     };
     let frames = u64::from(u32::from_ne_bytes(header[16..20].try_into().unwrap()));
@@ -100,10 +101,11 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     wal.write_all_at(&page, last).unwrap();
     let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     assert!(!report.identical && report.faults.iter().any(|fault| fault.contains("page")), "{report:?}");
-    heals(&test, node, "app", "is not what it was at entry", forgeries.len() + 1);
-    goes_on(&mut reader);
+    wait_repaired(&test, node, "app", "is not what it was at entry", forgeries.len() + 1);
+    assert_writable(&mut reader);
 
-    // The file: touched, which is harmless, and changed. (The verification before has brought it up to date.)
+    // The database file: first only its mtime, which is harmless, then a page. The verification checkpoints it
+    // beforehand.
     test.assert_identical("app", &[]);
     let file = File::options().read(true).write(true).open(&path).unwrap();
     file.set_modified(std::time::SystemTime::now()).unwrap();
@@ -111,6 +113,6 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     file.read_exact_at(&mut page, 2 * 4096).unwrap();
     page[3000..3100].fill(0xee);
     file.write_all_at(&page, 2 * 4096).unwrap();
-    heals(&test, node, "app", "is not what it was at entry", forgeries.len() + 2);
-    goes_on(&mut reader);
+    wait_repaired(&test, node, "app", "is not what it was at entry", forgeries.len() + 2);
+    assert_writable(&mut reader);
 }

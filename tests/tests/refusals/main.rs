@@ -1,6 +1,5 @@
-//! What Quire refuses, how it says so, and that nobody else is affected: hosts without a node that answers,
-//! apps that break the gate's protocol, pragmas that would end replication, directories that belong to
-//! somebody else, damaged files, a full disk.
+//! What Quire refuses, how it reports that, and that other clients are unaffected: unresponsive nodes, violations of
+//! the gate protocol, pragmas that would break replication, directories of other nodes, corrupt files, and full disks.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -24,14 +23,14 @@ use std::fs::File;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Statements after each of which a host must have been told no.
+/// Asserts that a statement fails with "database is locked".
 fn assert_locked(host: &mut Host, sql: &str) {
     let refused = host.sql(sql).unwrap_err();
     assert!(refused.contains("database is locked"), "{sql}: {refused}\n{}", host.log());
 }
 
-/// The open fails cleanly, and the log line names what was looked for.
-fn assert_no_open(path: &Path, named: &str) {
+/// Asserts that an open fails cleanly, and that SQLite's error log contains `named`.
+fn assert_open_fails(path: &Path, named: &str) {
     let mut host = Host::start(Program::Cli, Load::Vfs);
     let refused = host.connect(&uri(path)).unwrap_err();
     assert!(refused.contains("unable to open database"), "{refused}");
@@ -39,8 +38,8 @@ fn assert_no_open(path: &Path, named: &str) {
     host.close();
 }
 
-/// Writes once it is possible again.
-fn write_again(host: &mut Host, sql: &str) {
+/// Retries a write until it succeeds.
+fn write_with_retry(host: &mut Host, sql: &str) {
     retry(|| host.sql(sql).map_err(anyhow::Error::msg))
         .unwrap_or_else(|why| panic!("{sql}: {why}\n{}", host.log()));
 }
@@ -57,14 +56,14 @@ fn a_dead_or_stopped_node_does_not_hang_apps() {
     host.sql("CREATE TABLE t(a); INSERT INTO t VALUES (1)").unwrap();
     host.sql("PRAGMA busy_timeout = 0").unwrap();
 
-    // Stopped: it takes connections and answers nothing.
+    // A stopped node accepts connections but doesn't respond.
     test.node(1).signal(Signal::SIGSTOP).unwrap();
     assert_locked(&mut host, "INSERT INTO t VALUES (2)");
-    assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), ["1"], "reads go on");
+    assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), ["1"], "reads continue");
     assert_locked(&mut host, "BEGIN IMMEDIATE");
     assert!(host.log().contains(socket.to_str().unwrap()), "{}", host.log());
-    assert_no_open(&path, socket.to_str().unwrap());
-    // Reads that would have to ask end, too.
+    assert_open_fails(&path, socket.to_str().unwrap());
+    // Reads that need the node time out, too.
     host.sql("PRAGMA quire_reads = linearizable").unwrap();
     let unanswered = host.sql("SELECT count(*) FROM t").unwrap_err();
     assert!(unanswered.contains("disk I/O error"), "{unanswered}");
@@ -75,7 +74,7 @@ fn a_dead_or_stopped_node_does_not_hang_apps() {
         assert!(unanswered.contains("did not answer: deadline passed"), "{pragma}: {unanswered}");
     }
     test.node(1).signal(Signal::SIGCONT).unwrap();
-    write_again(&mut host, "INSERT INTO t VALUES (2)");
+    write_with_retry(&mut host, "INSERT INTO t VALUES (2)");
 
     // In the middle of a transaction: the outcome can't be known, but the wait ends.
     host.sql("BEGIN; INSERT INTO t VALUES (3)").unwrap();
@@ -84,29 +83,28 @@ fn a_dead_or_stopped_node_does_not_hang_apps() {
     assert!(unknown.contains("disk I/O error"), "{unknown}");
     assert!(host.log().contains("unknown"), "{}", host.log());
     let _ = host.sql("ROLLBACK");
-    assert_eq!(host.sql("SELECT count(*) FROM t WHERE a < 3").unwrap(), ["2"], "reads go on");
+    assert_eq!(host.sql("SELECT count(*) FROM t WHERE a < 3").unwrap(), ["2"], "reads continue");
     test.node(1).signal(Signal::SIGCONT).unwrap();
-    write_again(&mut host, "INSERT INTO t VALUES (4)");
+    write_with_retry(&mut host, "INSERT INTO t VALUES (4)");
 
     // Dead: its socket is still there.
     test.kill(1);
     assert!(socket.exists());
-    assert_no_open(&path, socket.to_str().unwrap());
-    assert_eq!(host.sql("SELECT count(*) FROM t WHERE a <> 3").unwrap(), ["3"], "reads go on");
+    assert_open_fails(&path, socket.to_str().unwrap());
+    assert_eq!(host.sql("SELECT count(*) FROM t WHERE a <> 3").unwrap(), ["3"], "reads continue");
     assert_locked(&mut host, "INSERT INTO t VALUES (5)");
-    // With the node dead, too, stock SQLite must not write while apps have the database open; nor does it
-    // by itself: it would have to recover what it finds.
+    // After a restart, the same connection writes again.
     test.start_node(1);
     test.leader();
-    write_again(&mut host, "INSERT INTO t VALUES (5)");
+    write_with_retry(&mut host, "INSERT INTO t VALUES (5)");
     drop(Host::open(Program::Cli, &path));
 
-    // Ended in order: no socket.
+    // A graceful stop removes the socket.
     host.close();
     test.stop(1);
     assert!(!socket.exists());
-    assert_no_open(&path, socket.to_str().unwrap());
-    assert_no_open(Path::new("/nonexistent/directory/app.db"), "/nonexistent/directory");
+    assert_open_fails(&path, socket.to_str().unwrap());
+    assert_open_fails(Path::new("/nonexistent/directory/app.db"), "/nonexistent/directory");
 }
 
 #[test]
@@ -118,8 +116,8 @@ fn operations_that_would_break_replication_are_refused() {
     let path = test.node(1).database("app");
     let mut host = Host::open(Program::Cli, &path);
     host.sql("CREATE TABLE t(a); INSERT INTO t VALUES (1)").unwrap();
-    // Apps that set these at each connection get the answer of a SQLite that keeps the mode.
-    for (pragma, answer) in [
+    // Apps that set these on every connection get the same result as from a SQLite that can't change the mode.
+    for (pragma, response) in [
         ("journal_mode = DELETE", "wal"),
         ("main.journal_mode = truncate", "wal"),
         ("journal_mode = MEMORY", "wal"),
@@ -131,9 +129,9 @@ fn operations_that_would_break_replication_are_refused() {
         ("main.locking_mode = exclusive", "normal"),
         ("locking_mode", "normal"),
     ] {
-        assert_eq!(host.sql(&format!("PRAGMA {pragma}")).unwrap(), [answer], "{pragma}");
+        assert_eq!(host.sql(&format!("PRAGMA {pragma}")).unwrap(), [response], "{pragma}");
     }
-    // An app's checkpoint finds the checkpointer busy, and goes on.
+    // An app's checkpoint reports busy, and the app continues.
     host.sql("PRAGMA busy_timeout = 0").unwrap();
     for mode in ["", "(PASSIVE)", "(FULL)", "(RESTART)", "(TRUNCATE)"] {
         let rows = host.sql(&format!("PRAGMA wal_checkpoint{mode}")).unwrap();
@@ -141,7 +139,7 @@ fn operations_that_would_break_replication_are_refused() {
         host.sql("INSERT INTO t VALUES (2)").unwrap();
     }
     host.sql("PRAGMA wal_autocheckpoint = 1; INSERT INTO t VALUES (3); INSERT INTO t VALUES (4)").unwrap();
-    // As in plain SQLite with a file that is in WAL mode: it has a page already, which says how it is to be vacuumed.
+    // As in plain SQLite in WAL mode: the first page already exists, so changing `auto_vacuum` needs a VACUUM.
     let steps = [
         "PRAGMA auto_vacuum = FULL; CREATE TABLE early(a)",
         "PRAGMA auto_vacuum",
@@ -152,10 +150,10 @@ fn operations_that_would_break_replication_are_refused() {
         stock(&test.dir.path().join("plain.db"), &format!("PRAGMA journal_mode = WAL; {}", steps.join("; ")));
     assert_eq!(plain.as_deref(), Ok("wal\n0\n1"));
     let mut vacuumed = Host::open(Program::Cli, &test.node(1).database("vacuumed"));
-    let answers: Vec<_> = steps.iter().flat_map(|step| vacuumed.sql(step).unwrap()).collect();
-    assert_eq!(answers, ["0", "1"]);
+    let responses: Vec<_> = steps.iter().flat_map(|step| vacuumed.sql(step).unwrap()).collect();
+    assert_eq!(responses, ["0", "1"]);
     vacuumed.close();
-    // No page size but the database's own.
+    // The page size can't be changed.
     host.sql("PRAGMA page_size = 8192; VACUUM").unwrap();
     assert_eq!(host.sql("PRAGMA page_size").unwrap(), ["4096"]);
 
@@ -185,7 +183,7 @@ fn operations_that_would_break_replication_are_refused() {
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
 }
 
-/// A node process that is no part of a [`quire_tests::TestCluster`].
+/// A node process that isn't part of a [`quire_tests::TestCluster`].
 struct Stray(Child);
 
 impl Drop for Stray {
@@ -195,7 +193,7 @@ impl Drop for Stray {
     }
 }
 
-/// An id that a member has: the newcomer ends, and says whose it is. The same member that comes twice is welcome.
+/// A new node with a member's id exits, and names that member. The member itself may join again.
 #[test]
 fn a_duplicate_node_id_is_refused() {
     let mut test = TestCluster::start(2, &["--log-segment-mib", "1"]);
@@ -224,7 +222,7 @@ fn a_duplicate_node_id_is_refused() {
     let members = |test: &TestCluster| test.node(1).voters();
     assert_eq!(members(&test), Some(vec![1, 2]));
 
-    // Its own directory, --join included, once more: nothing to be done.
+    // A restart of the member with its own directory and --join is a no-op.
     test.kill(2);
     test.start_node(2);
     let back = || test.node(2).voters() == Some(vec![1, 2]);
@@ -259,9 +257,9 @@ fn a_node_with_another_key_never_joins() {
     println!("{line}");
     let address = &test.cluster.nodes[0].raft;
     assert!(line.contains(address.as_str()) && line.contains("key"), "names the peer and the reason: {line}");
-    assert!(stray.0.try_wait().unwrap().is_none(), "it goes on trying");
+    assert!(stray.0.try_wait().unwrap().is_none(), "it keeps retrying");
 
-    // The cluster is as it was, and its databases are not to be had there.
+    // The cluster is unchanged, and the stray node has none of its databases.
     let path = test.node(1).database("app");
     let mut host = Host::open(Program::Cli, &path);
     host.sql("CREATE TABLE t(a); INSERT INTO t VALUES (1)").unwrap();

@@ -1,5 +1,4 @@
-//! What people get wrong on their first day, and that each message names the thing, the reason and the way out, on one
-//! line.
+//! Common beginner mistakes: each error names the subject, the cause and the fix, on one line.
 
 use quire_tests::admin::quire_fails;
 use quire_tests::cluster::{NodeState as _, TestCluster};
@@ -11,7 +10,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// What a command says that must fail; all of it, if it is one line without colours.
+/// The output of a command that must fail. Asserts that it is one line without colours.
 fn output_of(args: &[&str]) -> String {
     let printed = quire_fails(args);
     assert!(printed.lines().count() == 1 && !printed.contains('\x1b'), "{args:?}: {printed:?}");
@@ -90,7 +89,7 @@ fn a_node_that_cannot_start_names_the_flag() {
     }
 }
 
-/// Three machines were three clusters, each healthy: whoever began one alone was told to join the others, and did nothing.
+/// Regression: a node that had started alone silently ignored --join, so three machines ran three healthy clusters.
 #[test]
 fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     let other = TestCluster::start(1, &[]);
@@ -99,7 +98,7 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     test.stop(1);
     test.node_mut(1).set_flags(&["--join", &own]);
     test.start_node(1);
-    test.wait("a node that is told to join itself", || test.node(1).is_ready());
+    test.wait("a node that joins itself to be ready", || test.node(1).is_ready());
     test.stop(1);
     test.node_mut(1).set_flags(&["--join", &member]);
     test.start_node(1);
@@ -108,7 +107,8 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     assert!(printed.contains("already has a cluster, and that is a node of another one"), "{printed}");
 }
 
-/// Python shows nothing of SQLite's error log. Nine of thirteen wrong opens said "unable to open database file" alone.
+/// Python doesn't show SQLite's error log. Regression: nine of thirteen invalid opens reported only "unable to open
+/// database file".
 #[test]
 fn quire_error_explains_failures_when_the_driver_hides_the_log() {
     if !Program::Python.is_here() {
@@ -168,7 +168,7 @@ assert why() == "", why()
     assert!(log.lines().all(|line| line.contains("Z quire[") && line.contains("]: ")), "{log}");
 }
 
-/// A user who may not open a node's databases was told `lstat(…)`, or nothing.
+/// Regression: a user without access to a node's databases got only `lstat(…)`, or no message.
 #[test]
 fn missing_permission_for_the_directory_is_reported() {
     if !Program::Cli.is_here() || !nix::unistd::geteuid().is_root() {

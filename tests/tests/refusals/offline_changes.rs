@@ -1,9 +1,9 @@
-//! What people do to a database file while no node runs: they look into it, migrate it, put a backup in its place. It is their
-//! file, so nothing of that may be lost silently.
+//! Changes to a database file while no node runs: reads, migrations, and restored backups. None of them may be lost
+//! silently.
 
 use crate::external_changes::quire;
 use crate::offline_validation::adopt;
-use crate::write_again;
+use crate::write_with_retry;
 use quire_node::cli::verify::verify;
 use quire_raft::rng::{self, Rng};
 use quire_tests::cluster::TestCluster;
@@ -17,23 +17,23 @@ use std::process::{Command, Stdio};
 pub(crate) const COUNT: &str = "SELECT count(*) FROM orders";
 pub(crate) const INSERT: &str = "INSERT INTO orders(what) VALUES ('by hand')";
 
-/// How a node ends.
+/// How a node is shut down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum Shutdown {
     Stopped,
     Killed,
 }
 
-/// Writes fifty orders by an app, and ends all nodes. Returns the one that led.
-pub(crate) fn write_and_end(test: &mut TestCluster, end: End) -> u64 {
+/// Writes fifty orders through an app, and shuts down all nodes. Returns the former leader.
+pub(crate) fn write_and_shut_down(test: &mut TestCluster, shutdown: Shutdown) -> u64 {
     let node = test.leader();
     let mut app = Host::open(Program::Cli, &test.node(node).database("app"));
-    write_again(&mut app, "CREATE TABLE orders(id INTEGER PRIMARY KEY, what TEXT)");
+    write_with_retry(&mut app, "CREATE TABLE orders(id INTEGER PRIMARY KEY, what TEXT)");
     for n in 1..=50 {
-        write_again(&mut app, &format!("INSERT INTO orders VALUES ({n}, hex(randomblob(300)))"));
+        write_with_retry(&mut app, &format!("INSERT INTO orders VALUES ({n}, hex(randomblob(300)))"));
     }
     assert_eq!(app.sql(COUNT).unwrap(), ["50"]);
-    if end == End::Killed {
+    if shutdown == Shutdown::Killed {
         test.wait_applied("app");
         // The app's release arrives after its COMMIT has returned. Until then, nothing proves that the WAL has the commit.
         test.wait("the last publication to be recorded", || {
@@ -49,23 +49,23 @@ pub(crate) fn write_and_end(test: &mut TestCluster, end: End) -> u64 {
         app.close();
     }
     for node in 1..=test.cluster.nodes.len() as u64 {
-        match end {
-            End::Stopped => test.stop(node),
-            End::Killed => test.kill(node),
+        match shutdown {
+            Shutdown::Stopped => test.stop(node),
+            Shutdown::Killed => test.kill(node),
         }
     }
     node
 }
 
-/// All nodes start, the app finds what there should be, and writes on.
-fn goes_on(test: &mut TestCluster, first: u64, (sql, expected): (&str, &str)) {
+/// Starts all nodes, and checks that an app reads the expected value and can write.
+fn restart_and_check(test: &mut TestCluster, first: u64, (sql, expected): (&str, &str)) {
     let nodes = test.cluster.nodes.len() as u64;
     test.start_node(first);
     (1..=nodes).filter(|node| *node != first).for_each(|node| test.start_node(node));
     test.leader();
     let mut app = Host::open(Program::Cli, &test.node(first).database("app"));
     assert_eq!(app.sql(sql), Ok(vec![expected.to_owned()]), "{}", test.cluster.logs(30));
-    write_again(&mut app, "CREATE TABLE IF NOT EXISTS after(a); INSERT INTO after VALUES (1)");
+    write_with_retry(&mut app, "CREATE TABLE IF NOT EXISTS after(a); INSERT INTO after VALUES (1)");
     assert_eq!(app.sql("PRAGMA integrity_check").unwrap(), ["ok"]);
     assert_eq!(app.sql("PRAGMA journal_mode").unwrap(), ["wal"]);
     app.close();
@@ -86,7 +86,7 @@ pub(crate) fn write_and_die(path: &Path, sql: &str) {
     assert!(!output.status.success() && output.stdout.starts_with(b"done"), "{output:?}");
 }
 
-/// The copies of what was found in the file, once they are whole.
+/// The files that the node has finished keeping aside.
 pub(crate) fn kept(test: &TestCluster, node: u64) -> Vec<PathBuf> {
     let directory = test.node(node).database("app").parent().unwrap().to_owned();
     let files = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
@@ -94,7 +94,7 @@ pub(crate) fn kept(test: &TestCluster, node: u64) -> Vec<PathBuf> {
     files.filter(|file| is_kept(file.to_str().unwrap())).collect()
 }
 
-/// One SELECT by plain `sqlite3` after a crash made the only copy unusable: "restore a backup".
+/// Regression: one SELECT by plain `sqlite3` after a crash made the only replica unusable: "restore a backup".
 #[test]
 fn a_stock_select_after_a_crash_changes_nothing() {
     if !Program::Cli.is_here() {
@@ -102,9 +102,9 @@ fn a_stock_select_after_a_crash_changes_nothing() {
     }
     for nodes in [1, 3] {
         let mut test = TestCluster::start(nodes, &[]);
-        let node = write_and_end(&mut test, End::Killed);
+        let node = write_and_shut_down(&mut test, Shutdown::Killed);
         assert_eq!(stock(&test.node(node).database("app"), COUNT).as_deref(), Ok("50"));
-        goes_on(&mut test, node, (COUNT, "50"));
+        restart_and_check(&mut test, node, (COUNT, "50"));
         assert_eq!(
             test.node(node).database_status("app")["repairs"]["fences"],
             0,
@@ -114,7 +114,7 @@ fn a_stock_select_after_a_crash_changes_nothing() {
     }
 }
 
-/// What a stock program committed between two starts was refused, undone, or discarded without a word.
+/// Regression: a stock program's commits between two starts were refused, undone, or silently discarded.
 #[test]
 fn offline_commits_are_adopted() {
     if !Program::Cli.is_here() {
@@ -124,34 +124,41 @@ fn offline_commits_are_adopted() {
                      UPDATE orders SET paid = id % 2";
     let update = "UPDATE orders SET what = 'changed in place' WHERE id = 7";
     let cases = [
-        (1, End::Stopped, migration, "SELECT sum(paid) FROM orders", "25"),
-        (1, End::Stopped, update, "SELECT count(*) FROM orders WHERE what LIKE 'changed%'", "1"),
-        (1, End::Killed, INSERT, COUNT, "51"),
-        (1, End::Killed, "DELETE FROM orders WHERE id > 3; VACUUM", COUNT, "3"),
-        (1, End::Stopped, "PRAGMA journal_mode = DELETE; INSERT INTO orders(what) VALUES ('x')", COUNT, "51"),
-        (3, End::Stopped, migration, "SELECT sum(paid) FROM orders", "25"),
-        (3, End::Killed, INSERT, COUNT, "51"),
+        (1, Shutdown::Stopped, migration, "SELECT sum(paid) FROM orders", "25"),
+        (1, Shutdown::Stopped, update, "SELECT count(*) FROM orders WHERE what LIKE 'changed%'", "1"),
+        (1, Shutdown::Killed, INSERT, COUNT, "51"),
+        (1, Shutdown::Killed, "DELETE FROM orders WHERE id > 3; VACUUM", COUNT, "3"),
+        (
+            1,
+            Shutdown::Stopped,
+            "PRAGMA journal_mode = DELETE; INSERT INTO orders(what) VALUES ('x')",
+            COUNT,
+            "51",
+        ),
+        (3, Shutdown::Stopped, migration, "SELECT sum(paid) FROM orders", "25"),
+        (3, Shutdown::Killed, INSERT, COUNT, "51"),
     ];
-    for (nodes, end, sql, query, expected) in cases {
+    for (nodes, shutdown, sql, query, expected) in cases {
         let mut test = TestCluster::start(nodes, &[]);
-        let node = write_and_end(&mut test, end);
+        let node = write_and_shut_down(&mut test, shutdown);
         stock(&test.node(node).database("app"), sql).unwrap();
-        goes_on(&mut test, node, (query, expected));
+        restart_and_check(&mut test, node, (query, expected));
     }
 }
 
-/// A program that ends without closing the database leaves its commits in the WAL, which the next start emptied.
+/// A program that exits without closing the database leaves its commits in the WAL. Regression: the next start
+/// discarded them.
 #[test]
 fn commits_that_a_killed_program_leaves_in_the_wal_are_kept() {
     if !Program::Cli.is_here() {
         return;
     }
-    for end in [End::Stopped, End::Killed] {
+    for shutdown in [Shutdown::Stopped, Shutdown::Killed] {
         let mut test = TestCluster::start(1, &[]);
-        let node = write_and_end(&mut test, end);
+        let node = write_and_shut_down(&mut test, shutdown);
         let path = test.node(node).database("app");
         write_and_die(&path, &format!("{INSERT};\n{INSERT}"));
-        goes_on(&mut test, node, (COUNT, "52"));
+        restart_and_check(&mut test, node, (COUNT, "52"));
     }
 }
 
@@ -161,26 +168,26 @@ fn a_backup_that_is_copied_over_the_file_is_adopted() {
     if !Program::Cli.is_here() {
         return;
     }
-    for (nodes, end) in [(1, End::Stopped), (1, End::Killed), (3, End::Stopped)] {
+    for (nodes, shutdown) in [(1, Shutdown::Stopped), (1, Shutdown::Killed), (3, Shutdown::Stopped)] {
         let mut test = TestCluster::start(nodes, &[]);
-        let node = write_and_end(&mut test, end);
+        let node = write_and_shut_down(&mut test, shutdown);
         let path = test.node(node).database("app");
         let backup = path.with_file_name("backup");
         stock(&path, &format!("VACUUM INTO '{}'", backup.display())).unwrap();
         stock(&backup, "DELETE FROM orders WHERE id > 20").unwrap();
         std::fs::copy(&backup, &path).unwrap();
-        goes_on(&mut test, node, (COUNT, "20"));
+        restart_and_check(&mut test, node, (COUNT, "20"));
     }
 }
 
-/// Its pages may have another size, so that it can't be the database; the only copy of it must not get lost either.
+/// Its page size differs, so it can't be adopted. It may be the only copy, so it must not be lost either.
 #[test]
 fn a_different_database_that_replaces_the_file_is_kept_aside() {
     if !Program::Cli.is_here() {
         return;
     }
     let mut test = TestCluster::start(1, &[]);
-    let node = write_and_end(&mut test, End::Stopped);
+    let node = write_and_shut_down(&mut test, Shutdown::Stopped);
     let path = test.node(node).database("app");
     std::fs::remove_file(&path).unwrap();
     stock(
@@ -193,14 +200,16 @@ fn a_different_database_that_replaces_the_file_is_kept_aside() {
     let kept = kept(&test, node).remove(0);
     assert_eq!(stock(&kept, COUNT).as_deref(), Ok("1"));
     let fenced = || test.node(node).database_status("app")["fenced"].as_str().map(str::to_owned);
-    test.wait("its name to be told", || fenced().is_some_and(|why| why.contains(kept.to_str().unwrap())));
+    test.wait("the status to name the kept file", || {
+        fenced().is_some_and(|why| why.contains(kept.to_str().unwrap()))
+    });
     quire(&test, &["restore", kept.to_str().unwrap(), "--db", "app", "--force"]);
     let mut app = Host::open(Program::Cli, &path);
     assert_eq!(app.sql(COUNT).unwrap(), ["1"]);
     app.close();
 }
 
-/// Starts, stops, crashes, and whatever owners do in between, in any order: no commit is lost or comes back.
+/// Starts, stops, crashes and offline operations in random order: no commit is lost or resurrected.
 #[test]
 fn random_offline_operations_lose_no_commit() {
     if !Program::Cli.is_here() {
@@ -212,7 +221,7 @@ fn random_offline_operations_lose_no_commit() {
     let path = test.node(1).database("app");
     let [backup, aside] = ["backup", "aside"].map(|name| path.with_file_name(name));
     let mut app = Host::open(Program::Cli, &path);
-    write_again(&mut app, "CREATE TABLE t(id INTEGER PRIMARY KEY, filling)");
+    write_with_retry(&mut app, "CREATE TABLE t(id INTEGER PRIMARY KEY, filling)");
     app.close();
     let (mut rows, mut saved) = (BTreeSet::new(), None);
     let mut done = Vec::new();
@@ -243,7 +252,7 @@ fn random_offline_operations_lose_no_commit() {
                     }
                     done.push("write");
                     let mut app = Host::open(Program::Cli, &path);
-                    write_again(&mut app, &insert);
+                    write_with_retry(&mut app, &insert);
                     rows.insert(step);
                     let found: Vec<u32> =
                         app.sql("SELECT id FROM t").unwrap().iter().map(|id| id.parse().unwrap()).collect();
@@ -288,10 +297,11 @@ fn random_offline_operations_lose_no_commit() {
                 "back up"
             }
             5 if saved.is_some() => {
-                // As SQLite's documentation has it: no WAL of another file may stay.
+                // As SQLite's documentation requires, the old file's WAL must not remain.
                 stock(&path, "PRAGMA wal_checkpoint").unwrap();
                 std::fs::copy(&backup, &path).unwrap();
-                // A file that is as the log once was may only have lost its WAL, and gets what it lacks.
+                // A file that equals an earlier state looks as if it had only lost its WAL, and would be rolled
+                // forward.
                 stock(&path, &format!("PRAGMA user_version = {}", step + 1)).unwrap();
                 rows = saved.clone().unwrap();
                 "copy the backup back"
@@ -310,7 +320,7 @@ fn random_offline_operations_lose_no_commit() {
     }
 }
 
-/// Both can't be had: the cluster's state goes on, and the other one is kept and named.
+/// The two histories conflict: the cluster's state wins, and the changed file is kept aside and reported.
 #[test]
 fn an_offline_change_that_conflicts_with_the_cluster_is_kept_aside() {
     if !Program::Cli.is_here() {
@@ -319,15 +329,15 @@ fn an_offline_change_that_conflicts_with_the_cluster_is_kept_aside() {
     let mut test = TestCluster::start(3, &[]);
     let node = test.leader();
     let mut app = Host::open(Program::Cli, &test.node(node).database("app"));
-    write_again(&mut app, "CREATE TABLE orders(id INTEGER PRIMARY KEY, what TEXT)");
-    write_again(&mut app, INSERT);
+    write_with_retry(&mut app, "CREATE TABLE orders(id INTEGER PRIMARY KEY, what TEXT)");
+    write_with_retry(&mut app, INSERT);
     app.close();
     test.wait_applied("app");
     test.stop(node);
     stock(&test.node(node).database("app"), &format!("{INSERT}; {INSERT}")).unwrap();
     let other = test.leader();
     let mut app = Host::open(Program::Cli, &test.node(other).database("app"));
-    write_again(&mut app, "DELETE FROM orders");
+    write_with_retry(&mut app, "DELETE FROM orders");
     app.close();
     test.start_node(node);
     test.wait("the file to be kept", || !kept(&test, node).is_empty());

@@ -1,8 +1,8 @@
-//! Differences in a stopped node's file that must not become commits: corruption is repaired, and a change without
-//! proof is kept aside until somebody adopts it.
+//! Differences in a stopped node's file that must not become commits. Corruption is repaired, and an unproven change is
+//! kept aside until an operator adopts it.
 
 use crate::external_changes::quire;
-use crate::offline_changes::{COUNT, End, INSERT, kept, write_and_die, write_and_end};
+use crate::offline_changes::{COUNT, INSERT, Shutdown, kept, write_and_die, write_and_shut_down};
 use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Program, stock};
@@ -17,15 +17,15 @@ use std::time::Duration;
 const BALANCE: &str = "SELECT x FROM account";
 
 fn execute(test: &TestCluster, sql: &str) {
-    let answer = http::post(
+    let response = http::post(
         &test.node(test.leader()).http,
         "/db/execute?db=app&timeout=60s",
         &json!([sql]).to_string(),
     );
-    assert!(answer.status == 200 && !answer.body.contains("error"), "{sql}: {answer:?}");
+    assert!(response.status == 200 && !response.body.contains("error"), "{sql}: {response:?}");
 }
 
-/// A cluster with a database whose commits are all in the files. Returns the node to damage.
+/// A cluster with a fully checkpointed database. Also returns the node whose files the test changes.
 fn bank(nodes: u64) -> (TestCluster, u64) {
     let test = TestCluster::start(nodes, &[]);
     let created = || http::post(&test.node(1).http, "/db/create?db=app", "").status == 200;
@@ -41,7 +41,7 @@ fn bank(nodes: u64) -> (TestCluster, u64) {
 }
 
 /// Flips a bit that SQLite doesn't check, and leaves the modification time alone.
-fn rot(path: &Path) {
+fn corrupt_silently(path: &Path) {
     let at = std::fs::read(path).unwrap().windows(12).position(|bytes| bytes == b"balance=1000").unwrap();
     let file = File::options().write(true).open(path).unwrap();
     let modified = file.metadata().unwrap().modified().unwrap();
@@ -61,8 +61,8 @@ fn copy_directory(database: &Path, flag: &str) {
 fn is_served(test: &TestCluster, node: u64) -> bool {
     let query = json!(["SELECT 1"]).to_string();
     let path = "/db/query?db=app&level=none";
-    let answer = http::request(&test.node(node).http, "POST", path, &[], query.as_bytes());
-    answer.is_ok_and(|answer| answer.body.contains("values"))
+    let response = http::request(&test.node(node).http, "POST", path, &[], query.as_bytes());
+    response.is_ok_and(|response| response.body.contains("values"))
         && test.node(node).database_status("app")["unreadable"].is_null()
 }
 
@@ -94,8 +94,8 @@ pub(crate) fn adopt(test: &TestCluster, node: u64, file: &Path) {
     assert!(output.status.success(), "{output:?}\n{}", test.cluster.logs(30));
 }
 
-/// The last commits set a value and cleared it, so their page was the same in the file. The node concluded that the file
-/// had all commits, and undid the others on all nodes.
+/// Regression: the last commits set a value and reset it, so their page matched the file. The node concluded that the
+/// file had all commits, and undid the others on all nodes.
 #[test]
 fn an_offline_change_does_not_undo_later_commits() {
     if !Program::Cli.is_here() {
@@ -117,7 +117,7 @@ fn an_offline_change_does_not_undo_later_commits() {
     test.stop(node);
     test.start_node(node);
     let command = format!("quire restore {} --db app --force", file.display());
-    test.wait("`quire status` to name it", || {
+    test.wait("`quire status` to name the kept file", || {
         let (is_healthy, printed) = quire(&test, &["status"]);
         is_healthy && printed.contains(&command)
     });
@@ -130,7 +130,7 @@ fn an_offline_change_does_not_undo_later_commits() {
     assert!(metrics().contains("quire_db_kept_files{db=\"app\"} 0\n"));
 }
 
-/// The scrub had found the page, but the next start took it for an offline change.
+/// Regression: the scrub had detected the corrupt page, but the next start treated it as an offline change.
 #[test]
 fn detected_corruption_is_not_committed_after_a_restart() {
     if !Program::Cli.is_here() {
@@ -140,10 +140,10 @@ fn detected_corruption_is_not_committed_after_a_restart() {
     let others: Vec<_> = (1..=3).filter(|other| *other != node).collect();
     others.iter().for_each(|other| test.kill(*other));
     let path = test.node(node).database("app");
-    rot(&path);
+    corrupt_silently(&path);
     wait_fenced(&test, node);
-    for end in [End::Killed, End::Stopped] {
-        end_node(&mut test, node, end);
+    for shutdown in [Shutdown::Killed, Shutdown::Stopped] {
+        shut_down(&mut test, node, shutdown);
         test.start_node(node);
         wait_fenced(&test, node);
     }
@@ -162,14 +162,14 @@ fn detected_corruption_is_not_committed_after_a_restart() {
     assert_everywhere(&test, node, "SELECT x FROM note", "migrated");
 }
 
-fn end_node(test: &mut TestCluster, node: u64, end: End) {
-    match end {
-        End::Stopped => test.stop(node),
-        End::Killed => test.kill(node),
+fn shut_down(test: &mut TestCluster, node: u64, shutdown: Shutdown) {
+    match shutdown {
+        Shutdown::Stopped => test.stop(node),
+        Shutdown::Killed => test.kill(node),
     }
 }
 
-/// A new ctime counted as a write, and so did the new mtime of a copy.
+/// Regression: a new ctime counted as a write, and so did the new mtime of a copy.
 #[test]
 fn corruption_is_not_committed_after_chown_or_a_copy_of_the_directory() {
     if !Program::Cli.is_here() {
@@ -179,7 +179,7 @@ fn corruption_is_not_committed_after_chown_or_a_copy_of_the_directory() {
     let path = test.node(node).database("app");
     for (copy, kept_files) in [(None, 0), (Some("-a"), 0), (Some("-r"), 1)] {
         test.stop(node);
-        rot(&path);
+        corrupt_silently(&path);
         match copy {
             Some(flag) => copy_directory(&path, flag),
             None => std::os::unix::fs::chown(&path, None, None).unwrap(),
@@ -200,7 +200,7 @@ fn a_change_in_the_wal_of_a_corrupt_file_is_kept_aside() {
     let (mut test, node) = bank(3);
     let path = test.node(node).database("app");
     test.stop(node);
-    rot(&path);
+    corrupt_silently(&path);
     write_and_die(&path, "INSERT INTO note VALUES ('by hand')");
     test.start_node(node);
     test.wait("the file to be kept", || !kept(&test, node).is_empty());
@@ -208,7 +208,7 @@ fn a_change_in_the_wal_of_a_corrupt_file_is_kept_aside() {
     assert_eq!(stock(&kept(&test, node)[0], "SELECT x FROM note").as_deref(), Ok("by hand"));
 }
 
-/// The node's records say that the WAL had the commits, but the program that wrote the file never saw them.
+/// The node's records show that the WAL had the commits, but the program that wrote the file never saw them.
 #[test]
 fn a_change_after_the_wal_was_removed_does_not_undo_its_commits() {
     if !Program::Cli.is_here() {
@@ -226,7 +226,7 @@ fn a_change_after_the_wal_was_removed_does_not_undo_its_commits() {
     assert_everywhere(&test, node, COUNT, "3");
 }
 
-/// The node puts an empty database in the place of an emptied file. That is no change of the owner's.
+/// The node replaces an emptied file with an empty database. That must not be adopted as an offline change.
 #[test]
 fn the_placeholder_for_an_emptied_file_is_not_committed_after_a_restart() {
     if !Program::Cli.is_here() {
@@ -249,7 +249,7 @@ fn a_lone_node_serves_nothing_until_a_doubtful_file_is_adopted() {
         return;
     }
     let mut test = TestCluster::start(1, &[]);
-    write_and_end(&mut test, End::Stopped);
+    write_and_shut_down(&mut test, Shutdown::Stopped);
     let path = test.node(1).database("app");
     let other = path.with_file_name("other");
     std::fs::copy(&path, &other).unwrap();
@@ -262,9 +262,9 @@ fn a_lone_node_serves_nothing_until_a_doubtful_file_is_adopted() {
             why.contains(&format!("quire restore {} --db app --force", kept(&test, 1)[0].display())),
             "{why}"
         );
-        let answer =
+        let response =
             http::post(&test.node(1).http, "/db/query?db=app&level=none", &json!([COUNT]).to_string());
-        assert!(!answer.body.contains("values"), "{answer:?}");
+        assert!(!response.body.contains("values"), "{response:?}");
         assert!(!quire(&test, &["status"]).0);
         test.stop(1);
     }
@@ -309,7 +309,8 @@ fn restart_without_scrub(test: &mut TestCluster, node: u64) {
     test.wait("the database to be served", || is_served(test, node));
 }
 
-/// The change stayed in the WAL, and the node took it for its own: one replica had it, and the next write mixed it in.
+/// Regression: the change stayed in the WAL, and the node treated it as its own. One replica diverged, and the next
+/// write built on it.
 #[test]
 fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
     if !Program::Cli.is_here() {
@@ -336,7 +337,7 @@ fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
     }
 }
 
-/// The node took the reader for a process that had outlived it, and the shortened WAL for complete.
+/// Regression: the node assumed that the reader had outlived it, and that the truncated WAL was complete.
 #[test]
 fn a_stock_reader_after_a_power_cut_does_not_validate_the_wal() {
     let (mut test, node) = bank(3);
@@ -366,7 +367,7 @@ fn a_stock_reader_after_a_power_cut_does_not_validate_the_wal() {
     assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
 }
 
-/// While a checkpoint was unfinished, nothing was on record of the file, and the node served whatever it found.
+/// Regression: during an unfinished checkpoint the file's state wasn't recorded, and the node served whatever it found.
 #[test]
 fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
     if !Program::Cli.is_here() {
@@ -385,7 +386,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
             test.wait("the database to be served", || is_served(&test, node));
             execute(&test, "INSERT INTO note VALUES (1)");
             test.wait_applied("app");
-            let _no_answer = http::request(&test.node(node).http, "POST", "/snapshot", &[], b"");
+            let _no_response = http::request(&test.node(node).http, "POST", "/snapshot", &[], b"");
             test.dies(node);
         } else {
             // Its snapshot keeps the last checkpoint from completing.
@@ -402,7 +403,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
     }
 }
 
-/// The checkpoint at the stop stamped the file as valid, so the next start didn't read it.
+/// Regression: the checkpoint at the stop stamped the file as valid, so the next start didn't read it.
 #[test]
 fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
     if !Program::Cli.is_here() {
@@ -422,7 +423,7 @@ fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
     assert_everywhere(&test, node, COUNT, "1");
 }
 
-/// The file was compared with the node's last checkpoint, as the records of later commits were lost.
+/// Regression: the file was compared with the node's last checkpoint, as the records of later commits were lost.
 #[test]
 fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
     if !Program::Cli.is_here() {
@@ -446,7 +447,8 @@ fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
     assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
 }
 
-/// The fenced node checkpointed the foreign commit, and after a reboot nothing told the file from its own.
+/// Regression: the fenced node checkpointed the foreign commit, and after a reboot couldn't distinguish the file from
+/// its own.
 #[test]
 fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
     if !Program::Cli.is_here() {
@@ -469,7 +471,7 @@ fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
     assert_everywhere(&test, node, "SELECT x FROM flag", "5");
 }
 
-/// The node kept the change aside, but then served the older state as if nothing had happened.
+/// Regression: the node kept the change aside, but then served the older state as if nothing had happened.
 #[test]
 fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
     if !Program::Cli.is_here() {
@@ -494,7 +496,7 @@ fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
     assert_everywhere(&test, node, "SELECT x FROM note", "by hand");
 }
 
-/// The file was compared with the hashes of the node's last checkpoint, which fenced the only copy.
+/// Regression: the file was compared with the hashes of the node's last checkpoint, which fenced the only replica.
 #[test]
 fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
     if !Program::Cli.is_here() {
@@ -512,7 +514,8 @@ fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
     assert_eq!(test.node(node).database_status("app")["repairs"]["fences"], 0);
 }
 
-/// The commit of a stock program ended at the frame that was on record for another one, and passed for it.
+/// Regression: a stock program's commit ended at the frame that was recorded for another commit, and was mistaken for
+/// it.
 #[test]
 fn a_foreign_commit_is_not_mistaken_for_an_unpublished_one() {
     if !Program::Cli.is_here() {

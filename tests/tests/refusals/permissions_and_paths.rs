@@ -1,4 +1,4 @@
-//! Data directories in places that make trouble: mounted read-only for an app, of another user, with a long path.
+//! Unusual data directories: mounted read-only for an app, owned by another user, or with a long path.
 
 use super::directories::run;
 use quire_tests::cluster::{TestCluster, another_key};
@@ -11,8 +11,8 @@ use std::process::Command;
 /// A user that owns nothing.
 const NOBODY: u32 = 65534;
 
-/// What the command line tool says in a mount namespace where the database's directory is read-only.
-fn read_only(path: &Path, sql: &str) -> Result<String, String> {
+/// Runs `sqlite3` in a mount namespace in which the database's directory is read-only.
+fn read_only(path: &Path, sql: &str) -> anyhow::Result<String> {
     let directory = path.parent().unwrap();
     let mount = r#"mount --bind "$1" "$1" && mount -o remount,bind,ro "$1" && shift && exec "$@""#;
     let mut command = Command::new("unshare");
@@ -22,7 +22,11 @@ fn read_only(path: &Path, sql: &str) -> Result<String, String> {
     let open = format!(".open 'file:{}?vfs=quire'", path.display());
     let output = command.args(["-cmd", &open, ":memory:", sql]).output().unwrap();
     let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    if output.status.success() {
+        Ok(text(&output.stdout))
+    } else {
+        Err(anyhow::Error::msg(text(&output.stderr)))
+    }
 }
 
 #[test]
@@ -35,7 +39,7 @@ fn an_app_reads_from_a_read_only_directory() {
     let mut writer = Host::open(Program::Cli, &path);
     writer.sql("CREATE TABLE t(a); INSERT INTO t VALUES (1)").unwrap();
 
-    // SQLite's own way to have the wal-index mapped so.
+    // SQLite's own option for a read-only mapping of the wal-index.
     let mut reader = Host::start(Program::Cli, quire_tests::hosts::Load::Vfs);
     reader.connect(&format!("file:{}?vfs=quire&readonly_shm=1", path.display())).unwrap();
     for count in 1..=3 {
@@ -54,7 +58,7 @@ fn an_app_reads_from_a_read_only_directory() {
         return skip("a read-only mount: this user may not make one");
     }
     assert_eq!(read_only(&path, "SELECT count(*) FROM t").unwrap(), "4");
-    let refused = read_only(&path, "INSERT INTO t VALUES (3)").unwrap_err();
+    let refused = read_only(&path, "INSERT INTO t VALUES (3)").unwrap_err().to_string();
     assert!(refused.contains("attempt to write a readonly database"), "{refused}");
     assert!(refused.contains("app is read-only here"), "{refused}");
     assert_eq!(writer.sql("SELECT count(*) FROM t").unwrap(), ["4"]);
@@ -66,7 +70,7 @@ fn a_data_directory_may_have_a_long_path() {
         return;
     }
     let mut test = TestCluster::prepare(3, &[]);
-    // The first is one that had room for the socket, and none for the name under which it is made.
+    // The first path is short enough for the socket, but not for its temporary name.
     let base = test.dir.path().as_os_str().len() + 1;
     for (node, length) in test.cluster.nodes.iter_mut().zip([107 - "/db/quire.sock".len(), 108, 260]) {
         let path = format!("{}/{}", "d".repeat(60.min(length - base - 2)), "e".repeat(200));
@@ -83,7 +87,7 @@ fn a_data_directory_may_have_a_long_path() {
     assert_eq!(stock(&test.node(3).database("app"), "SELECT count(*) FROM t").unwrap(), "3");
 }
 
-/// Whoever tries a node by hand before its service runs is often root.
+/// Operators often try a node as root before they start its service.
 #[test]
 fn root_leaves_nothing_in_a_service_users_directory() {
     let temp = tempfile::tempdir().unwrap();
@@ -102,7 +106,7 @@ fn root_leaves_nothing_in_a_service_users_directory() {
     }
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "nothing is left there");
 
-    // What an earlier version has left is named to the user, with the way out.
+    // Root-owned files from an earlier version are reported, with the fix.
     chown(&dir, Some(0), Some(0)).unwrap();
     assert!(run(&dir, 1, &key, &[]).0.is_none());
     chown(&dir, Some(NOBODY), Some(NOBODY)).unwrap();
@@ -118,7 +122,7 @@ fn root_leaves_nothing_in_a_service_users_directory() {
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
     assert!(!output.status.success() && log.contains("belongs to root"), "{log}");
     assert!(log.contains(&format!("chown -R {NOBODY} {}", dir.display())), "{log}");
-    // A directory that root has run before stays root's.
+    // Root can still run a directory that it has run before.
     let (status, log) = run(&dir, 1, &key, &[]);
     assert!(status.is_none(), "{log}");
 }

@@ -1,4 +1,4 @@
-//! The gate's socket, spoken to by somebody who doesn't keep to the protocol.
+//! Clients that violate the protocol of the gate's socket.
 
 use crate::assert_locked;
 use quire_tests::admin::quire_json;
@@ -18,7 +18,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-/// A connection that sends what it likes.
+/// A connection that sends arbitrary bytes.
 struct Raw(UnixStream);
 
 impl Raw {
@@ -29,7 +29,7 @@ impl Raw {
         Raw(stream)
     }
 
-    /// Connects and is welcome.
+    /// Connects and completes the handshake.
     fn greeted(directory: &Path) -> Raw {
         let mut raw = Raw::connect(directory);
         raw.send(&greeting(hello(directory, "app")));
@@ -37,7 +37,7 @@ impl Raw {
         raw
     }
 
-    /// Sends; the other side may have had enough already.
+    /// Sends bytes, and ignores errors: the node may have closed the connection already.
     fn send(&mut self, bytes: &[u8]) {
         let _ = self.0.write_all(bytes);
     }
@@ -47,7 +47,7 @@ impl Raw {
         let mut prefix = [0; 4];
         if let Err(error) = self.0.read_exact(&mut prefix) {
             let closed = [std::io::ErrorKind::UnexpectedEof, std::io::ErrorKind::ConnectionReset];
-            assert!(closed.contains(&error.kind()), "the node neither answers nor closes: {error}");
+            assert!(closed.contains(&error.kind()), "the node neither responds nor closes: {error}");
             return None;
         }
         let mut body = vec![0; message_length(prefix, MAX_RESPONSE).unwrap()];
@@ -59,7 +59,7 @@ impl Raw {
         self.send(&Request::Acquire { wait_ms: 10_000 }.encode());
         match self.receive() {
             Some(Response::Granted { token, .. }) => token,
-            other => panic!("{other:?} in answer to Acquire"),
+            other => panic!("{other:?} in response to Acquire"),
         }
     }
 }
@@ -100,14 +100,14 @@ fn a_protocol_violation_affects_only_its_client() {
     let mut host = Host::open(Program::Cli, &path);
     host.sql("CREATE TABLE t(a)").unwrap();
     let mut written = 0;
-    let mut unharmed = |host: &mut Host, after: &str| {
+    let mut assert_writable = |host: &mut Host, after: &str| {
         written += 1;
         host.sql(&format!("INSERT INTO t VALUES ({written})"))
             .unwrap_or_else(|why| panic!("after {after}: {why}"));
         assert_eq!(host.sql("SELECT count(*) FROM t").unwrap(), [written.to_string()], "after {after}");
     };
 
-    // Names that are none.
+    // Invalid database names.
     let long = "x".repeat(65);
     let names = [
         "..",
@@ -137,9 +137,9 @@ fn a_protocol_violation_affects_only_its_client() {
         }
         assert_eq!(raw.receive(), None, "{name:?}");
     }
-    unharmed(&mut host, "bad names");
+    assert_writable(&mut host, "bad names");
 
-    // Greetings that don't fit.
+    // Invalid Hello messages.
     let refused = |hello: Hello| {
         let mut raw = Raw::connect(directory);
         raw.send(&greeting(hello.clone()));
@@ -166,7 +166,7 @@ fn a_protocol_violation_affects_only_its_client() {
         other => panic!("{other:?}"),
     }
 
-    // Bytes that are no messages, before and after the greeting.
+    // Malformed messages, before and after the handshake.
     let acquire = Request::Acquire { wait_ms: 10 }.encode();
     let garbage: Vec<(&str, Vec<u8>)> = vec![
         ("zeros", vec![0; 64]),
@@ -178,7 +178,10 @@ fn a_protocol_violation_affects_only_its_client() {
         ("a message that is too long", [&9u32.to_le_bytes()[..], &acquire[4..], &[0]].concat()),
         ("a message that is too short", [&5u32.to_le_bytes()[..], &acquire[4..9]].concat()),
         ("a Read with no goal", [&16u32.to_le_bytes()[..], &[7, 9], &[0; 14]].concat()),
-        ("a Read of an age beyond all", [&16u32.to_le_bytes()[..], &[7, 2], &[0; 6], &[0xff; 8]].concat()),
+        (
+            "a Read with an out-of-range age",
+            [&16u32.to_le_bytes()[..], &[7, 2], &[0; 6], &[0xff; 8]].concat(),
+        ),
         ("a Commit without a transaction", [&48u32.to_le_bytes()[..], &[3], &[0; 47]].concat()),
         (
             "a Commit with a broken transaction",
@@ -189,21 +192,21 @@ fn a_protocol_violation_affects_only_its_client() {
         for greeted in [false, true] {
             let mut raw = if greeted { Raw::greeted(directory) } else { Raw::connect(directory) };
             raw.send(bytes);
-            let mut answers = 0;
-            while let Some(answer) = raw.receive() {
-                answers += 1;
-                assert!(matches!(answer, Response::Refused(_)) && answers < 2, "{what}: {answer:?}");
+            let mut responses = 0;
+            while let Some(response) = raw.receive() {
+                responses += 1;
+                assert!(matches!(response, Response::Refused(_)) && responses < 2, "{what}: {response:?}");
             }
         }
-        unharmed(&mut host, what);
+        assert_writable(&mut host, what);
     }
-    // Half a message, and then nothing, or the end.
+    // Half a message, followed by silence or by a disconnect.
     let mut half = Raw::connect(directory);
     half.send(&greeting(good.clone())[..10]);
     let mut cut = Raw::greeted(directory);
     cut.send(&acquire[..6]);
     drop(cut);
-    unharmed(&mut host, "half a message");
+    assert_writable(&mut host, "half a message");
     assert_eq!(half.receive(), None, "a greeting has to be complete in time");
 
     // Messages at the wrong time.
@@ -224,37 +227,37 @@ fn a_protocol_violation_affects_only_its_client() {
     raw.send(&future);
     match raw.receive() {
         Some(Response::Refused(refusal)) => assert_eq!(refusal.code, RefusalCode::Unavailable, "{refusal}"),
-        other => panic!("{other:?} in answer to a Read of the future"),
+        other => panic!("{other:?} in response to a Read of the future"),
     }
     raw.send(&Request::Read { goal: ReadGoal::Index(u64::MAX), wait_ms: u32::MAX }.encode());
     raw.send(&future);
     assert_eq!(raw.receive(), None, "a message while waiting for a read");
 
-    // Another's lease: neither used nor ended.
+    // Another client's lease can be neither used nor released.
     for token in [token, token + 1, 0, u64::MAX] {
-        let mut thief = Raw::greeted(directory);
-        thief.send(&commit(token));
-        match thief.receive() {
-            // Nobody but a lease's holder need be allowed so long a message.
+        let mut intruder = Raw::greeted(directory);
+        intruder.send(&commit(token));
+        match intruder.receive() {
+            // The node may reject a message this long from a client without the lease.
             None => {}
             Some(Response::Outcome(Outcome::Refused(why))) => assert!(why.contains("lease"), "{why}"),
             other => panic!("a Commit without a grant: {other:?}"),
         }
-        let mut thief = Raw::greeted(directory);
-        thief.send(&Request::Release { token, linger: false }.encode());
-        thief.send(&Request::Acquire { wait_ms: 10 }.encode());
-        match thief.receive() {
+        let mut intruder = Raw::greeted(directory);
+        intruder.send(&Request::Release { token, linger: false }.encode());
+        intruder.send(&Request::Acquire { wait_ms: 10 }.encode());
+        match intruder.receive() {
             Some(Response::Refused(refusal)) => assert_eq!(refusal.code, RefusalCode::Busy, "{refusal}"),
-            other => panic!("{other:?} in answer to Acquire, after a forged Release"),
+            other => panic!("{other:?} in response to Acquire, after a forged Release"),
         }
     }
     host.sql("PRAGMA busy_timeout = 0").unwrap();
     assert_locked(&mut host, "BEGIN IMMEDIATE");
     host.sql("PRAGMA busy_timeout = 20000").unwrap();
     drop(holder);
-    unharmed(&mut host, "a forged token");
+    assert_writable(&mut host, "a forged token");
 
-    // A Commit that comes after its outcome was asked for: what was said stays true.
+    // A Commit that arrives after its outcome was queried: the reported outcome holds.
     let mut late = Raw::greeted(directory);
     let token = late.acquire();
     let id = TxnId([7; 16]).to_string();
@@ -266,24 +269,24 @@ fn a_protocol_violation_affects_only_its_client() {
         Some(Response::Outcome(Outcome::Refused(why))) => {
             assert!(why.contains("had been reported as refused"), "{why}")
         }
-        other => panic!("{other:?} in answer to a Commit that was said not to be in the log"),
+        other => panic!("{other:?} in response to a Commit that was reported not to be in the log"),
     }
     drop(late);
-    unharmed(&mut host, "a late Commit");
+    assert_writable(&mut host, "a late Commit");
 
-    // A question for a transaction that never was.
-    let mut thief = Raw::greeted(directory);
+    // A Resolve for a transaction that was never sent.
+    let mut intruder = Raw::greeted(directory);
     let target = WalTarget { salts: Salts([1; 8]), frame: FrameNo(1) };
     let base = test.node(1).database_status("app")["id"].as_u64().unwrap();
-    thief.send(&Request::Resolve { base, target, id: TxnId([9; 16]) }.encode());
-    match thief.receive() {
+    intruder.send(&Request::Resolve { base, target, id: TxnId([9; 16]) }.encode());
+    match intruder.receive() {
         Some(Response::Outcome(Outcome::Refused(_))) => {}
-        other => panic!("{other:?} in answer to Resolve"),
+        other => panic!("{other:?} in response to Resolve"),
     }
-    unharmed(&mut host, "a question for a transaction that never was");
-    let token = thief.acquire();
-    thief.send(&Request::Release { token, linger: false }.encode());
-    unharmed(&mut host, "all of that");
+    assert_writable(&mut host, "a Resolve for an unknown transaction");
+    let token = intruder.acquire();
+    intruder.send(&Request::Release { token, linger: false }.encode());
+    assert_writable(&mut host, "all of that");
 
     let names: Vec<_> = std::fs::read_dir(directory).unwrap().map(|e| e.unwrap().file_name()).collect();
     let mut others: Vec<_> =
@@ -328,33 +331,33 @@ fn invalid_part_sequences_are_refused() {
             other => panic!("{why}: {other:?}"),
         }
     };
-    let taken = |raw: &mut Raw, message: &[u8], n| {
+    let accepted = |raw: &mut Raw, message: &[u8], n| {
         raw.send(message);
         assert_eq!(raw.receive(), Some(Response::PartAccepted { sequence: n }));
     };
 
-    // In the wrong order, in pieces that don't fit, or without their end.
+    // Parts that are out of order, inconsistent, or never completed.
     let mut raw = Raw::greeted(directory);
     let token = raw.acquire();
     refused(&mut raw, &part(1, 3, token), "the parts before it are void");
     refused(&mut raw, &last(1, 3, token), "the parts before its last one are void");
     refused(&mut raw, &part(0, 3, token + 1), "the lease has expired");
-    taken(&mut raw, &part(0, 3, token), 0);
+    accepted(&mut raw, &part(0, 3, token), 0);
     refused(&mut raw, &last(2, 5, token), "the parts before its last one are void");
     refused(&mut raw, &last(1, 3, token), "the parts before its last one are void");
     refused(&mut raw, &part(1, 3, token), "does not continue");
     refused(&mut raw, &part(1, 4, token), "void");
     refused(&mut raw, &last(1, 4, token), "void");
-    taken(&mut raw, &part(0, 3, token), 0);
-    taken(&mut raw, &part(1, 4, token), 1);
+    accepted(&mut raw, &part(0, 3, token), 0);
+    accepted(&mut raw, &part(1, 4, token), 1);
     raw.send(&Request::Release { token, linger: false }.encode());
     host.sql("INSERT INTO t VALUES (1)").unwrap();
     let token = raw.acquire();
     refused(&mut raw, &last(2, 5, token), "void");
-    taken(&mut raw, &part(0, 3, token), 0);
+    accepted(&mut raw, &part(0, 3, token), 0);
     drop(raw);
 
-    // Not a valid part, or more than one.
+    // Messages that aren't valid parts close the connection.
     for what in ["a whole transaction as a part", "a part as a commit", "too long a part", "a part too early"]
     {
         let mut raw = Raw::greeted(directory);
@@ -374,7 +377,7 @@ fn invalid_part_sequences_are_refused() {
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
 }
 
-/// A cleaner of old files may remove the socket.
+/// A cleanup job for old files may remove the socket.
 #[test]
 fn the_node_writes_for_http_clients_without_its_socket() {
     let test = TestCluster::start(1, &[]);

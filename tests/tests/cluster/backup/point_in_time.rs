@@ -1,4 +1,4 @@
-//! What people do with past states when something went wrong: query, save, restore a table, or start over elsewhere.
+//! Point-in-time recovery: query or back up a historical state, revert a table, or restore into another cluster.
 
 use super::{of_file, text};
 use quire_node::beside;
@@ -26,18 +26,18 @@ const SHOP: [&str; 8] = [
 
 /// Runs statements, each in a transaction of its own, and returns the last entry.
 fn write(address: &str, database: &str, statements: &[&str]) -> u64 {
-    let answer =
+    let response =
         post(address, &format!("/db/execute?db={database}&raft_index"), &json!(statements).to_string());
-    assert!(answer.is_done(), "{answer:?}");
-    answer.json()["raft_index"].as_u64().unwrap()
+    assert!(response.is_done(), "{response:?}");
+    response.json()["raft_index"].as_u64().unwrap()
 }
 
 fn rows(address: &str, sql: &str) -> Value {
-    let answer = post(address, "/db/query?db=shop", &json!([sql]).to_string());
-    answer.json()["results"][0]["values"].take()
+    let response = post(address, "/db/query?db=shop", &json!([sql]).to_string());
+    response.json()["results"][0]["values"].take()
 }
 
-/// A shell that reads a past state: what it prints, and the errors.
+/// Runs a shell on a historical state. Returns its stdout and stderr.
 fn shell(address: &str, at: &str, input: &str) -> (String, String) {
     let mut command = Command::new(&programs().quire);
     command.args(["shell", address, "--db", "shop", "--at", at]);
@@ -67,14 +67,14 @@ fn historical_states_are_backed_up_and_restored() {
         &["DELETE FROM orders WHERE id IN (2, 3)", "DROP INDEX by_item", "DROP TRIGGER logged"],
     );
 
-    step("what the shell shows is what it saves", || saves(&address, &good, dir.path()));
-    step("a table comes back", || tables(&address, &good));
-    step("a file takes the place of another one as a whole", || replaces(&address, &good, dir.path()));
-    step("a lost site comes back", || site(&address, &url, dir.path()));
+    step("the shell saves the state that it shows", || shell_backup(&address, &good, dir.path()));
+    step("a table is reverted", || revert_tables(&address, &good));
+    step("a backup replaces a file atomically", || replace_file(&address, &good, dir.path()));
+    step("all databases are restored into a new cluster", || restore_cluster(&address, &url, dir.path()));
 }
 
-/// `.dump` and `.backup` saved the present.
-fn saves(address: &str, good: &str, dir: &Path) {
+/// Regression: `.dump` and `.backup` saved the current state instead of the historical one.
+fn shell_backup(address: &str, good: &str, dir: &Path) {
     let file = dir.join("saved.db");
     let input =
         format!("SELECT count(*) FROM orders;\n.tables ord%\n.dump - orders\n.backup {}\n", text(&file));
@@ -107,7 +107,7 @@ fn saves(address: &str, good: &str, dir: &Path) {
     assert!(of_file(&packed).contains("'milk'"));
 }
 
-fn tables(address: &str, good: &str) {
+fn revert_tables(address: &str, good: &str) {
     let revert = |tables: &[&str]| {
         let flags = tables.iter().flat_map(|table| ["--table", table]);
         let rest = ["db", "revert", "shop", "--at", good, "--http-addr", address];
@@ -121,7 +121,7 @@ fn tables(address: &str, good: &str) {
     refused(&["none"], "there was no table none");
     refused(&["words"], "virtual table");
     refused(&["words_data"], "virtual table");
-    // The order of that line has come later.
+    // One line refers to an order that was inserted later.
     refused(&["orders"], "rows of lines would refer to rows that aren't there (1)");
     assert_eq!(rows(address, "SELECT count(*) FROM orders"), json!([[2]]), "nothing was changed");
 
@@ -135,12 +135,12 @@ fn tables(address: &str, good: &str) {
     assert_eq!(rows(address, "SELECT count(*) FROM lines"), json!([[3]]), "others stay as they are");
     assert_eq!(rows(address, "SELECT count(*) FROM log"), json!([[4]]), "no trigger has fired");
     write(address, "shop", &["INSERT INTO orders(item) VALUES ('new')"]);
-    assert_eq!(rows(address, "SELECT max(id) FROM orders"), json!([[5]]), "no number is given again");
+    assert_eq!(rows(address, "SELECT max(id) FROM orders"), json!([[5]]), "AUTOINCREMENT reuses no id");
     assert_eq!(rows(address, "SELECT count(*) FROM log"), json!([[5]]), "the trigger is back");
     assert_eq!(rows(address, "SELECT count(*) FROM sqlite_schema WHERE name = 'by_item'"), json!([[1]]));
     assert_eq!(rows(address, "PRAGMA integrity_check"), json!([["ok"]]));
 
-    // Tables that belong together, one of which is gone.
+    // Two related tables, one of which was dropped.
     write(address, "shop", &["DROP TABLE lines"]);
     let arguments = revert(&["lines", "orders"]);
     let done = quire_json(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
@@ -148,8 +148,8 @@ fn tables(address: &str, good: &str) {
     assert_eq!(rows(address, "SELECT sum(n) FROM lines JOIN orders ON id = \"order\""), json!([[30]]));
 }
 
-/// A killed app's WAL became part of the new file, which others could read.
-fn replaces(address: &str, good: &str, dir: &Path) {
+/// Regression: a killed app's WAL became part of the new file, and other users could read that file.
+fn replace_file(address: &str, good: &str, dir: &Path) {
     let (file, link) = (dir.join("app.db"), dir.join("link.db"));
     let app = Connection::open(&file).unwrap();
     app.execute_batch("PRAGMA journal_mode=WAL; CREATE TABLE old(a); INSERT INTO old VALUES (1)").unwrap();
@@ -158,7 +158,7 @@ fn replaces(address: &str, good: &str, dir: &Path) {
     let save = ["backup", text(&link), "--db", "shop", "--force", "--http-addr", address];
     let why = quire_fails(&save);
     assert!(why.contains("another program has the old file open"), "{why}");
-    // As if it was killed.
+    // Simulates a killed app, which leaves its WAL behind.
     let (wal, kept) = (beside(&file, "-wal"), dir.join("kept-wal"));
     std::fs::copy(&wal, &kept).unwrap();
     drop(app);
@@ -175,8 +175,8 @@ fn replaces(address: &str, good: &str, dir: &Path) {
     assert!(why.contains("is a directory"), "{why}");
 }
 
-/// The documented way to bring back a site is run by people in a hurry, more than once.
-fn site(address: &str, url: &str, dir: &Path) {
+/// The documented disaster recovery command must be safe to run more than once.
+fn restore_cluster(address: &str, url: &str, dir: &Path) {
     for name in ["empty", "gone", "stays", "taken"] {
         ok(address, &format!("/db/create?db={name}"), "");
     }
@@ -193,12 +193,12 @@ fn site(address: &str, url: &str, dir: &Path) {
     let is_archived = || get(address, "/status?key=store.archive").json()["recorded"].as_u64() >= Some(last);
     there.wait("the archive to know of all databases", is_archived);
     let restore = ["restore", "--from", url, "--all", "--into", "--http-addr", &node];
-    for passed_over in [false, true] {
+    for skipped in [false, true] {
         let output = quire(&restore);
         let expected = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && expected.contains("not restored: taken"), "{expected}");
         assert!(expected.contains("taken has other content") && expected.contains("--force"), "{expected}");
-        assert_eq!(expected.contains("stays has that state already"), passed_over, "{expected}");
+        assert_eq!(expected.contains("stays has that state already"), skipped, "{expected}");
     }
     quire_json(&[&restore[..], &["--force"]].concat());
     let list = quire_json(&["db", "list", "--http-addr", &node]);

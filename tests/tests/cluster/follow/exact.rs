@@ -16,8 +16,8 @@ fn archived(flags: &str) -> (TempDir, Shop) {
 }
 
 fn history(shop: &Shop, query: &str) -> Vec<Value> {
-    let answer = get(shop.address(1), &format!("/db/changes?db={DATABASE}&to=now&{query}"));
-    answer.body.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    let response = get(shop.address(1), &format!("/db/changes?db={DATABASE}&to=now&{query}"));
+    response.body.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Rebuilds `item` in four commits, and returns the last two.
@@ -37,7 +37,7 @@ fn a_filter_follows_a_migration() {
     let lines = follower.until(migrate(&shop).1);
     assert_eq!(ids(&lines), [1, 2]);
     assert_eq!(lines, history(&shop, &format!("from={from}&tables=item"))[..2]);
-    // The feed doesn't hold so many rows of a renamed table: they come from the archive.
+    // The feed doesn't store this many rows of a renamed table, so they are read from the archive.
     shop.write(LARGE);
     let (_, renamed) = migrate(&shop);
     let mut lines = follower.until(renamed);
@@ -53,7 +53,7 @@ fn without_an_archive_a_filter_fails_at_a_large_rename() {
     let mut command = shop.command(1, &["--follow", "--from", &dropped.to_string(), "--tables", "item"]);
     let output = command.output().unwrap();
     assert!(!output.status.success(), "{output:?}");
-    // Only marks before the rename may have come.
+    // Only progress lines from before the rename may have been printed.
     for line in serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>() {
         let line = line.unwrap();
         assert!(line["events"].is_null() && line["index"].as_u64() < Some(renamed), "{line}");
@@ -84,7 +84,7 @@ fn a_missing_table_is_reported() {
     shop.write("CREATE TABLE later AS SELECT 7 AS id");
     let dropped = shop.write("DROP TABLE later");
     assert_eq!(ids(&early.until(dropped)), [7]);
-    // A table that existed in the past is no error for a reader of that time.
+    // A table that no longer exists is valid for a reader that starts while it did.
     let late = shop.follow(1, &["--follow", "--from", &from, "--tables", "later"]);
     late.until(dropped);
     assert_eq!(ids(&late.until(shop.write("CREATE TABLE later AS SELECT 8 AS id"))), [7, 8]);

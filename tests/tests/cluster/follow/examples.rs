@@ -23,7 +23,7 @@ fn with_path(mut command: Command) -> Command {
     command
 }
 
-/// A site that `quire run` serves on a machine of its own, whose database was made by this SQL.
+/// A web app under `quire run` on its own machine, with a database created by the given SQL.
 struct Site {
     machine: Machine,
     _process: Owned,
@@ -32,11 +32,11 @@ struct Site {
 impl Site {
     fn start(number: u8, example: &str, sql: &str) -> Site {
         let machine = Machine::numbered(number);
-        let place = machine.place("site");
-        stock(&place.join("shop.db"), sql).unwrap();
+        let dir = machine.app_dir("site");
+        stock(&dir.join("shop.db"), sql).unwrap();
         let (example, site) = (source(example), machine.site());
         let run = ["run", "--db", "shop.db", "--changes", "shop", "--", "/usr/bin/python3", &example, &site];
-        let mut command = with_path(machine.quire(&place, &run));
+        let mut command = with_path(machine.quire(&dir, &run));
         let log = File::create(machine.log()).unwrap();
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         let site = Site { machine, _process: Owned(child) };
@@ -50,8 +50,8 @@ impl Site {
     }
 
     fn write(&self, sql: &str) {
-        let answer = ok(&self.machine.http(), "/db/execute?db=shop", &json!([sql]).to_string());
-        assert!(!answer.contains("error"), "{answer}");
+        let response = ok(&self.machine.http(), "/db/execute?db=shop", &json!([sql]).to_string());
+        assert!(!response.contains("error"), "{response}");
     }
 }
 
@@ -64,9 +64,9 @@ fn a_cache_invalidates_changed_rows() {
     );
     let await_cached = |product: u64, name: &str| {
         let is_cached = || -> anyhow::Result<()> {
-            let answer = get(&site.machine.site(), &format!("/{product}"));
+            let response = get(&site.machine.site(), &format!("/{product}"));
             let log = std::fs::read_to_string(site.machine.log())?;
-            ensure!(answer.body == name && answer.header("x-cache") == Some("hit"), "{answer:?} {log}");
+            ensure!(response.body == name && response.header("x-cache") == Some("hit"), "{response:?} {log}");
             Ok(())
         };
         retry(is_cached).unwrap();

@@ -1,6 +1,6 @@
-//! How a request says that it failed as a whole. Some clients (pyrqlite, rqlite-js) look at `results` only, others (gorqlite,
-//! rqdb) at the error beside them: a write that failed, or of which nobody knows, says so in both. And what a node says
-//! without a quorum.
+//! How request-level errors are reported, also without a quorum. Some clients (pyrqlite, rqlite-js) check only
+//! `results`, and others (gorqlite, rqdb) only the top-level `error`. So a write that failed, or whose outcome is
+//! unknown, reports that in both.
 
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
@@ -39,11 +39,11 @@ fn requests_without_a_quorum_report_it() {
     let others: Vec<_> = test.cluster.nodes.iter().filter(|node| node.id != id).collect();
     others.iter().for_each(|node| node.signal(SIGSTOP).unwrap());
     let open = post(&leader, "/db/execute?timeout=3s", r#"["INSERT INTO t VALUES('open')"]"#);
-    let why = says_so(&open, 1);
+    let why = request_error(&open, 1);
     assert!(why.starts_with("outcome unknown: ") && why.ends_with("look before you try again"), "{why}");
     without_quorum(&leader);
     others.iter().for_each(|node| node.signal(SIGCONT).unwrap());
-    // It has had no quorum for so long that it refuses at once what needs one, until it hears from the others.
+    // After this long without a quorum, the node fails fast until it hears from its peers.
     test.wait("the node to find a leader", || get(&leader, "/readyz").status == 200);
     let rows = |x: &str| {
         let body = json!([format!("SELECT count(*) FROM t WHERE x = '{x}'")]).to_string();
@@ -55,18 +55,18 @@ fn requests_without_a_quorum_report_it() {
 }
 
 fn failures(at: &str, leads: bool) {
-    // An error of one statement is its own.
+    // A statement's error appears only in its own result.
     let response = ok(at, "/db/execute", r#"["INSERT INTO t VALUES(1)","INSERT INTO missing VALUES(1)"]"#);
     let second = r#"{"error":"no such table: missing"}]}"#;
     assert!(response.ends_with(second) && response.matches("error").count() == 1, "{response}");
     for path in ["/db/execute?", "/db/request?", "/db/execute?pretty&", "/db/execute?associative&timings&"] {
         let large = post(at, path, r#"["INSERT INTO t VALUES(randomblob(3000000))"]"#);
-        let why = says_so(&large, 1);
+        let why = request_error(&large, 1);
         assert!(!why.contains("unknown"), "{why}");
         let keys = post(at, &format!("{path}transaction"), r#"["INSERT INTO c VALUES(9)"]"#);
-        assert_eq!(says_so(&keys, 2), "FOREIGN KEY constraint failed");
+        assert_eq!(request_error(&keys, 2), "FOREIGN KEY constraint failed");
     }
-    // A read has no results to take for anything.
+    // A failed read has no results, only the top-level error.
     let stale = get(at, "/db/query?level=none&freshness=1ns&q=SELECT%201");
     let expected = r#"{"results":[],"error":"stale read"}"#;
     assert_eq!((stale.status, stale.body == expected), (200, !leads), "{stale:?}");
@@ -76,11 +76,11 @@ fn without_quorum(at: &str) {
     for path in
         ["/db/execute?", "/db/request?", "/db/execute?transaction&", "/db/query?", "/db/query?level=strong&"]
     {
-        let answer = post(at, &format!("{path}timeout=1s"), r#"["INSERT INTO t VALUES('never')"]"#);
-        assert_eq!(answer.status, 503, "{path}: {answer:?}");
+        let response = post(at, &format!("{path}timeout=1s"), r#"["INSERT INTO t VALUES('never')"]"#);
+        assert_eq!(response.status, 503, "{path}: {response:?}");
         let is_write = !path.contains("query");
-        assert!(!is_write || answer.body.contains("leader not found"), "{path}: {answer:?}");
-        assert_eq!(answer.header("retry-after"), Some("1"), "{path}: {answer:?}");
+        assert!(!is_write || response.body.contains("leader not found"), "{path}: {response:?}");
+        assert_eq!(response.header("retry-after"), Some("1"), "{path}: {response:?}");
     }
     let queued = post(at, "/db/execute?queue", r#"["INSERT INTO t VALUES('never')"]"#);
     assert_eq!((queued.status, queued.body.as_str()), (503, "leader not found\n"), "{queued:?}");
@@ -89,13 +89,14 @@ fn without_quorum(at: &str) {
     assert_eq!(get(at, "/readyz?noleader&timeout=1s").status, 200);
 }
 
-/// The error of a write that failed as a whole: beside the results, and last of so many in them.
-fn says_so(answer: &Answer, results: usize) -> String {
-    assert_eq!(answer.status, 200, "{answer:?}");
-    let value = answer.json();
+/// Returns the error of a failed write. Asserts that there are `results` results, and that the last one repeats the
+/// top-level error.
+fn request_error(response: &Answer, results: usize) -> String {
+    assert_eq!(response.status, 200, "{response:?}");
+    let value = response.json();
     let all = value["results"].as_array().unwrap();
-    assert_eq!(all.len(), results, "{answer:?}");
+    assert_eq!(all.len(), results, "{response:?}");
     let last = all.last().unwrap()["error"].as_str();
-    assert!(last.is_some() && last == value["error"].as_str(), "{answer:?}");
+    assert!(last.is_some() && last == value["error"].as_str(), "{response:?}");
     last.unwrap().to_owned()
 }

@@ -1,4 +1,4 @@
-//! A leader that ends with requests in flight: what a living node says of each is true, and none is left open.
+//! The leader fails with requests in flight. Surviving nodes report a definite and correct outcome for each.
 
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
@@ -13,8 +13,8 @@ use std::thread;
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 
 const WRITERS: u64 = 16;
-/// Requests of each writer after the leader's end.
-const AFTER: u32 = 20;
+/// How many requests each writer sends after the leader has failed.
+const REQUESTS_AFTER_FAULT: u32 = 20;
 
 /// Three nodes that replace a lost leader quickly, if this machine has the app.
 fn failover_cluster() -> Option<Fixture> {
@@ -25,14 +25,14 @@ fn failover_cluster() -> Option<Fixture> {
 fn outcomes_are_definite_when_the_leader_is_killed() {
     let Some(mut fixture) = failover_cluster() else { return };
     let leader = fixture.leader();
-    write_through(&mut fixture, "killed", |cluster| cluster.kill(leader).unwrap());
+    write_during_fault(&mut fixture, "killed", |cluster| cluster.kill(leader).unwrap());
     fixture.restart(leader);
 }
 
 #[test]
 fn outcomes_are_definite_when_the_leader_crashes_at_each_commit_step() {
     let Some(mut fixture) = failover_cluster() else { return };
-    // Before the question is put; before the proposal, consent given; when it is committed and nobody knows it.
+    // Before consent is requested; after consent but before the proposal; after the commit but before any response.
     for (table, fault) in
         [("began", "commit.begin:40"), ("sent", "commit.sent:40"), ("decided", "commit.decided:40")]
     {
@@ -40,7 +40,7 @@ fn outcomes_are_definite_when_the_leader_crashes_at_each_commit_step() {
             let leader = fixture.leader();
             fixture.restart_with(leader, fault);
             fixture.test.make_leader(leader);
-            write_through(&mut fixture, table, |cluster| {
+            write_during_fault(&mut fixture, table, |cluster| {
                 assert!(was_killed(cluster.wait_exit(leader, scaled_timeout()).unwrap()));
             });
             fixture.restart(leader);
@@ -52,9 +52,11 @@ fn outcomes_are_definite_when_the_leader_crashes_at_each_commit_step() {
 fn outcomes_are_definite_when_the_leader_is_paused() {
     let Some(mut fixture) = failover_cluster() else { return };
     let leader = fixture.leader();
-    write_through(&mut fixture, "stopped", |cluster| {
+    write_during_fault(&mut fixture, "stopped", |cluster| {
         cluster.node(leader).unwrap().signal(SIGSTOP).unwrap();
-        cluster.wait("another leader", scaled_timeout(), |cluster| leads_another(cluster, leader)).unwrap();
+        cluster
+            .wait("another leader", scaled_timeout(), |cluster| has_other_leader(cluster, leader))
+            .unwrap();
         cluster.node(leader).unwrap().signal(SIGCONT).unwrap();
     });
     fixture.wait_ready(leader);
@@ -67,10 +69,11 @@ fn outcomes_are_definite_during_a_leadership_transfer() {
     }
     let mut fixture = Fixture::on(TestCluster::start(3, &[]));
     let address = fixture.test.node(fixture.leader()).http.clone();
-    write_through(&mut fixture, "handed", |_| drop(ok(&address, "/leader?wait", "")));
+    write_during_fault(&mut fixture, "handed", |_| drop(ok(&address, "/leader?wait", "")));
 }
 
-/// Queued writes that shared a transaction ran again, one by one, if their results were lost with the leader.
+/// Regression: queued writes that shared a transaction ran again, one by one, if their results were lost with the
+/// leader.
 #[test]
 fn queued_writes_whose_results_are_lost_are_written_once() {
     if !have_app() {
@@ -107,13 +110,13 @@ fn queued_writes_whose_results_are_lost_are_written_once() {
     assert_eq!(count.json()["results"][0]["values"][0][0], 402);
 }
 
-fn leads_another(cluster: &LocalCluster, old: u64) -> bool {
+fn has_other_leader(cluster: &LocalCluster, old: u64) -> bool {
     let mut others = cluster.nodes.iter().filter(|node| node.id != old);
     others.any(LocalNode::leads)
 }
 
-/// Writers at the nodes that don't lead, while the leader ends.
-fn write_through(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut LocalCluster)) {
+/// Writes through the followers while `end` disrupts the leader, and checks each reported outcome against the table.
+fn write_during_fault(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut LocalCluster)) {
     let leader = fixture.leader();
     let cluster = &mut fixture.test.cluster;
     let others = cluster.nodes.iter().filter(|node| node.id != leader);
@@ -121,8 +124,8 @@ fn write_through(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut Local
     let create = format!("CREATE TABLE {table}(n INTEGER PRIMARY KEY, id INTEGER)");
     ok(&addresses[0], "/db/execute", &json!([create]).to_string());
     let stop = AtomicBool::new(false);
-    let mut yes: BTreeMap<u64, u64> = BTreeMap::new();
-    let (mut perhaps, mut no) = (Vec::new(), BTreeSet::new());
+    let mut committed: BTreeMap<u64, u64> = BTreeMap::new();
+    let (mut unknown, mut failed) = (Vec::new(), BTreeSet::new());
     thread::scope(|scope| {
         let (stop, addresses) = (&stop, &addresses);
         let writers: Vec<_> = (0..WRITERS)
@@ -137,11 +140,11 @@ fn write_through(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut Local
         cluster.wait("100 rows", scaled_timeout(), |_| written() >= 100).unwrap();
         end(cluster);
         drop(ends);
-        for (id, fate) in writers.into_iter().flat_map(|writer| writer.join().unwrap()) {
-            match fate {
-                Fate::Done(n) => assert_eq!(yes.insert(id, n), None),
-                Fate::NotDone => drop(no.insert(id)),
-                Fate::Perhaps(why) => perhaps.push((id, why)),
+        for (id, outcome) in writers.into_iter().flat_map(|writer| writer.join().unwrap()) {
+            match outcome {
+                Outcome::Committed(n) => assert_eq!(committed.insert(id, n), None),
+                Outcome::Failed => drop(failed.insert(id)),
+                Outcome::Unknown(why) => unknown.push((id, why)),
             }
         }
     });
@@ -153,51 +156,51 @@ fn write_through(fixture: &mut Fixture, table: &str, end: impl FnOnce(&mut Local
         let (id, n) = (row[0].as_u64().unwrap(), row[1].as_u64().unwrap());
         assert_eq!(found.insert(id, n), None, "{id} is there twice");
     }
-    println!("{} done, {} perhaps, {} not done", yes.len(), perhaps.len(), no.len());
-    for (id, n) in &yes {
-        assert_eq!(found.get(id), Some(n), "what was said of {id}, and what is there");
+    println!("{} committed, {} unknown, {} failed", committed.len(), unknown.len(), failed.len());
+    for (id, n) in &committed {
+        assert_eq!(found.get(id), Some(n), "the reported and the stored row id of {id}");
     }
-    let denied: Vec<_> = no.iter().filter(|id| found.contains_key(id)).collect();
-    assert!(denied.is_empty(), "denied, but there: {denied:?}");
-    assert!(perhaps.is_empty(), "left open: {perhaps:?}");
+    let misreported: Vec<_> = failed.iter().filter(|id| found.contains_key(id)).collect();
+    assert!(misreported.is_empty(), "reported as failed, but committed: {misreported:?}");
+    assert!(unknown.is_empty(), "unknown outcomes: {unknown:?}");
     assert!(
-        yes.len() as u64 >= WRITERS * u64::from(AFTER) / 2,
-        "most go on with the new leader: {}",
-        yes.len()
+        committed.len() as u64 >= WRITERS * u64::from(REQUESTS_AFTER_FAULT) / 2,
+        "most writes succeed under the new leader: {}",
+        committed.len()
     );
 }
 
-fn write(address: &str, table: &str, writer: u64, stop: &AtomicBool) -> Vec<(u64, Fate)> {
-    let mut fates = Vec::new();
-    let mut left = AFTER;
+fn write(address: &str, table: &str, writer: u64, stop: &AtomicBool) -> Vec<(u64, Outcome)> {
+    let mut outcomes = Vec::new();
+    let mut left = REQUESTS_AFTER_FAULT;
     while left > 0 {
         left -= u32::from(stop.load(SeqCst));
-        let id = writer * 1_000_000 + fates.len() as u64;
+        let id = writer * 1_000_000 + outcomes.len() as u64;
         let body = json!([[format!("INSERT INTO {table}(id) VALUES(?)"), id]]).to_string();
-        let answer = request(address, "POST", "/db/execute?raft_index", &[], body.as_bytes()).unwrap();
-        fates.push((id, fate(&answer)));
+        let response = request(address, "POST", "/db/execute?raft_index", &[], body.as_bytes()).unwrap();
+        outcomes.push((id, parse_outcome(&response)));
     }
-    fates
+    outcomes
 }
 
-/// What is said of a write.
-enum Fate {
-    /// It is done, and has this row id.
-    Done(u64),
-    NotDone,
-    Perhaps(String),
+/// The reported outcome of a write.
+enum Outcome {
+    /// Committed, with this row id.
+    Committed(u64),
+    Failed,
+    Unknown(String),
 }
 
-fn fate(answer: &Answer) -> Fate {
-    if answer.status != 200 {
-        assert!(matches!(answer.status, 408 | 503), "{answer:?}");
-        return Fate::NotDone;
+fn parse_outcome(response: &Answer) -> Outcome {
+    if response.status != 200 {
+        assert!(matches!(response.status, 408 | 503), "{response:?}");
+        return Outcome::Failed;
     }
-    let value: Value = answer.json();
+    let value: Value = response.json();
     if let Some(error) = value["error"].as_str() {
-        return Fate::Perhaps(error.to_owned());
+        return Outcome::Unknown(error.to_owned());
     }
-    assert_eq!(value["results"][0]["rows_affected"], 1, "{answer:?}");
-    assert!(value["raft_index"].as_u64().is_some_and(|index| index > 0), "{answer:?}");
-    Fate::Done(value["results"][0]["last_insert_id"].as_u64().unwrap())
+    assert_eq!(value["results"][0]["rows_affected"], 1, "{response:?}");
+    assert!(value["raft_index"].as_u64().is_some_and(|index| index > 0), "{response:?}");
+    Outcome::Committed(value["results"][0]["last_insert_id"].as_u64().unwrap())
 }

@@ -1,4 +1,4 @@
-//! Values of many megabytes: they come out whole, and take turns in the node's memory.
+//! Values of many megabytes are returned in full, and concurrent readers share a memory budget.
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::ok;
@@ -8,27 +8,27 @@ use serde_json::json;
 use std::io::{BufRead, BufReader, Read};
 
 /// Bytes of the value.
-const LONG: u64 = 100_000_000;
-/// What a node may take, in KiB.
-const MOST: u64 = 250 << 10;
+const VALUE_BYTES: u64 = 100_000_000;
+/// The node's maximum memory use, in KiB.
+const MAX_MEMORY_KIB: u64 = 250 << 10;
 
-/// Reads the value as base64, without keeping it. Returns how many digits came, and the last of the document.
+/// Streams the response without storing it. Returns the length of its body, and its last bytes.
 fn read(address: &str, sql: &str) -> (u64, String) {
     let mut stream = http::connect(address, scaled_timeout()).unwrap();
     let body = json!([sql]).to_string();
     http::send(&mut stream, "POST", "/db/query?level=none&timeout=10m", &[], body.as_bytes()).unwrap();
-    let mut answer = BufReader::with_capacity(1 << 20, stream);
+    let mut response = BufReader::with_capacity(1 << 20, stream);
     let mut line = String::new();
     while line != "\r\n" {
         line.clear();
-        assert!(answer.read_line(&mut line).unwrap() > 0);
+        assert!(response.read_line(&mut line).unwrap() > 0);
     }
     let mut start = Vec::new();
-    answer.by_ref().take(200).read_to_end(&mut start).unwrap();
+    response.by_ref().take(200).read_to_end(&mut start).unwrap();
     let (mut digits, mut last) = (start.len() as u64, start);
     let mut piece = vec![0; 1 << 20];
     loop {
-        match answer.read(&mut piece).unwrap() {
+        match response.read(&mut piece).unwrap() {
             0 => break,
             n => {
                 digits += n as u64;
@@ -40,22 +40,22 @@ fn read(address: &str, sql: &str) -> (u64, String) {
     (digits, String::from_utf8(last).unwrap())
 }
 
-/// Each reader took four times the value's size.
+/// Regression: each reader used four times the value's size in memory.
 #[test]
 fn readers_of_long_values_use_bounded_memory() {
     let mut test = TestCluster::start(1, &[]);
     let at = test.cluster.nodes[0].http.clone();
     ok(&at, "/db/execute", r#"["CREATE TABLE t(x)"]"#);
-    ok(&at, "/db/execute", &json!([format!("INSERT INTO t VALUES(zeroblob({LONG}))")]).to_string());
-    // What the write has left in memory isn't counted.
+    ok(&at, "/db/execute", &json!([format!("INSERT INTO t VALUES(zeroblob({VALUE_BYTES}))")]).to_string());
+    // Restarts the node, so that memory left over from the write isn't counted.
     test.kill(1);
-    // On a busy machine every client is a slow one, for which others don't wait long.
+    // On a busy machine every client is slow, and others normally wait only briefly for a slow client.
     test.node_mut(1).env = vec![("QUIRE_PATIENT".into(), "1".into())];
     test.start_node(1);
     test.leader();
     ok(&at, "/db/query", r#"["SELECT length(x) FROM t"]"#);
 
-    let size = LONG.div_ceil(3) * 4;
+    let size = VALUE_BYTES.div_ceil(3) * 4;
     let peak = Peak::begin(test.cluster.nodes[0].pid().unwrap().as_raw());
     std::thread::scope(|scope| {
         for columns in ["x", "x", "x", "x, x, x"] {
@@ -69,9 +69,9 @@ fn readers_of_long_values_use_bounded_memory() {
         }
     });
     println!("four readers: {} MiB, {} more", peak.most() >> 10, peak.growth() >> 10);
-    assert!(peak.most() < MOST, "the node took {} KiB", peak.most());
+    assert!(peak.most() < MAX_MEMORY_KIB, "the node took {} KiB", peak.most());
 
-    // One statement alone can't take it all, either.
+    // A single statement can't exceed the budget either.
     let columns = ["x || ''"; 8].join(", ");
     let greedy = ok(&at, "/db/query", &json!([format!("SELECT {columns} FROM t")]).to_string());
     assert!(greedy.contains("out of memory: the long values of one statement"), "{greedy}");

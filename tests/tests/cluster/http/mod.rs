@@ -1,5 +1,5 @@
-//! SQL over HTTP where a test needs node processes: leaders that end with requests in flight, lost quorums, earlier
-//! versions, signals and memory. The test program `http` has the rest of the API.
+//! HTTP tests that need node processes: leader failures with requests in flight, lost quorums, older versions, signals
+//! and memory. The test binary `http` covers the rest of the API.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod contract;

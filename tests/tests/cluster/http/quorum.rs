@@ -1,5 +1,5 @@
-//! What nodes say of themselves and of each other when some stand still, or are cut off: nobody is ready without a quorum,
-//! and nobody is called reachable who doesn't answer.
+//! Readiness and reachability while nodes are paused or partitioned. No node is ready without a quorum, and an
+//! unresponsive node is reported as unreachable.
 
 use anyhow::ensure;
 use nix::sys::signal::Signal::{self, SIGCONT, SIGKILL, SIGSTOP};
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 /// One request to a node.
-fn ask(test: &TestCluster, node: u64, path: &str) -> Answer {
+fn get_from(test: &TestCluster, node: u64, path: &str) -> Answer {
     get(&test.node(node).http, path)
 }
 
 /// The members that a node reaches; all others have an error.
 fn reached(test: &TestCluster, node: u64) -> Vec<u64> {
-    let nodes = ask(test, node, "/nodes?ver=2&timeout=1s").json();
+    let nodes = get_from(test, node, "/nodes?ver=2&timeout=1s").json();
     let is_reached = |node: &Value| {
         assert_eq!(node["reachable"] == false, node["error"].is_string(), "{nodes}");
         node["reachable"] == true
@@ -26,26 +26,26 @@ fn reached(test: &TestCluster, node: u64) -> Vec<u64> {
     nodes.filter(|node| is_reached(node)).map(|node| node["id"].as_str().unwrap().parse().unwrap()).collect()
 }
 
-/// Waits until a node says that it is ready, or not.
+/// Waits until a node's response satisfies a condition.
 fn wait(test: &TestCluster, node: u64, path: &str, is: impl Fn(&Answer) -> bool) {
     let waited = retry(|| {
-        let answer = ask(test, node, path);
-        ensure!(is(&answer), "{path}: {answer:?}");
+        let response = get_from(test, node, path);
+        ensure!(is(&response), "{path}: {response:?}");
         Ok(())
     });
     waited.unwrap();
 }
 
-fn is_ready(answer: &Answer) -> bool {
-    let is_ready = answer.status == 200;
-    assert!(!is_ready || answer.body.contains("[+]leader ok\n"), "{answer:?}");
+fn is_ready(response: &Answer) -> bool {
+    let is_ready = response.status == 200;
+    assert!(!is_ready || response.body.contains("[+]leader ok\n"), "{response:?}");
     is_ready
 }
 
-/// It has no leader, and nothing else is wrong with it.
-fn lacks_leader(answer: &Answer) -> bool {
-    let faults: Vec<_> = answer.body.lines().filter(|line| line.starts_with("[-]")).collect();
-    answer.status == 503 && faults.len() == 1 && faults[0].starts_with("[-]leader ")
+/// Whether the missing leader is the only failed readiness check.
+fn lacks_leader(response: &Answer) -> bool {
+    let faults: Vec<_> = response.body.lines().filter(|line| line.starts_with("[-]")).collect();
+    response.status == 503 && faults.len() == 1 && faults[0].starts_with("[-]leader ")
 }
 
 fn signal(test: &TestCluster, ids: &[u64], signal: Signal) {
@@ -57,7 +57,7 @@ fn ready_cluster() -> TestCluster {
     let test = TestCluster::start(3, &[QUICK_ELECTIONS]);
     for id in 1..=3 {
         wait(&test, id, "/readyz", is_ready);
-        test.wait("all to answer", || reached(&test, id) == [1, 2, 3]);
+        test.wait("all nodes to be reachable", || reached(&test, id) == [1, 2, 3]);
     }
     test
 }
@@ -68,28 +68,28 @@ fn a_leader_with_paused_followers_is_not_ready() {
     let (leader, others) = test.roles();
     signal(test, &others, SIGSTOP);
     wait(test, leader, "/readyz", lacks_leader);
-    // Raft has it lead nevertheless; after a while the reason is known without asking anybody.
+    // Raft still considers it the leader. After a while it knows the cause without contacting its peers.
     let why = "[-]leader the leader does not hear from a quorum\n";
-    wait(test, leader, "/readyz", |answer| lacks_leader(answer) && answer.body.contains(why));
-    assert_eq!(ask(test, leader, "/status?key=store.raft.state").json(), json!("Leader"));
-    let without = ask(test, leader, "/readyz?noleader");
+    wait(test, leader, "/readyz", |response| lacks_leader(response) && response.body.contains(why));
+    assert_eq!(get_from(test, leader, "/status?key=store.raft.state").json(), json!("Leader"));
+    let without = get_from(test, leader, "/readyz?noleader");
     assert_eq!((without.status, &*without.body), (200, "[+]node ok\n[+]member ok\n[+]store ok\n"));
     for query in ["sync&timeout=300ms", "sync&noleader&timeout=300ms"] {
-        let answer = ask(test, leader, &format!("/readyz?{query}"));
+        let response = get_from(test, leader, &format!("/readyz?{query}"));
         assert!(
-            answer.status == 503 && answer.body.contains("[-]sync no leader has confirmed"),
-            "{answer:?}"
+            response.status == 503 && response.body.contains("[-]sync no leader has confirmed"),
+            "{response:?}"
         );
     }
-    let answer = ask(test, leader, "/leader");
-    assert_eq!((answer.status, answer.json()), (503, json!({ "error": "leader not found" })));
+    let response = get_from(test, leader, "/leader");
+    assert_eq!((response.status, response.json()), (503, json!({ "error": "leader not found" })));
     assert_eq!(reached(test, leader), [leader]);
 
     signal(test, &others, SIGCONT);
     for id in 1..=3 {
         wait(test, id, "/readyz", is_ready);
         wait(test, id, "/readyz?sync", is_ready);
-        test.wait("all to answer", || reached(test, id) == [1, 2, 3]);
+        test.wait("all nodes to be reachable", || reached(test, id) == [1, 2, 3]);
     }
 }
 
@@ -107,7 +107,7 @@ fn a_follower_with_paused_peers_is_not_ready() {
     for id in &others {
         wait(test, *id, "/readyz", is_ready);
     }
-    test.wait("two to answer", || reached(test, others[1]) == others);
+    test.wait("two nodes to be reachable", || reached(test, others[1]) == others);
     signal(test, &[leader], SIGCONT);
     wait(test, leader, "/readyz?sync", is_ready);
 }
@@ -127,7 +127,7 @@ fn a_partitioned_leader_is_not_ready() {
     wait(test, leader, "/readyz", lacks_leader);
     for id in &others {
         wait(test, *id, "/readyz", is_ready);
-        test.wait("the other two to answer", || reached(test, *id) == others);
+        test.wait("the other two nodes to be reachable", || reached(test, *id) == others);
     }
     assert_eq!(reached(test, leader), [leader]);
 
@@ -147,7 +147,7 @@ fn a_partitioned_follower_is_not_ready() {
     wait(test, follower, "/readyz?sync", is_ready);
 }
 
-/// When the majority is gone, the last that led isn't called the leader, and nobody waits for it.
+/// After the majority is lost, the former leader is no longer reported, and requests don't wait for it.
 #[test]
 fn without_a_quorum_no_leader_is_reported_and_requests_fail_fast() {
     let test = &TestCluster::start(3, &[QUICK_ELECTIONS]);
@@ -155,19 +155,19 @@ fn without_a_quorum_no_leader_is_reported_and_requests_fail_fast() {
     let last = test.cluster.nodes.iter().find(|node| node.id != leader).unwrap();
     let (id, at) = (last.id, last.http.clone());
     ok(&at, "/db/execute", r#"["CREATE TABLE t(x)"]"#);
-    let is_led = get(&at, "/status?key=store.leader").json();
-    assert_eq!(is_led["node_id"], leader.to_string());
+    let leader_status = get(&at, "/status?key=store.leader").json();
+    assert_eq!(leader_status["node_id"], leader.to_string());
     test.cluster.nodes.iter().filter(|node| node.id != id).for_each(|node| node.signal(SIGKILL).unwrap());
 
-    let nobody = json!({ "node_id": "", "addr": "" });
-    test.wait("the status to name no leader", || get(&at, "/status?key=store.leader").json() == nobody);
-    let answer = get(&at, "/leader");
-    assert_eq!((answer.status, answer.json()), (503, json!({ "error": "leader not found" })));
+    let no_leader = json!({ "node_id": "", "addr": "" });
+    test.wait("the status to name no leader", || get(&at, "/status?key=store.leader").json() == no_leader);
+    let response = get(&at, "/leader");
+    assert_eq!((response.status, response.json()), (503, json!({ "error": "leader not found" })));
     let nodes = get(&at, "/nodes?ver=2&timeout=1s").json();
     assert!(nodes["nodes"].as_array().unwrap().iter().all(|node| node["leader"] == false), "{nodes}");
     assert!(get(&at, "/metrics").body.contains("\nquire_raft_has_leader 0\n"));
 
-    // After the time that an election may take, each request has its answer at once.
+    // Once the time for an election has passed, every request fails immediately.
     let requests = [
         ("/db/query", r#"["SELECT 1"]"#),
         ("/db/query?level=linearizable", r#"["SELECT 1"]"#),
@@ -181,9 +181,9 @@ fn without_a_quorum_no_leader_is_reported_and_requests_fail_fast() {
     for (path, body) in requests {
         test.wait(path, || {
             let began = Instant::now();
-            let answer = post(&at, path, body);
-            assert_eq!(answer.status, 503, "{path}: {answer:?}");
-            assert!(answer.body.contains("leader not found"), "{path}: {answer:?}");
+            let response = post(&at, path, body);
+            assert_eq!(response.status, 503, "{path}: {response:?}");
+            assert!(response.body.contains("leader not found"), "{path}: {response:?}");
             began.elapsed() < Duration::from_secs(1)
         });
     }

@@ -1,10 +1,10 @@
-//! A read replica's answers over HTTP.
+//! The HTTP API of a read replica.
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::{get, post};
 use serde_json::Value;
 
-/// A read replica: who lists it, and what it answers when nobody leads any more.
+/// Checks how a read replica is listed, and how it responds when there is no leader.
 #[test]
 fn a_read_replica_forwards_writes_and_serves_local_reads_without_a_leader() {
     let mut test = TestCluster::start(1, &[]);
@@ -40,10 +40,14 @@ fn a_read_replica_forwards_writes_and_serves_local_reads_without_a_leader() {
         assert!(select(query).body.contains("[[7]]"), "{query}: {:?}", select(query));
     }
     for query in ["level=weak", "level=linearizable&linearizable_timeout=300ms", "level=strong"] {
-        let answer = select(&format!("{query}&timeout=1s"));
-        assert_eq!((answer.status, answer.header("retry-after")), (503, Some("1")), "{query}: {answer:?}");
+        let response = select(&format!("{query}&timeout=1s"));
+        assert_eq!(
+            (response.status, response.header("retry-after")),
+            (503, Some("1")),
+            "{query}: {response:?}"
+        );
     }
-    // Nobody is there to try again at: with that said, at once.
+    // With `retries=0`, a write fails immediately.
     let insert = r#"["INSERT INTO t VALUES(8)"]"#;
     let none = post(&replica, "/db/execute?retries=0&timeout=60s", insert);
     assert_eq!((none.status, none.header("retry-after")), (503, Some("1")), "{none:?}");

@@ -1,4 +1,4 @@
-//! Users and what each may do, and HTTPS.
+//! Users, permissions and HTTPS.
 
 use nix::sys::signal::Signal;
 use quire_node::ClientArgs;
@@ -12,8 +12,8 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-/// The text of a path, whatever its status.
-fn response(client: &Client, path: &str) -> anyhow::Result<String> {
+/// The response body for a path, regardless of the status.
+fn body_of(client: &Client, path: &str) -> anyhow::Result<String> {
     Ok(client.fetch(path, scaled_timeout())?.body_mut().read_to_string()?)
 }
 
@@ -48,7 +48,7 @@ fn users_and_certificates_are_enforced_and_reloaded() {
     test.start_node(1);
     let node = &test.cluster.nodes[0];
     let address = format!("https://{}", node.http);
-    // Trusts what the file held when it was made.
+    // Each client trusts the certificate that the file held when the client was created.
     let client = |user: Option<&str>| {
         let user = user.map(str::to_owned);
         let args = ClientArgs { http_addr: address.clone(), user, cacert: Some(cert.clone()), json: false };
@@ -56,12 +56,12 @@ fn users_and_certificates_are_enforced_and_reloaded() {
     };
     let (ann, bob) = (client(Some("ann:se:cret")), client(Some("bob:plain")));
     test.wait("the node to serve", || {
-        response(&ann, "/readyz").is_ok_and(|text| text.contains("[+]leader ok"))
+        body_of(&ann, "/readyz").is_ok_and(|text| text.contains("[+]leader ok"))
     });
     let create = json!(["CREATE TABLE t(x)"]);
     assert_eq!(ann.post_json("/db/execute", &create).unwrap(), json!({ "results": [{}] }));
     assert!(bob.get("/db/query?q=SELECT%201").is_ok());
-    assert!(response(&client(None), "/readyz").unwrap().contains("[+]node ok"));
+    assert!(body_of(&client(None), "/readyz").unwrap().contains("[+]node ok"));
     for (who, path) in [(&bob, "/status"), (&bob, "/metrics"), (&client(None), "/db/query?q=SELECT%201")] {
         assert!(who.get(path).unwrap_err().to_string().contains("--user"), "{path}");
     }
@@ -78,15 +78,15 @@ fn users_and_certificates_are_enforced_and_reloaded() {
     assert_eq!(quire_json(&args)["healthy"], true);
     let outcome = [&["tx", "00112233445566778899aabbccddeeff"], &args[1..]].concat();
     assert_eq!(quire_json(&outcome)["outcome"], "not in the log");
-    let metrics = response(&ann, "/metrics").unwrap();
+    let metrics = body_of(&ann, "/metrics").unwrap();
     assert!(
         metrics.contains("\nquire_raft_leader 1\n") && metrics.contains("quire_db_fenced{db=\"main\"} 0"),
         "{metrics}"
     );
-    // Without TLS there is nothing to hear.
+    // Plain HTTP gets no response.
     assert!(request(&node.http, "GET", "/readyz", &[], b"").is_err());
 
-    // All of it is replaced while the node runs; a file that can't be used changes nothing.
+    // SIGHUP reloads the users and the certificate. An invalid file changes nothing.
     std::fs::write(&auth, "[{").unwrap();
     node.signal(Signal::SIGHUP).unwrap();
     test.wait("a bad file to be reported", || node.log().contains("users not reloaded"));

@@ -42,7 +42,7 @@ impl Machines {
         printed(&self.command(node, script).output().unwrap());
     }
 
-    /// Waits until a script that reads prints this. A node's databases may lag behind its catalog.
+    /// Waits until a read-only script prints `expected`. A node's databases may lag behind its catalog.
     fn expect(&self, node: u64, script: &str, expected: &str) {
         let read = || {
             let output = self.command(node, script).output()?;
@@ -68,7 +68,7 @@ fn create(path: &Path, value: u32) {
     stock(path, &format!("CREATE TABLE t AS SELECT {value} AS a")).unwrap();
 }
 
-/// Databases that an app created later were ignored, and their commits were gone after a failover.
+/// Regression: databases that an app created later were ignored, and their commits were gone after a failover.
 #[test]
 fn databases_that_the_app_creates_are_on_the_next_machine_after_a_failover() {
     let mut machines = Machines::start(3);
@@ -106,7 +106,7 @@ fn other_machines_follow_renames_and_deletions_and_no_content_is_lost() {
         1,
         "mkdir sub; for db in a b c d sub/e; do sql $db.db \"CREATE TABLE t AS SELECT '$db' AS a\"; done",
     );
-    // One machine is away meanwhile, and the app runs on another.
+    // Meanwhile the app is stopped on machine 3 and running on machine 2.
     machines.run(3, "true");
     let _running = Owned(machines.command(2, "exec sleep 600").spawn().unwrap());
     machines.0.wait("the links", || machines.links(2) == "a.db b.db c.db d.db sub/e.db");
@@ -143,7 +143,7 @@ fn machines_that_create_the_same_path_at_once_share_the_database() {
     machines.expect(1, "for n in 1 2 3; do sql $n.db 'SELECT count(*) FROM t'; done", "3 3 3");
 }
 
-/// The path was published before the import, which then overwrote what another machine had committed.
+/// Regression: the path was published before the import, which then overwrote what another machine had committed.
 #[test]
 fn a_file_that_replaces_a_database_overwrites_no_commit_of_another_machine() {
     let machines = Machines::start(3);
@@ -166,7 +166,7 @@ fn a_file_that_replaces_a_database_overwrites_no_commit_of_another_machine() {
     assert_eq!(stored, Some(acknowledged));
 }
 
-/// Other machines got a link to an empty database.
+/// Regression: other machines got a link to an empty database.
 #[test]
 fn a_failed_import_publishes_no_path() {
     let machines = Machines::start(1);
@@ -178,7 +178,8 @@ fn a_failed_import_publishes_no_path() {
     machines.expect(1, "sql a.db 'SELECT a FROM t'", "1");
 }
 
-/// The connection that had created a database opened the WAL of the next one at that path, and destroyed its tables.
+/// Regression: the connection that had created a database opened the WAL of the next one at that path, and destroyed
+/// its tables.
 #[test]
 fn a_connection_to_a_deleted_database_does_not_write_to_its_successor() {
     let machines = Machines::start(1);
@@ -194,7 +195,7 @@ except sqlite3.OperationalError:
     assert_eq!(printed(&machines.command(1, script).output().unwrap()), "refused\nt");
 }
 
-/// `cp -r` copied the links, so two tenants shared one database.
+/// Regression: `cp -r` copied the links, so two tenants shared one database.
 #[test]
 fn a_copy_of_a_link_is_refused_and_a_backup_is_replicated() {
     let machines = Machines::start(1);
@@ -211,21 +212,21 @@ fn a_copy_of_a_link_is_refused_and_a_backup_is_replicated() {
 #[test]
 fn unreplicable_databases_are_refused() {
     let machine = Machine::new();
-    let place = machine.place("app");
-    let run = |arguments: &[&str]| machine.quire(&place, &[&["run"], arguments].concat()).output().unwrap();
-    // As a SQLite does that copies the file's name before it opens it.
+    let dir = machine.app_dir("app");
+    let run = |arguments: &[&str]| machine.quire(&dir, &[&["run"], arguments].concat()).output().unwrap();
+    // Simulates a SQLite that copies the file name before it opens the file.
     let unrecognized =
         "import os; [os.open('data/a.db' + end, os.O_RDWR | os.O_CREAT) for end in ('', '-journal')]";
     let text = refused(&run(&["--dir", "data", "--", "/usr/bin/python3", "-c", unrecognized]));
     assert!(text.contains("a.db is not replicated"), "{text}");
-    std::fs::write(place.join("data/secret.db"), [7; 4096]).unwrap();
+    std::fs::write(dir.join("data/secret.db"), [7; 4096]).unwrap();
     let text = refused(&run(&["--dir", "data", "--", "sqlite3", "data/secret.db", "CREATE TABLE t(a)"]));
     assert!(text.contains("encrypted") && text.contains("--ignore"), "{text}");
 
     // Another app's directory has the same name.
     let text = refused(&run(&["--dir", "other/data", "--", "true"]));
     assert!(text.contains("--name"), "{text}");
-    // The name of a --db lifted that check.
+    // Regression: a --name for a --db disabled that check.
     let text = refused(&run(&["--db", "own.db", "--name", "own", "--dir", "other/data", "--", "true"]));
     assert!(text.contains("the name data is that of"), "{text}");
     printed(&run(&["--dir", "other/data", "--name", "other", "--", "true"]));
@@ -240,11 +241,10 @@ fn unreplicable_databases_are_refused() {
 #[test]
 fn a_directory_takes_over_the_links_of_db_and_becomes_ordinary_files_again() {
     let machine = Machine::new();
-    let place = machine.place("app");
-    let run = |arguments: &[&str]| {
-        printed(&machine.quire(&place, &[&["run"], arguments].concat()).output().unwrap())
-    };
-    create(&place.join("data/a.db"), 1);
+    let dir = machine.app_dir("app");
+    let run =
+        |arguments: &[&str]| printed(&machine.quire(&dir, &[&["run"], arguments].concat()).output().unwrap());
+    create(&dir.join("data/a.db"), 1);
     run(&["--db", "data/a.db", "--", "true"]);
     run(&[
         "--dir",
@@ -256,9 +256,9 @@ fn a_directory_takes_over_the_links_of_db_and_becomes_ordinary_files_again() {
     ]);
     run(&["--undo", "--dir", "data"]);
     for (file, value) in [("data/b.db", "1"), ("data/c.db", "2")] {
-        assert!(!place.join(file).is_symlink());
-        assert_eq!(stock(&place.join(file), "SELECT a FROM t").unwrap(), value);
+        assert!(!dir.join(file).is_symlink());
+        assert_eq!(stock(&dir.join(file), "SELECT a FROM t").unwrap(), value);
     }
     assert_eq!(run(&["--dir", "data", "--", "sqlite3", "data/c.db", "SELECT a FROM t"]), "2");
-    assert!(place.join("data/b.db").is_symlink());
+    assert!(dir.join("data/b.db").is_symlink());
 }

@@ -16,7 +16,10 @@ sys.exit(own.sqlite3_exec(db, b'CREATE TABLE IF NOT EXISTS t(a); INSERT INTO t V
 ";
 
 fn run(machine: &Machine, arguments: &[&str]) -> Output {
-    machine.quire(&machine.place("app"), &[&["run", "--db", "app.db"], arguments].concat()).output().unwrap()
+    machine
+        .quire(&machine.app_dir("app"), &[&["run", "--db", "app.db"], arguments].concat())
+        .output()
+        .unwrap()
 }
 
 fn rows(machine: &Machine) -> String {
@@ -25,7 +28,7 @@ fn rows(machine: &Machine) -> String {
     printed(&run(machine, &[&["--"], &query[..]].concat()))
 }
 
-/// On a new database it created an ordinary file, and its commits were lost at a failover.
+/// Regression: the driver created a new database as an ordinary file, and its commits were lost at a failover.
 #[test]
 fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
     let machine = Machine::new();
@@ -35,9 +38,9 @@ fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
     {
         let text = refused(&run(&machine, &app("0", first)));
         assert!(text.contains("--supervise"), "{first}: {text}");
-        assert_eq!(machine.place("app").join("app.db").metadata().unwrap().len(), 0, "{first}");
+        assert_eq!(machine.app_dir("app").join("app.db").metadata().unwrap().len(), 0, "{first}");
     }
-    // The refusals leave nothing that the app would take for its database.
+    // The refusals leave no file that the app would mistake for its database.
     printed(&run(&machine, &["--", "test", "!", "-e", "app.db"]));
     printed(&run(&machine, &[&["--supervise"], &app("60000", "")[..]].concat()));
     assert_eq!(rows(&machine), "1");
@@ -46,7 +49,7 @@ fn a_driver_with_its_own_sqlite_is_refused_with_the_flag_that_replicates_it() {
 
     let text = refused(&run(&machine, &app("0", "")));
     assert!(text.contains("--supervise"), "{text}");
-    // Below a shell, it has a supervisor anyway.
+    // Under a wrapper such as `env`, the app is supervised automatically.
     printed(&run(&machine, &[&["--", "env"], &app("60000", "")[1..]].concat()));
     assert_eq!(rows(&machine), "2");
 }
@@ -82,11 +85,12 @@ for vfs in sys.argv[1:]:
         print('refused', flush=True)
 ";
 
-/// After the extension was loaded, a WAL was opened past the supervisor, which still granted the process its turn.
+/// Regression: after the extension was loaded, a WAL open bypassed the supervisor, which still granted the process its
+/// turn.
 #[test]
 fn a_process_that_loads_the_extension_later_commits_through_the_node() {
     let machine = Machine::new();
-    stock(&machine.place("app").join("app.db"), "CREATE TABLE t(a)").unwrap();
+    stock(&machine.app_dir("app").join("app.db"), "CREATE TABLE t(a)").unwrap();
     let mut acknowledged = 0;
     for (order, expected) in [
         (&["unix", "quire", "unix", "quire"][..], Some("written written written written")),
@@ -104,7 +108,7 @@ fn a_process_that_loads_the_extension_later_commits_through_the_node() {
     }
 }
 
-/// The app went on with an ordinary file.
+/// Regression: the app continued with an ordinary file.
 #[test]
 fn the_extension_refuses_a_file_that_has_replaced_the_link() {
     let machine = Machine::new();
@@ -112,5 +116,5 @@ fn the_extension_refuses_a_file_that_has_replaced_the_link() {
         "import os, sqlite3; os.remove('app.db'); sqlite3.connect('app.db').execute('CREATE TABLE t(a)')";
     let text = refused(&run(&machine, &["--", "/usr/bin/python3", "-c", app]));
     assert!(text.contains("app.db is no longer a link to its replicated database"), "{text}");
-    assert!(!machine.place("app").join("app.db").exists());
+    assert!(!machine.app_dir("app").join("app.db").exists());
 }

@@ -1,22 +1,21 @@
-//! What `quire run` has runtimes load must not hurt programs, whatever they are and however old.
+//! The hooks that `quire run` injects into language runtimes must not break any program, even on old runtimes.
 
 use super::{APPS, Machine, printed, refused};
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::toolchains::need;
 use std::process::Command;
 
-/// Workers of PHP-FPM may reach neither the hook's files nor its environment. PHP has done all before it runs a page.
+/// PHP-FPM workers may have no access to the hook's files or environment. The hook finishes before PHP runs a page.
 #[test]
 fn php_pages_need_no_access_to_the_hook() {
     if let Err(why) = need("php", "--rc=PDO") {
         return skip(&why);
     }
     let machine = Machine::new();
-    let place = machine.place("site");
-    let reachable =
-        [place.clone(), machine.data(), APPS.source("php")].map(|path| path.display().to_string());
-    let fence = format!("open_basedir={}", reachable.join(":"));
-    let mut command = machine.quire(&place, &["run", "--db", "app.db", "--", "php", "-d", &fence]);
+    let dir = machine.app_dir("site");
+    let reachable = [dir.clone(), machine.data(), APPS.source("php")].map(|path| path.display().to_string());
+    let restriction = format!("open_basedir={}", reachable.join(":"));
+    let mut command = machine.quire(&dir, &["run", "--db", "app.db", "--", "php", "-d", &restriction]);
     let output = command.arg(APPS.source("php/main.php")).output().unwrap();
     let output_text = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(printed(&output), "1", "{output_text}");
@@ -24,7 +23,7 @@ fn php_pages_need_no_access_to_the_hook() {
     assert_eq!(stock(&machine.data().join("db/app.db"), "SELECT count(*) FROM visit").unwrap(), "1");
 }
 
-/// The hooks are in every program of their language, also in those of old versions and those that have no use for them.
+/// The hooks are loaded into every program of their language, including old versions and programs without SQLite.
 #[test]
 fn a_failing_hook_does_not_affect_the_program() {
     let hooks = quire_tests::package_file("../node/hooks").canonicalize().unwrap();
@@ -35,7 +34,7 @@ fn a_failing_hook_does_not_affect_the_program() {
     }
     let apsw = Program::Apsw.path().display().to_string();
     let programs = [
-        // It takes this call before its first connection only.
+        // APSW accepts this call only before its first connection.
         (
             apsw.as_str(),
             "-cimport apsw",
@@ -83,15 +82,16 @@ fn a_failing_hook_does_not_affect_the_program() {
     }
 }
 
-/// The package sqlite3 answers by callbacks. The app opens its database at once, and must find the extension loaded.
+/// The npm package sqlite3 is asynchronous. The app opens its database immediately, and the extension must be loaded by
+/// then.
 #[test]
 fn an_asynchronous_driver_loads_the_extension_before_the_app_continues() {
     if let Err(why) = need("node", "--version") {
         return skip(&why);
     }
     let machine = Machine::new();
-    let package = machine.place("app/node_modules/sqlite3");
-    let place = machine.place("app");
+    let package = machine.app_dir("app/node_modules/sqlite3");
+    let dir = machine.app_dir("app");
     let background = "class Database {
         loadExtension(path, done) { setTimeout(() => { require('fs').writeFileSync('loaded', path); done(null); }, 50); }
         close(done) { setTimeout(done, 1); }
@@ -99,34 +99,34 @@ fn an_asynchronous_driver_loads_the_extension_before_the_app_continues() {
     module.exports = { Database, Statement: class {}, cached: {} };";
     std::fs::write(package.join("index.js"), background).unwrap();
     std::fs::write(
-        place.join("app.js"),
+        dir.join("app.js"),
         "require('sqlite3'); console.log(require('fs').readFileSync('loaded').toString())",
     )
     .unwrap();
     let mut app = Command::new("node");
-    let loaded = machine.run(&place, &[], app.arg("app.js"));
+    let loaded = machine.run(&dir, &[], app.arg("app.js"));
     assert!(loaded.ends_with("/libquire_vfs.so"), "{loaded}");
 }
 
-/// After a leader was lost, apps said "disk I/O error", and nobody saw why.
+/// Regression: after a leader was lost, apps reported "disk I/O error" without the cause.
 #[test]
 fn the_cause_of_a_sqlite_error_is_logged_to_stderr() {
     if !Program::Python.is_here() {
         return;
     }
     let machine = Machine::new();
-    let place = machine.place("app");
+    let dir = machine.app_dir("app");
     let open = "import sqlite3; sqlite3.connect('file:app.db?vfs=quire&page_size=3', uri=True)";
     let output_text = |log: Option<&str>| {
         let mut command =
-            machine.quire(&place, &["run", "--db", "app.db", "--", "/usr/bin/python3", "-c", open]);
+            machine.quire(&dir, &["run", "--db", "app.db", "--", "/usr/bin/python3", "-c", open]);
         command.env_remove("QUIRE_VFS_LOG").envs(log.map(|log| ("QUIRE_VFS_LOG", log)));
         refused(&command.output().unwrap())
     };
     let reason = "must be a power of two from 512 to 65536";
     let logged = output_text(None);
     assert!(logged.contains("unable to open") && logged.contains(reason), "{logged}");
-    // Whoever has set it has his reasons.
+    // An explicit setting is respected.
     let logged = output_text(Some(""));
     assert!(logged.contains("unable to open") && !logged.contains(reason), "{logged}");
 }

@@ -1,4 +1,4 @@
-//! What becomes of the processes that an app leaves when it ends.
+//! Processes that outlive the app that started them.
 
 use super::{APPS, Machine};
 use nix::sys::signal::Signal;
@@ -8,32 +8,33 @@ use std::fs::File;
 use std::path::Path;
 use std::process::Command;
 
-fn runs(pid: &Path) -> bool {
+fn is_running(pid: &Path) -> bool {
     let pid = std::fs::read_to_string(pid).unwrap();
-    // Empty for a process that has ended and whose parent has not waited for it yet.
+    // The command line of a zombie is empty.
     std::fs::read(format!("/proc/{}/cmdline", pid.trim())).is_ok_and(|line| !line.is_empty())
 }
 
-/// `pm2 start` and `gunicorn --daemon` end as soon as the server runs. It lost its node then, and its writes failed.
+/// `pm2 start` and `gunicorn --daemon` exit as soon as the server runs. Regression: the node then stopped, and the
+/// server's writes failed.
 #[test]
 fn the_node_keeps_running_for_a_daemonized_server() {
     if !Program::Python.is_here() {
         return;
     }
     let machine = Machine::new();
-    let place = machine.place("app");
+    let dir = machine.app_dir("app");
     let server = format!(
         "trap '' HUP; while test ! -e go; do sleep 0.05; done; exec /usr/bin/python3 {}",
         APPS.source("python/main.py").display()
     );
-    std::fs::write(place.join("server"), server).unwrap();
+    std::fs::write(dir.join("server"), server).unwrap();
     let command = machine.start(&["--db", "app.db"], "setsid sh server >/dev/null 2>&1 & echo up");
     let hint =
         || std::fs::read_to_string(&command.errors).unwrap().contains("in the background. The node stays");
-    wait("the command to say what it waits for", hint).unwrap();
-    // Many servers reload their settings then.
+    wait("the command to report the background process", hint).unwrap();
+    // Many servers reload their settings on SIGHUP.
     command.signal(Signal::SIGHUP);
-    File::create(place.join("go")).unwrap();
+    File::create(dir.join("go")).unwrap();
     let (code, errors) = command.end();
     assert_eq!(code, Some(0), "{errors}");
     assert_eq!(
@@ -43,11 +44,11 @@ fn the_node_keeps_running_for_a_daemonized_server() {
     );
 }
 
-/// A script that is sent a signal ends at once, and what it runs doesn't get it.
+/// A shell script exits on a signal without forwarding it to its children.
 #[test]
 fn orphans_of_a_stopped_or_failed_app_are_terminated() {
     let machine = Machine::new();
-    let pid = machine.place("app").join("pid");
+    let pid = machine.app_dir("app").join("pid");
     let script = "echo up; sh -c 'echo $$ >pid; exec sleep 600'; true";
     let command = machine.start(&[], script);
     wait("the script's process", || std::fs::read_to_string(&pid).is_ok_and(|pid| pid.ends_with('\n')))
@@ -55,31 +56,31 @@ fn orphans_of_a_stopped_or_failed_app_are_terminated() {
     command.signal(Signal::SIGTERM);
     let (code, errors) = command.end();
     assert_eq!(code, Some(143), "{errors}");
-    assert!(!runs(&pid), "{errors}");
+    assert!(!is_running(&pid), "{errors}");
 
-    // One that ignores the signal.
+    // A child that ignores the signal.
     let script = "sh -c 'trap \"\" TERM; echo $$ >pid; while :; do sleep 0.05; done' & \
                   while ! test -s pid; do sleep 0.05; done; echo up; exit 3";
     std::fs::remove_file(&pid).unwrap();
     let (code, errors) = machine.start(&["--stop-timeout", "1"], script).end();
     assert_eq!(code, Some(3), "{errors}");
     assert!(errors.contains("did not end within 1s after SIGTERM, and is killed"), "{errors}");
-    assert!(!runs(&pid), "{errors}");
+    assert!(!is_running(&pid), "{errors}");
 }
 
-/// As of an app that a PM2 has started which ran before.
+/// For example, an app that was started by an already running PM2 daemon.
 #[test]
 fn a_process_that_loses_its_node_is_reported() {
     if !Program::Python.is_here() {
         return;
     }
     let machine = Machine::new();
-    let place = machine.place("app");
+    let dir = machine.app_dir("app");
     let mut app = Command::new("/usr/bin/python3");
-    machine.run(&place, &["--db", "app.db"], app.arg(APPS.source("python/main.py")));
-    let database = File::open(place.join("app.db")).unwrap();
+    machine.run(&dir, &["--db", "app.db"], app.arg(APPS.source("python/main.py")));
+    let database = File::open(dir.join("app.db")).unwrap();
     let other = Owned(Command::new("sleep").arg("600").stdin(database).spawn().unwrap());
-    let output = machine.quire(&place, &["run", "--", "true"]).output().unwrap();
+    let output = machine.quire(&dir, &["run", "--", "true"]).output().unwrap();
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && printed.contains(&format!("(process {})", other.0.id())), "{printed}");
 }

@@ -30,7 +30,7 @@ fn status_text(machine: &Machine) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Each crash stopped the machine's node, and `quire status` knew nothing of apps.
+/// Regression: each crash stopped the machine's node, and `quire status` knew nothing of apps.
 #[test]
 fn a_failing_single_app_keeps_its_node_and_fails_the_status() {
     let machine = Machine::new();
@@ -44,7 +44,7 @@ fn a_failing_single_app_keeps_its_node_and_fails_the_status() {
     assert!(text.contains("crash-looping") && text.contains("exited on node 1 at "), "{text}");
 
     // A clean exit ends the command, as without --single.
-    File::create(machine.place("app").join("fixed")).unwrap();
+    File::create(machine.app_dir("app").join("fixed")).unwrap();
     assert_eq!(running.end().0, Some(0));
 }
 
@@ -57,7 +57,7 @@ fn the_banner_describes_the_node_that_serves_and_can_be_silenced() {
 
     // This command's own settings have another address, and no users.
     let mut command =
-        machine.quire(&machine.place("app"), &["run", "--db", "app.db", "--", "sh", "-c", IDLE]);
+        machine.quire(&machine.app_dir("app"), &["run", "--db", "app.db", "--", "sh", "-c", IDLE]);
     command.env_remove("QUIRE_HTTP_ADDR");
     let running = machine.watch(command);
     let expected = format!(
@@ -67,12 +67,12 @@ fn the_banner_describes_the_node_that_serves_and_can_be_silenced() {
     wait("the banner", || read(&running.errors).contains(&expected)).unwrap();
 
     let arguments = ["run", "--quiet", "--db", "app.db", "--", "sh", "-c", "echo x >file"];
-    let output = machine.quire(&machine.place("app"), &arguments).output().unwrap();
+    let output = machine.quire(&machine.app_dir("app"), &arguments).output().unwrap();
     printed(&output);
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
 }
 
-/// Nothing said that the death of either machine stops the app.
+/// Regression: there was no warning that the loss of either machine stops the app.
 #[test]
 fn two_voters_get_a_warning_on_both_machines() {
     let (first, second) = (Machine::numbered(1), Machine::numbered(2));
@@ -87,14 +87,14 @@ fn two_voters_get_a_warning_on_both_machines() {
     }
 }
 
-/// An app's other databases were lost at a failover, and nothing had said so.
+/// Regression: an app's other databases were lost at a failover, without any warning.
 #[test]
 fn unreplicated_databases_and_files_are_listed_once() {
     if !Program::Python.is_here() {
         return;
     }
     let machine = Machine::new();
-    let (place, elsewhere) = (machine.place("app"), machine.place("elsewhere"));
+    let (dir, elsewhere) = (machine.app_dir("app"), machine.app_dir("elsewhere"));
     let script = r#"
 import os, signal, sqlite3, sys
 def stop(*_):
@@ -110,16 +110,16 @@ for database in databases:
 while True:
     signal.pause()
 "#;
-    std::fs::write(place.join("app.py"), script).unwrap();
+    std::fs::write(dir.join("app.py"), script).unwrap();
     let arguments = ["run", "--db", "app.db", "--ignore", "*.log", "--", "/usr/bin/python3", "app.py"];
-    let mut command = machine.quire(&place, &arguments);
-    let errors = place.join("errors");
+    let mut command = machine.quire(&dir, &arguments);
+    let errors = dir.join("errors");
     let mut child = Owned(command.stderr(File::create(&errors).unwrap()).spawn().unwrap());
     let (status, _) = status_when(&machine, |status| {
         status["apps"][0]["unreplicated"][0]["databases"].as_array().is_some_and(|all| all.len() == 2)
             && status["apps"][0]["unreplicated"][0]["files"][0].is_string()
     });
-    let uploads = place.canonicalize().unwrap().join("uploads/");
+    let uploads = dir.canonicalize().unwrap().join("uploads/");
     assert_eq!(status["apps"][0]["unreplicated"][0]["files"], serde_json::json!([uploads]));
     let index = elsewhere.canonicalize().unwrap().join("index.db").display().to_string();
     let text = status_text(&machine);

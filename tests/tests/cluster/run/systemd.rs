@@ -1,4 +1,4 @@
-//! What systemd gives to a service's main process, which is `quire run`, reaches the app.
+//! `quire run`, as the main process of a systemd service, forwards sockets, notifications and signals.
 
 use super::{APPS, Machine, refused};
 use nix::sys::signal::{Signal, kill};
@@ -11,7 +11,7 @@ use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Sends what Gunicorn does, and a file, which systemd closes when it has read the message.
+/// Sends the same notification as Gunicorn, plus a descriptor, which systemd closes once it has read the message.
 const READY: &str = "
 import os, socket, sys
 to = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -23,59 +23,60 @@ os.close(writer)
 print(os.read(reader, 1))
 ";
 
-/// The main process of a service says that it is ready, and nobody else.
+/// Only the main process of a service may report readiness.
 #[test]
 fn readiness_notifications_are_forwarded_to_systemd() {
     if let Err(why) = needs("/usr/bin/python3", &["-c", "import socket; socket.send_fds"]) {
         return skip(&why);
     }
     let machine = Machine::new();
-    let place = machine.place("app");
-    let manager = UnixDatagram::bind(place.join("notify")).unwrap();
+    let dir = machine.app_dir("app");
+    let manager = UnixDatagram::bind(dir.join("notify")).unwrap();
     manager.set_read_timeout(Some(scaled_timeout())).unwrap();
-    let mut command = machine.quire(&place, &["run", "--", "/usr/bin/python3", "-c", READY]);
+    let mut command = machine.quire(&dir, &["run", "--", "/usr/bin/python3", "-c", READY]);
     let mut app =
-        Owned(command.env("NOTIFY_SOCKET", place.join("notify")).stdout(Stdio::piped()).spawn().unwrap());
+        Owned(command.env("NOTIFY_SOCKET", dir.join("notify")).stdout(Stdio::piped()).spawn().unwrap());
     let mut message = [0; 100];
     let len = manager.recv(&mut message).unwrap();
     assert_eq!(String::from_utf8_lossy(&message[..len]), "READY=1\nSTATUS=up");
-    // The app waits until nobody has the file open any more, here as little as there.
+    // The app waits until every process has closed the descriptor.
     let mut closed = String::new();
     app.0.stdout.take().unwrap().read_to_string(&mut closed).unwrap();
     assert_eq!(closed, "b''\n");
     manager.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
-    assert!(manager.recv(&mut message).is_err(), "the node's own state is none of the app's");
+    assert!(manager.recv(&mut message).is_err(), "the node's own notifications aren't forwarded");
 }
 
-/// The app found that the sockets were for another process; and the node kept them open after the app had ended.
+/// Regression: the sockets were addressed to another process id, and the node kept them open after the app had exited.
 #[test]
 fn an_app_gets_the_sockets_that_systemd_listens_on() {
     let machine = Machine::new();
-    let place = machine.place("app");
+    let dir = machine.app_dir("app");
     let app = "test \"$LISTEN_PID\" = $$ && test \"$WATCHDOG_PID\" = $$ && echo \"for $LISTEN_FDNAMES\" >&3; echo up; exec sleep 600";
-    let quire = machine.quire(&place, &["run", "--", "sh", "-c", app]);
+    let quire = machine.quire(&dir, &["run", "--", "sh", "-c", app]);
     let mut service = Command::new("sh");
     service.args([
         "-c",
         "exec env LISTEN_PID=$$ WATCHDOG_PID=$$ LISTEN_FDS=1 LISTEN_FDNAMES=web \"$@\" 3>socket",
         "sh",
     ]);
-    service.arg(quire.get_program()).args(quire.get_args()).current_dir(&place).stdin(Stdio::null());
+    service.arg(quire.get_program()).args(quire.get_args()).current_dir(&dir).stdin(Stdio::null());
     service.envs(quire.get_envs().filter_map(|(name, value)| Some((name, value?))));
     let running = machine.watch(service);
-    assert_eq!(std::fs::read_to_string(place.join("socket")).unwrap(), "for web\n");
-    let socket = place.join("socket").canonicalize().unwrap();
-    let has_it = |pid: u32| {
+    assert_eq!(std::fs::read_to_string(dir.join("socket")).unwrap(), "for web\n");
+    let socket = dir.join("socket").canonicalize().unwrap();
+    let has_socket = |pid: u32| {
         let files = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap();
         files.flatten().any(|file| std::fs::read_link(file.path()).is_ok_and(|file| file == socket))
     };
-    let with_it: Vec<bool> = running.children().into_iter().map(has_it).collect();
-    assert_eq!(with_it, [false, true], "the node and the app");
+    let holders: Vec<bool> = running.children().into_iter().map(has_socket).collect();
+    assert_eq!(holders, [false, true], "the node and the app");
     running.signal(Signal::SIGTERM);
     running.end();
 }
 
-/// systemd sends SIGTERM to all processes of a service at once. The node ended before the app, whose last writes failed.
+/// systemd sends SIGTERM to all processes of a service at once. Regression: the node exited before the app, whose last
+/// writes failed.
 #[test]
 fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
     if !Program::Python.is_here() {
@@ -98,7 +99,8 @@ fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
     );
 }
 
-/// "run.lock: Permission denied", said `quire run`, or it ended the app while the node of another user was being restarted.
+/// Regression: `quire run` failed with "run.lock: Permission denied", or stopped the app while another user's node was
+/// restarting.
 #[test]
 fn missing_permission_for_another_users_node_is_reported() {
     if !nix::unistd::geteuid().is_root() || !Program::Cli.is_here() {
@@ -106,8 +108,8 @@ fn missing_permission_for_another_users_node_is_reported() {
     }
     let machine = Machine::new();
     let node = machine.start(&[], "echo up; exec sleep 600");
-    let place = machine.place("app");
-    let quire = machine.quire(&place, &["run", "--", "true"]);
+    let dir = machine.app_dir("app");
+    let quire = machine.quire(&dir, &["run", "--", "true"]);
     let mut command = Command::new("setpriv");
     command.args(["--reuid", "65534", "--regid", "65534", "--clear-groups"]).arg(quire.get_program());
     command.args(quire.get_args()).envs(quire.get_envs().filter_map(|(name, value)| Some((name, value?))));

@@ -23,12 +23,12 @@ def pause(word):
     sys.stdin.readline()
 ";
 
-/// Runs a script with a supervisor, after these commands of a shell, and returns what it prints.
+/// Runs a supervised Python script after the given shell commands, and returns its stdout.
 fn run(shell: &str, script: &str) -> String {
     let machine = Machine::new();
     let (shell, script) = (format!("{shell}\nexec /usr/bin/python3 -c \"$0\""), format!("{PRELUDE}{script}"));
     let run = ["run", "--supervise", "--db", "app.db", "--", "sh", "-c", &shell, &script];
-    printed(&machine.quire(&machine.place("app"), &run).output().unwrap())
+    printed(&machine.quire(&machine.app_dir("app"), &run).output().unwrap())
 }
 
 /// A supervised script on a node that outlives it.
@@ -64,14 +64,14 @@ impl Script {
     }
 
     /// Asserts that another writer gets its turn.
-    fn write_beside(&self) {
-        let answer =
+    fn assert_other_can_write(&self) {
+        let response =
             ok(&self.test.node(1).http, "/db/execute?db=app&timeout=60s", r#"["INSERT INTO t VALUES (2)"]"#);
-        assert!(answer.contains("rows_affected"), "{answer}");
+        assert!(response.contains("rows_affected"), "{response}");
     }
 }
 
-/// A signal without `SA_RESTART` failed the unlock, and the idle program kept all writers out.
+/// Regression: a signal without `SA_RESTART` failed the unlock, and the idle program blocked all writers.
 #[test]
 fn a_write_lock_is_released_when_a_signal_interrupts_its_unlock() {
     let mut script = Script::start(
@@ -107,13 +107,13 @@ print('written')
     .unwrap();
     kill(pid(&supervisor.to_string()), Signal::SIGCONT).unwrap();
     assert_eq!(script.line(), "idle");
-    script.write_beside();
+    script.assert_other_can_write();
     script.resume();
     assert_eq!(script.line(), "written");
 }
 
-/// The kernel restarted a call whose answer it had dropped, and the supervisor took it for a new one. Python's
-/// handler lacks `SA_RESTART`, so this also shows that the flag adds it.
+/// Regression: the kernel restarted a call whose response it had dropped, and the supervisor treated it as a new one.
+/// Python's handler lacks `SA_RESTART`, so this also shows that the flag adds it.
 #[test]
 fn restarted_syscalls_take_effect_once() {
     let machine = Machine::new();
@@ -137,11 +137,12 @@ print(*db.execute('SELECT count(*) FROM t').fetchone(), *db.execute('PRAGMA inte
         "-c",
         &format!("{PRELUDE}{script}"),
     ];
-    let mut command = machine.quire(&machine.place("app"), &run);
+    let mut command = machine.quire(&machine.app_dir("app"), &run);
     assert_eq!(printed(&command.env("QUIRE_OLD_KERNEL", "1").output().unwrap()), "500 ok");
 }
 
-/// Each round leaked a descriptor into the program, and after 2,044 it couldn't write. The long form makes 100,000.
+/// Regression: each round leaked a descriptor into the program, and after 2,044 rounds it couldn't write. The long form
+/// runs 100,000.
 #[test]
 fn opening_and_closing_leaks_no_descriptor() {
     let rounds = if quire_tests::is_long("QUIRE_REOPENS") { 100_000 } else { 50 };
@@ -157,14 +158,15 @@ print(len(os.listdir('/proc/self/fd')) - before)
     assert_eq!(run("", &script), "0");
 }
 
-/// On the numbers that databases get, `fsync` succeeded without being run, and `writev` and `dup` failed.
+/// Regression: on the descriptor numbers reserved for databases, `fsync` succeeded without running, and `writev` and
+/// `dup` failed.
 #[test]
 fn ordinary_files_work_on_reserved_descriptors() {
     let script = "
 hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 end = min(hard, 16384)
-# With room above them, the program takes all of these numbers.
+# If the limit leaves descriptors above the reserved range, the program takes all of that range.
 last = end if hard > end + 100 else end - end // 16
 one, other = socket.socketpair()
 while (number := os.dup(one.fileno())) < last - 1:
@@ -180,15 +182,15 @@ except OSError:
     assert_eq!(run("", script), "a socket has no fsync");
 }
 
-/// The program was killed without a message.
+/// Regression: the program was killed without a message.
 #[test]
 fn a_start_script_may_lower_the_limit_on_open_files() {
     let script = "write(); print(resource.getrlimit(resource.RLIMIT_NOFILE)[0])";
     assert_eq!(run("ulimit -n 300", script), "300");
 }
 
-/// SQLite holds a mutex of all connections during a lock call, in which each waiting writer was kept for 20 ms or
-/// more.
+/// SQLite holds a mutex shared by all connections during a lock call. Regression: each waiting writer was blocked in
+/// that call for 20 ms or more.
 #[test]
 fn waiting_writers_do_not_queue_in_front_of_readers() {
     let mut script = Script::start(
@@ -216,7 +218,7 @@ print(waited)
     assert!(waited < 200, "each writer has waited inside the lock call");
 }
 
-/// The worker's copy of the gate lock kept all writers of the node out.
+/// Regression: the worker's inherited gate lock blocked all writers on the node.
 #[test]
 fn a_forked_worker_keeps_no_lock_after_the_command_is_killed() {
     let mut script = Script::start(
@@ -231,13 +233,13 @@ threading.Event().wait()
 ",
     );
     assert_eq!(script.line(), "writes");
-    // The worker ends with this.
+    // The worker exits when this is dropped.
     let _input = script.command.0.stdin.take();
     script.command.0.kill().unwrap();
-    script.write_beside();
+    script.assert_other_can_write();
 }
 
-/// The database was silently read-only.
+/// Regression: the database was silently read-only.
 #[test]
 fn threads_write_after_the_main_thread_has_ended() {
     let script = "
@@ -254,7 +256,7 @@ ctypes.CDLL(None).pthread_exit(0)
     assert_eq!(run("", script), "1");
 }
 
-/// It was told that its database doesn't exist.
+/// Regression: the daemon only got an error that its database doesn't exist.
 #[test]
 fn a_daemon_that_drops_root_gets_an_error_that_explains_the_missing_database() {
     if !geteuid().is_root() {

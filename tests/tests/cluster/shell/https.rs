@@ -1,5 +1,5 @@
-//! The shell on nodes that speak HTTPS and have users: it checks the certificate, sends the password to nobody else, and
-//! goes on over HTTPS when the leader dies. The benchmark checks and sends the same.
+//! The shell on nodes with HTTPS and users: it verifies the certificate, sends the password only to trusted nodes, and
+//! fails over with HTTPS. `quire bench` handles certificates and passwords the same way.
 
 use super::{command, shell};
 use quire_node::ClientArgs;
@@ -52,7 +52,7 @@ fn the_shell_verifies_certificates_and_fails_over_with_https() {
     let ca = ["--cacert", &cert];
     let ann = [&ca[..], &["--user", "ann:se:cret"]].concat();
 
-    // Whom not to trust, and who is not trusted.
+    // Untrusted certificates, and missing or wrong credentials.
     let fails = |args: &[&str], why: &str| {
         let ran = shell(&address, args, "SELECT 1;\n");
         assert!(ran.status == 1 && ran.out.is_empty() && ran.error.contains(why), "{args:?}: {ran:?}");
@@ -64,13 +64,13 @@ fn the_shell_verifies_certificates_and_fails_over_with_https() {
     fails(&[&ca[..], &["--user", "ann:wrong"]].concat(), "--user");
     let bob = [&ca[..], &["--user", "bob:plain"]].concat();
     let read = shell(&address, &bob, "SELECT 1;\nCREATE TABLE x(y);\n");
-    assert_eq!((read.status, &*read.out), (1, "1\n"), "who may only read can do that: {read:?}");
+    assert_eq!((read.status, &*read.out), (1, "1\n"), "a read-only user can only read: {read:?}");
     let clear = shell(address.trim_start_matches("https://"), &ann, "SELECT 1;\n");
     assert!(clear.status == 1 && clear.out.is_empty(), "{clear:?}");
 
-    let mut asked = command(&address, &[&ca[..], &["--user", "ann", "SELECT 1"]].concat());
-    let asked = asked.env("QUIRE_PASSWORD", "se:cret").output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&asked.stdout), "1\n", "{asked:?}");
+    let mut from_env = command(&address, &[&ca[..], &["--user", "ann", "SELECT 1"]].concat());
+    let from_env = from_env.env("QUIRE_PASSWORD", "se:cret").output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&from_env.stdout), "1\n", "{from_env:?}");
     let ran = shell(
         &address,
         &ann,
@@ -82,18 +82,18 @@ fn the_shell_verifies_certificates_and_fails_over_with_https() {
 
     let mut child = command(&address, &ann).spawn().unwrap();
     let (mut input, mut output) = (child.stdin.take().unwrap(), BufReader::new(child.stdout.take().unwrap()));
-    let mut says = |line: &str, expected: &str| {
+    let mut expect_line = |line: &str, expected: &str| {
         writeln!(input, "{line}").unwrap();
-        let mut answer = String::new();
-        output.read_line(&mut answer).unwrap();
-        assert_eq!(answer.trim_end(), expected, "{line}");
+        let mut response = String::new();
+        output.read_line(&mut response).unwrap();
+        assert_eq!(response.trim_end(), expected, "{line}");
     };
-    says("SELECT count(*) FROM t;", "1");
+    expect_line("SELECT count(*) FROM t;", "1");
     // By now it knows the other nodes.
-    says(".print known", "known");
+    expect_line(".print known", "known");
     test.kill(leader);
-    says("SELECT count(*) + 1 FROM t;", "2");
-    says("INSERT INTO t VALUES(2); SELECT count(*) FROM t;", "2");
+    expect_line("SELECT count(*) + 1 FROM t;", "2");
+    expect_line("INSERT INTO t VALUES(2); SELECT count(*) FROM t;", "2");
     drop(input);
     assert!(child.wait().unwrap().success());
     let mut printed = String::new();

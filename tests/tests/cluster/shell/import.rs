@@ -1,4 +1,4 @@
-//! `.import`: text files become rows, all or none.
+//! `.import` loads text files into tables atomically.
 
 use super::{addresses, prints, shell};
 use quire_tests::cluster::TestCluster;
@@ -24,18 +24,18 @@ fn text_files_are_imported_atomically() {
         prints(address, &[".schema people"], ""),
         "CREATE TABLE people(id TEXT, \"full name\" TEXT, note TEXT);\n"
     );
-    // There it is now, and the first row is one.
+    // The table exists now, so the header row is skipped explicitly.
     let input = format!(
         ".changes on\n.import --csv --skip 1 {path} people\n.changes off\nSELECT count(*) FROM people;\n"
     );
     assert_eq!(prints(address, &[], &input), "changes: 2\n4\n");
 
-    // Headings that name its columns are none of its rows.
+    // A first row that names the table's columns is treated as a header.
     write("NOTE,id\nx,9\n");
     let input = format!(".import --csv {path} people\nSELECT id, note FROM people WHERE id > 8;\n");
     assert_eq!(prints(address, &[], &input), "9|x\n");
 
-    // What is printed as CSV is read back as it was; in list and tabs, too.
+    // CSV output round-trips. The list and tabs formats are imported, too.
     let table = "CREATE TABLE kinds(i INTEGER PRIMARY KEY, r REAL, t TEXT);\n\
         INSERT INTO kinds VALUES(1, 1.5, ''), (2, NULL, NULL), (-3, 1e300, ' \"é\",| x'), (4, 0, 'NULL');\n\
         CREATE TABLE again AS SELECT * FROM kinds WHERE 0; CREATE TABLE tabs AS SELECT * FROM kinds WHERE 0;";
@@ -49,7 +49,7 @@ fn text_files_are_imported_atomically() {
     let input =
         format!(".nullvalue -\n.import {path} again\n.nullvalue \"\"\nSELECT * FROM again WHERE i > 4;\n");
     assert_eq!(prints(address, &[], &input), "5|0.5|a b\n6||\n");
-    // A new table had the one column "id;price".
+    // Regression: a new table had the one column "id;price".
     write("id;price\n1;2\n");
     assert_eq!(prints(address, &[], &format!(".import {path} prices\nSELECT price FROM prices;\n")), "2\n");
     write("item;price\ntea;12,50\n");
@@ -59,7 +59,7 @@ fn text_files_are_imported_atomically() {
     let input = format!("CREATE TABLE two(a, b);\n.import --tabs {path} two\nSELECT b FROM two;\n");
     assert_eq!(prints(address, &[], &input), "a\nb,c\n");
 
-    // More than one request's worth, through triggers, and with a generated column, which is none of the file's.
+    // More rows than fit in one request, with a trigger, and with a generated column that the file lacks.
     let many: String = (1..=1700).map(|n| format!("{n},{}\n", "x".repeat(1000))).collect();
     write(&many);
     let table = "CREATE TABLE many(n INTEGER PRIMARY KEY, t, twice AS (2*n)); CREATE TABLE seen(n);\n\
@@ -69,7 +69,7 @@ fn text_files_are_imported_atomically() {
     );
     assert_eq!(prints(address, &[], &input), format!("1700|{}\n1700\n", 1700 * 1701));
 
-    // All or nothing, and where it went wrong.
+    // A failed import changes nothing, and the error names the line.
     write(&format!("{}1700,again\n", (2001..=3000).map(|n| format!("{n},x\n")).collect::<String>()));
     fails(
         &format!(".import --csv {path} many\n"),
@@ -93,7 +93,7 @@ fn text_files_are_imported_atomically() {
     fails(&format!(".separator ab\n.import {path} t\n"), "columns can't be separated by \"ab\"");
     let ran = shell(address, &[], &format!("BEGIN;\n.import --csv {path} many\nROLLBACK;\n"));
     assert!(ran.status == 1 && ran.error.contains(".import: a transaction is open"), "{ran:?}");
-    // Nothing is left of that, nor does anybody wait for it.
+    // The failed imports left no rows and no locks behind.
     let clean = "SELECT count(*), max(n) FROM many; INSERT INTO seen VALUES(0);\n\
         DROP TABLE people; DROP TABLE kinds; DROP TABLE again; DROP TABLE tabs; DROP TABLE two; DROP TABLE many; DROP TABLE seen;\n\
         DROP TABLE prices; DROP TABLE commas;\n.tables";
