@@ -83,7 +83,7 @@ fn the_next_writer_repairs_the_wal_and_older_transactions_must_retry() {
             }
             let refused = writer.execute_batch(update).unwrap_err();
             let ffi::Error { extended_code, .. } = *refused.sqlite_error().unwrap();
-            assert_eq!(extended_code, ffi::SQLITE_BUSY_SNAPSHOT, "{refused}");
+            assert_eq!(extended_code.get(), ffi::SQLITE_BUSY_SNAPSHOT, "{refused}");
             assert_eq!(replica.header().max_frame, FrameNo(0), "it wrote nothing");
             writer.execute_batch("ROLLBACK").unwrap();
         }

@@ -70,7 +70,7 @@ fn run(db: &Connection, sql: &str) {
 /// SQLite's result code.
 fn code(result: rusqlite::Result<()>) -> i32 {
     result.map_or_else(
-        |error| error.sqlite_error().map_or(-1, |error| error.extended_code),
+        |error| error.sqlite_error().map_or(-1, |error| error.extended_code.get()),
         |()| ffi::SQLITE_OK,
     )
 }

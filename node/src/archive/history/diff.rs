@@ -12,7 +12,6 @@ use crate::db::schema;
 use bytes::Bytes;
 use quire_vfs::format::PageNo;
 use rusqlite::Connection;
-use rusqlite::types::ToSqlOutput;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -320,7 +319,7 @@ fn line(formatter: &Connection, mark: &str, table: &Table, row: &Row) -> Result<
 
 /// Formats a value as SQL.
 pub(super) fn quoted(formatter: &Connection, value: &rows::Value) -> Result<String, rows::RowsError> {
-    let value = ToSqlOutput::Borrowed(schema::value_ref(value));
+    let value = schema::value_ref(value);
     let text = formatter.prepare_cached("SELECT quote(?)")?.query_row([value], |row| {
         Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes().unwrap_or_default()).into_owned())
     })?;

@@ -157,7 +157,7 @@ pub(super) fn display_key(key: &[Value]) -> String {
 pub(super) fn is_sql_error(error: &Error) -> bool {
     match error {
         Error::SqliteFailure(error, _) | Error::SqlInputError { error, .. } => {
-            error.extended_code & 0xff == ffi::SQLITE_ERROR
+            error.extended_code.get() & 0xff == ffi::SQLITE_ERROR
         }
         _ => false,
     }

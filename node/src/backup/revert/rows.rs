@@ -10,7 +10,6 @@ use crate::core::rows::{Change, Row, Table, Value};
 use crate::db::schema::value_ref;
 use crate::sql::keywords::identifier;
 use crate::sql::words::words;
-use rusqlite::types::ToSqlOutput;
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, params_from_iter};
 use std::collections::HashSet;
 use std::fmt;
@@ -433,5 +432,5 @@ fn key_condition(db: &Connection, table: &Table) -> rusqlite::Result<String> {
 }
 
 fn parameters(values: &[Value]) -> impl rusqlite::Params {
-    params_from_iter(values.iter().map(|value| ToSqlOutput::Borrowed(value_ref(value))))
+    params_from_iter(values.iter().map(value_ref))
 }

@@ -442,7 +442,7 @@ impl Databases {
             let found = self.open(database, None, ReadLevel::Linearizable)?;
             match has_content(&found) {
                 Ok(_) => return Ok(found),
-                Err(error) if error.sqlite_error().map(|error| error.extended_code) == Some(UNCONFIRMED) => {
+                Err(error) if error.sqlite_extended_error_code() == Some(UNCONFIRMED) => {
                     if !std::mem::replace(&mut is_reported, true) {
                         note!("{}", super::node_process::NO_MAJORITY);
                     }
