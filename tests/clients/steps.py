@@ -3,7 +3,7 @@
 import sys
 import time
 
-PATIENCE = 60
+RETRY_TIMEOUT = 60
 
 
 def run(check, write, read):
@@ -25,7 +25,7 @@ def run(check, write, read):
 
 def anywhere(hosts, failures, work):
     """For a client that knows one host: does `work(host)` at the first of `hosts` that can, and moves that to the front."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + RETRY_TIMEOUT
     while True:
         try:
             return work(hosts[0])

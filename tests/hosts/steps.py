@@ -3,7 +3,7 @@
 import sys
 import time
 
-PATIENCE = 60
+RETRY_TIMEOUT = 60
 
 
 def run(nodes, failures, write, read):
@@ -14,7 +14,7 @@ def run(nodes, failures, write, read):
         if words[0] == "write":
             for n in range(int(words[1]), int(words[2]) + 1):
                 at = n % len(nodes)
-                deadline = time.monotonic() + PATIENCE
+                deadline = time.monotonic() + RETRY_TIMEOUT
                 while True:
                     try:
                         write(nodes[at], n)

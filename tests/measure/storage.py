@@ -91,7 +91,7 @@ def memory(pid, key="VmHWM"):
     return int(re.search(rf"{key}:\s+(\d+)", text)[1]) / 1024
 
 
-def wait(what, condition, patience=600):
+def wait(what, condition, timeout=600):
     """Returns how long it took, in seconds."""
     began = time.monotonic()
     while True:
@@ -100,8 +100,8 @@ def wait(what, condition, patience=600):
                 return time.monotonic() - began
         except (OSError, sqlite3.Error, StopIteration, TypeError):
             pass
-        if time.monotonic() - began > patience:
-            sys.exit(f"waited {patience} s for {what}")
+        if time.monotonic() - began > timeout:
+            sys.exit(f"waited {timeout} s for {what}")
         time.sleep(0.002)
 
 
@@ -165,8 +165,8 @@ def stall(args):
                 latencies = []
                 began = time.monotonic()
                 while (at := time.monotonic() - began) < args.seconds:
-                    pause = len(latencies) / 100 - at
-                    time.sleep(max(0, pause))
+                    delay = len(latencies) / 100 - at
+                    time.sleep(max(0, delay))
                     start = time.monotonic()
                     app.execute("INSERT INTO t(body) VALUES (randomblob(16000))")
                     latencies.append((time.monotonic() - start) * 1000)

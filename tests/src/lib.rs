@@ -122,6 +122,6 @@ pub fn retry<T>(mut attempt: impl FnMut() -> anyhow::Result<T>) -> anyhow::Resul
 
 /// Waits for a condition.
 pub fn wait(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let limit = scaled_timeout();
-    poll(limit, || Ok(condition().then_some(())))?.with_context(|| format!("waited {limit:?} for {what}"))
+    let timeout = scaled_timeout();
+    poll(timeout, || Ok(condition().then_some(())))?.with_context(|| format!("waited {timeout:?} for {what}"))
 }

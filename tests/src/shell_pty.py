@@ -16,7 +16,7 @@ import time
 
 program, address, directory = sys.argv[1:]
 history = os.path.join(directory, "state", "history")
-PATIENCE = 60
+OUTPUT_TIMEOUT = 60
 UP, TAB, INTERRUPT, END, ENTER = "\x1b[A", "\t", "\x03", "\x04", "\r"
 
 
@@ -31,12 +31,12 @@ class Terminal:
         fcntl.ioctl(self.fd, termios.TIOCSWINSZ, struct.pack("HHHH", 50, 160, 0, 0))
         self.text = ""
 
-    def wait(self, pattern, patience=PATIENCE):
+    def wait(self, pattern, timeout=OUTPUT_TIMEOUT):
         """Waits for this in what came since the last `type`, without what moves the cursor; whether it came."""
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         while not re.search(pattern, re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]|\r", "", self.text), re.S):
             left = deadline - time.monotonic()
-            if left <= 0 and patience < PATIENCE:
+            if left <= 0 and timeout < OUTPUT_TIMEOUT:
                 return False
             assert left > 0, f"waited for {pattern!r}; there is {self.text!r}"
             if select.select([self.fd], [], [], left)[0]:
@@ -55,17 +55,17 @@ class Terminal:
         """Ctrl-C until the statement has ended: when it runs can't be seen from here. Pressed once more than needed, it
         would end the next statement, so the answer to one is waited for."""
         self.text = ""
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + OUTPUT_TIMEOUT
         while "interrupted" not in self.text:
             assert time.monotonic() < deadline, f"it isn't interrupted; there is {self.text!r}"
             os.write(self.fd, INTERRUPT.encode())
-            self.wait("interrupted", patience=5)
+            self.wait("interrupted", timeout=5)
         self.wait(r"Error: interrupted.*" + PROMPT)
 
     def end(self):
         """Ctrl-D; the exit status."""
         os.write(self.fd, END.encode())
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + OUTPUT_TIMEOUT
         while True:
             pid, status = os.waitpid(self.pid, os.WNOHANG)
             if pid:

@@ -14,7 +14,7 @@ import pytest
 
 PACKAGE = Path(__file__).parent.parent
 REPOSITORY = PACKAGE.parent.parent
-PATIENCE = 30
+WAIT_TIMEOUT = 30
 
 
 def pytest_addoption(parser):
@@ -37,10 +37,10 @@ def free_port():
 
 def fetch(url):
     """What a server on loopback answers, once it does."""
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while True:
         try:
-            with urllib.request.urlopen(url, timeout=PATIENCE) as answer:
+            with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as answer:
                 return answer.read().decode()
         except urllib.error.URLError:
             if time.monotonic() > deadline:
@@ -82,7 +82,7 @@ class User:
         """What a program prints; it has to succeed."""
         with self.start(*command, **environment) as process:
             try:
-                output, errors = process.communicate(timeout=PATIENCE)
+                output, errors = process.communicate(timeout=WAIT_TIMEOUT)
             finally:
                 process.kill()
         assert process.returncode == 0, errors

@@ -74,7 +74,7 @@ def check():
 def write(n):
     # It goes through its hosts, and has each redirect it to the leader. While that is dead and no other elected, it has
     # soon been at all of them, and gives up.
-    deadline = time.monotonic() + steps.PATIENCE
+    deadline = time.monotonic() + steps.RETRY_TIMEOUT
     while True:
         try:
             cursor = db.cursor()

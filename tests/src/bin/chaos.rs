@@ -9,7 +9,7 @@ use std::time::Duration;
 
 fn main() -> ExitCode {
     let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_secs());
-    let mut config = Config { seed: clock, lasts: Duration::from_secs(600), nodes: 3 };
+    let mut config = Config { seed: clock, duration: Duration::from_secs(600), nodes: 3 };
     let mut args = std::env::args().skip(1).peekable();
     let is_single = args.next_if_eq("--single").is_some();
     let has_wipes = !is_single && args.next_if_eq("--wipes").is_some();
@@ -17,7 +17,7 @@ fn main() -> ExitCode {
         let value = args.next().and_then(|value| value.parse::<u64>().ok());
         match (flag.as_str(), value) {
             ("--seed", Some(seed)) => config.seed = seed,
-            ("--minutes", Some(minutes)) => config.lasts = Duration::from_secs(60 * minutes),
+            ("--minutes", Some(minutes)) => config.duration = Duration::from_secs(60 * minutes),
             ("--nodes", Some(nodes @ 1..=9)) => config.nodes = nodes,
             _ => {
                 eprintln!("usage: chaos [--single | --wipes] [--seed S] [--minutes M] [--nodes N]");

@@ -24,7 +24,7 @@ pub const COUNTED: &str = "counted";
 pub const TABLE: &str = "CREATE TABLE t(n INTEGER PRIMARY KEY, body)";
 
 /// Clocks that differ by less are taken as the same (`cluster::clocks`), in milliseconds.
-const AGREED: u64 = 600;
+const CLOCK_TOLERANCE_MS: u64 = 600;
 
 /// How many rows there were after an insert.
 #[derive(Clone, Copy, Debug)]
@@ -68,9 +68,9 @@ pub fn count(shared: &Shared) -> Vec<Count> {
 /// The fewest and the most rows at a time: all that was acknowledged by then, and perhaps what was under way.
 fn at_time(counts: &[Count], time: u64) -> (u64, u64) {
     let most = |fits: &dyn Fn(&&Count) -> bool| counts.iter().filter(fits).map(|count| count.rows).max();
-    let fewest = most(&|count| count.done + AGREED <= time).unwrap_or_default();
+    let fewest = most(&|count| count.done + CLOCK_TOLERANCE_MS <= time).unwrap_or_default();
     // What nobody has an answer for comes before the next count.
-    let next = counts.iter().find(|count| count.sent > time + AGREED).map(|count| count.rows - 1);
+    let next = counts.iter().find(|count| count.sent > time + CLOCK_TOLERANCE_MS).map(|count| count.rows - 1);
     (fewest, next.or(most(&|_| true)).unwrap_or_default())
 }
 
@@ -87,7 +87,7 @@ pub fn prove(
     let (mut rng, out) = (Rng::new(seed), dir.join("restored.db"));
     for number in 0..restores {
         let count = rng.pick(counts);
-        let time = first.done + AGREED + rng.below((last.done - first.done).max(1));
+        let time = first.done + CLOCK_TOLERANCE_MS + rng.below((last.done - first.done).max(1));
         let (at, (fewest, most)) = match number % 2 {
             0 => (count.entry.to_string(), (count.rows, count.rows)),
             _ => (rfc3339(time), at_time(counts, time)),

@@ -22,7 +22,7 @@ use std::time::Duration;
 /// An operation that takes longer counts as hung.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(90);
 /// An app's busy timeout.
-const BUSY_S: u64 = 4;
+const BUSY_TIMEOUT_S: u64 = 4;
 
 /// Where a node is, for its clients.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ impl App {
     pub(crate) fn start(errors: &Path, process: &Process, env: &[(String, String)]) -> std::io::Result<App> {
         let errors = std::fs::File::options().create(true).append(true).open(errors)?;
         let mut command = hosts::app("chaos_app.py", &programs().extension);
-        command.arg(BUSY_S.to_string()).envs(env.iter().map(|(key, value)| (key, value)));
+        command.arg(BUSY_TIMEOUT_S.to_string()).envs(env.iter().map(|(key, value)| (key, value)));
         let mut child = command.stderr(errors).spawn()?;
         let stdin = child.stdin.take().ok_or_else(|| std::io::Error::other("no stdin"))?;
         let stdout = child.stdout.take().ok_or_else(|| std::io::Error::other("no stdout"))?;
@@ -100,14 +100,14 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
     while !shared.ends() {
         let op = chooser.next(shared.phase());
         let (slot, deferred) = (chooser.index(shared.slots()), chooser.below(4) == 0);
-        let pause = Duration::from_millis(chooser.below(40));
+        let think_time = Duration::from_millis(chooser.below(40));
         // Some transactions stand open for a while: for kills to meet, and for others to wait.
-        let hold = if chooser.below(8) == 0 { chooser.below(400) } else { 0 };
+        let hold_ms = if chooser.below(8) == 0 { chooser.below(400) } else { 0 };
         // Over HTTP some take several requests.
         let several = chooser.below(6) == 0;
         let slot = if let Via::Vfs { slot, .. } = via { *slot } else { slot };
         let Some(place) = shared.place(slot) else {
-            sleep(pause);
+            sleep(think_time);
             continue;
         };
         let request = op.request();
@@ -115,7 +115,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         let outcome = match via {
             Via::Http => http_client::run(&place, &request, several),
             Via::Vfs { process, .. } => {
-                vfs(shared, &mut app, process, client, &encode_request(&place, &request, deferred, hold))
+                vfs(shared, &mut app, process, client, &encode_request(&place, &request, deferred, hold_ms))
             }
         };
         let returned = shared.history.now();
@@ -127,7 +127,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         }
         let how = if matches!(via, Via::Http) { "http" } else { "vfs" };
         // What refuses at once is not asked at once again.
-        let rest = if matches!(outcome, Outcome::Done(_)) { pause } else { pause * 4 };
+        let delay = if matches!(outcome, Outcome::Done(_)) { think_time } else { think_time * 4 };
         shared.history.add(Record {
             client,
             via: format!("{how} {}", place.id),
@@ -136,7 +136,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
             returned,
             outcome,
         });
-        sleep(rest);
+        sleep(delay);
     }
     if let Some(Err(why)) = app.map(App::end) {
         shared.violation(why);
@@ -144,7 +144,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
 }
 
 /// An operation as an app takes it.
-pub(crate) fn encode_request(place: &Place, request: &Request, deferred: bool, hold: u64) -> String {
+pub(crate) fn encode_request(place: &Place, request: &Request, deferred: bool, hold_ms: u64) -> String {
     let path = place.dir.join("db").join(format!("{}.db", request.database));
     let (begin, reads) = match request.reads {
         Some(Level::Linearizable) => ("BEGIN", "linearizable"),
@@ -154,7 +154,7 @@ pub(crate) fn encode_request(place: &Place, request: &Request, deferred: bool, h
         None => ("BEGIN IMMEDIATE", "local"),
     };
     let statements = &request.statements;
-    json!({ "path": path, "begin": begin, "reads": reads, "statements": statements, "hold": hold })
+    json!({ "path": path, "begin": begin, "reads": reads, "statements": statements, "hold": hold_ms })
         .to_string()
 }
 

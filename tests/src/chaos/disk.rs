@@ -21,7 +21,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const SOURCE: &str = include_str!("shim.c");
-const LEN: u64 = 32;
+const CONTROL_SIZE: u64 = 32;
 
 /// Builds the library; the error says why it can't be had.
 pub fn build(dir: &Path) -> io::Result<PathBuf> {
@@ -47,7 +47,7 @@ impl Disk {
     /// A perfect disk.
     pub fn create(path: PathBuf) -> io::Result<Disk> {
         let file = File::options().create(true).truncate(true).read(true).write(true).open(&path)?;
-        file.set_len(LEN)?;
+        file.set_len(CONTROL_SIZE)?;
         Ok(Disk { file, path })
     }
 

@@ -7,7 +7,7 @@ use crate::http::{self, Answer};
 use serde_json::Value;
 
 /// How long a request may take, as the node is told.
-const TIMEOUT_S: u64 = 8;
+const REQUEST_TIMEOUT_S: u64 = 8;
 
 /// An operation: one request, or a transaction over several.
 pub fn run(place: &Place, request: &Request, several: bool) -> Outcome {
@@ -18,7 +18,7 @@ pub fn run(place: &Place, request: &Request, several: bool) -> Outcome {
         Some(Level::Linearizable) => ("query", "level=linearizable"),
         Some(Level::Local) => ("query", "level=none"),
     };
-    let path = format!("/db/{path}?db={}&timeout={TIMEOUT_S}s&{options}", request.database);
+    let path = format!("/db/{path}?db={}&timeout={REQUEST_TIMEOUT_S}s&{options}", request.database);
     match post(place, &path, &body) {
         Ok(response) => classify(response.status, &response.body),
         Err(outcome) => outcome,
@@ -31,7 +31,8 @@ fn transaction(place: &Place, database: &str, body: &str) -> Result<Outcome, Out
         Outcome::Unknown(why) => Outcome::Refused(format!("before COMMIT: {why}")),
         other => other,
     };
-    let begun = post(place, &format!("/tx?db={database}&timeout={TIMEOUT_S}s"), "").map_err(definite)?;
+    let begun =
+        post(place, &format!("/tx?db={database}&timeout={REQUEST_TIMEOUT_S}s"), "").map_err(definite)?;
     let id = serde_json::from_str::<Value>(&begun.body)
         .ok()
         .and_then(|value| value["id"].as_str().map(str::to_owned));

@@ -82,7 +82,7 @@ impl<'a> Nemesis<'a> {
             }
         }
         let flaps = begun.iter().filter_map(|what| if let Begun::Flap(id) = what { Some(*id) } else { None });
-        self.nodes.flap(step.lasts, &flaps.collect::<Vec<_>>());
+        self.nodes.flap(step.duration, &flaps.collect::<Vec<_>>());
         if let Err(why) = self.heal(begun) {
             self.shared.violation(format!("after {:?}: {why:#}", step.faults));
         }

@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 /// The harness's place in the network.
 pub const HARNESS: u8 = 254;
 /// Packets under way; beyond that they are dropped, as by any switch.
-const QUEUE: usize = 20_000;
+const MAX_QUEUED_PACKETS: usize = 20_000;
 /// How soon the switch notices that a node was added, or that it is to end.
-const IDLE_MS: u8 = 20;
+const POLL_INTERVAL_MS: u8 = 20;
 
 /// Where a node listens, in its place.
 const HTTP_PORT: u16 = 4001;
@@ -174,7 +174,7 @@ fn switch(shared: &Shared) {
         let wait = heap
             .peek()
             .map_or(Duration::MAX, |Reverse((due, ..))| due.saturating_duration_since(Instant::now()));
-        let wait = wait.as_micros().div_ceil(1000).min(u128::from(IDLE_MS)) as u8;
+        let wait = wait.as_micros().div_ceil(1000).min(u128::from(POLL_INTERVAL_MS)) as u8;
         if poll(&mut polled, PollTimeout::from(wait)).is_err() {
             continue;
         }
@@ -189,7 +189,7 @@ fn switch(shared: &Shared) {
                 }
                 let (from, to) = (buffer[15], buffer[19]);
                 for delay in shared.links.lock().unwrap().pass(from, to) {
-                    if heap.len() < QUEUE {
+                    if heap.len() < MAX_QUEUED_PACKETS {
                         order += 1;
                         heap.push(Reverse((Instant::now() + delay, order, to, buffer[..len].to_vec())));
                     }

@@ -22,7 +22,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 /// How often links flap, and how soon a node that has ended is started again.
-const TICK_INTERVAL: Duration = Duration::from_millis(150);
+const FLAP_INTERVAL: Duration = Duration::from_millis(150);
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 1 --commit-timeout-ms 5000 \
                      --catch-up-ms 5000 --scrub-rate-mib 64 --changes main,idle";
@@ -211,8 +211,8 @@ impl Nodes {
     }
 
     /// A disk's fault may end its node from now on, and for so long.
-    pub fn may_end(&mut self, id: u64, lasts: Duration) {
-        self.may_end.insert(id, Instant::now() + lasts);
+    pub fn may_end(&mut self, id: u64, duration: Duration) {
+        self.may_end.insert(id, Instant::now() + duration);
     }
 
     /// Has a node end in good order; `Nodes::reap` sees it.
@@ -253,9 +253,9 @@ impl Nodes {
     }
 
     /// The disks have healed: from so long on no exit is their doing.
-    pub fn shorten_exit_window(&mut self, lasts: Duration) {
-        let until = Instant::now() + lasts;
-        self.may_end.values_mut().for_each(|end| *end = until.min(*end));
+    pub fn shorten_exit_window(&mut self, duration: Duration) {
+        let deadline = Instant::now() + duration;
+        self.may_end.values_mut().for_each(|end| *end = deadline.min(*end));
     }
 
     /// Notices nodes that have ended.
@@ -280,7 +280,8 @@ impl Nodes {
             let blames_disk = lines
                 .last()
                 .is_some_and(|line| line.contains("No space left") || line.contains("Input/output error"));
-            let may_end = self.may_end.get(&id).is_some_and(|until| blames_disk || Instant::now() <= *until);
+            let may_end =
+                self.may_end.get(&id).is_some_and(|deadline| blames_disk || Instant::now() <= *deadline);
             if status.code().is_none() || !may_end {
                 let end = lines[lines.len().saturating_sub(12)..].join("\n");
                 self.wrong.push(format!("node {id} ended by itself: {status}\n{end}"));
@@ -300,23 +301,23 @@ impl Nodes {
 
     /// Waits for a condition, and starts nodes meanwhile that end by what a disk did to them.
     pub fn until(&mut self, what: &str, mut condition: impl FnMut(&Nodes) -> bool) -> anyhow::Result<()> {
-        let limit = scaled_timeout();
-        let met = poll(limit, || {
+        let timeout = scaled_timeout();
+        let met = poll(timeout, || {
             if condition(self) {
                 return Ok(Some(()));
             }
             self.restart();
             Ok(None)
         })?;
-        met.with_context(|| format!("waited {limit:?} for {what}\n{}", self.cluster.logs(15)))
+        met.with_context(|| format!("waited {timeout:?} for {what}\n{}", self.cluster.logs(15)))
     }
 
     /// Lets time go by, while these nodes are cut off and not, in turns.
     pub fn flap(&self, time: Duration, ids: &[u64]) {
-        let until = Instant::now() + time;
+        let deadline = Instant::now() + time;
         let mut cut = false;
-        while Instant::now() < until {
-            sleep(TICK_INTERVAL.min(until.saturating_duration_since(Instant::now())));
+        while Instant::now() < deadline {
+            sleep(FLAP_INTERVAL.min(deadline.saturating_duration_since(Instant::now())));
             cut = !cut;
             ids.iter().for_each(|id| self.cut(*id, cut, cut));
         }
@@ -417,9 +418,8 @@ impl Nodes {
         let same = self.until("damage to be repaired", |nodes| {
             let Some(leader) = nodes.leader() else { return false };
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
-            let time_limit = scaled_timeout() / 6;
-            let found =
-                nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, time_limit));
+            let timeout = scaled_timeout() / 6;
+            let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, timeout));
             let is_same = found.as_ref().is_ok_and(|found| found.identical);
             report = Some(found);
             is_same
@@ -445,9 +445,9 @@ impl Nodes {
         method: &str,
         path: &str,
         body: &str,
-        time_limit: Duration,
+        timeout: Duration,
     ) -> anyhow::Result<Answer> {
-        let mut stream = http::connect(&self.cluster.node(id)?.http, time_limit)?;
+        let mut stream = http::connect(&self.cluster.node(id)?.http, timeout)?;
         http::send(&mut stream, method, path, &[], body.as_bytes())?;
         Ok(http::read(&mut stream)?)
     }

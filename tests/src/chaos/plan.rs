@@ -180,11 +180,11 @@ pub struct Step<F = Fault, L = Duration> {
     /// The faults.
     pub faults: Vec<F>,
     /// How long they last.
-    pub lasts: L,
+    pub duration: L,
     /// How long nothing follows.
-    pub rest: Duration,
+    pub cooldown: Duration,
     /// All must work again before the next step.
-    pub settle: bool,
+    pub awaits_recovery: bool,
 }
 
 /// The endless schedule of a seed.
@@ -199,8 +199,8 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
         }
         faults.sort_by_key(Fault::rank);
         let is_frozen = faults.iter().any(|fault| matches!(fault, Fault::FrozenDisk(_)));
-        let lasts = if is_frozen { rng.millis(7000, 10_000) } else { rng.millis(300, 3500) };
-        Step { faults, lasts, rest: rng.millis(100, 1500), settle: rng.below(3) == 0 }
+        let duration = if is_frozen { rng.millis(7000, 10_000) } else { rng.millis(300, 3500) };
+        Step { faults, duration, cooldown: rng.millis(100, 1500), awaits_recovery: rng.below(3) == 0 }
     })
 }
 

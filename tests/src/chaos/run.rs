@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 /// HTTP clients.
 const HTTP_CLIENTS: usize = 3;
 /// Violations beyond that are not kept.
-const MOST: usize = 50;
+const MAX_VIOLATIONS: usize = 50;
 
 /// What a run is to be.
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ pub struct Config {
     /// Faults and operations come from it.
     pub seed: u64,
     /// How long there are faults.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Nodes that vote.
     pub nodes: u64,
 }
@@ -107,7 +107,7 @@ impl Shared {
     /// Something is not as it must be.
     pub fn violation(&self, what: String) {
         let mut violations = self.violations.lock().unwrap();
-        if violations.len() < MOST {
+        if violations.len() < MAX_VIOLATIONS {
             println!("VIOLATION (seed {}, at {:.1?}): {what}", self.seed, self.history.now());
             violations.push(what);
         }
@@ -130,7 +130,7 @@ pub struct Report {
     /// The slowest operation, and how long it took.
     pub slowest: Option<(Duration, String)>,
     /// How long all took.
-    pub wall: Duration,
+    pub elapsed: Duration,
     /// What is wrong.
     pub violations: Vec<String>,
     /// Where the files are, if something is wrong.
@@ -145,7 +145,7 @@ impl fmt::Display for Report {
             f,
             "seed {seed}, {nodes} nodes: {} faults, {all} operations, {:.0} s",
             self.faults.total(),
-            self.wall.as_secs_f64()
+            self.elapsed.as_secs_f64()
         )?;
         write!(f, "{}", self.faults)?;
         writeln!(f, "  operations of disks that failed: {}", self.failed_operations)?;
@@ -194,7 +194,7 @@ pub(super) fn apart<T: Send>(
     config: &Config,
     run: fn(&Config) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
-    println!("{what}: seed {}, {} nodes, {:?}", config.seed, config.nodes, config.lasts);
+    println!("{what}: seed {}, {} nodes, {:?}", config.seed, config.nodes, config.duration);
     crate::programs();
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| run(config));
@@ -256,7 +256,7 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     if let Err(why) = feed::prove_idle(&nemesis.nodes, dir.path()) {
         shared.violation(format!("the change feed of {IDLE}: {why:#}"));
     }
-    let restores = config.lasts.as_secs().saturating_sub(30).clamp(10, 500) as usize;
+    let restores = config.duration.as_secs().saturating_sub(30).clamp(10, 500) as usize;
     if let Err(why) = archive::prove(&nemesis.nodes, (&store, dir.path()), &counts, restores, config.seed) {
         shared.violation(format!("the archive: {why:#}"));
     }
@@ -275,7 +275,7 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
         operations: BTreeMap::new(),
         ways: BTreeMap::new(),
         slowest: None,
-        wall: Duration::ZERO,
+        elapsed: Duration::ZERO,
         violations: std::mem::take(&mut *shared.violations.lock().unwrap()),
         kept: None,
     };
@@ -295,24 +295,24 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
         std::fs::write(dir.join("history.txt"), lines.concat())?;
         report.kept = Some(dir);
     }
-    report.wall = began.elapsed();
+    report.elapsed = began.elapsed();
     Ok(report)
 }
 
 /// Faults, as the plan says, until the time is over.
 fn inject_faults(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
-    let until = Instant::now() + config.lasts;
+    let deadline = Instant::now() + config.duration;
     for (number, step) in plan(config.seed).enumerate() {
         shared.phase.store(number as u64 / 2, Ordering::Relaxed);
         println!("{:7.1?} {:?}", shared.history.now(), step);
         nemesis.step(&step);
         nemesis.aftermath(&step);
-        sleep(step.rest);
+        sleep(step.cooldown);
         if let Err(why) = check_step(shared, nemesis, &step) {
             shared.violation(format!("after {step:?}: {why:#}"));
             return;
         }
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return;
         }
     }
@@ -321,7 +321,7 @@ fn inject_faults(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
 /// Checks what a step may have left behind. After a step that needs no check, the next one meets the nodes as they are.
 fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow::Result<()> {
     let changes_files = step.faults.iter().any(Fault::changes_files);
-    if step.settle || changes_files || step.faults.iter().any(Fault::is_large) {
+    if step.awaits_recovery || changes_files || step.faults.iter().any(Fault::is_large) {
         idle::check(shared, &mut nemesis.nodes)?;
     }
     if changes_files {
@@ -329,7 +329,7 @@ fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow
         nemesis.nodes.scrub()?;
         idle::check_filler(&mut nemesis.nodes)?;
     }
-    if step.settle {
+    if step.awaits_recovery {
         let goal = shared.history.done_writes() + 5;
         nemesis.nodes.until("writes to get through", |_| shared.history.done_writes() >= goal)?;
     }

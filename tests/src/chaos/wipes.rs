@@ -34,9 +34,9 @@ const DATABASES: [&str; 2] = ["main", "shop"];
 const SELECT: &str = "SELECT id FROM t";
 /// How long a commit may be missing under a green status, in milliseconds. A node allows 63 s for the commits that it
 /// saw last, and only then looks at later ones.
-const MAX_UNNOTICED: u64 = 2 * 63_000 + 10_000;
+const MAX_UNREPORTED_LAG_MS: u64 = 2 * 63_000 + 10_000;
 /// How far a commit's time may be from the client's clock, in milliseconds.
-const CLOCK_TOLERANCE: u64 = 600;
+const CLOCK_TOLERANCE_MS: u64 = 600;
 
 /// What happens in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -179,7 +179,7 @@ impl Clients {
                     self.green_checks.fetch_add(1, Relaxed);
                     let mut acks = era.ledgers.iter().flat_map(Ledger::acks);
                     let overdue =
-                        acks.find(|(.., time)| until <= *time && time + MAX_UNNOTICED < requested_at);
+                        acks.find(|(.., time)| until <= *time && time + MAX_UNREPORTED_LAG_MS < requested_at);
                     ensure!(overdue.is_none(), "{address} is green without {overdue:?}: {archive}");
                 }
             }
@@ -216,18 +216,18 @@ pub fn run(config: &Config) -> anyhow::Result<Report> {
         clients.era.lock().unwrap().url.clone_from(&site.url);
         let (rng, report) = (Rng::new(config.seed), Report::default());
         let mut run = Run { site, clients: &clients, dir: dir.path(), rng, eras: Vec::new(), report };
-        run.all(config.lasts).with_context(|| run.site.test.cluster.logs(25))?;
+        run.all(config.duration).with_context(|| run.site.test.cluster.logs(25))?;
         Ok(Report { green_checks: clients.green_checks.load(Relaxed), ..run.report })
     })
 }
 
 impl Run<'_> {
-    fn all(&mut self, lasts: Duration) -> anyhow::Result<()> {
+    fn all(&mut self, duration: Duration) -> anyhow::Result<()> {
         let began = Instant::now();
         for round in 0.. {
             let fault = match FIRST.get(round) {
                 Some(fault) => *fault,
-                None if began.elapsed() >= lasts => break,
+                None if began.elapsed() >= duration => break,
                 None if self.site.test.cluster.nodes.len() == 1 => {
                     self.rng.pick(&[Fault::WipeLone, Fault::Grow, Fault::Restart])
                 }
@@ -249,12 +249,12 @@ impl Run<'_> {
         }
         self.check_archive()?;
         self.begin_era(false)?;
-        (0..(lasts.as_secs() / 2).max(20)).try_for_each(|_| self.restore_past())
+        (0..(duration.as_secs() / 2).max(20)).try_for_each(|_| self.restore_past())
     }
 
     fn round(&mut self, fault: Fault, store_fault: Option<u64>, takes_over: bool) -> anyhow::Result<()> {
         let (clients, store, ids) = (self.clients, self.site.store, self.site.test.cluster.ids());
-        let (victim, lags, pause) = (self.rng.pick(&ids), self.rng.chance(500), self.rng.millis(0, 2500));
+        let (victim, lags, delay) = (self.rng.pick(&ids), self.rng.chance(500), self.rng.millis(0, 2500));
         let site = &mut self.site;
         clients.during(self.rng.number(), || {
             store_fault.into_iter().try_for_each(|pick| store.fail(pick))?;
@@ -262,7 +262,7 @@ impl Run<'_> {
                 site.test.kill(victim);
             }
             clients.wait_commits()?;
-            sleep(pause);
+            sleep(delay);
             match fault {
                 Fault::WipeOne => site.remove_member(victim).and_then(|()| site.add_member())?,
                 Fault::Grow => site.add_member().and_then(|()| site.add_member())?,
@@ -284,7 +284,7 @@ impl Run<'_> {
         }
         if store_fault.is_some() {
             // The nodes start while the store fails.
-            sleep(pause);
+            sleep(delay);
             store.heal()?;
         }
         site.wait_ready()?;
@@ -388,7 +388,7 @@ impl Run<'_> {
         let at = if is_by_entry { entry.to_string() } else { rfc3339(time) };
         let checked = match self.restore(&era.url, name, &["--at", &at])? {
             Ok(state) if is_by_entry => ledger.check_entry(&state, id),
-            Ok(state) => ledger.check_time(&state, time - CLOCK_TOLERANCE, time + CLOCK_TOLERANCE),
+            Ok(state) => ledger.check_time(&state, time - CLOCK_TOLERANCE_MS, time + CLOCK_TOLERANCE_MS),
             Err(why) => {
                 // A new archive begins with the state at the time of its first upload.
                 let is_archived = time < era.complete_until && !why.contains("the first one in it is");

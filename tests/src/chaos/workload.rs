@@ -23,9 +23,9 @@ pub const DATABASES: [&str; 2] = [MAIN, BANK];
 /// Accounts, and what is in each at the start.
 pub const ACCOUNTS: u64 = 8;
 /// What each account has at the start.
-pub const OPENING: i64 = 100;
+pub const OPENING_BALANCE: i64 = 100;
 /// Values of one client: its number is what stands above them.
-pub const VALUES: u64 = 10_000_000;
+pub const VALUES_PER_CLIENT: u64 = 10_000_000;
 
 /// Lists and cells that are in use at a time.
 const LISTS: u64 = 5;
@@ -65,7 +65,7 @@ pub fn schema(database: &str) -> Vec<Value> {
     }
     let accounts = format!(
         "WITH RECURSIVE n(i) AS (VALUES(0) UNION ALL SELECT i + 1 FROM n WHERE i < {ACCOUNTS} - 1) \
-         INSERT INTO accounts SELECT i, {OPENING} FROM n"
+         INSERT INTO accounts SELECT i, {OPENING_BALANCE} FROM n"
     );
     vec![
         json!(["CREATE TABLE accounts(id INTEGER PRIMARY KEY, balance INTEGER NOT NULL)"]),
@@ -232,7 +232,7 @@ pub struct Chooser {
 impl Chooser {
     /// For client number `client` of a run.
     pub fn new(seed: u64, client: usize) -> Chooser {
-        let next = (client as u64 + 1) * VALUES;
+        let next = (client as u64 + 1) * VALUES_PER_CLIENT;
         Chooser { rng: Rng::new(seed ^ (next << 8)), next }
     }
 

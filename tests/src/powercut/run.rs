@@ -381,8 +381,8 @@ impl World {
         what: &str,
         mut condition: impl FnMut(&World) -> Option<T>,
     ) -> anyhow::Result<T> {
-        let limit = scaled_timeout();
-        let found = poll(limit, || {
+        let timeout = scaled_timeout();
+        let found = poll(timeout, || {
             if let Some(found) = condition(self) {
                 return Ok(Some(found));
             }
@@ -395,7 +395,7 @@ impl World {
             }
             Ok(None)
         })?;
-        found.with_context(|| format!("waited {limit:?} for {what}"))
+        found.with_context(|| format!("waited {timeout:?} for {what}"))
     }
 
     /// Waits until all members vote, are ready and have the same, without a write. The leader.

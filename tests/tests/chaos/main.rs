@@ -7,7 +7,7 @@ use quire_tests::crash::have_app;
 use std::time::Duration;
 
 fn survives(seed: u64, seconds: u64) {
-    let report = run(&Config { seed, lasts: Duration::from_secs(seconds), nodes: 3 }).unwrap();
+    let report = run(&Config { seed, duration: Duration::from_secs(seconds), nodes: 3 }).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
 }
@@ -30,7 +30,7 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
         return;
     }
     let seed = quire_raft::rng::seed();
-    let report = single::run(&Config { seed, lasts: Duration::from_secs(30), nodes: 3 }).unwrap();
+    let report = single::run(&Config { seed, duration: Duration::from_secs(30), nodes: 3 }).unwrap();
     println!("{report}");
     assert!(report.violations.is_empty(), "replay with SEED={seed}");
 }
@@ -38,7 +38,7 @@ fn an_app_that_runs_on_one_node_at_a_time_has_one_writer() {
 #[test]
 fn lost_disks_are_restored_from_the_archive() {
     let report =
-        wipes::run(&Config { seed: quire_raft::rng::seed(), lasts: Duration::ZERO, nodes: 3 }).unwrap();
+        wipes::run(&Config { seed: quire_raft::rng::seed(), duration: Duration::ZERO, nodes: 3 }).unwrap();
     println!("{report:#?}");
     assert!(report.right_restores > 20 && report.green_checks > 0);
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// What isn't ridden over within this time ends the program.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(FromRow)]
 struct Foo {
@@ -95,7 +95,7 @@ async fn check(client: &RqliteClient, hosts: &[String]) -> Outcome<()> {
 /// It goes to the next host where one can't be reached; a connection that breaks in the middle is an error, after which
 /// a number may have been written: hence OR IGNORE.
 async fn write(client: &RqliteClient, n: i64) -> Outcome<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let created = client.exec("CREATE TABLE IF NOT EXISTS rs_t (n INTEGER PRIMARY KEY)").await;
         let insert = rqlite_rs::query!("INSERT OR IGNORE INTO rs_t VALUES(?)", n)?;

@@ -3,10 +3,10 @@
 
 use super::{Fate, Last};
 use crate::chaos::history::Record;
-use crate::chaos::workload::{ACCOUNTS, OPENING, Op};
+use crate::chaos::workload::{ACCOUNTS, OPENING_BALANCE, Op};
 use std::collections::{BTreeMap, BTreeSet};
 
-const TOTAL: i64 = ACCOUNTS as i64 * OPENING;
+const TOTAL: i64 = ACCOUNTS as i64 * OPENING_BALANCE;
 
 /// Checks transfers and balances.
 pub fn check(records: &[Record], last: &Last) -> Vec<String> {
@@ -40,7 +40,7 @@ pub fn check(records: &[Record], last: &Last) -> Vec<String> {
     }
     let strange = last.transfers.keys().filter(|id| !made.contains(id));
     errors.extend(strange.map(|id| format!("strange: nobody made transfer {id}")));
-    let mut expected: BTreeMap<u64, i64> = (0..ACCOUNTS).map(|id| (id, OPENING)).collect();
+    let mut expected: BTreeMap<u64, i64> = (0..ACCOUNTS).map(|id| (id, OPENING_BALANCE)).collect();
     for (source, target, amount) in last.transfers.values() {
         *expected.entry(*source).or_default() -= amount;
         *expected.entry(*target).or_default() += amount;
@@ -66,10 +66,10 @@ mod tests {
     }
 
     fn state(moved: bool) -> Last {
-        let mut balances: BTreeMap<u64, i64> = (0..ACCOUNTS).map(|id| (id, OPENING)).collect();
+        let mut balances: BTreeMap<u64, i64> = (0..ACCOUNTS).map(|id| (id, OPENING_BALANCE)).collect();
         let mut transfers = BTreeMap::new();
         if moved {
-            balances.extend([(0, OPENING - 30), (1, OPENING + 30)]);
+            balances.extend([(0, OPENING_BALANCE - 30), (1, OPENING_BALANCE + 30)]);
             transfers.insert(7, (0, 1, 30));
         }
         Last { balances, transfers, ..Last::default() }
@@ -92,9 +92,10 @@ mod tests {
     #[test]
     fn half_a_transfer_is_rejected() {
         let mut half = state(true);
-        half.balances.insert(1, OPENING);
+        half.balances.insert(1, OPENING_BALANCE);
         assert!(!check(&[transfer(Outcome::Done(vec![]))], &half).is_empty());
-        let rows = (0..ACCOUNTS).map(|id| vec![json!(id), json!(OPENING - i64::from(id == 0))]).collect();
+        let rows =
+            (0..ACCOUNTS).map(|id| vec![json!(id), json!(OPENING_BALANCE - i64::from(id == 0))]).collect();
         let mut read = transfer(Outcome::Done(vec![rows]));
         read.op = Op::Balances(Level::Local);
         assert!(!check(&[read], &state(false)).is_empty());

@@ -5,7 +5,7 @@ use super::super::links::Link;
 use super::super::nodes::Nodes;
 use super::super::tally::Tally;
 use super::check::{Ack, Journal};
-use super::plan::{Fault, Lasts, Part, Step, Whom};
+use super::plan::{Fault, FaultDuration, Part, Step, Whom};
 use crate::standby::Standby;
 use crate::wait;
 use anyhow::{Context as _, ensure};
@@ -161,9 +161,9 @@ impl Fixture {
         if !has_begun {
             return Ok(false);
         }
-        match step.lasts {
-            Lasts::UntilMoved => self.wait_write("the app to move", began, Some(active))?,
-            Lasts::For(time) => self.nodes.flap(time, &flaps),
+        match step.duration {
+            FaultDuration::UntilMoved => self.wait_write("the app to move", began, Some(active))?,
+            FaultDuration::Fixed(time) => self.nodes.flap(time, &flaps),
         }
         self.heal()?;
         Ok(true)

@@ -127,7 +127,7 @@ impl fmt::Display for Report {
         let mut slowest: Vec<&Outage> = self.outages.iter().collect();
         slowest.sort_by_key(|outage| std::cmp::Reverse(outage.time));
         for Outage { time, step, .. } in slowest.into_iter().take(SLOWEST) {
-            writeln!(f, "  {:.1} s: {:?} {:?}", time.as_secs_f64(), step.faults, step.lasts)?;
+            writeln!(f, "  {:.1} s: {:?} {:?}", time.as_secs_f64(), step.faults, step.duration)?;
         }
         verdict(f, *seed, &self.violations, self.kept.as_deref(), "one writer at a time, nothing lost")
     }
@@ -183,13 +183,13 @@ fn inject_faults(
 ) -> anyhow::Result<()> {
     let start = Instant::now();
     for step in plan(config.seed) {
-        let is_last = start.elapsed() >= config.lasts;
+        let is_last = start.elapsed() >= config.duration;
         println!("{:7.1?} {step:?}", start.elapsed());
         let began = now();
         if fixture.step(&step).with_context(|| format!("in {step:?}"))? {
             injections.push(Injection { step: step.clone(), began, ended: now() });
         }
-        if step.settle || is_last {
+        if step.awaits_recovery || is_last {
             let settled =
                 fixture.wait_write("the app to write", now(), None).and_then(|()| fixture.wait_addresses());
             settled.with_context(|| format!("after {step:?}"))?;
@@ -197,7 +197,7 @@ fn inject_faults(
         if is_last {
             break;
         }
-        sleep(step.rest);
+        sleep(step.cooldown);
     }
     Ok(())
 }
@@ -215,7 +215,7 @@ fn read(database: &Path) -> anyhow::Result<Vec<Write>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use plan::{Fault, Lasts};
+    use plan::{Fault, FaultDuration};
 
     #[test]
     fn an_outage_belongs_to_the_faults_that_began_it() {
@@ -227,9 +227,9 @@ mod tests {
         let injection = |(began, ended)| {
             let step = Step {
                 faults: vec![Fault::Transfer],
-                lasts: Lasts::For(at(1)),
-                rest: Duration::ZERO,
-                settle: false,
+                duration: FaultDuration::Fixed(at(1)),
+                cooldown: Duration::ZERO,
+                awaits_recovery: false,
             };
             Injection { step, began: at(began), ended: at(ended) }
         };

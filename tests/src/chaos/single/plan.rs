@@ -108,15 +108,15 @@ impl Fault {
 
 /// How long faults last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lasts {
+pub enum FaultDuration {
     /// So long.
-    For(Duration),
+    Fixed(Duration),
     /// Until the app writes on another node.
     UntilMoved,
 }
 
 /// Faults that come together, and what follows.
-pub type Step = plan::Step<Fault, Lasts>;
+pub type Step = plan::Step<Fault, FaultDuration>;
 
 /// The endless schedule of a seed.
 pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
@@ -124,13 +124,13 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     std::iter::repeat_with(move || {
         let faults = bag.draw(&mut rng, every, Fault::lane);
         let (least, most) = rng.pick(&[(100, 1000), (1000, 5000), (5000, 15_000)]);
-        let lasts = Lasts::For(rng.millis(least, most));
+        let duration = FaultDuration::Fixed(rng.millis(least, most));
         let moves = faults.len() == 1 && faults[0].moves();
         Step {
-            lasts: if moves && rng.below(2) == 0 { Lasts::UntilMoved } else { lasts },
+            duration: if moves && rng.below(2) == 0 { FaultDuration::UntilMoved } else { duration },
             faults,
-            rest: rng.millis(100, 1500),
-            settle: rng.below(3) > 0,
+            cooldown: rng.millis(100, 1500),
+            awaits_recovery: rng.below(3) > 0,
         }
     })
 }
@@ -183,6 +183,6 @@ mod tests {
         let steps = steps(1);
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
         assert_eq!(kinds.len(), 17, "{kinds:?}");
-        assert!(steps.iter().any(|step| step.lasts == Lasts::UntilMoved));
+        assert!(steps.iter().any(|step| step.duration == FaultDuration::UntilMoved));
     }
 }
