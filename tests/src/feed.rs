@@ -115,12 +115,12 @@ impl Replica {
             Err((status, why)) => bail!("{status}: {why}"),
         };
         while until().is_none_or(|index| self.index < index) {
-            self.take(lines.next_line()?)?;
+            self.consume(lines.next_line()?)?;
         }
         Ok(())
     }
 
-    fn take(&mut self, line: Value) -> anyhow::Result<()> {
+    fn consume(&mut self, line: Value) -> anyhow::Result<()> {
         ensure!(line["error"].is_null(), "{line}");
         let index = line["index"].as_u64().context("no index")?;
         let (is_more, has_events) = (line["more"] == true, line["events"].is_array());
@@ -146,7 +146,7 @@ impl Replica {
         let sql = format!("SELECT * FROM {table} ORDER BY {order}");
         let path = format!("/db/query?db={}&level=strong", self.name);
         let response = post(address, &path, &json!([sql]).to_string()).json();
-        let there = response["results"][0]["values"].as_array().cloned().unwrap_or_default();
+        let expected = response["results"][0]["values"].as_array().cloned().unwrap_or_default();
         let mut select = self.db.prepare(&sql)?;
         let count = select.column_count();
         let value = |value: ValueRef<'_>| match value {
@@ -156,11 +156,13 @@ impl Replica {
             ValueRef::Text(text) | ValueRef::Blob(text) => json!(String::from_utf8_lossy(text)),
         };
         let row = |row: &rusqlite::Row<'_>| (0..count).map(|n| Ok(value(row.get_ref(n)?))).collect();
-        let here = select.query_map([], row)?.collect::<rusqlite::Result<Vec<Value>>>()?;
-        if let Some(at) = (0..here.len().max(there.len())).find(|at| here.get(*at) != there.get(*at)) {
-            bail!("{table}, row {at}: {:?} instead of {:?}", here.get(at), there.get(at));
+        let actual = select.query_map([], row)?.collect::<rusqlite::Result<Vec<Value>>>()?;
+        if let Some(at) =
+            (0..actual.len().max(expected.len())).find(|at| actual.get(*at) != expected.get(*at))
+        {
+            bail!("{table}, row {at}: {:?} instead of {:?}", actual.get(at), expected.get(at));
         }
-        Ok(here.len())
+        Ok(actual.len())
     }
 }
 
@@ -177,9 +179,9 @@ fn apply(db: &Connection, event: &Value) -> anyhow::Result<()> {
     }
     let Some(after) = event["after"].as_object() else { return Ok(()) };
     let names: Vec<_> = after.keys().map(String::as_str).collect();
-    let places = vec!["?"; names.len() + 1].join(", ");
+    let placeholders = vec!["?"; names.len() + 1].join(", ");
     let values = [Sql::from(event["new_row_id"].as_i64())].into_iter().chain(after.values().map(sql));
-    let insert = format!("INSERT INTO {table}(rowid, {}) VALUES ({places})", names.join(", "));
+    let insert = format!("INSERT INTO {table}(rowid, {}) VALUES ({placeholders})", names.join(", "));
     db.execute(&insert, params_from_iter(values))?;
     Ok(())
 }

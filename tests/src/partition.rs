@@ -20,8 +20,8 @@ impl Fixture {
         let mut test = TestCluster::prepare(3, flags);
         let network = match Network::start(1) {
             Ok(mut network) => {
-                test.cluster.nodes.iter_mut().for_each(|node| network.place(node).unwrap());
-                network.links().spread(&places(&test), delay);
+                test.cluster.nodes.iter_mut().for_each(|node| network.attach(node).unwrap());
+                network.links().spread(&node_ids(&test), delay);
                 Some(network)
             }
             Err(why) => {
@@ -42,13 +42,13 @@ impl Fixture {
 
     /// Moves the nodes: a packet takes this long between them from now on.
     pub fn spread(&self, delay: Duration) {
-        self.network.as_ref().expect("Fixture::can_cut").links().spread(&places(&self.test), delay);
+        self.network.as_ref().expect("Fixture::can_cut").links().spread(&node_ids(&self.test), delay);
     }
 
     /// Nothing gets from this node to the others, nor from them to it, until [`Fixture::heal`].
     pub fn cut(&self, node: u64) {
         let mut links = self.network.as_ref().expect("Fixture::can_cut").links();
-        for other in places(&self.test).into_iter().filter(|other| u64::from(*other) != node) {
+        for other in node_ids(&self.test).into_iter().filter(|other| u64::from(*other) != node) {
             let cut = Link { cut: true, ..Link::default() };
             links.set(node as u8, other, cut);
             links.set(other, node as u8, cut);
@@ -63,6 +63,6 @@ impl Fixture {
     }
 }
 
-fn places(test: &TestCluster) -> Vec<u8> {
+fn node_ids(test: &TestCluster) -> Vec<u8> {
     test.cluster.nodes.iter().map(|node| node.id as u8).collect()
 }

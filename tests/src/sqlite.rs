@@ -13,7 +13,7 @@ pub struct Sqlite {
     pub version: String,
     program: Program,
     /// The variable that makes Python find it, and its value; the distribution's needs none.
-    place: Option<(&'static str, PathBuf)>,
+    search_path: Option<(&'static str, PathBuf)>,
 }
 
 impl Sqlite {
@@ -36,9 +36,9 @@ impl Sqlite {
 
     /// One of them: `oldest`, `distribution`, `newest`, or a version.
     pub fn get(wanted: &str) -> Result<Sqlite, String> {
-        let (program, place) =
+        let (program, search_path) =
             if wanted == "distribution" { (Program::Python, None) } else { fetch(wanted)? };
-        let mut sqlite = Sqlite { version: String::new(), program, place };
+        let mut sqlite = Sqlite { version: String::new(), program, search_path };
         let module = if program == Program::Apsw {
             "import apsw; apsw.Connection.enable_load_extension; print(apsw.sqlite_lib_version())"
         } else {
@@ -55,8 +55,8 @@ impl Sqlite {
 
     fn command(&self) -> Command {
         let mut command = Command::new(Program::Python.path());
-        if let Some((variable, place)) = &self.place {
-            command.env(variable, place);
+        if let Some((variable, search_path)) = &self.search_path {
+            command.env(variable, search_path);
         }
         command
     }
@@ -68,8 +68,10 @@ fn fetch(wanted: &str) -> Result<Found, String> {
     let sort = Sort("sqlite");
     let found = output_of(Command::new(sort.source("fetch")).arg(sort.place("")).arg(wanted))?;
     match found.split_once(' ') {
-        Some(("sqlite3", place)) => Ok((Program::Python, Some(("LD_LIBRARY_PATH", place.into())))),
-        Some(("apsw", place)) => Ok((Program::Apsw, Some(("PYTHONPATH", place.into())))),
+        Some(("sqlite3", search_path)) => {
+            Ok((Program::Python, Some(("LD_LIBRARY_PATH", search_path.into()))))
+        }
+        Some(("apsw", search_path)) => Ok((Program::Apsw, Some(("PYTHONPATH", search_path.into())))),
         _ => Err(format!("tests/sqlite/fetch said {found:?}")),
     }
 }

@@ -43,11 +43,11 @@ pub fn count(shared: &Shared) -> Vec<Count> {
     let (mut rng, mut counts, mut rows, mut unknown) = (Rng::new(shared.seed), Vec::new(), 0, 0);
     while !shared.ends() {
         sleep(Duration::from_millis(rng.below(20)));
-        let Some(place) = shared.place(rng.index(shared.slots())) else { continue };
+        let Some(endpoint) = shared.endpoint(rng.index(shared.slots())) else { continue };
         let path = format!("/db/request?db={COUNTED}&transaction&raft_index&timeout=8s");
         let sent = now();
         let response =
-            http_client::post(&place, &path, INSERT).ok().filter(|response| response.status == 200);
+            http_client::post(&endpoint, &path, INSERT).ok().filter(|response| response.status == 200);
         let response: Value =
             response.and_then(|response| serde_json::from_str(&response.body).ok()).unwrap_or_default();
         let found = response["results"][1]["values"][0][0].as_u64().zip(response["raft_index"].as_u64());

@@ -26,7 +26,7 @@ const BUSY_TIMEOUT_S: u64 = 4;
 
 /// Where a node is, for its clients.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct Endpoint {
     /// Its id.
     pub id: u64,
     /// Its HTTP address.
@@ -106,17 +106,21 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         // Over HTTP some take several requests.
         let several = chooser.below(6) == 0;
         let slot = if let Via::Vfs { slot, .. } = via { *slot } else { slot };
-        let Some(place) = shared.place(slot) else {
+        let Some(endpoint) = shared.endpoint(slot) else {
             sleep(think_time);
             continue;
         };
         let request = op.request();
         let invoked = shared.history.now();
         let outcome = match via {
-            Via::Http => http_client::run(&place, &request, several),
-            Via::Vfs { process, .. } => {
-                vfs(shared, &mut app, process, client, &encode_request(&place, &request, deferred, hold_ms))
-            }
+            Via::Http => http_client::run(&endpoint, &request, several),
+            Via::Vfs { process, .. } => vfs(
+                shared,
+                &mut app,
+                process,
+                client,
+                &encode_request(&endpoint, &request, deferred, hold_ms),
+            ),
         };
         let returned = shared.history.now();
         if returned - invoked >= HANG_TIMEOUT {
@@ -130,7 +134,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         let delay = if matches!(outcome, Outcome::Done(_)) { think_time } else { think_time * 4 };
         shared.history.add(Record {
             client,
-            via: format!("{how} {}", place.id),
+            via: format!("{how} {}", endpoint.id),
             op,
             invoked,
             returned,
@@ -144,8 +148,8 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
 }
 
 /// An operation as an app takes it.
-pub(crate) fn encode_request(place: &Place, request: &Request, deferred: bool, hold_ms: u64) -> String {
-    let path = place.dir.join("db").join(format!("{}.db", request.database));
+pub(crate) fn encode_request(endpoint: &Endpoint, request: &Request, deferred: bool, hold_ms: u64) -> String {
+    let path = endpoint.dir.join("db").join(format!("{}.db", request.database));
     let (begin, reads) = match request.reads {
         Some(Level::Linearizable) => ("BEGIN", "linearizable"),
         Some(Level::Local) => ("BEGIN", "local"),

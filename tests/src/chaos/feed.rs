@@ -20,12 +20,12 @@ pub fn follow(shared: &Shared, replica: &mut Replica) {
     let mut rng = Rng::new(shared.seed);
     let until = || shared.ends().then_some(0);
     while !shared.ends() {
-        let Some(place) = shared.place(rng.index(shared.slots())) else { continue };
-        if let Err(why) = replica.follow(&place.http, &until) {
+        let Some(endpoint) = shared.endpoint(rng.index(shared.slots())) else { continue };
+        if let Err(why) = replica.follow(&endpoint.http, &until) {
             let why = format!("{why:#}");
             // Said of a line that doesn't fit what came before it.
             if why.starts_with("entry ") {
-                return shared.violation(format!("the feed of node {}: {why}", place.id));
+                return shared.violation(format!("the feed of node {}: {why}", endpoint.id));
             }
             sleep(Duration::from_millis(20));
         }

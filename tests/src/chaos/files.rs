@@ -156,7 +156,7 @@ pub fn roll_back(
 /// Commits a transaction, and waits until all nodes that are up have it.
 fn commit_everywhere(shared: &Shared, nodes: &Nodes) -> anyhow::Result<()> {
     let number = idle::commit(shared, nodes)?;
-    let has_commit = |id: &u64| nodes.place(*id).is_ok_and(|place| idle::has_commit(&place, number));
+    let has_commit = |id: &u64| nodes.endpoint(*id).is_ok_and(|endpoint| idle::has_commit(&endpoint, number));
     poll(CATCH_UP_TIMEOUT, || Ok(nodes.up().iter().all(has_commit).then_some(())))?.context("a node lags")
 }
 

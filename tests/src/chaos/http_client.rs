@@ -1,6 +1,6 @@
 //! Operations over HTTP, and what an answer means by docs/http.md.
 
-use super::clients::{HANG_TIMEOUT, Place, rows_of};
+use super::clients::{Endpoint, HANG_TIMEOUT, rows_of};
 use super::history::Outcome;
 use super::workload::{Level, Request};
 use crate::http::{self, Answer};
@@ -10,43 +10,43 @@ use serde_json::Value;
 const REQUEST_TIMEOUT_S: u64 = 8;
 
 /// An operation: one request, or a transaction over several.
-pub fn run(place: &Place, request: &Request, several: bool) -> Outcome {
+pub fn run(endpoint: &Endpoint, request: &Request, several: bool) -> Outcome {
     let body = Value::from(request.statements.clone()).to_string();
     let (path, options) = match request.reads {
-        None if several => return transaction(place, request.database, &body).unwrap_or_else(|end| end),
+        None if several => return transaction(endpoint, request.database, &body).unwrap_or_else(|end| end),
         None => ("request", "transaction"),
         Some(Level::Linearizable) => ("query", "level=linearizable"),
         Some(Level::Local) => ("query", "level=none"),
     };
     let path = format!("/db/{path}?db={}&timeout={REQUEST_TIMEOUT_S}s&{options}", request.database);
-    match post(place, &path, &body) {
+    match post(endpoint, &path, &body) {
         Ok(response) => classify(response.status, &response.body),
         Err(outcome) => outcome,
     }
 }
 
 /// Begins a transaction, runs the statements in it, and commits it. Before the commit was sent nothing is done.
-fn transaction(place: &Place, database: &str, body: &str) -> Result<Outcome, Outcome> {
+fn transaction(endpoint: &Endpoint, database: &str, body: &str) -> Result<Outcome, Outcome> {
     let definite = |outcome: Outcome| match outcome {
         Outcome::Unknown(why) => Outcome::Refused(format!("before COMMIT: {why}")),
         other => other,
     };
     let begun =
-        post(place, &format!("/tx?db={database}&timeout={REQUEST_TIMEOUT_S}s"), "").map_err(definite)?;
+        post(endpoint, &format!("/tx?db={database}&timeout={REQUEST_TIMEOUT_S}s"), "").map_err(definite)?;
     let id = serde_json::from_str::<Value>(&begun.body)
         .ok()
         .and_then(|value| value["id"].as_str().map(str::to_owned));
     let Some(id) = id.filter(|_| begun.status == 200) else {
         return Err(Outcome::Refused(format!("/tx: {}: {}", begun.status, begun.body.trim_end())));
     };
-    let response = post(place, &format!("/tx/{id}/request"), body).map_err(definite)?;
+    let response = post(endpoint, &format!("/tx/{id}/request"), body).map_err(definite)?;
     let done = definite(classify(response.status, &response.body));
     if !matches!(done, Outcome::Done(_)) {
         // If this doesn't get through, it is rolled back when its time is over.
-        let _ = post(place, &format!("/tx/{id}/rollback"), "");
+        let _ = post(endpoint, &format!("/tx/{id}/rollback"), "");
         return Err(done);
     }
-    let ended = post(place, &format!("/tx/{id}/commit"), "")?;
+    let ended = post(endpoint, &format!("/tx/{id}/commit"), "")?;
     match ended.status {
         200 => Ok(done),
         400..500 | 503 => {
@@ -57,8 +57,8 @@ fn transaction(place: &Place, database: &str, body: &str) -> Result<Outcome, Out
 }
 
 /// One request. Nothing was sent if there was no connection; after that nothing is known without an answer.
-pub(super) fn post(place: &Place, path: &str, body: &str) -> Result<Answer, Outcome> {
-    let mut stream = http::connect(&place.http, HANG_TIMEOUT)
+pub(super) fn post(endpoint: &Endpoint, path: &str, body: &str) -> Result<Answer, Outcome> {
+    let mut stream = http::connect(&endpoint.http, HANG_TIMEOUT)
         .map_err(|error| Outcome::Refused(format!("no connection: {error}")))?;
     http::send(&mut stream, "POST", path, &[], body.as_bytes())
         .and_then(|()| http::read(&mut stream))

@@ -4,7 +4,7 @@
 //! Each transaction adds its number to the table `commits`. A linearizable read must have every number that was
 //! acknowledged or read before it began, and none that was refused.
 
-use super::clients::{self, App, HANG_TIMEOUT, Place, Process};
+use super::clients::{self, App, Endpoint, HANG_TIMEOUT, Process};
 use super::history::{Outcome, Rows};
 use super::http_client;
 use super::nodes::Nodes;
@@ -103,15 +103,15 @@ pub fn watch(shared: &Shared) -> u64 {
     let request = fresh_read(IDLE, json!([SELECT_COMMITS]));
     while !shared.ends() {
         sleep(Duration::from_millis(rng.below(200)));
-        let Some(place) = shared.place(rng.index(shared.slots())) else { continue };
+        let Some(endpoint) = shared.endpoint(rng.index(shared.slots())) else { continue };
         let expected = shared.idle.committed();
-        let checked = match http_client::run(&place, &request, false) {
+        let checked = match http_client::run(&endpoint, &request, false) {
             Outcome::Done(results) => shared.idle.check(&expected, &numbers(&results)),
             outcome if outcome.shows_damage() => Err(anyhow::anyhow!("{outcome:?}")),
             _ => continue,
         };
         if let Err(why) = checked {
-            shared.violation(format!("a linearizable read on node {}: {why}", place.id));
+            shared.violation(format!("a linearizable read on node {}: {why}", endpoint.id));
             break;
         }
         served += 1;
@@ -125,7 +125,7 @@ pub fn commit(shared: &Shared, nodes: &Nodes) -> anyhow::Result<u64> {
     let committed = poll(COMMIT_TIMEOUT, || {
         let id = up.next().context("no node is up")?;
         let (number, request) = shared.idle.transaction(1);
-        let outcome = http_client::run(&nodes.place(id)?, &request, false);
+        let outcome = http_client::run(&nodes.endpoint(id)?, &request, false);
         shared.idle.record(number, &outcome);
         Ok(matches!(outcome, Outcome::Done(_)).then_some(number))
     });
@@ -133,9 +133,9 @@ pub fn commit(shared: &Shared, nodes: &Nodes) -> anyhow::Result<u64> {
 }
 
 /// Whether a node's own copy has a transaction.
-pub fn has_commit(place: &Place, number: u64) -> bool {
+pub fn has_commit(endpoint: &Endpoint, number: u64) -> bool {
     let request = Request { reads: Some(Level::Local), ..fresh_read(IDLE, json!([SELECT_COMMITS])) };
-    matches!(http_client::run(place, &request, false), Outcome::Done(results) if numbers(&results).contains(&number))
+    matches!(http_client::run(endpoint, &request, false), Outcome::Done(results) if numbers(&results).contains(&number))
 }
 
 /// An app that ends with its owner, so that it holds no files between two faults.
@@ -153,9 +153,9 @@ impl ShortLivedApp {
         Ok(ShortLivedApp { app: Some(app), pid: Pid::from_raw(pid as i32) })
     }
 
-    fn send(&mut self, place: &Place, request: &Request) -> anyhow::Result<()> {
+    fn send(&mut self, endpoint: &Endpoint, request: &Request) -> anyhow::Result<()> {
         let app = self.app.as_mut().context("the app has ended")?;
-        Ok(writeln!(app.stdin, "{}", clients::encode_request(place, request, false, 0))?)
+        Ok(writeln!(app.stdin, "{}", clients::encode_request(endpoint, request, false, 0))?)
     }
 
     /// `None`: it has not answered in time.
@@ -194,7 +194,7 @@ impl LargeCommit {
         let env = breakpoint::environment(&format!("part.taken:{}", pick % 3 + 1))?;
         let mut app = ShortLivedApp::start(shared, &env)?;
         let (number, request) = shared.idle.transaction(5 * nodes.part_bytes());
-        app.send(&nodes.place(id)?, &request)?;
+        app.send(&nodes.endpoint(id)?, &request)?;
         let stopped = poll(HANG_TIMEOUT, || {
             if let Some(outcome) = app.poll(Duration::ZERO)? {
                 shared.idle.record(number, &outcome);
@@ -246,10 +246,11 @@ pub fn check(shared: &Shared, nodes: &mut Nodes) -> anyhow::Result<()> {
     let request = fresh_read(IDLE, json!([SELECT_COMMITS]));
     let mut app = ShortLivedApp::start(shared, &[])?;
     for id in nodes.cluster.ids() {
-        let (place, expected) = (nodes.place(id)?, shared.idle.committed());
+        let (endpoint, expected) = (nodes.endpoint(id)?, shared.idle.committed());
         let what = format!("a read of {IDLE} on node {id}");
-        let over_http = first_result(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
-        let by_app = first_result(nodes, &what, || app.send(&place, &request).and_then(|()| app.outcome()))?;
+        let over_http = first_result(nodes, &what, || Ok(http_client::run(&endpoint, &request, false)))?;
+        let by_app =
+            first_result(nodes, &what, || app.send(&endpoint, &request).and_then(|()| app.outcome()))?;
         for found in [over_http, by_app] {
             shared.idle.check(&expected, &found).with_context(|| format!("node {id}"))?;
         }
@@ -270,9 +271,9 @@ pub fn check_filler(nodes: &mut Nodes) -> anyhow::Result<()> {
     for id in nodes.cluster.ids() {
         for database in [IDLE, MAIN] {
             let count = json!(["SELECT count(*) FROM filler WHERE body = ?", workload::filler()]);
-            let (place, request) = (nodes.place(id)?, fresh_read(database, count));
+            let (endpoint, request) = (nodes.endpoint(id)?, fresh_read(database, count));
             let what = format!("a read of the filler of {database} on node {id}");
-            let intact = first_result(nodes, &what, || Ok(http_client::run(&place, &request, false)))?;
+            let intact = first_result(nodes, &what, || Ok(http_client::run(&endpoint, &request, false)))?;
             ensure!(intact.first() == Some(&FILLERS), "{what}: {intact:?} of {FILLERS} rows are intact");
         }
     }

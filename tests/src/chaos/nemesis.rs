@@ -252,7 +252,7 @@ impl<'a> Nemesis<'a> {
                     .is_ok_and(|response| response.status == 200)
             })
         })?;
-        self.shared.set_place(slot, None);
+        self.shared.set_endpoint(slot, None);
         self.nodes.forget(id)?;
         Ok(Begun::Wiped { name: name.as_str().unwrap_or_default().to_owned(), slot })
     }
@@ -279,7 +279,7 @@ impl<'a> Nemesis<'a> {
                 Begun::AbandonedLarge(large) => large.abandon(self.shared),
                 Begun::OfflineChange(change) => offline_change = Some(change),
                 Begun::Removing { id, slot } => {
-                    self.shared.set_place(slot, None);
+                    self.shared.set_endpoint(slot, None);
                     self.gone(id)?;
                     self.fill(slot, &[])?;
                 }
@@ -314,7 +314,7 @@ impl<'a> Nemesis<'a> {
     fn fill(&mut self, slot: usize, flags: &[&str]) -> anyhow::Result<()> {
         let new = self.nodes.add(flags)?;
         self.nodes.start(new)?;
-        self.shared.set_place(slot, Some(self.nodes.place(new)?));
+        self.shared.set_endpoint(slot, Some(self.nodes.endpoint(new)?));
         let voters = self
             .nodes
             .cluster

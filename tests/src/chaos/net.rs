@@ -119,7 +119,7 @@ impl Network {
     }
 
     /// Makes a cluster's node its place, and gives it the addresses there.
-    pub fn place(&mut self, node: &mut LocalNode) -> anyhow::Result<()> {
+    pub fn attach(&mut self, node: &mut LocalNode) -> anyhow::Result<()> {
         let id = u8::try_from(node.id)?;
         node.http = format!("{}:{HTTP_PORT}", address(id));
         node.raft = format!("{}:{RAFT_PORT}", address(id));

@@ -1,7 +1,7 @@
 //! The nodes of a run: each a `quire` process, in a network namespace of its own if that can be had, with a disk and
 //! a clock that can be made to fail.
 
-use super::clients::Place;
+use super::clients::Endpoint;
 use super::disk::{self, Disk};
 use super::links::Link;
 use super::net::{HARNESS, Network};
@@ -138,7 +138,7 @@ impl Nodes {
         node.env.extend(self.environment.iter().cloned());
         self.disks.insert(id, disk);
         if let Some(network) = &mut self.network {
-            network.place(node)?;
+            network.attach(node)?;
         }
         Ok(id)
     }
@@ -453,8 +453,8 @@ impl Nodes {
     }
 
     /// Where a node is, for its clients.
-    pub fn place(&self, id: u64) -> anyhow::Result<Place> {
+    pub fn endpoint(&self, id: u64) -> anyhow::Result<Endpoint> {
         let node = self.cluster.node(id)?;
-        Ok(Place { id, http: node.http.clone(), dir: node.dir.clone() })
+        Ok(Endpoint { id, http: node.http.clone(), dir: node.dir.clone() })
     }
 }

@@ -280,12 +280,12 @@ impl<F> Bag<F> {
         }
         let count = rng.pick(&[1, 1, 2, 2, 2, 3]);
         let mut faults: Vec<F> = Vec::new();
-        let mut place = 0;
-        while faults.len() < count && place < self.0.len() {
-            if faults.iter().all(|fault| lane(fault) != lane(&self.0[place])) {
-                faults.extend(self.0.remove(place));
+        let mut index = 0;
+        while faults.len() < count && index < self.0.len() {
+            if faults.iter().all(|fault| lane(fault) != lane(&self.0[index])) {
+                faults.extend(self.0.remove(index));
             } else {
-                place += 1;
+                index += 1;
             }
         }
         faults

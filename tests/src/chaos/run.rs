@@ -2,7 +2,7 @@
 
 use super::archive::{self, COUNTED};
 use super::check::{self, Last};
-use super::clients::{self, Place, Process, Via};
+use super::clients::{self, Endpoint, Process, Via};
 use super::feed;
 use super::history::History;
 use super::idle::{self, IDLE, Model};
@@ -53,20 +53,20 @@ pub struct Shared {
     pub history: History,
     /// What the idle database must contain.
     pub idle: Model,
-    places: Mutex<Vec<Option<Place>>>,
+    endpoints: Mutex<Vec<Option<Endpoint>>>,
     violations: Mutex<Vec<String>>,
     phase: AtomicU64,
     ends: AtomicBool,
 }
 
 impl Shared {
-    fn new(config: &Config, dir: &Path, places: Vec<Option<Place>>) -> Shared {
+    fn new(config: &Config, dir: &Path, endpoints: Vec<Option<Endpoint>>) -> Shared {
         Shared {
             seed: config.seed,
             dir: dir.to_owned(),
             history: History::default(),
             idle: Model::default(),
-            places: Mutex::new(places),
+            endpoints: Mutex::new(endpoints),
             violations: Mutex::default(),
             phase: AtomicU64::new(0),
             ends: AtomicBool::new(false),
@@ -85,23 +85,23 @@ impl Shared {
 
     /// How many nodes have clients.
     pub fn slots(&self) -> usize {
-        self.places.lock().unwrap().len()
+        self.endpoints.lock().unwrap().len()
     }
 
     /// The node in a slot, unless it is being replaced.
-    pub fn place(&self, slot: usize) -> Option<Place> {
-        self.places.lock().unwrap().get(slot).cloned().flatten()
+    pub fn endpoint(&self, slot: usize) -> Option<Endpoint> {
+        self.endpoints.lock().unwrap().get(slot).cloned().flatten()
     }
 
     /// Puts a node into a slot.
-    pub fn set_place(&self, slot: usize, place: Option<Place>) {
-        self.places.lock().unwrap()[slot] = place;
+    pub fn set_endpoint(&self, slot: usize, endpoint: Option<Endpoint>) {
+        self.endpoints.lock().unwrap()[slot] = endpoint;
     }
 
     /// Which slot a node is in.
     pub fn slot_of(&self, id: u64) -> Option<usize> {
-        let places = self.places.lock().unwrap();
-        places.iter().position(|place| place.as_ref().is_some_and(|place| place.id == id))
+        let endpoints = self.endpoints.lock().unwrap();
+        endpoints.iter().position(|endpoint| endpoint.as_ref().is_some_and(|endpoint| endpoint.id == id))
     }
 
     /// Something is not as it must be.
@@ -211,9 +211,9 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     // With it, most large transactions are refused, as they stand for longer.
     nodes.has_lease_timeout = config.seed.is_multiple_of(4);
     nodes.start_all(config.nodes)?;
-    let places =
-        nodes.cluster.ids().iter().map(|id| nodes.place(*id).map(Some)).collect::<anyhow::Result<_>>()?;
-    let shared = Shared::new(config, dir.path(), places);
+    let endpoints =
+        nodes.cluster.ids().iter().map(|id| nodes.endpoint(*id).map(Some)).collect::<anyhow::Result<_>>()?;
+    let shared = Shared::new(config, dir.path(), endpoints);
     for database in DATABASES {
         create(&nodes.cluster, database, &schema(database).into())?;
     }

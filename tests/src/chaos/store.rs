@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// The server's place in the network.
-const PLACE: u8 = 253;
+const HOST_NUMBER: u8 = 253;
 const PORT: u16 = 9000;
 
 /// Such a store.
@@ -38,9 +38,9 @@ impl Store {
         command.arg(crate::package_file("src/s3.py")).stdout(Stdio::piped()).stderr(Stdio::null());
         let (at, server) = match network {
             Some(network) => {
-                let at = format!("{}:{PORT}", address(PLACE));
+                let at = format!("{}:{PORT}", address(HOST_NUMBER));
                 command.args([&at, "key", "secret", "{}", "1000"]);
-                (at, network.add(PLACE)?.within(|| command.spawn()))
+                (at, network.add(HOST_NUMBER)?.within(|| command.spawn()))
             }
             None => {
                 let at = format!("{}:{PORT}", own_address());
@@ -76,7 +76,7 @@ impl Store {
         all.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
     }
 
-    fn aside(directory: &Path) -> PathBuf {
+    fn moved_path(directory: &Path) -> PathBuf {
         directory.with_extension("away")
     }
 
@@ -84,11 +84,11 @@ impl Store {
     pub fn fail(&self, pick: u64) -> anyhow::Result<()> {
         match self {
             Store::Directory(directory) => {
-                std::fs::rename(directory, Store::aside(directory))?;
+                std::fs::rename(directory, Store::moved_path(directory))?;
                 std::fs::write(directory, "")?;
             }
             Store::Server(at, _) => {
-                let ways = [
+                let modes = [
                     json!({ "refuse": 1 }),
                     json!({ "refuse": 2, "cut": 3 }),
                     json!({ "drop": 3, "deaf": 4 }),
@@ -96,7 +96,7 @@ impl Store {
                     json!({ "pages": 1 }),
                     json!({ "slow": 1, "cut": 4, "deaf": 5 }),
                 ];
-                set_faults(at, &ways[pick as usize % ways.len()])?;
+                set_faults(at, &modes[pick as usize % modes.len()])?;
             }
         }
         Ok(())
@@ -105,9 +105,9 @@ impl Store {
     /// It is as it should be.
     pub fn heal(&self) -> anyhow::Result<()> {
         match self {
-            Store::Directory(directory) if Store::aside(directory).exists() => {
+            Store::Directory(directory) if Store::moved_path(directory).exists() => {
                 std::fs::remove_file(directory)?;
-                std::fs::rename(Store::aside(directory), directory)?;
+                std::fs::rename(Store::moved_path(directory), directory)?;
             }
             Store::Directory(_) => {}
             Store::Server(at, _) => set_faults(at, &json!({}))?,

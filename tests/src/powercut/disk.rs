@@ -109,21 +109,21 @@ struct Log {
 #[derive(Clone, Debug, Default)]
 struct State {
     len: usize,
-    placed: Vec<bool>,
+    allocated: Vec<bool>,
 }
 
 impl State {
     fn of(len: usize) -> State {
-        State { len, placed: vec![true; len.div_ceil(PAGE)] }
+        State { len, allocated: vec![true; len.div_ceil(PAGE)] }
     }
 
-    fn is_placed(&self, page: usize) -> bool {
-        self.placed.get(page).is_some_and(|placed| *placed)
+    fn is_allocated(&self, page: usize) -> bool {
+        self.allocated.get(page).is_some_and(|allocated| *allocated)
     }
 
     fn resize(&mut self, len: usize) {
         self.len = len;
-        self.placed.resize(len.div_ceil(PAGE), false);
+        self.allocated.resize(len.div_ceil(PAGE), false);
     }
 
     /// Writes; true if that made the file longer or filled a hole.
@@ -132,8 +132,8 @@ impl State {
         if is_longer {
             self.resize(range.end);
         }
-        let pages = &mut self.placed[range.start / PAGE..range.end.div_ceil(PAGE)];
-        let fills = pages.iter().any(|placed| !placed);
+        let pages = &mut self.allocated[range.start / PAGE..range.end.div_ceil(PAGE)];
+        let fills = pages.iter().any(|allocated| !allocated);
         pages.fill(true);
         is_longer || fills
     }
@@ -170,13 +170,13 @@ impl Recording {
             Recording { base, ops: Vec::new(), journal, files, named, created: HashMap::new(), floor: 0 };
         for (number, op) in ops.iter().enumerate() {
             let before = |began: usize| ops.partition_point(|op| op.at < began);
-            recording.take(number, op, &mut inodes, &ops, before);
+            recording.add_op(number, op, &mut inodes, &ops, before);
         }
         recording.ops = ops;
         recording
     }
 
-    fn take(
+    fn add_op(
         &mut self,
         number: usize,
         op: &Op,
@@ -196,8 +196,8 @@ impl Recording {
             Change::Write { inode, at, data } => {
                 if let Some(file) = file(inode) {
                     let log = &mut self.files[file];
-                    let is_more = log.state.write(&(*at..*at + data.len()));
-                    log.events.push((number, is_more));
+                    let changes_metadata = log.state.write(&(*at..*at + data.len()));
+                    log.events.push((number, changes_metadata));
                 }
             }
             Change::Size { inode, len } => {
@@ -210,8 +210,8 @@ impl Recording {
                 if let Some(file) = file(inode) {
                     let (log, began) = (&mut self.files[file], before(*began));
                     log.synced = log.synced.max(began);
-                    let counts = |(number, is_more): &&(usize, bool)| {
-                        *number < began && (*is_more || !only_data && log.has_new_time(*number, ops))
+                    let counts = |(number, changes_metadata): &&(usize, bool)| {
+                        *number < began && (*changes_metadata || !only_data && log.has_new_time(*number, ops))
                     };
                     let last = log.events.iter().rev().find(counts);
                     self.floor = self.floor.max(last.map_or(0, |(number, _)| number + 1));
@@ -362,7 +362,7 @@ impl Recording {
                         let source = |part: &Range<usize>| {
                             &self.journal[data.start + part.start - at..data.start + part.end - at]
                         };
-                        if !state.is_placed(page) {
+                        if !state.is_allocated(page) {
                             if is_logged && version <= fate.whole {
                                 state.write(&part);
                                 copy(&mut out.bytes, part.start, source(&part));
@@ -404,9 +404,9 @@ impl Recording {
 impl Log {
     /// Whether the file's time was another one before this operation.
     fn has_new_time(&self, number: usize, ops: &[Op]) -> bool {
-        let place = self.events.partition_point(|(event, _)| *event < number);
+        let index = self.events.partition_point(|(event, _)| *event < number);
         let base = self.base.as_ref().map_or(0, |base| base.time);
-        let before = place.checked_sub(1).map_or(base, |place| ops[self.events[place].0].time);
+        let before = index.checked_sub(1).map_or(base, |index| ops[self.events[index].0].time);
         ops[number].time != before
     }
 }

@@ -4,7 +4,7 @@
 //! in between, is checkpointed all the time, `side` hardly ever. Each transaction adds a row, counts it in another table, and
 //! says *done*, *refused* or nothing. One more client creates and drops databases.
 
-use crate::chaos::clients::{App, HANG_TIMEOUT, Place, Process, encode_request, parse_response};
+use crate::chaos::clients::{App, Endpoint, HANG_TIMEOUT, Process, encode_request, parse_response};
 use crate::chaos::history::Outcome;
 use crate::chaos::http_client;
 use crate::chaos::workload::Request;
@@ -69,7 +69,7 @@ pub struct Ledger {
 #[derive(Clone, Debug)]
 pub struct Site {
     /// Where it is.
-    pub place: Place,
+    pub endpoint: Endpoint,
     /// For its apps.
     pub env: Vec<(String, String)>,
 }
@@ -176,7 +176,7 @@ impl Load {
             let outcome = match self.apps.get(client) {
                 Some(_) => self.by_app(client, &mut app, &request, &mut rng),
                 None => match self.site(rng.below(1 << 20)) {
-                    Some(site) => http_client::run(&site.place, &request, rng.below(6) == 0),
+                    Some(site) => http_client::run(&site.endpoint, &request, rng.below(6) == 0),
                     None => Outcome::Refused("no node has power".into()),
                 },
             };
@@ -211,14 +211,14 @@ impl Load {
             *app = Some(App::start(&errors, process, &site.env).unwrap());
         }
         let id = node.load(Ordering::SeqCst);
-        let place = self.sites.lock().unwrap().get(&id).map(|site| site.place.clone());
-        let (Some(running), Some(place)) = (app.as_mut(), place) else {
+        let endpoint = self.sites.lock().unwrap().get(&id).map(|site| site.endpoint.clone());
+        let (Some(running), Some(endpoint)) = (app.as_mut(), endpoint) else {
             // What it was asked before is over.
             let ended = app.take().map_or(Ok(()), App::end);
             assert!(ended.is_ok(), "{ended:?}");
             return Outcome::Refused("its machine has no power".into());
         };
-        let sent = writeln!(running.stdin, "{}", encode_request(&place, request, false, 0));
+        let sent = writeln!(running.stdin, "{}", encode_request(&endpoint, request, false, 0));
         let line = sent.map_err(|error| error.to_string());
         let line =
             line.and_then(|()| running.lines.recv_timeout(HANG_TIMEOUT).map_err(|error| error.to_string()));
@@ -237,7 +237,7 @@ impl Load {
         let mut rng = self.rng(APPS + HTTP_CLIENTS);
         let post = |rng: &mut Rng, path: &str, body: &str| -> bool {
             let Some(site) = self.site(rng.below(1 << 20)) else { return false };
-            let response = crate::http::request(&site.place.http, "POST", path, &[], body.as_bytes());
+            let response = crate::http::request(&site.endpoint.http, "POST", path, &[], body.as_bytes());
             response.is_ok_and(|response| response.is_done())
         };
         while !self.ends() {

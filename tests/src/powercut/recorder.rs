@@ -181,7 +181,7 @@ impl Machine {
             let head = journal.get(at..at + HEAD).context("the journal ends within a record")?;
             let word = |at: usize| u32::from_le_bytes(*head[at..].first_chunk().unwrap());
             let long = |at: usize| u64::from_le_bytes(*head[at..].first_chunk().unwrap());
-            let (inode, place, time) = (long(8), long(16), long(24));
+            let (inode, offset, time) = (long(8), long(16), long(24));
             let data = at + HEAD..at + HEAD + word(4) as usize;
             let bytes = journal.get(data.clone()).context("the journal ends within a record")?;
             let path = |bytes: &[u8]| -> anyhow::Result<PathBuf> {
@@ -189,18 +189,18 @@ impl Machine {
                 Ok(path.strip_prefix(&self.dir)?.components().collect())
             };
             let change = match word(0) {
-                1 => Change::Write { inode, at: place as usize, data: data.clone() },
-                2 => Change::Size { inode, len: place as usize },
-                3 => Change::Create { inode, mode: place as u32, path: path(bytes)? },
-                4 => Change::MakeDir { path: path(bytes)?, mode: place as u32 },
+                1 => Change::Write { inode, at: offset as usize, data: data.clone() },
+                2 => Change::Size { inode, len: offset as usize },
+                3 => Change::Create { inode, mode: offset as u32, path: path(bytes)? },
+                4 => Change::MakeDir { path: path(bytes)?, mode: offset as u32 },
                 5 => Change::Remove(path(bytes)?),
                 6 => {
                     let mut names = bytes.split(|byte| *byte == 0).map(path);
                     let mut next = || names.next().context("a rename without its names")?;
                     Change::Rename(next()?, next()?)
                 }
-                7 => Change::Sync { inode, began: place as usize, only_data: time != 0 },
-                8 => Change::SyncDir { path: path(bytes)?, began: place as usize },
+                7 => Change::Sync { inode, began: offset as usize, only_data: time != 0 },
+                8 => Change::SyncDir { path: path(bytes)?, began: offset as usize },
                 kind => bail!("the journal has a record of kind {kind}"),
             };
             ops.push(Op { at, time, change });

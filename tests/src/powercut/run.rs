@@ -13,7 +13,7 @@ use super::disk::Recording;
 use super::load::{DATABASES, FOUND, Ledger, Life, Load, Site, schema};
 use super::loss::DataLoss;
 use super::recorder::{self, Machine};
-use crate::chaos::clients::Place;
+use crate::chaos::clients::Endpoint;
 use crate::cluster::{Members as _, create, own_address};
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
@@ -195,8 +195,8 @@ impl World {
 
     pub(super) fn site(&self, id: u64) -> anyhow::Result<Site> {
         let node = self.cluster.node(id)?;
-        let place = Place { id, http: node.http.clone(), dir: node.dir.clone() };
-        Ok(Site { place, env: self.machines[&id].environment() })
+        let endpoint = Endpoint { id, http: node.http.clone(), dir: node.dir.clone() };
+        Ok(Site { endpoint, env: self.machines[&id].environment() })
     }
 
     /// The power of these machines goes off, at one instant but for microseconds, and their processes end.

@@ -94,9 +94,9 @@ fn transaction(record: &Record) -> Option<lists::Txn> {
     };
     let steps = match &record.op {
         Op::Lists { steps, .. } => {
-            let found = |(place, step): (usize, &Step)| match step {
+            let found = |(index, step): (usize, &Step)| match step {
                 Step::Append(..) => (*step, None),
-                Step::Read(_) => (*step, results.and_then(|all| read(all.get(place)?, 0))),
+                Step::Read(_) => (*step, results.and_then(|all| read(all.get(index)?, 0))),
             };
             steps.iter().enumerate().map(found).collect()
         }

@@ -159,8 +159,8 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     let mut runs: Vec<&str> = history.iter().map(|write| write.run.as_str()).collect();
     runs.dedup();
     // A run's name begins with its node.
-    let mut places: Vec<_> = runs.iter().map(|run| run.split('-').next()).collect();
-    places.dedup();
+    let mut hosts: Vec<_> = runs.iter().map(|run| run.split('-').next()).collect();
+    hosts.dedup();
     let faults = std::mem::take(&mut fixture.tally);
     drop(fixture);
     Ok(Report {
@@ -169,7 +169,7 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
         outages: Outage::all(&injections, &acks),
         writes: history.len(),
         runs: runs.len(),
-        moves: places.len().saturating_sub(1),
+        moves: hosts.len().saturating_sub(1),
         kept: (!violations.is_empty()).then(|| dir.keep()),
         violations,
     })
