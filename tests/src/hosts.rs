@@ -129,11 +129,11 @@ pub struct Host {
 impl Host {
     /// Starts a host and has it load what it is to load.
     pub fn start(program: Program, load: Load) -> Host {
-        Host::start_by(program, Command::new(program.path()), load)
+        Host::start_with_command(program, Command::new(program.path()), load)
     }
 
     /// The same by another command, which may have another SQLite in its environment.
-    pub fn start_by(program: Program, mut command: Command, load: Load) -> Host {
+    pub fn start_with_command(program: Program, mut command: Command, load: Load) -> Host {
         let (reader, writer) = std::io::pipe().unwrap();
         match program {
             // Errors and rows through one pipe, so that they come in order.

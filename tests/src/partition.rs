@@ -21,7 +21,7 @@ impl Fixture {
         let network = match Network::start(1) {
             Ok(mut network) => {
                 test.cluster.nodes.iter_mut().for_each(|node| network.attach(node).unwrap());
-                network.links().spread(&node_ids(&test), delay);
+                network.links().set_latency(&node_ids(&test), delay);
                 Some(network)
             }
             Err(why) => {
@@ -42,7 +42,7 @@ impl Fixture {
 
     /// Moves the nodes: a packet takes this long between them from now on.
     pub fn spread(&self, delay: Duration) {
-        self.network.as_ref().expect("Fixture::can_cut").links().spread(&node_ids(&self.test), delay);
+        self.network.as_ref().expect("Fixture::can_cut").links().set_latency(&node_ids(&self.test), delay);
     }
 
     /// Nothing gets from this node to the others, nor from them to it, until [`Fixture::heal`].

@@ -50,7 +50,7 @@ impl Sqlite {
 
     /// Starts an app with it.
     pub fn start(&self, load: Load) -> Host {
-        Host::start_by(self.program, self.command(), load)
+        Host::start_with_command(self.program, self.command(), load)
     }
 
     fn command(&self) -> Command {

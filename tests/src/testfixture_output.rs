@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_listed_has_a_reason_and_must_happen() {
+    fn listed_differences_have_a_reason_and_must_occur() {
         let mut list =
             Differences::parse("# a comment\nwal checkpoint wal-1.* ~wal-2\nwal files wal-3.*.x\n");
         assert_eq!(list.unheard("wal"), ["wal-1.*", "wal-3.*.x"]);

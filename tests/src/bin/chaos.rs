@@ -33,9 +33,9 @@ fn main() -> ExitCode {
         run(&config).map(|report| (report.to_string(), report.violations.is_empty()))
     };
     match report {
-        Ok((report, is_sound)) => {
+        Ok((report, passed)) => {
             print!("{report}");
-            ExitCode::from(u8::from(!is_sound))
+            ExitCode::from(u8::from(!passed))
         }
         Err(why) => {
             println!("seed {}: {why:#}", config.seed);

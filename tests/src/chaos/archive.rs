@@ -41,7 +41,7 @@ pub struct Count {
 pub fn count(shared: &Shared) -> Vec<Count> {
     const INSERT: &str = r#"["INSERT INTO t(body) VALUES (randomblob(300))", "SELECT count(*) FROM t"]"#;
     let (mut rng, mut counts, mut rows, mut unknown) = (Rng::new(shared.seed), Vec::new(), 0, 0);
-    while !shared.ends() {
+    while !shared.should_stop() {
         sleep(Duration::from_millis(rng.below(20)));
         let Some(endpoint) = shared.endpoint(rng.index(shared.slots())) else { continue };
         let path = format!("/db/request?db={COUNTED}&transaction&raft_index&timeout=8s");
@@ -57,7 +57,9 @@ pub fn count(shared: &Shared) -> Vec<Count> {
             continue;
         };
         if !(rows + 1..=rows + 1 + unknown).contains(&found) {
-            shared.violation(format!("{found} rows after {rows}, and {unknown} of which nothing is known"));
+            shared.report_violation(format!(
+                "{found} rows after {rows}, and {unknown} of which nothing is known"
+            ));
         }
         (rows, unknown) = (found, 0);
         counts.push(Count { rows: found, entry, sent, done: now() });
@@ -66,7 +68,7 @@ pub fn count(shared: &Shared) -> Vec<Count> {
 }
 
 /// The fewest and the most rows at a time: all that was acknowledged by then, and perhaps what was under way.
-fn at_time(counts: &[Count], time: u64) -> (u64, u64) {
+fn row_bounds_at(counts: &[Count], time: u64) -> (u64, u64) {
     let most = |fits: &dyn Fn(&&Count) -> bool| counts.iter().filter(fits).map(|count| count.rows).max();
     let fewest = most(&|count| count.done + CLOCK_TOLERANCE_MS <= time).unwrap_or_default();
     // What nobody has an answer for comes before the next count.
@@ -75,7 +77,7 @@ fn at_time(counts: &[Count], time: u64) -> (u64, u64) {
 }
 
 /// Restores so many states of the past, and compares the counts.
-pub fn prove(
+pub fn verify(
     nodes: &Nodes,
     (store, dir): (&Store, &Path),
     counts: &[Count],
@@ -90,7 +92,7 @@ pub fn prove(
         let time = first.done + CLOCK_TOLERANCE_MS + rng.below((last.done - first.done).max(1));
         let (at, (fewest, most)) = match number % 2 {
             0 => (count.entry.to_string(), (count.rows, count.rows)),
-            _ => (rfc3339(time), at_time(counts, time)),
+            _ => (rfc3339(time), row_bounds_at(counts, time)),
         };
         restore(store, COUNTED, &at, &out)?;
         let found = rows(&out, "SELECT count(*) FROM t");
@@ -107,7 +109,7 @@ pub fn prove(
 }
 
 /// Restores the newest state of the idle database. No later commit has exposed one that the uploader skipped.
-pub fn prove_idle(shared: &Shared, nodes: &Nodes, store: &Store) -> anyhow::Result<()> {
+pub fn verify_idle(shared: &Shared, nodes: &Nodes, store: &Store) -> anyhow::Result<()> {
     let last = nodes.cluster.nodes[0].database_status(IDLE)["index"].as_u64().context("no last entry")?;
     wait_archived(nodes, last)?;
     let out = shared.dir.join("restored.db");

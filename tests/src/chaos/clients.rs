@@ -97,14 +97,14 @@ pub enum Via {
 pub fn run(shared: &Shared, client: usize, via: &Via) {
     let mut chooser = Chooser::new(shared.seed, client);
     let mut app = None;
-    while !shared.ends() {
+    while !shared.should_stop() {
         let op = chooser.next(shared.phase());
         let (slot, deferred) = (chooser.index(shared.slots()), chooser.below(4) == 0);
         let think_time = Duration::from_millis(chooser.below(40));
         // Some transactions stand open for a while: for kills to meet, and for others to wait.
         let hold_ms = if chooser.below(8) == 0 { chooser.below(400) } else { 0 };
         // Over HTTP some take several requests.
-        let several = chooser.below(6) == 0;
+        let is_interactive = chooser.below(6) == 0;
         let slot = if let Via::Vfs { slot, .. } = via { *slot } else { slot };
         let Some(endpoint) = shared.endpoint(slot) else {
             sleep(think_time);
@@ -113,7 +113,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         let request = op.request();
         let invoked = shared.history.now();
         let outcome = match via {
-            Via::Http => http_client::run(&endpoint, &request, several),
+            Via::Http => http_client::run(&endpoint, &request, is_interactive),
             Via::Vfs { process, .. } => vfs(
                 shared,
                 &mut app,
@@ -124,10 +124,13 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         };
         let returned = shared.history.now();
         if returned - invoked >= HANG_TIMEOUT {
-            shared.violation(format!("hang: client {client} waited {:?} for {op:?}", returned - invoked));
+            shared.report_violation(format!(
+                "hang: client {client} waited {:?} for {op:?}",
+                returned - invoked
+            ));
         }
-        if outcome.shows_damage() {
-            shared.violation(format!("a damaged database: client {client}: {op:?}: {outcome:?}"));
+        if outcome.shows_corruption() {
+            shared.report_violation(format!("a damaged database: client {client}: {op:?}: {outcome:?}"));
         }
         let how = if matches!(via, Via::Http) { "http" } else { "vfs" };
         // What refuses at once is not asked at once again.
@@ -143,7 +146,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         sleep(delay);
     }
     if let Some(Err(why)) = app.map(App::end) {
-        shared.violation(why);
+        shared.report_violation(why);
     }
 }
 
@@ -162,7 +165,13 @@ pub(crate) fn encode_request(endpoint: &Endpoint, request: &Request, deferred: b
         .to_string()
 }
 
-fn vfs(shared: &Shared, app: &mut Option<App>, process: &Process, client: usize, request: &str) -> Outcome {
+fn run_on_app(
+    shared: &Shared,
+    app: &mut Option<App>,
+    process: &Process,
+    client: usize,
+    request: &str,
+) -> Outcome {
     if app.is_none() {
         let errors = shared.dir.join(format!("app{client}.log"));
         match App::start(&errors, process, &[]) {
@@ -177,12 +186,12 @@ fn vfs(shared: &Shared, app: &mut Option<App>, process: &Process, client: usize,
         if sent { running.lines.recv_timeout(HANG_TIMEOUT) } else { Err(RecvTimeoutError::Disconnected) };
     match line {
         Ok(line) => parse_response(&line).unwrap_or_else(|why| {
-            shared.violation(format!("an app's answer: {why}: {line}"));
+            shared.report_violation(format!("an app's answer: {why}: {line}"));
             Outcome::Unknown(why)
         }),
         Err(why) => {
             if let Some(Err(why)) = app.take().map(App::end) {
-                shared.violation(why);
+                shared.report_violation(why);
             }
             Outcome::Unknown(format!("the app was killed: {why}"))
         }

@@ -108,7 +108,7 @@ mod tests {
 
     /// Python under the library: writes that fail, and the year.
     #[test]
-    fn the_library_obeys() {
+    fn the_library_follows_its_control_file() {
         let dir = tempfile::tempdir().unwrap();
         let library = build(dir.path()).unwrap();
         let (inside, outside) = (dir.path().join("data"), dir.path().join("other"));

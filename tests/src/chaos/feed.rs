@@ -18,14 +18,14 @@ const TABLES: [(&str, &str); 4] = [("lists", "k"), ("cells", "k"), ("filler", "i
 /// Follows the feed until the run ends.
 pub fn follow(shared: &Shared, replica: &mut Replica) {
     let mut rng = Rng::new(shared.seed);
-    let until = || shared.ends().then_some(0);
-    while !shared.ends() {
+    let until = || shared.should_stop().then_some(0);
+    while !shared.should_stop() {
         let Some(endpoint) = shared.endpoint(rng.index(shared.slots())) else { continue };
         if let Err(why) = replica.follow(&endpoint.http, &until) {
             let why = format!("{why:#}");
             // Said of a line that doesn't fit what came before it.
             if why.starts_with("entry ") {
-                return shared.violation(format!("the feed of node {}: {why}", endpoint.id));
+                return shared.report_violation(format!("the feed of node {}: {why}", endpoint.id));
             }
             sleep(Duration::from_millis(20));
         }
@@ -33,7 +33,7 @@ pub fn follow(shared: &Shared, replica: &mut Replica) {
 }
 
 /// Gets what is left, and compares all rows.
-pub fn prove(nodes: &Nodes, replica: &mut Replica) -> anyhow::Result<()> {
+pub fn verify(nodes: &Nodes, replica: &mut Replica) -> anyhow::Result<()> {
     let leader = nodes.leader().context("no node leads")?;
     let node = nodes.cluster.node(leader)?;
     let last = node.database_status(MAIN)["index"].as_u64();
@@ -47,7 +47,7 @@ pub fn prove(nodes: &Nodes, replica: &mut Replica) -> anyhow::Result<()> {
 
 /// Copies the idle database from the feed of each node, from the beginning. A node may say that it lacks changes, but
 /// must not skip them.
-pub fn prove_idle(nodes: &Nodes, dir: &Path) -> anyhow::Result<()> {
+pub fn verify_idle(nodes: &Nodes, dir: &Path) -> anyhow::Result<()> {
     let mut complete = 0;
     for node in &nodes.cluster.nodes {
         let mut replica = Replica::new(&dir.join(format!("replica-{IDLE}-{}.db", node.id)), 0).of(IDLE);

@@ -39,7 +39,7 @@ pub fn corrupt(nodes: &Nodes, id: u64, database: &str, pick: u64) -> anyhow::Res
 }
 
 /// Corrupts a page and ends the node: before it can notice, once it has, or the other way round.
-pub fn corrupt_and_end(nodes: &mut Nodes, id: u64, database: &str, pick: u64) -> anyhow::Result<()> {
+pub fn corrupt_and_stop(nodes: &mut Nodes, id: u64, database: &str, pick: u64) -> anyhow::Result<()> {
     let (order, is_killed) = (pick % 3, (pick / 3).is_multiple_of(2));
     if order == 0 {
         nodes.end(id, is_killed)?;
@@ -108,7 +108,7 @@ impl OfflineChange {
     pub fn check(&self, nodes: &mut Nodes) -> anyhow::Result<()> {
         let Ok(file) = nodes.cluster.node(self.id).map(|node| node.database(IDLE)) else { return Ok(()) };
         let count = format!("SELECT count(*) FROM filler WHERE body = '{}'", self.text);
-        nodes.until(&format!("node {} to keep an offline change aside", self.id), |_| {
+        nodes.wait_until(&format!("node {} to keep an offline change aside", self.id), |_| {
             let has_change = |kept: &PathBuf| stock(kept, &count).is_ok_and(|count| count == "1");
             kept_aside(&file).difference(&self.kept).any(has_change)
         })
@@ -134,23 +134,23 @@ pub fn roll_back(
     shared: &Shared,
     nodes: &mut Nodes,
     id: u64,
-    takes_new_copy: bool,
+    takes_new_backup: bool,
     kill_app: impl Fn(),
 ) -> anyhow::Result<()> {
     let dir = nodes.cluster.node(id)?.dir.clone();
-    let copy = Nodes::copy_of(&dir);
-    if takes_new_copy || !copy.exists() {
+    let backup = Nodes::backup_dir(&dir);
+    if takes_new_backup || !backup.exists() {
         ensure!(nodes.cluster.node(id)?.is_ready(), "node {id} isn't ready");
         nodes.end(id, true)?;
         kill_app();
-        replace_directory(&dir, &copy)?;
+        replace_directory(&dir, &backup)?;
         nodes.start(id)?;
         commit_everywhere(shared, nodes)?;
     }
     nodes.end(id, true)?;
     kill_app();
     commit_everywhere(shared, nodes)?;
-    replace_directory(&copy, &dir)
+    replace_directory(&backup, &dir)
 }
 
 /// Commits a transaction, and waits until all nodes that are up have it.

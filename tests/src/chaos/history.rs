@@ -33,14 +33,14 @@ impl Outcome {
 }
 
 /// What SQLite says of a database that is not in order, and Python of a text.
-const DAMAGE: [&str; 4] =
+const CORRUPTION_MESSAGES: [&str; 4] =
     ["database disk image is malformed", "database corruption", "file is not a database", "Could not decode"];
 
 impl Outcome {
     /// Whether the client met a damaged database. No fault allows for that: what the nemesis damages, no client reads.
-    pub fn shows_damage(&self) -> bool {
+    pub fn shows_corruption(&self) -> bool {
         let (Outcome::Refused(why) | Outcome::Unknown(why)) = self else { return false };
-        DAMAGE.iter().any(|expected| why.contains(expected))
+        CORRUPTION_MESSAGES.iter().any(|expected| why.contains(expected))
     }
 }
 
@@ -108,13 +108,13 @@ mod tests {
 
     /// Such an answer counted as one of many that were refused.
     #[test]
-    fn a_damaged_database_is_no_refusal_like_others() {
-        let refused = |why: &str| Outcome::Refused(why.into()).shows_damage();
+    fn corruption_errors_are_recognized() {
+        let refused = |why: &str| Outcome::Refused(why.into()).shows_corruption();
         assert!(refused("database disk image is malformed"));
         assert!(refused("file is not a database; (26) file is encrypted or is not a database"));
         assert!(refused("COMMIT: x; database corruption at line 74 of [abc]"));
-        assert!(Outcome::Unknown("Could not decode to UTF-8 column 'vs'".into()).shows_damage());
+        assert!(Outcome::Unknown("Could not decode to UTF-8 column 'vs'".into()).shows_corruption());
         assert!(!refused("database is locked") && !refused("disk I/O error"));
-        assert!(!Outcome::Done(vec![]).shows_damage());
+        assert!(!Outcome::Done(vec![]).shows_corruption());
     }
 }

@@ -10,10 +10,12 @@ use serde_json::Value;
 const REQUEST_TIMEOUT_S: u64 = 8;
 
 /// An operation: one request, or a transaction over several.
-pub fn run(endpoint: &Endpoint, request: &Request, several: bool) -> Outcome {
+pub fn run(endpoint: &Endpoint, request: &Request, is_interactive: bool) -> Outcome {
     let body = Value::from(request.statements.clone()).to_string();
     let (path, options) = match request.reads {
-        None if several => return transaction(endpoint, request.database, &body).unwrap_or_else(|end| end),
+        None if is_interactive => {
+            return transaction(endpoint, request.database, &body).unwrap_or_else(|end| end);
+        }
         None => ("request", "transaction"),
         Some(Level::Linearizable) => ("query", "level=linearizable"),
         Some(Level::Local) => ("query", "level=none"),

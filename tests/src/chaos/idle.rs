@@ -101,17 +101,17 @@ fn numbers(results: &[Rows]) -> BTreeSet<u64> {
 pub fn watch(shared: &Shared) -> u64 {
     let (mut rng, mut served) = (Rng::new(shared.seed), 0);
     let request = fresh_read(IDLE, json!([SELECT_COMMITS]));
-    while !shared.ends() {
+    while !shared.should_stop() {
         sleep(Duration::from_millis(rng.below(200)));
         let Some(endpoint) = shared.endpoint(rng.index(shared.slots())) else { continue };
         let expected = shared.idle.committed();
         let checked = match http_client::run(&endpoint, &request, false) {
             Outcome::Done(results) => shared.idle.check(&expected, &numbers(&results)),
-            outcome if outcome.shows_damage() => Err(anyhow::anyhow!("{outcome:?}")),
+            outcome if outcome.shows_corruption() => Err(anyhow::anyhow!("{outcome:?}")),
             _ => continue,
         };
         if let Err(why) = checked {
-            shared.violation(format!("a linearizable read on node {}: {why}", endpoint.id));
+            shared.report_violation(format!("a linearizable read on node {}: {why}", endpoint.id));
             break;
         }
         served += 1;
@@ -203,7 +203,7 @@ impl LargeCommit {
             Ok(breakpoint::is_stopped(app.pid).then_some(()))
         });
         if stopped?.is_none() {
-            shared.violation(format!("hang: a large transaction on node {id}"));
+            shared.report_violation(format!("hang: a large transaction on node {id}"));
         }
         Ok(LargeCommit { app, number })
     }
@@ -229,9 +229,9 @@ fn first_result(
     mut read: impl FnMut() -> anyhow::Result<Outcome>,
 ) -> anyhow::Result<BTreeSet<u64>> {
     let mut last = Err(anyhow::anyhow!("no attempt"));
-    let served = nodes.until(what, |_| {
+    let served = nodes.wait_until(what, |_| {
         last = read();
-        !matches!(&last, Ok(outcome @ (Outcome::Refused(_) | Outcome::Unknown(_))) if !outcome.shows_damage())
+        !matches!(&last, Ok(outcome @ (Outcome::Refused(_) | Outcome::Unknown(_))) if !outcome.shows_corruption())
     });
     match last? {
         Outcome::Done(results) => Ok(numbers(&results)),
@@ -256,13 +256,14 @@ pub fn check(shared: &Shared, nodes: &mut Nodes) -> anyhow::Result<()> {
         }
     }
     let mut statuses: Vec<Value> = Vec::new();
-    let agreed = nodes.until(&format!("all copies of {IDLE} to agree, without unfinished parts"), |nodes| {
-        statuses = nodes.cluster.nodes.iter().map(|node| node.database_status(IDLE)).collect();
-        statuses.iter().all(|status| {
-            let is_same = ["index", "checksum"].iter().all(|key| status[key] == statuses[0][key]);
-            is_same && status["unfinished_parts"] == 0 && status["fenced"].is_null()
-        })
-    });
+    let agreed =
+        nodes.wait_until(&format!("all copies of {IDLE} to agree, without unfinished parts"), |nodes| {
+            statuses = nodes.cluster.nodes.iter().map(|node| node.database_status(IDLE)).collect();
+            statuses.iter().all(|status| {
+                let is_same = ["index", "checksum"].iter().all(|key| status[key] == statuses[0][key]);
+                is_same && status["unfinished_parts"] == 0 && status["fenced"].is_null()
+            })
+        });
     agreed.with_context(|| Value::from(statuses).to_string())
 }
 

@@ -13,9 +13,9 @@ pub struct Link {
     /// Lost packets.
     pub loss: u64,
     /// Packets that arrive twice.
-    pub twice: u64,
+    pub duplication: u64,
     /// Packets that others overtake.
-    pub late: u64,
+    pub reordering: u64,
     /// How long each takes.
     pub delay: Duration,
     /// Up to how much longer it may take.
@@ -30,14 +30,14 @@ const REORDER_DELAY: Duration = Duration::from_millis(15);
 pub struct Links {
     rules: BTreeMap<(u8, u8), Link>,
     /// What they are when nothing is wrong.
-    whole: BTreeMap<(u8, u8), Link>,
+    baseline: BTreeMap<(u8, u8), Link>,
     rng: Rng,
 }
 
 impl Links {
     /// A perfect network, whose chances come from `seed`.
     pub fn new(seed: u64) -> Links {
-        Links { rules: BTreeMap::new(), whole: BTreeMap::new(), rng: Rng::new(seed) }
+        Links { rules: BTreeMap::new(), baseline: BTreeMap::new(), rng: Rng::new(seed) }
     }
 
     /// Says what a direction is like.
@@ -51,29 +51,30 @@ impl Links {
     }
 
     /// Puts nodes so far from each other that a packet takes this long.
-    pub fn spread(&mut self, nodes: &[u8], delay: Duration) {
+    pub fn set_latency(&mut self, nodes: &[u8], delay: Duration) {
         let pairs = nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));
-        self.whole = pairs.map(|pair| (pair, Link { delay, ..Link::default() })).collect();
+        self.baseline = pairs.map(|pair| (pair, Link { delay, ..Link::default() })).collect();
         self.heal();
     }
 
     /// Makes the network whole again: perfect, but for distances.
     pub fn heal(&mut self) {
-        self.rules.clone_from(&self.whole);
+        self.rules.clone_from(&self.baseline);
     }
 
     /// After how long the copies of a packet arrive.
-    pub fn pass(&mut self, from: u8, to: u8) -> Vec<Duration> {
+    pub fn arrival_delays(&mut self, from: u8, to: u8) -> Vec<Duration> {
         let Some(link) = self.rules.get(&(from, to)).copied() else { return vec![Duration::ZERO] };
         if link.cut || self.rng.below(1000) < link.loss {
             return Vec::new();
         }
-        let copies = 1 + u64::from(self.rng.below(1000) < link.twice);
+        let copies = 1 + u64::from(self.rng.below(1000) < link.duplication);
         (0..copies)
             .map(|_| {
                 let jitter = self.rng.below(link.jitter.as_micros() as u64 + 1);
-                let late = if self.rng.below(1000) < link.late { REORDER_DELAY } else { Duration::ZERO };
-                link.delay + Duration::from_micros(jitter) + late
+                let reordering =
+                    if self.rng.below(1000) < link.reordering { REORDER_DELAY } else { Duration::ZERO };
+                link.delay + Duration::from_micros(jitter) + reordering
             })
             .collect()
     }
@@ -86,28 +87,31 @@ mod tests {
     fn arrivals(link: Link) -> Vec<Vec<Duration>> {
         let mut links = Links::new(7);
         links.set(1, 2, link);
-        (0..1000).map(|_| links.pass(1, 2)).collect()
+        (0..1000).map(|_| links.arrival_delays(1, 2)).collect()
     }
 
     #[test]
     fn a_cut_has_one_direction() {
         let mut links = Links::new(1);
         links.set(1, 2, Link { cut: true, ..Link::default() });
-        assert!(links.pass(1, 2).is_empty());
-        assert_eq!(links.pass(2, 1), [Duration::ZERO]);
+        assert!(links.arrival_delays(1, 2).is_empty());
+        assert_eq!(links.arrival_delays(2, 1), [Duration::ZERO]);
         links.heal();
-        assert_eq!(links.pass(1, 2), [Duration::ZERO]);
+        assert_eq!(links.arrival_delays(1, 2), [Duration::ZERO]);
     }
 
     #[test]
-    fn distances_outlast_a_cut() {
+    fn baseline_latency_survives_a_cut() {
         let delay = Duration::from_millis(150);
         let mut links = Links::new(1);
-        links.spread(&[1, 2], delay);
+        links.set_latency(&[1, 2], delay);
         links.set(1, 2, Link { cut: true, ..Link::default() });
-        assert!(links.pass(1, 2).is_empty());
+        assert!(links.arrival_delays(1, 2).is_empty());
         links.heal();
-        assert_eq!((links.pass(1, 2), links.pass(2, 3)), (vec![delay], vec![Duration::ZERO]));
+        assert_eq!(
+            (links.arrival_delays(1, 2), links.arrival_delays(2, 3)),
+            (vec![delay], vec![Duration::ZERO])
+        );
     }
 
     #[test]
@@ -115,12 +119,12 @@ mod tests {
         let lossy = arrivals(Link { loss: 200, ..Link::default() });
         let lost = lossy.iter().filter(|copies| copies.is_empty()).count();
         assert!((150..250).contains(&lost), "{lost}");
-        let doubled = arrivals(Link { twice: 300, ..Link::default() });
-        let twice = doubled.iter().filter(|copies| copies.len() == 2).count();
-        assert!((250..350).contains(&twice), "{twice}");
-        let reordered = arrivals(Link { late: 100, ..Link::default() });
-        let late = reordered.iter().filter(|copies| copies[0] == REORDER_DELAY).count();
-        assert!((60..140).contains(&late), "{late}");
+        let doubled = arrivals(Link { duplication: 300, ..Link::default() });
+        let duplication = doubled.iter().filter(|copies| copies.len() == 2).count();
+        assert!((250..350).contains(&duplication), "{duplication}");
+        let reordered = arrivals(Link { reordering: 100, ..Link::default() });
+        let reordering = reordered.iter().filter(|copies| copies[0] == REORDER_DELAY).count();
+        assert!((60..140).contains(&reordering), "{reordering}");
     }
 
     #[test]

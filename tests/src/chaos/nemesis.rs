@@ -6,7 +6,7 @@ use super::history::Outcome;
 use super::idle::LargeCommit;
 use super::links::Link;
 use super::nodes::Nodes;
-use super::plan::{Fault, Step, Whom};
+use super::plan::{Fault, Step, Target};
 use super::run::Shared;
 use super::store::Store;
 use super::tally::Tally;
@@ -24,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What a step has begun.
 #[derive(Debug)]
-enum Begun {
+enum Injected {
     Nothing,
     Flap(u64),
     PausedApp(Process),
@@ -71,41 +71,42 @@ impl<'a> Nemesis<'a> {
 
     /// Runs one step: faults, their time, their end.
     pub fn step(&mut self, step: &Step) {
-        let mut begun = Vec::new();
+        let mut injected = Vec::new();
         for fault in &step.faults {
-            match self.begin(fault) {
+            match self.inject(fault) {
                 Ok(what) => {
                     self.tally.add(fault.kind());
-                    begun.push(what);
+                    injected.push(what);
                 }
                 Err(why) => self.tally.skip(fault.kind(), format!("{why:#}")),
             }
         }
-        let flaps = begun.iter().filter_map(|what| if let Begun::Flap(id) = what { Some(*id) } else { None });
+        let flaps =
+            injected.iter().filter_map(|what| if let Injected::Flap(id) = what { Some(*id) } else { None });
         self.nodes.flap(step.duration, &flaps.collect::<Vec<_>>());
-        if let Err(why) = self.heal(begun) {
-            self.shared.violation(format!("after {:?}: {why:#}", step.faults));
+        if let Err(why) = self.heal(injected) {
+            self.shared.report_violation(format!("after {:?}: {why:#}", step.faults));
         }
-        self.nodes.wrong.drain(..).for_each(|why| self.shared.violation(why));
+        self.nodes.violations.drain(..).for_each(|why| self.shared.report_violation(why));
     }
 
-    fn whom(&self, whom: Whom) -> anyhow::Result<u64> {
+    fn resolve(&self, target: Target) -> anyhow::Result<u64> {
         let up = self.nodes.up();
         anyhow::ensure!(!up.is_empty(), "no node is up");
         let among = |ids: &[u64], pick: u64| ids.get(pick as usize % ids.len().max(1)).copied();
-        let found = match whom {
-            Whom::Any(pick) => among(&up, pick),
-            Whom::Leader => self.nodes.leader(),
-            Whom::Follower(pick) => {
+        let found = match target {
+            Target::Any(pick) => among(&up, pick),
+            Target::Leader => self.nodes.leader(),
+            Target::Follower(pick) => {
                 let leader = self.nodes.leader();
                 let others: Vec<u64> = up.into_iter().filter(|id| Some(*id) != leader).collect();
                 among(&others, pick)
             }
         };
-        found.ok_or_else(|| anyhow::anyhow!("there is none: {whom:?}"))
+        found.ok_or_else(|| anyhow::anyhow!("there is none: {target:?}"))
     }
 
-    fn begin(&mut self, fault: &Fault) -> anyhow::Result<Begun> {
+    fn inject(&mut self, fault: &Fault) -> anyhow::Result<Injected> {
         if fault.needs_network() && self.nodes.network.is_none() {
             anyhow::bail!("there is no network of our own");
         }
@@ -113,8 +114,8 @@ impl<'a> Nemesis<'a> {
             anyhow::bail!("a repair needs a majority without that node");
         }
         match *fault {
-            Fault::Kill(whom) => {
-                let id = self.whom(whom)?;
+            Fault::Kill(target) => {
+                let id = self.resolve(target)?;
                 anyhow::ensure!(self.nodes.kill(id)?, "node {id} had ended already");
             }
             Fault::KillAll => {
@@ -122,70 +123,75 @@ impl<'a> Nemesis<'a> {
                     self.nodes.kill(id)?;
                 }
             }
-            Fault::Stop(whom) => self.nodes.stop(self.whom(whom)?)?,
-            Fault::Pause(whom) => {
-                let id = self.whom(whom)?;
+            Fault::Stop(target) => self.nodes.stop(self.resolve(target)?)?,
+            Fault::Pause(target) => {
+                let id = self.resolve(target)?;
                 self.nodes.cluster.node(id)?.signal(Signal::SIGSTOP)?;
                 self.nodes.paused.insert(id);
             }
-            Fault::Cut(whom) => self.nodes.cut(self.whom(whom)?, true, true),
-            Fault::OneWay(whom, outward) => self.nodes.cut(self.whom(whom)?, outward, !outward),
-            Fault::Flap(whom) => return Ok(Begun::Flap(self.whom(whom)?)),
-            Fault::Loss(loss) => self.nodes.everywhere(Link { loss, ..Link::default() }),
+            Fault::Cut(target) => self.nodes.cut(self.resolve(target)?, true, true),
+            Fault::OneWay(target, outward) => self.nodes.cut(self.resolve(target)?, outward, !outward),
+            Fault::Flap(target) => return Ok(Injected::Flap(self.resolve(target)?)),
+            Fault::Loss(loss) => self.nodes.set_all_links(Link { loss, ..Link::default() }),
             Fault::Delay(ms) => {
                 let delay = Duration::from_millis(ms);
-                self.nodes.everywhere(Link { delay, jitter: delay, ..Link::default() });
+                self.nodes.set_all_links(Link { delay, jitter: delay, ..Link::default() });
             }
-            Fault::Disorder => self.nodes.everywhere(Link { twice: 200, late: 200, ..Link::default() }),
-            Fault::Clock(whom, seconds) => {
-                let (wrong, _) = self.disk(whom)?;
+            Fault::Disorder => {
+                self.nodes.set_all_links(Link { duplication: 200, reordering: 200, ..Link::default() })
+            }
+            Fault::Clock(target, seconds) => {
+                let (skewed, _) = self.disk(target)?;
                 // Of three clocks, two must be right.
                 for id in self.nodes.cluster.ids() {
                     let disk = self.nodes.disk(id);
-                    disk.map_or(Ok(()), |disk| disk.clock(if id == wrong { seconds } else { 0 }))?;
+                    disk.map_or(Ok(()), |disk| disk.clock(if id == skewed { seconds } else { 0 }))?;
                 }
             }
-            Fault::SlowDisk(whom, ms) => {
+            Fault::SlowDisk(target, ms) => {
                 let time = Duration::from_millis(ms);
-                self.disk(whom)?.1.slow(time, time / 10)?;
+                self.disk(target)?.1.slow(time, time / 10)?;
             }
-            Fault::FrozenDisk(whom) => self.disk(whom)?.1.hang(true)?,
-            Fault::Wipe(whom) => return self.wipe(whom),
+            Fault::FrozenDisk(target) => self.disk(target)?.1.hang(true)?,
+            Fault::Wipe(target) => return self.wipe(target),
             Fault::RotateKey => {
                 // Other faults may interrupt it.
                 rotate_key(&self.nodes, Duration::from_secs(2));
-                return Ok(Begun::Rotating);
+                return Ok(Injected::Rotating);
             }
-            Fault::BadDisk(whom, count) => return self.fail(fault.kind(), whom, EIO, Some(count as i32)),
-            Fault::FullDisk(whom) => return self.fail(fault.kind(), whom, ENOSPC, None),
-            Fault::Corrupt(whom, database, pick) => {
-                files::corrupt(&self.nodes, self.whom(whom)?, database, pick)?
+            Fault::BadDisk(target, count) => return self.fail(fault.kind(), target, EIO, Some(count as i32)),
+            Fault::FullDisk(target) => return self.fail(fault.kind(), target, ENOSPC, None),
+            Fault::Corrupt(target, database, pick) => {
+                files::corrupt(&self.nodes, self.resolve(target)?, database, pick)?
             }
-            Fault::CorruptAndRestart(whom, database, pick) => {
-                let id = self.whom(whom)?;
-                files::corrupt_and_end(&mut self.nodes, id, database, pick)?;
+            Fault::CorruptAndRestart(target, database, pick) => {
+                let id = self.resolve(target)?;
+                files::corrupt_and_stop(&mut self.nodes, id, database, pick)?;
             }
-            Fault::RemoveFile(whom, database, suffix) => {
-                files::remove(&self.nodes, self.whom(whom)?, database, suffix)?
+            Fault::RemoveFile(target, database, suffix) => {
+                files::remove(&self.nodes, self.resolve(target)?, database, suffix)?
             }
-            Fault::OfflineChange(whom, pick) => {
-                let id = self.whom(whom)?;
-                return OfflineChange::make(self.shared, &mut self.nodes, id, pick).map(Begun::OfflineChange);
+            Fault::OfflineChange(target, pick) => {
+                let id = self.resolve(target)?;
+                return OfflineChange::make(self.shared, &mut self.nodes, id, pick)
+                    .map(Injected::OfflineChange);
             }
-            Fault::RollBack(pick, takes_new_copy) => {
-                let id = self.whom(Whom::Follower(pick))?;
+            Fault::RollBack(pick, takes_new_backup) => {
+                let id = self.resolve(Target::Follower(pick))?;
                 let app = self.shared.slot_of(id).and_then(|slot| self.apps.get(slot));
                 let kill_app = || _ = app.map(|app| signal(app, Signal::SIGKILL));
-                files::roll_back(self.shared, &mut self.nodes, id, takes_new_copy, kill_app)?;
+                files::roll_back(self.shared, &mut self.nodes, id, takes_new_backup, kill_app)?;
             }
-            Fault::Large(whom, pick) => return self.large(whom, pick).map(Begun::Large),
-            Fault::AbandonedLarge(whom, pick) => return self.large(whom, pick).map(Begun::AbandonedLarge),
+            Fault::Large(target, pick) => return self.large(target, pick).map(Injected::Large),
+            Fault::AbandonedLarge(target, pick) => {
+                return self.large(target, pick).map(Injected::AbandonedLarge);
+            }
             Fault::Transfer => self.nodes.transfer()?,
-            Fault::Replace(whom) => return self.remove(whom),
+            Fault::Replace(target) => return self.remove(target),
             Fault::Replica => {
                 let id = self.nodes.add(&["--non-voter"])?;
                 self.nodes.start(id)?;
-                return Ok(Begun::Replica(id));
+                return Ok(Injected::Replica(id));
             }
             Fault::Store(pick) => self.store.fail(pick)?,
             Fault::KillApp(pick) => {
@@ -194,10 +200,10 @@ impl<'a> Nemesis<'a> {
             Fault::PauseApp(pick) => {
                 let app = self.app(pick)?;
                 anyhow::ensure!(signal(&app, Signal::SIGSTOP), "the app does not run");
-                return Ok(Begun::PausedApp(app));
+                return Ok(Injected::PausedApp(app));
             }
         }
-        Ok(Begun::Nothing)
+        Ok(Injected::Nothing)
     }
 
     fn app(&self, pick: u64) -> anyhow::Result<Process> {
@@ -205,8 +211,8 @@ impl<'a> Nemesis<'a> {
         app.cloned().ok_or_else(|| anyhow::anyhow!("there is no app"))
     }
 
-    fn disk(&self, whom: Whom) -> anyhow::Result<(u64, &super::disk::Disk)> {
-        let id = self.whom(whom)?;
+    fn disk(&self, target: Target) -> anyhow::Result<(u64, &super::disk::Disk)> {
+        let id = self.resolve(target)?;
         let disk = self.nodes.disk(id);
         Ok((id, disk.ok_or_else(|| anyhow::anyhow!("disks can't be made to fail here"))?))
     }
@@ -214,30 +220,30 @@ impl<'a> Nemesis<'a> {
     fn fail(
         &mut self,
         kind: &'static str,
-        whom: Whom,
+        target: Target,
         errno: i32,
         count: Option<i32>,
-    ) -> anyhow::Result<Begun> {
-        let (id, disk) = self.disk(whom)?;
+    ) -> anyhow::Result<Injected> {
+        let (id, disk) = self.disk(target)?;
         let before = disk.injected();
         disk.fail(errno, count)?;
-        self.nodes.may_end(id, DISK_FAULT_EXIT_WINDOW);
-        Ok(Begun::Disk { id, kind, before })
+        self.nodes.allow_exit(id, DISK_FAULT_EXIT_WINDOW);
+        Ok(Injected::Disk { id, kind, before })
     }
 
-    fn large(&self, whom: Whom, pick: u64) -> anyhow::Result<LargeCommit> {
-        LargeCommit::begin(self.shared, &self.nodes, self.whom(whom)?, pick)
+    fn large(&self, target: Target, pick: u64) -> anyhow::Result<LargeCommit> {
+        LargeCommit::begin(self.shared, &self.nodes, self.resolve(target)?, pick)
     }
 
-    fn remove(&mut self, whom: Whom) -> anyhow::Result<Begun> {
-        let id = self.whom(whom)?;
+    fn remove(&mut self, target: Target) -> anyhow::Result<Injected> {
+        let id = self.resolve(target)?;
         let slot = self.shared.slot_of(id).ok_or_else(|| anyhow::anyhow!("node {id} has no clients"))?;
         request_removal(&self.nodes, id);
-        Ok(Begun::Removing { id, slot })
+        Ok(Injected::Removing { id, slot })
     }
 
-    fn wipe(&mut self, whom: Whom) -> anyhow::Result<Begun> {
-        let id = self.whom(whom)?;
+    fn wipe(&mut self, target: Target) -> anyhow::Result<Injected> {
+        let id = self.resolve(target)?;
         let slot = self.shared.slot_of(id).ok_or_else(|| anyhow::anyhow!("node {id} has no clients"))?;
         let name = self.nodes.cluster.node(id)?.store()["node_name"].take();
         for other in self.nodes.cluster.nodes.iter().filter(|other| other.id != id) {
@@ -245,7 +251,7 @@ impl<'a> Nemesis<'a> {
             anyhow::ensure!(name.is_string() && names[id.to_string()] == name, "its name is not known yet");
         }
         // With a voter that still catches up, two of three would have lost entries.
-        self.nodes.until("all nodes to have the log", |nodes| {
+        self.nodes.wait_until("all nodes to have the log", |nodes| {
             nodes.cluster.nodes.iter().all(|node| {
                 nodes
                     .request(node.id, "GET", "/readyz?sync", "", REQUEST_TIMEOUT)
@@ -254,44 +260,46 @@ impl<'a> Nemesis<'a> {
         })?;
         self.shared.set_endpoint(slot, None);
         self.nodes.forget(id)?;
-        Ok(Begun::Wiped { name: name.as_str().unwrap_or_default().to_owned(), slot })
+        Ok(Injected::Wiped { name: name.as_str().unwrap_or_default().to_owned(), slot })
     }
 
     /// Ends all faults, and completes what was begun.
-    fn heal(&mut self, begun: Vec<Begun>) -> anyhow::Result<()> {
+    fn heal(&mut self, injected: Vec<Injected>) -> anyhow::Result<()> {
         self.store.heal()?;
         self.nodes.heal()?;
         let mut offline_change = None;
-        for what in begun {
+        for what in injected {
             match what {
-                Begun::Nothing | Begun::Flap(_) => {}
-                Begun::PausedApp(app) => drop(signal(&app, Signal::SIGCONT)),
-                Begun::Disk { id, kind, before } => {
+                Injected::Nothing | Injected::Flap(_) => {}
+                Injected::PausedApp(app) => drop(signal(&app, Signal::SIGCONT)),
+                Injected::Disk { id, kind, before } => {
                     if self.nodes.disk(id).is_some_and(|disk| disk.injected() == before) {
                         self.tally.record_ineffective(kind, "no operation met it");
                     }
                 }
-                Begun::Large(large) => {
+                Injected::Large(large) => {
                     if matches!(large.finish(self.shared)?, Outcome::Done(_)) {
                         self.large_commits += 1;
                     }
                 }
-                Begun::AbandonedLarge(large) => large.abandon(self.shared),
-                Begun::OfflineChange(change) => offline_change = Some(change),
-                Begun::Removing { id, slot } => {
+                Injected::AbandonedLarge(large) => large.abandon(self.shared),
+                Injected::OfflineChange(change) => offline_change = Some(change),
+                Injected::Removing { id, slot } => {
                     self.shared.set_endpoint(slot, None);
-                    self.gone(id)?;
-                    self.fill(slot, &[])?;
+                    self.complete_removal(id)?;
+                    self.fill_slot(slot, &[])?;
                 }
-                Begun::Wiped { name, slot } => self.fill(slot, &["--node-name", &name])?,
-                Begun::Rotating => {
-                    self.nodes.until("the key to be rotated", |nodes| rotate_key(nodes, REQUEST_TIMEOUT))?;
+                Injected::Wiped { name, slot } => self.fill_slot(slot, &["--node-name", &name])?,
+                Injected::Rotating => {
+                    self.nodes
+                        .wait_until("the key to be rotated", |nodes| rotate_key(nodes, REQUEST_TIMEOUT))?;
                     self.nodes.share_key(self.nodes.cluster.ids()[0])?;
                 }
-                Begun::Replica(id) => {
-                    self.nodes
-                        .until("a read replica to be a member", |nodes| is_member(nodes, id) == Some(true))?;
-                    self.gone(id)?;
+                Injected::Replica(id) => {
+                    self.nodes.wait_until("a read replica to be a member", |nodes| {
+                        is_member(nodes, id) == Some(true)
+                    })?;
+                    self.complete_removal(id)?;
                 }
             }
         }
@@ -299,8 +307,8 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Removes a member, which may have been removed already, and its process.
-    fn gone(&mut self, id: u64) -> anyhow::Result<()> {
-        self.nodes.until(&format!("node {id} to be removed"), |nodes| {
+    fn complete_removal(&mut self, id: u64) -> anyhow::Result<()> {
+        self.nodes.wait_until(&format!("node {id} to be removed"), |nodes| {
             let is_gone = is_member(nodes, id) == Some(false);
             if !is_gone {
                 request_removal(nodes, id);
@@ -311,7 +319,7 @@ impl<'a> Nemesis<'a> {
     }
 
     /// Starts a new node for the clients of a slot, and waits until the running nodes are the voters.
-    fn fill(&mut self, slot: usize, flags: &[&str]) -> anyhow::Result<()> {
+    fn fill_slot(&mut self, slot: usize, flags: &[&str]) -> anyhow::Result<()> {
         let new = self.nodes.add(flags)?;
         self.nodes.start(new)?;
         self.shared.set_endpoint(slot, Some(self.nodes.endpoint(new)?));
@@ -322,13 +330,13 @@ impl<'a> Nemesis<'a> {
             .iter()
             .filter(|node| !node.flags.iter().any(|flag| flag == "--non-voter"));
         let ids: Vec<_> = voters.map(|node| node.id).collect();
-        self.nodes.until("the new member to vote", |nodes| {
+        self.nodes.wait_until("the new member to vote", |nodes| {
             nodes.cluster.node(new).is_ok_and(|node| node.voters().is_some_and(|voters| voters == ids))
         })
     }
 
     /// Has the nodes' disks forgiven: what ends by itself from now on plus a while has another reason.
-    pub fn aftermath(&mut self, step: &Step) {
+    pub fn limit_exit_window(&mut self, step: &Step) {
         if step.faults.iter().any(|fault| matches!(fault, Fault::BadDisk(..) | Fault::FullDisk(_))) {
             self.nodes.shorten_exit_window(EXIT_GRACE_PERIOD);
         }

@@ -65,7 +65,7 @@ impl Namespace {
     }
 
     /// Runs something there, on a thread of its own.
-    pub fn within<T: Send>(&self, body: impl FnOnce() -> T + Send) -> T {
+    pub fn run_inside<T: Send>(&self, body: impl FnOnce() -> T + Send) -> T {
         let there = || {
             self.enter().unwrap();
             body()
@@ -94,7 +94,7 @@ pub struct Network {
 struct Shared {
     ports: Mutex<BTreeMap<u8, Arc<File>>>,
     links: Mutex<Links>,
-    ends: AtomicBool,
+    stop: AtomicBool,
 }
 
 impl Network {
@@ -103,7 +103,7 @@ impl Network {
         let shared = Arc::new(Shared {
             ports: Mutex::default(),
             links: Mutex::new(Links::new(seed)),
-            ends: AtomicBool::new(false),
+            stop: AtomicBool::new(false),
         });
         let mut network = Network { namespaces: BTreeMap::new(), shared: shared.clone(), switch: None };
         network.add(HARNESS)?.enter()?;
@@ -130,7 +130,7 @@ impl Network {
     /// Starts a cluster's node in its place, or where the others are if there is no network.
     pub fn start_node(network: Option<&Network>, cluster: &mut LocalCluster, id: u64) -> anyhow::Result<()> {
         match network.and_then(|network| network.namespace(id as u8)) {
-            Some(namespace) => namespace.within(|| cluster.start_node(id)),
+            Some(namespace) => namespace.run_inside(|| cluster.start_node(id)),
             None => cluster.start_node(id),
         }
     }
@@ -153,7 +153,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        self.shared.ends.store(true, Ordering::Relaxed);
+        self.shared.stop.store(true, Ordering::Relaxed);
         if let Some(switch) = self.switch.take() {
             let _ = switch.join();
         }
@@ -161,13 +161,13 @@ impl Drop for Network {
 }
 
 /// A packet under way: when it is due, in which order it came, to whom.
-type Due = Reverse<(Instant, u64, u8, Vec<u8>)>;
+type QueuedPacket = Reverse<(Instant, u64, u8, Vec<u8>)>;
 
 fn switch(shared: &Shared) {
-    let mut heap: BinaryHeap<Due> = BinaryHeap::new();
+    let mut heap: BinaryHeap<QueuedPacket> = BinaryHeap::new();
     let mut order = 0;
     let mut buffer = [0; 65536];
-    while !shared.ends.load(Ordering::Relaxed) {
+    while !shared.stop.load(Ordering::Relaxed) {
         let ports: Vec<Arc<File>> = shared.ports.lock().unwrap().values().cloned().collect();
         let mut polled: Vec<PollFd<'_>> =
             ports.iter().map(|port| PollFd::new(port.as_fd(), PollFlags::POLLIN)).collect();
@@ -188,7 +188,7 @@ fn switch(shared: &Shared) {
                     continue;
                 }
                 let (from, to) = (buffer[15], buffer[19]);
-                for delay in shared.links.lock().unwrap().pass(from, to) {
+                for delay in shared.links.lock().unwrap().arrival_delays(from, to) {
                     if heap.len() < MAX_QUEUED_PACKETS {
                         order += 1;
                         heap.push(Reverse((Instant::now() + delay, order, to, buffer[..len].to_vec())));

@@ -55,11 +55,11 @@ pub struct Nodes {
     /// Which have a SIGTERM, and are to end.
     pub stopping: BTreeSet<u64>,
     /// Until when an exit is the consequence of a disk's fault.
-    may_end: BTreeMap<u64, Instant>,
+    exit_allowed_until: BTreeMap<u64, Instant>,
     /// How many operations of each disk have failed.
     failed: BTreeMap<u64, u64>,
     /// What is not as it must be.
-    pub wrong: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 impl Nodes {
@@ -98,9 +98,9 @@ impl Nodes {
             down: BTreeSet::new(),
             paused: BTreeSet::new(),
             stopping: BTreeSet::new(),
-            may_end: BTreeMap::new(),
+            exit_allowed_until: BTreeMap::new(),
             failed: BTreeMap::new(),
-            wrong: Vec::new(),
+            violations: Vec::new(),
         })
     }
 
@@ -150,13 +150,13 @@ impl Nodes {
         self.down.remove(&id);
         self.paused.remove(&id);
         self.stopping.remove(&id);
-        self.may_end.remove(&id);
+        self.exit_allowed_until.remove(&id);
         self.disks.remove(&id);
         // Its place in the network stays: what its kernel has to say to its clients must get through.
         std::fs::remove_dir_all(&dir)?;
-        let copy = Nodes::copy_of(&dir);
-        if copy.exists() {
-            std::fs::remove_dir_all(copy)?;
+        let backup = Nodes::backup_dir(&dir);
+        if backup.exists() {
+            std::fs::remove_dir_all(backup)?;
         }
         Ok(())
     }
@@ -169,7 +169,7 @@ impl Nodes {
     }
 
     /// Where an older copy of a node's directory is kept.
-    pub fn copy_of(dir: &Path) -> PathBuf {
+    pub fn backup_dir(dir: &Path) -> PathBuf {
         dir.with_extension("copy")
     }
 
@@ -211,8 +211,8 @@ impl Nodes {
     }
 
     /// A disk's fault may end its node from now on, and for so long.
-    pub fn may_end(&mut self, id: u64, duration: Duration) {
-        self.may_end.insert(id, Instant::now() + duration);
+    pub fn allow_exit(&mut self, id: u64, duration: Duration) {
+        self.exit_allowed_until.insert(id, Instant::now() + duration);
     }
 
     /// Has a node end in good order; `Nodes::reap` sees it.
@@ -247,7 +247,7 @@ impl Nodes {
             Ok(())
         });
         if let Err(why) = ended {
-            self.wrong.push(why.to_string());
+            self.violations.push(why.to_string());
             self.stopping.clear();
         }
     }
@@ -255,7 +255,7 @@ impl Nodes {
     /// The disks have healed: from so long on no exit is their doing.
     pub fn shorten_exit_window(&mut self, duration: Duration) {
         let deadline = Instant::now() + duration;
-        self.may_end.values_mut().for_each(|end| *end = deadline.min(*end));
+        self.exit_allowed_until.values_mut().for_each(|end| *end = deadline.min(*end));
     }
 
     /// Notices nodes that have ended.
@@ -280,11 +280,13 @@ impl Nodes {
             let blames_disk = lines
                 .last()
                 .is_some_and(|line| line.contains("No space left") || line.contains("Input/output error"));
-            let may_end =
-                self.may_end.get(&id).is_some_and(|deadline| blames_disk || Instant::now() <= *deadline);
-            if status.code().is_none() || !may_end {
+            let is_exit_allowed = self
+                .exit_allowed_until
+                .get(&id)
+                .is_some_and(|deadline| blames_disk || Instant::now() <= *deadline);
+            if status.code().is_none() || !is_exit_allowed {
                 let end = lines[lines.len().saturating_sub(12)..].join("\n");
-                self.wrong.push(format!("node {id} ended by itself: {status}\n{end}"));
+                self.violations.push(format!("node {id} ended by itself: {status}\n{end}"));
             }
         }
     }
@@ -294,13 +296,17 @@ impl Nodes {
         self.reap();
         for id in self.down.clone() {
             if let Err(why) = self.start(id) {
-                self.wrong.push(format!("node {id} can't be started: {why:#}"));
+                self.violations.push(format!("node {id} can't be started: {why:#}"));
             }
         }
     }
 
     /// Waits for a condition, and starts nodes meanwhile that end by what a disk did to them.
-    pub fn until(&mut self, what: &str, mut condition: impl FnMut(&Nodes) -> bool) -> anyhow::Result<()> {
+    pub fn wait_until(
+        &mut self,
+        what: &str,
+        mut condition: impl FnMut(&Nodes) -> bool,
+    ) -> anyhow::Result<()> {
         let timeout = scaled_timeout();
         let met = poll(timeout, || {
             if condition(self) {
@@ -348,7 +354,7 @@ impl Nodes {
     /// Looks in the logs, also of nodes that are gone, for databases that were fenced for another reason than a fault that
     /// fences them rightly.
     fn check_unexpected_fences(&mut self) -> std::io::Result<()> {
-        const RIGHTLY: [&str; 7] = [
+        const EXPECTED_REASONS: [&str; 7] = [
             "changed or damaged",
             "changed while the node was down",
             "has not been repaired since",
@@ -363,8 +369,9 @@ impl Nodes {
             if path.extension().is_some_and(|extension| extension == "log") {
                 let log = String::from_utf8_lossy(&std::fs::read(&path)?).into_owned();
                 let fences = log.lines().filter(|line| line.contains("ERROR") && line.contains("fenced: "));
-                let strange = fences.filter(|line| RIGHTLY.iter().all(|reason| !line.contains(reason)));
-                self.wrong.extend(strange.map(|line| format!("fenced for no reason: {line}")));
+                let unexpected =
+                    fences.filter(|line| EXPECTED_REASONS.iter().all(|reason| !line.contains(reason)));
+                self.violations.extend(unexpected.map(|line| format!("fenced for no reason: {line}")));
             }
         }
         Ok(())
@@ -383,7 +390,7 @@ impl Nodes {
     }
 
     /// The same for all links between nodes; what is cut stays so.
-    pub fn everywhere(&self, link: Link) {
+    pub fn set_all_links(&self, link: Link) {
         let Some(network) = &self.network else { return };
         let mut links = network.links();
         let ids = self.cluster.ids();
@@ -404,8 +411,10 @@ impl Nodes {
     }
 
     /// Proves that these databases are intact and identical on all nodes, once they have healed. No app may write.
-    pub fn prove(&mut self, databases: &[&str]) -> anyhow::Result<()> {
-        self.until("all nodes to be ready", |nodes| nodes.cluster.nodes.iter().all(LocalNode::is_ready))?;
+    pub fn verify(&mut self, databases: &[&str]) -> anyhow::Result<()> {
+        self.wait_until("all nodes to be ready", |nodes| {
+            nodes.cluster.nodes.iter().all(LocalNode::is_ready)
+        })?;
         self.scrub()?;
         verify_identical(&self.cluster, databases)?;
         self.reap();
@@ -415,7 +424,7 @@ impl Nodes {
     /// Has all nodes find and repair damaged pages that no read has touched, until their checksums agree.
     pub fn scrub(&mut self) -> anyhow::Result<()> {
         let mut report = None;
-        let same = self.until("damage to be repaired", |nodes| {
+        let same = self.wait_until("damage to be repaired", |nodes| {
             let Some(leader) = nodes.leader() else { return false };
             // Not for long: a node may have ended a moment ago, and is started between two attempts.
             let timeout = scaled_timeout() / 6;

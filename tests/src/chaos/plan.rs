@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Whom a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum Target {
     /// The leader of the moment.
     Leader,
     /// One that doesn't lead.
@@ -22,19 +22,19 @@ pub enum Whom {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL.
-    Kill(Whom),
+    Kill(Target),
     /// SIGKILL for all nodes.
     KillAll,
     /// SIGTERM: the node ends by itself, in good order.
-    Stop(Whom),
+    Stop(Target),
     /// SIGSTOP, later SIGCONT.
-    Pause(Whom),
+    Pause(Target),
     /// Nothing goes to a node, and nothing comes from it: the leader is in the minority, or a follower.
-    Cut(Whom),
+    Cut(Target),
     /// Nothing comes from a node, but it hears the others; or the other way round.
-    OneWay(Whom, bool),
+    OneWay(Target, bool),
     /// A node is cut off and not, in turns.
-    Flap(Whom),
+    Flap(Target),
     /// So many packets in a thousand are lost, everywhere.
     Loss(u64),
     /// Packets take longer, and not all as long, everywhere.
@@ -42,37 +42,37 @@ pub enum Fault {
     /// Packets come twice and in another order, everywhere.
     Disorder,
     /// The wall clock steps so many seconds ahead, or back.
-    Clock(Whom, i64),
+    Clock(Target, i64),
     /// Syncs and writes take longer, so many milliseconds.
-    SlowDisk(Whom, u64),
+    SlowDisk(Target, u64),
     /// No write or sync ends, for longer than a node takes to notice.
-    FrozenDisk(Whom),
+    FrozenDisk(Target),
     /// A node loses its disk, and returns under its name.
-    Wipe(Whom),
+    Wipe(Target),
     /// The cluster key is rotated.
     RotateKey,
     /// So many operations on the disk fail with EIO.
-    BadDisk(Whom, u64),
+    BadDisk(Target, u64),
     /// Writes fail with ENOSPC.
-    FullDisk(Whom),
+    FullDisk(Target),
     /// Bytes of a database file change behind the node's back.
-    Corrupt(Whom, &'static str, u64),
+    Corrupt(Target, &'static str, u64),
     /// The same, and the node restarts.
-    CorruptAndRestart(Whom, &'static str, u64),
+    CorruptAndRestart(Target, &'static str, u64),
     /// The file of a database with this suffix is removed.
-    RemoveFile(Whom, &'static str, &'static str),
+    RemoveFile(Target, &'static str, &'static str),
     /// A stopped node's copy of the idle database is changed, while the others commit to it.
-    OfflineChange(Whom, u64),
+    OfflineChange(Target, u64),
     /// A follower's directory is restored from an older copy; the copy is new, or that of the last time.
     RollBack(u64, bool),
     /// A large transaction on the idle database stands between two parts while the other faults last. Then it goes on.
-    Large(Whom, u64),
+    Large(Target, u64),
     /// The same, but its app is killed.
-    AbandonedLarge(Whom, u64),
+    AbandonedLarge(Target, u64),
     /// The lead is handed over.
     Transfer,
     /// A member is removed, and a new one joins.
-    Replace(Whom),
+    Replace(Target),
     /// A read replica joins, and is removed.
     Replica,
     /// An app is killed, wherever it is in a transaction.
@@ -87,13 +87,13 @@ impl Fault {
     /// Its kind, for the count.
     pub fn kind(&self) -> &'static str {
         match self {
-            Fault::Kill(Whom::Leader) => "kill -9 of the leader",
+            Fault::Kill(Target::Leader) => "kill -9 of the leader",
             Fault::Kill(_) => "kill -9 of a node",
             Fault::KillAll => "kill -9 of all nodes",
             Fault::Stop(_) => "SIGTERM of a node",
-            Fault::Pause(Whom::Leader) => "SIGSTOP of the leader",
+            Fault::Pause(Target::Leader) => "SIGSTOP of the leader",
             Fault::Pause(_) => "SIGSTOP of a node",
-            Fault::Cut(Whom::Leader) => "partition, leader in the minority",
+            Fault::Cut(Target::Leader) => "partition, leader in the minority",
             Fault::Cut(_) => "partition, leader in the majority",
             Fault::OneWay(..) => "one-way partition",
             Fault::Flap(_) => "flapping partition",
@@ -191,11 +191,11 @@ pub struct Step<F = Fault, L = Duration> {
 pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
     std::iter::repeat_with(move || {
-        let mut faults = bag.draw(&mut rng, every, Fault::lane);
+        let mut faults = bag.draw(&mut rng, all_kinds, Fault::lane);
         // By chance alone, a copy would too seldom be replaced amid a large transaction.
         if faults.iter().any(Fault::changes_files) && !faults.iter().any(Fault::is_large) && rng.below(3) > 0
         {
-            faults.push(Fault::Large(Whom::Any(rng.below(1 << 20)), rng.below(1 << 20)));
+            faults.push(Fault::Large(Target::Any(rng.below(1 << 20)), rng.below(1 << 20)));
         }
         faults.sort_by_key(Fault::rank);
         let is_frozen = faults.iter().any(|fault| matches!(fault, Fault::FrozenDisk(_)));
@@ -205,55 +205,58 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
 }
 
 /// Every kind; those that are quick more often.
-fn every(rng: &mut Rng) -> Vec<Fault> {
+fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
     let mut all = Vec::new();
     for _ in 0..2 {
         let mut pick = || rng.below(1 << 20);
         all.extend([
-            Fault::Kill(Whom::Leader),
-            Fault::Kill(Whom::Any(pick())),
-            Fault::Pause(Whom::Leader),
-            Fault::Pause(Whom::Any(pick())),
-            Fault::Cut(Whom::Leader),
-            Fault::Cut(Whom::Follower(pick())),
-            Fault::OneWay(if pick() % 2 == 0 { Whom::Leader } else { Whom::Any(pick()) }, pick() % 2 == 0),
+            Fault::Kill(Target::Leader),
+            Fault::Kill(Target::Any(pick())),
+            Fault::Pause(Target::Leader),
+            Fault::Pause(Target::Any(pick())),
+            Fault::Cut(Target::Leader),
+            Fault::Cut(Target::Follower(pick())),
+            Fault::OneWay(
+                if pick() % 2 == 0 { Target::Leader } else { Target::Any(pick()) },
+                pick() % 2 == 0,
+            ),
             Fault::Loss(pick() % 250 + 20),
             Fault::Delay(pick() % 60 + 2),
             Fault::Transfer,
             Fault::KillApp(pick()),
             Fault::Store(pick()),
-            Fault::Clock(Whom::Any(pick()), pick() as i64 % 200_000 - 100_000),
-            Fault::Large(Whom::Any(pick()), pick()),
+            Fault::Clock(Target::Any(pick()), pick() as i64 % 200_000 - 100_000),
+            Fault::Large(Target::Any(pick()), pick()),
         ]);
     }
     for database in [MAIN, IDLE] {
         let suffix = rng.pick(&["", "-wal", "-shm", "-quire"]);
         let mut pick = || rng.below(1 << 20);
         all.extend([
-            Fault::Corrupt(Whom::Any(pick()), database, pick()),
-            Fault::CorruptAndRestart(Whom::Any(pick()), database, pick()),
-            Fault::RemoveFile(Whom::Any(pick()), database, suffix),
+            Fault::Corrupt(Target::Any(pick()), database, pick()),
+            Fault::CorruptAndRestart(Target::Any(pick()), database, pick()),
+            Fault::RemoveFile(Target::Any(pick()), database, suffix),
         ]);
     }
     let mut pick = || rng.below(1 << 20);
     all.extend([
         Fault::KillAll,
-        Fault::Stop(Whom::Leader),
-        Fault::Stop(Whom::Any(pick())),
-        Fault::Flap(Whom::Any(pick())),
+        Fault::Stop(Target::Leader),
+        Fault::Stop(Target::Any(pick())),
+        Fault::Flap(Target::Any(pick())),
         Fault::Disorder,
-        Fault::SlowDisk(Whom::Leader, pick() % 80 + 5),
-        Fault::SlowDisk(Whom::Any(pick()), pick() % 80 + 5),
-        Fault::BadDisk(Whom::Any(pick()), pick() % 3 + 1),
-        Fault::FullDisk(Whom::Any(pick())),
-        Fault::RemoveFile(Whom::Follower(pick()), IDLE, "-shm"),
-        Fault::OfflineChange(Whom::Any(pick()), pick()),
+        Fault::SlowDisk(Target::Leader, pick() % 80 + 5),
+        Fault::SlowDisk(Target::Any(pick()), pick() % 80 + 5),
+        Fault::BadDisk(Target::Any(pick()), pick() % 3 + 1),
+        Fault::FullDisk(Target::Any(pick())),
+        Fault::RemoveFile(Target::Follower(pick()), IDLE, "-shm"),
+        Fault::OfflineChange(Target::Any(pick()), pick()),
         Fault::RollBack(pick(), pick() % 2 == 0),
-        Fault::AbandonedLarge(Whom::Any(pick()), pick()),
-        Fault::Replace(Whom::Any(pick())),
+        Fault::AbandonedLarge(Target::Any(pick()), pick()),
+        Fault::Replace(Target::Any(pick())),
         Fault::Replica,
-        Fault::FrozenDisk(if pick() % 2 == 0 { Whom::Leader } else { Whom::Any(pick()) }),
-        Fault::Wipe(Whom::Any(pick())),
+        Fault::FrozenDisk(if pick() % 2 == 0 { Target::Leader } else { Target::Any(pick()) }),
+        Fault::Wipe(Target::Any(pick())),
         Fault::RotateKey,
         Fault::PauseApp(pick()),
     ]);
@@ -271,10 +274,10 @@ impl<F> Default for Bag<F> {
 }
 
 impl<F> Bag<F> {
-    /// Takes up to three faults of different lanes. Before it is empty, one of `every` kind comes in.
-    pub fn draw(&mut self, rng: &mut Rng, every: fn(&mut Rng) -> Vec<F>, lane: fn(&F) -> u8) -> Vec<F> {
+    /// Takes up to three faults of different lanes. Before it is empty, one of `all_kinds` kind comes in.
+    pub fn draw(&mut self, rng: &mut Rng, all_kinds: fn(&mut Rng) -> Vec<F>, lane: fn(&F) -> u8) -> Vec<F> {
         if self.0.len() < 3 {
-            let mut all = every(rng);
+            let mut all = all_kinds(rng);
             rng.shuffle(&mut all);
             self.0.extend(all);
         }
@@ -298,14 +301,14 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_seed_is_a_schedule() {
+    fn the_seed_determines_the_schedule() {
         let steps = |seed| plan(seed).take(100).collect::<Vec<_>>();
         assert_eq!(steps(1), steps(1));
         assert_ne!(steps(1), steps(2));
     }
 
     #[test]
-    fn every_kind_comes_soon_and_faults_of_a_step_go_together() {
+    fn every_kind_occurs_early_and_steps_combine_lanes() {
         let steps: Vec<Step> = plan(3).take(45).collect();
         let kinds: BTreeSet<_> = steps.iter().flat_map(|step| &step.faults).map(Fault::kind).collect();
         assert_eq!(kinds.len(), 33, "{kinds:#?}");

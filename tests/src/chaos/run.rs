@@ -1,7 +1,7 @@
 //! A run: starts a cluster and its clients, injects faults for a given time, then checks the result.
 
 use super::archive::{self, COUNTED};
-use super::check::{self, Last};
+use super::check::{self, FinalState};
 use super::clients::{self, Endpoint, Process, Via};
 use super::feed;
 use super::history::History;
@@ -56,7 +56,7 @@ pub struct Shared {
     endpoints: Mutex<Vec<Option<Endpoint>>>,
     violations: Mutex<Vec<String>>,
     phase: AtomicU64,
-    ends: AtomicBool,
+    stop: AtomicBool,
 }
 
 impl Shared {
@@ -69,13 +69,13 @@ impl Shared {
             endpoints: Mutex::new(endpoints),
             violations: Mutex::default(),
             phase: AtomicU64::new(0),
-            ends: AtomicBool::new(false),
+            stop: AtomicBool::new(false),
         }
     }
 
     /// Whether clients are to end.
-    pub fn ends(&self) -> bool {
-        self.ends.load(Ordering::Relaxed)
+    pub fn should_stop(&self) -> bool {
+        self.stop.load(Ordering::Relaxed)
     }
 
     /// How often lists and cells have been given up for new ones.
@@ -105,7 +105,7 @@ impl Shared {
     }
 
     /// Something is not as it must be.
-    pub fn violation(&self, what: String) {
+    pub fn report_violation(&self, what: String) {
         let mut violations = self.violations.lock().unwrap();
         if violations.len() < MAX_VIOLATIONS {
             println!("VIOLATION (seed {}, at {:.1?}): {what}", self.seed, self.history.now());
@@ -126,7 +126,7 @@ pub struct Report {
     /// Operations by name and outcome.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,
     /// Operations by how they were done.
-    pub ways: BTreeMap<String, u64>,
+    pub by_transport: BTreeMap<String, u64>,
     /// The slowest operation, and how long it took.
     pub slowest: Option<(Duration, String)>,
     /// How long all took.
@@ -152,11 +152,11 @@ impl fmt::Display for Report {
         for ((name, outcome), count) in &self.operations {
             writeln!(f, "  {count:6}  {name}: {outcome}")?;
         }
-        writeln!(f, "  {:?}", self.ways)?;
+        writeln!(f, "  {:?}", self.by_transport)?;
         if let Some((time, record)) = &self.slowest {
             writeln!(f, "  the slowest operation took {:.1} s: {record}", time.as_secs_f64())?;
         }
-        verdict(
+        write_verdict(
             f,
             *seed,
             &self.violations,
@@ -167,29 +167,29 @@ impl fmt::Display for Report {
 }
 
 /// How a report ends.
-pub(super) fn verdict(
+pub(super) fn write_verdict(
     f: &mut fmt::Formatter<'_>,
     seed: u64,
     violations: &[String],
     kept: Option<&Path>,
-    sound: &str,
+    success: &str,
 ) -> fmt::Result {
     for violation in violations {
         writeln!(f, "  VIOLATION: {violation}")?;
     }
     match kept {
         Some(dir) => writeln!(f, "  FAILED; replay with seed {seed}; files: {}", dir.display()),
-        None => writeln!(f, "  {sound}"),
+        None => writeln!(f, "  {success}"),
     }
 }
 
 /// Runs clients against nodes that fail.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
-    apart("chaos", config, run_here)
+    run_on_own_thread("chaos", config, run_on_this_thread)
 }
 
 /// Runs on a thread of its own, since it enters a network namespace.
-pub(super) fn apart<T: Send>(
+pub(super) fn run_on_own_thread<T: Send>(
     what: &str,
     config: &Config,
     run: fn(&Config) -> anyhow::Result<T>,
@@ -202,7 +202,7 @@ pub(super) fn apart<T: Send>(
     })
 }
 
-fn run_here(config: &Config) -> anyhow::Result<Report> {
+fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     let began = Instant::now();
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
@@ -242,38 +242,38 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
             scope.spawn(move || clients::run(shared, client, via));
         }
         inject_faults(config, &shared, &mut nemesis);
-        shared.ends.store(true, Ordering::Relaxed);
+        shared.stop.store(true, Ordering::Relaxed);
         (counts.join().unwrap_or_default(), idle_reads.join().unwrap_or_default())
     });
     println!(
         "{idle_reads} reads of {IDLE} amid faults; {} large transactions have committed",
         nemesis.large_commits
     );
-    let last = prove(&shared, &mut nemesis);
-    if let Err(why) = feed::prove(&nemesis.nodes, &mut replica) {
-        shared.violation(format!("the change feed: {why:#}"));
+    let last = verify_final_state(&shared, &mut nemesis);
+    if let Err(why) = feed::verify(&nemesis.nodes, &mut replica) {
+        shared.report_violation(format!("the change feed: {why:#}"));
     }
-    if let Err(why) = feed::prove_idle(&nemesis.nodes, dir.path()) {
-        shared.violation(format!("the change feed of {IDLE}: {why:#}"));
+    if let Err(why) = feed::verify_idle(&nemesis.nodes, dir.path()) {
+        shared.report_violation(format!("the change feed of {IDLE}: {why:#}"));
     }
     let restores = config.duration.as_secs().saturating_sub(30).clamp(10, 500) as usize;
-    if let Err(why) = archive::prove(&nemesis.nodes, (&store, dir.path()), &counts, restores, config.seed) {
-        shared.violation(format!("the archive: {why:#}"));
+    if let Err(why) = archive::verify(&nemesis.nodes, (&store, dir.path()), &counts, restores, config.seed) {
+        shared.report_violation(format!("the archive: {why:#}"));
     }
-    if let Err(why) = archive::prove_idle(&shared, &nemesis.nodes, &store) {
-        shared.violation(format!("the archive of {IDLE}: {why:#}"));
+    if let Err(why) = archive::verify_idle(&shared, &nemesis.nodes, &store) {
+        shared.report_violation(format!("the archive of {IDLE}: {why:#}"));
     }
     let records = shared.history.records();
     match last {
-        Ok(last) => check::check(&records, &last).into_iter().for_each(|why| shared.violation(why)),
-        Err(why) => shared.violation(format!("{why:#}")),
+        Ok(last) => check::check(&records, &last).into_iter().for_each(|why| shared.report_violation(why)),
+        Err(why) => shared.report_violation(format!("{why:#}")),
     }
     let mut report = Report {
         config: config.clone(),
         faults: std::mem::take(&mut nemesis.tally),
         failed_operations: nemesis.nodes.failed_operations(),
         operations: BTreeMap::new(),
-        ways: BTreeMap::new(),
+        by_transport: BTreeMap::new(),
         slowest: None,
         elapsed: Duration::ZERO,
         violations: std::mem::take(&mut *shared.violations.lock().unwrap()),
@@ -281,8 +281,8 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     };
     for record in &records {
         *report.operations.entry((record.op.name(), record.outcome.name())).or_default() += 1;
-        let way = record.via.split(' ').next().unwrap_or_default();
-        *report.ways.entry(format!("{way} {}", record.outcome.name())).or_default() += 1;
+        let transport = record.via.split(' ').next().unwrap_or_default();
+        *report.by_transport.entry(format!("{transport} {}", record.outcome.name())).or_default() += 1;
         let time = record.returned - record.invoked;
         if report.slowest.as_ref().is_none_or(|(slowest, _)| time > *slowest) {
             report.slowest = Some((time, format!("{record:?}")));
@@ -306,10 +306,10 @@ fn inject_faults(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
         shared.phase.store(number as u64 / 2, Ordering::Relaxed);
         println!("{:7.1?} {:?}", shared.history.now(), step);
         nemesis.step(&step);
-        nemesis.aftermath(&step);
+        nemesis.limit_exit_window(&step);
         sleep(step.cooldown);
         if let Err(why) = check_step(shared, nemesis, &step) {
-            shared.violation(format!("after {step:?}: {why:#}"));
+            shared.report_violation(format!("after {step:?}: {why:#}"));
             return;
         }
         if Instant::now() >= deadline {
@@ -331,21 +331,21 @@ fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow
     }
     if step.awaits_recovery {
         let goal = shared.history.done_writes() + 5;
-        nemesis.nodes.until("writes to get through", |_| shared.history.done_writes() >= goal)?;
+        nemesis.nodes.wait_until("writes to get through", |_| shared.history.done_writes() >= goal)?;
     }
     Ok(())
 }
 
 /// Heals everything, and proves that nothing is lost and all are the same.
-fn prove(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<Last> {
-    let proven = idle::check(shared, &mut nemesis.nodes)
-        .and_then(|()| nemesis.nodes.prove(&[MAIN, BANK, IDLE]))
+fn verify_final_state(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<FinalState> {
+    let verified = idle::check(shared, &mut nemesis.nodes)
+        .and_then(|()| nemesis.nodes.verify(&[MAIN, BANK, IDLE]))
         .and_then(|()| idle::check_filler(&mut nemesis.nodes));
-    nemesis.nodes.wrong.drain(..).for_each(|why| shared.violation(why));
-    proven?;
+    nemesis.nodes.violations.drain(..).for_each(|why| shared.report_violation(why));
+    verified?;
     let mut last = None;
     for node in &nemesis.nodes.cluster.nodes {
-        let found = read_last(&node.database(MAIN), &node.database(BANK))?;
+        let found = read_final_state(&node.database(MAIN), &node.database(BANK))?;
         let before = last.get_or_insert_with(|| found.clone());
         ensure!(*before == found, "node {} reads something else than the first", node.id);
     }
@@ -353,8 +353,8 @@ fn prove(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<Last> {
 }
 
 /// Reads all by stock SQLite.
-fn read_last(main: &Path, bank: &Path) -> anyhow::Result<Last> {
-    let mut last = Last::default();
+fn read_final_state(main: &Path, bank: &Path) -> anyhow::Result<FinalState> {
+    let mut last = FinalState::default();
     for line in rows(main, "SELECT k, vs FROM lists") {
         let (key, values) = line.split_once('|').context("a list")?;
         last.lists.insert(key.parse()?, check::parse_list(values).context("a list's values")?);

@@ -40,7 +40,7 @@ impl Store {
             Some(network) => {
                 let at = format!("{}:{PORT}", address(HOST_NUMBER));
                 command.args([&at, "key", "secret", "{}", "1000"]);
-                (at, network.add(HOST_NUMBER)?.within(|| command.spawn()))
+                (at, network.add(HOST_NUMBER)?.run_inside(|| command.spawn()))
             }
             None => {
                 let at = format!("{}:{PORT}", own_address());

@@ -10,7 +10,7 @@
 pub mod ledger;
 mod site;
 
-use super::run::{Config, apart};
+use super::run::{Config, run_on_own_thread};
 use super::store::Store;
 use crate::cluster::create;
 use crate::hosts::rows;
@@ -72,9 +72,9 @@ pub struct Report {
     /// Those that were lost with the disks.
     pub lost_commits: usize,
     /// Status reports without an archive fault.
-    pub green_checks: u64,
+    pub healthy_reports: u64,
     /// Restores that had the right state.
-    pub right_restores: u64,
+    pub correct_restores: u64,
     /// Restores that were refused, of moments that the archive never had.
     pub refused_restores: u64,
 }
@@ -96,7 +96,7 @@ struct Clients {
     addresses: Mutex<Vec<String>>,
     era: Mutex<Era>,
     last_id: AtomicU64,
-    green_checks: AtomicU64,
+    healthy_reports: AtomicU64,
     stop: AtomicBool,
 }
 
@@ -116,7 +116,7 @@ impl Clients {
     }
 
     /// Runs a writer for each database and a monitor, for as long as `work` takes.
-    fn during<T>(&self, seed: u64, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    fn run_during<T>(&self, seed: u64, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         self.stop.store(false, Relaxed);
         std::thread::scope(|scope| {
             let stop = SetOnDrop(&self.stop);
@@ -176,7 +176,7 @@ impl Clients {
                 };
                 era.complete_until = era.complete_until.max(until);
                 if archive["error"].is_null() {
-                    self.green_checks.fetch_add(1, Relaxed);
+                    self.healthy_reports.fetch_add(1, Relaxed);
                     let mut acks = era.ledgers.iter().flat_map(Ledger::acks);
                     let overdue =
                         acks.find(|(.., time)| until <= *time && time + MAX_UNREPORTED_LAG_MS < requested_at);
@@ -206,7 +206,7 @@ struct Run<'a> {
 
 /// Runs rounds of faults, at least one of each kind that loses a disk. Then it restores a moment for every two seconds.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
-    apart("chaos with lost disks", config, |config| {
+    run_on_own_thread("chaos with lost disks", config, |config| {
         let dir = tempfile::Builder::new().prefix("quire-wipes-").tempdir()?;
         let (store, clients) = (Store::server(None)?, Clients::default());
         let site = Site::start(&store, store.url(), 3, false);
@@ -216,13 +216,13 @@ pub fn run(config: &Config) -> anyhow::Result<Report> {
         clients.era.lock().unwrap().url.clone_from(&site.url);
         let (rng, report) = (Rng::new(config.seed), Report::default());
         let mut run = Run { site, clients: &clients, dir: dir.path(), rng, eras: Vec::new(), report };
-        run.all(config.duration).with_context(|| run.site.test.cluster.logs(25))?;
-        Ok(Report { green_checks: clients.green_checks.load(Relaxed), ..run.report })
+        run.run_rounds(config.duration).with_context(|| run.site.test.cluster.logs(25))?;
+        Ok(Report { healthy_reports: clients.healthy_reports.load(Relaxed), ..run.report })
     })
 }
 
 impl Run<'_> {
-    fn all(&mut self, duration: Duration) -> anyhow::Result<()> {
+    fn run_rounds(&mut self, duration: Duration) -> anyhow::Result<()> {
         let began = Instant::now();
         for round in 0.. {
             let fault = match FIRST.get(round) {
@@ -249,14 +249,14 @@ impl Run<'_> {
         }
         self.check_archive()?;
         self.begin_era(false)?;
-        (0..(duration.as_secs() / 2).max(20)).try_for_each(|_| self.restore_past())
+        (0..(duration.as_secs() / 2).max(20)).try_for_each(|_| self.restore_point_in_time())
     }
 
     fn round(&mut self, fault: Fault, store_fault: Option<u64>, takes_over: bool) -> anyhow::Result<()> {
         let (clients, store, ids) = (self.clients, self.site.store, self.site.test.cluster.ids());
         let (victim, lags, delay) = (self.rng.pick(&ids), self.rng.chance(500), self.rng.millis(0, 2500));
         let site = &mut self.site;
-        clients.during(self.rng.number(), || {
+        clients.run_during(self.rng.number(), || {
             store_fault.into_iter().try_for_each(|pick| store.fail(pick))?;
             if fault == Fault::Recover && lags {
                 site.test.kill(victim);
@@ -350,7 +350,7 @@ impl Run<'_> {
     fn check_archive(&mut self) -> anyhow::Result<()> {
         let (clients, nodes) = (self.clients, &self.site.test.cluster.nodes);
         clients.connect(&self.site);
-        let since = clients.during(self.rng.number(), || {
+        let since = clients.run_during(self.rng.number(), || {
             clients.wait_commits()?;
             let since = now();
             let is_complete = |archive: &Value| {
@@ -368,7 +368,7 @@ impl Run<'_> {
             ledger
                 .check_time(&state, era.complete_until, u64::MAX)
                 .with_context(|| format!("the newest {name}"))?;
-            self.report.right_restores += 1;
+            self.report.correct_restores += 1;
         }
         let list = self.site.command(&["restore", "--from", &era.url, "--list", "--json"])?;
         let databases = serde_json::from_str::<Value>(&list)?["archive"].take();
@@ -377,7 +377,7 @@ impl Run<'_> {
     }
 
     /// Restores a random moment of any era, often one of its last.
-    fn restore_past(&mut self) -> anyhow::Result<()> {
+    fn restore_point_in_time(&mut self) -> anyhow::Result<()> {
         let (era, database) = (&self.eras[self.rng.index(self.eras.len())], self.rng.index(DATABASES.len()));
         let (name, ledger) = (DATABASES[database], &era.ledgers[database]);
         let acks = ledger.acks().filter(|(.., time)| !era.is_recovered || *time < era.complete_until);
@@ -397,7 +397,7 @@ impl Run<'_> {
                 return Ok(());
             }
         };
-        self.report.right_restores += 1;
+        self.report.correct_restores += 1;
         checked.with_context(|| format!("{name} at {at} in {}", era.url))
     }
 

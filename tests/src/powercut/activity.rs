@@ -20,7 +20,7 @@ pub(super) enum Activity {
     Repair,
     Joining,
     Leaving,
-    HandOver,
+    LeaderTransfer,
     /// One machine loses power, and the others go on.
     Outage,
 }
@@ -33,7 +33,7 @@ impl Activity {
             Activity::Repair => "a damaged page",
             Activity::Joining => "a member that joins",
             Activity::Leaving => "a member that leaves",
-            Activity::HandOver => "the lead handed over",
+            Activity::LeaderTransfer => "the lead handed over",
             Activity::Outage => "a machine that comes back",
         }
     }
@@ -48,7 +48,7 @@ impl World {
             4 => Activity::Repair,
             5..7 if members == 3 => Activity::Joining,
             5..7 => Activity::Leaving,
-            7 => Activity::HandOver,
+            7 => Activity::LeaderTransfer,
             _ => Activity::Outage,
         }
     }
@@ -56,7 +56,7 @@ impl World {
     /// Works until the power of a machine goes.
     pub(super) fn work(&mut self, activity: Activity, load: &Load) -> anyhow::Result<()> {
         let writes = self.rng.pick(&[10, 30, 150]);
-        self.progress(load, writes)?;
+        self.wait_for_writes(load, writes)?;
         let ids = self.cluster.ids();
         let id = self.pick(&ids);
         match activity {
@@ -65,7 +65,7 @@ impl World {
                 let last = self.raft(id)["last_log_index"].as_u64();
                 self.cut(&[id], Some(load))?;
                 // What it needs next is no longer in the log of who leads.
-                self.until("the log to be purged", |world| {
+                self.wait_until("the log to be purged", |world| {
                     let leader = world.cluster.nodes.iter().find(|node| node.leads())?;
                     let _ = world.request(leader.id, "POST", "/snapshot", "");
                     (leader.raft()["purged_index"].as_u64() > last).then_some(())
@@ -75,9 +75,9 @@ impl World {
             Activity::Repair => {
                 self.cut(&[id], Some(load))?;
                 let file = self.cluster.node(id)?.database("main");
-                self.damaged |= self.machine(id)?.damage(&file)?;
+                self.has_corruption |= self.machine(id)?.corrupt_page(&file)?;
                 self.resume(id, load)?;
-                self.until("the node to be ready", |world| {
+                self.wait_until("the node to be ready", |world| {
                     world.cluster.node(id).ok()?.is_ready().then_some(())
                 })?;
                 self.request_in_background(id, "POST", "/verify?scrub", "");
@@ -98,17 +98,17 @@ impl World {
                     &json!({ "id": id.to_string() }).to_string(),
                 );
             }
-            Activity::HandOver => self.request_in_background(id, "POST", "/leader", ""),
+            Activity::LeaderTransfer => self.request_in_background(id, "POST", "/leader", ""),
             Activity::Outage => {
-                self.burn(id)?;
+                self.trigger_cut(id)?;
                 self.cut(&[id], Some(load))?;
                 let recording = self.machine(id)?.recording()?;
                 let seed = self.rng.below(1 << 40);
                 self.count_outage(&recording);
-                self.power(id, &recording, DataLoss::seeded(seed))?;
+                self.power_on(id, &recording, DataLoss::seeded(seed))?;
                 load.add(id, self.site(id)?);
                 let more = self.rng.index(40);
-                self.progress(load, more)?;
+                self.wait_for_writes(load, more)?;
             }
         }
         let ids = self.cluster.ids();
@@ -118,13 +118,13 @@ impl World {
             self.request_in_background(id, "POST", "/snapshot", "");
         }
         let id = self.pick(&ids);
-        self.burn(id)
+        self.trigger_cut(id)
     }
 
     /// Has a machine's power go off at one of the next syncs or changes of names, and waits for that.
-    fn burn(&mut self, id: u64) -> anyhow::Result<()> {
+    fn trigger_cut(&mut self, id: u64) -> anyhow::Result<()> {
         let operations = 1 + self.rng.below(80) as u32;
-        self.machine(id)?.burn(operations)?;
+        self.machine(id)?.arm_cut(operations)?;
         let deadline = Instant::now() + POWER_CUT_TIMEOUT;
         while !self.machine(id)?.is_off()? && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
@@ -133,9 +133,9 @@ impl World {
     }
 
     /// Waits until so many more transactions were acknowledged.
-    fn progress(&mut self, load: &Load, more: usize) -> anyhow::Result<()> {
+    fn wait_for_writes(&mut self, load: &Load, more: usize) -> anyhow::Result<()> {
         let goal = load.done() + more;
-        self.until("writes to get through", |_| (load.done() >= goal).then_some(()))
+        self.wait_until("writes to get through", |_| (load.done() >= goal).then_some(()))
     }
 
     /// Starts a node whose machine had power all the time.
@@ -164,7 +164,7 @@ impl World {
         let others = ids.iter().copied().filter(|other| *other != id);
         let body = json!({ "id": id.to_string() }).to_string();
         let others: Vec<u64> = others.collect();
-        self.until("the member to leave", |world| {
+        self.wait_until("the member to leave", |world| {
             let removal = world.request(others[0], "DELETE", "/remove", &body);
             let voters = world.cluster.node(others[0]).ok()?.voters()?;
             (removal.is_ok() || !voters.contains(&id)).then_some(())

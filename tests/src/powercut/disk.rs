@@ -20,7 +20,7 @@
 //! The time at which an inode was changed can't be put back. So each database file looks touched to a node that starts, which
 //! then reads all of it: pages that a checkpoint lost show at once, and not only in a scrub.
 
-use super::loss::{DataLoss, Fate};
+use super::loss::{DataLoss, PageOutcome};
 use super::tree::{Contents, Entry, Tree};
 use anyhow::{Context as _, bail, ensure};
 use std::collections::{BTreeMap, HashMap};
@@ -329,7 +329,7 @@ impl Recording {
         let mut state = State::of(out.bytes.len());
         let mut pages = self.versions(log);
         loss.next_file();
-        let fates: HashMap<usize, Fate> =
+        let outcomes: HashMap<usize, PageOutcome> =
             pages.iter().map(|(page, versions)| (*page, loss.page(versions))).collect();
         pages.values_mut().for_each(Vec::clear);
         // Behind here all is as it was before a truncation that is lost.
@@ -355,7 +355,7 @@ impl Recording {
                         let page = part.start / PAGE;
                         let versions = pages.entry(page).or_default();
                         versions.push(number);
-                        let (fate, version) = (&fates[&page], versions.len());
+                        let (outcome, version) = (&outcomes[&page], versions.len());
                         if page * PAGE >= lost_end {
                             continue;
                         }
@@ -363,7 +363,7 @@ impl Recording {
                             &self.journal[data.start + part.start - at..data.start + part.end - at]
                         };
                         if !state.is_allocated(page) {
-                            if is_logged && version <= fate.whole {
+                            if is_logged && version <= outcome.complete {
                                 state.write(&part);
                                 copy(&mut out.bytes, part.start, source(&part));
                             }
@@ -375,7 +375,7 @@ impl Recording {
                         }
                         for piece in split(part, SECTOR) {
                             let end = piece.end.min(state.len);
-                            if piece.start < end && fate.has(version, piece.start % PAGE / SECTOR) {
+                            if piece.start < end && outcome.has(version, piece.start % PAGE / SECTOR) {
                                 copy(&mut out.bytes, piece.start, source(&(piece.start..end)));
                             }
                         }

@@ -38,18 +38,18 @@ pub fn schema() -> Value {
 }
 
 /// One row: whether all is as the transactions left it, and their numbers.
-pub const FOUND: &str = "SELECT (SELECT n FROM total) = count(*) AND total(body = printf('%0*d', length(body), n)) = count(*) \
+pub const SELECT_STATE: &str = "SELECT (SELECT n FROM total) = count(*) AND total(body = printf('%0*d', length(body), n)) = count(*) \
      AND NOT EXISTS (SELECT 1 FROM ballast WHERE n NOT IN (SELECT n FROM log)), coalesce(group_concat(n), '') FROM log";
 
 /// How far a database has come that was to be created, and perhaps dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Life {
+pub enum Lifecycle {
     /// It may be there.
     Begun,
     /// It is there, with a row.
     Written,
     /// It may be gone.
-    Leaving,
+    Dropping,
     /// It is gone.
     Dropped,
 }
@@ -60,7 +60,7 @@ pub struct Ledger {
     /// By database.
     pub verdicts: BTreeMap<&'static str, Verdicts>,
     /// Databases that come and go.
-    pub lives: BTreeMap<String, Life>,
+    pub lifecycles: BTreeMap<String, Lifecycle>,
     /// Operations by outcome.
     pub outcomes: BTreeMap<&'static str, u64>,
 }
@@ -85,7 +85,7 @@ pub struct Load {
     apps: Vec<(Process, AtomicU64)>,
     ledger: Mutex<Ledger>,
     next: AtomicU64,
-    ends: AtomicBool,
+    stop: AtomicBool,
 }
 
 impl Load {
@@ -95,7 +95,7 @@ impl Load {
         let next = AtomicU64::new(last.map_or(1, |last| last + 1));
         let apps = (0..APPS).map(|_| (Process::default(), AtomicU64::new(0))).collect();
         let (sites, ledger) = (Mutex::new(sites), Mutex::new(ledger));
-        Load { dir: dir.to_owned(), seed, sites, apps, ledger, next, ends: AtomicBool::new(false) }
+        Load { dir: dir.to_owned(), seed, sites, apps, ledger, next, stop: AtomicBool::new(false) }
     }
 
     /// What was told until now.
@@ -128,11 +128,11 @@ impl Load {
 
     /// Has all clients end once they know what came of what they do.
     pub fn end(&self) {
-        self.ends.store(true, Ordering::SeqCst);
+        self.stop.store(true, Ordering::SeqCst);
     }
 
-    fn ends(&self) -> bool {
-        self.ends.load(Ordering::SeqCst)
+    fn should_stop(&self) -> bool {
+        self.stop.load(Ordering::SeqCst)
     }
 
     /// Starts the clients.
@@ -155,7 +155,7 @@ impl Load {
     fn client(&self, client: usize) {
         let mut rng = self.rng(client);
         let mut app = None;
-        while !self.ends() {
+        while !self.should_stop() {
             let n = self.next.fetch_add(1, Ordering::SeqCst);
             let database = DATABASES[usize::from(rng.below(5) == 0)];
             let mut statements = vec![
@@ -240,26 +240,26 @@ impl Load {
             let response = crate::http::request(&site.endpoint.http, "POST", path, &[], body.as_bytes());
             response.is_ok_and(|response| response.is_done())
         };
-        while !self.ends() {
+        while !self.should_stop() {
             let name = format!("d{}", self.next.fetch_add(1, Ordering::SeqCst));
-            let set = |life| {
-                self.ledger().lives.insert(name.clone(), life);
+            let set = |stage| {
+                self.ledger().lifecycles.insert(name.clone(), stage);
             };
-            set(Life::Begun);
+            set(Lifecycle::Begun);
             let script = r#"["CREATE TABLE t(x)", "INSERT INTO t VALUES (1)"]"#;
             if post(&mut rng, &format!("/db/create?db={name}"), "")
                 && post(&mut rng, &format!("/db/execute?transaction&db={name}"), script)
             {
-                set(Life::Written);
+                set(Lifecycle::Written);
                 if rng.below(4) > 0 {
-                    set(Life::Leaving);
+                    set(Lifecycle::Dropping);
                     if post(&mut rng, &format!("/db/drop?db={name}"), "") {
-                        set(Life::Dropped);
+                        set(Lifecycle::Dropped);
                     }
                 }
             }
             for _ in 0..10 {
-                if !self.ends() {
+                if !self.should_stop() {
                     sleep(CLIENT_DELAY);
                 }
             }

@@ -17,18 +17,18 @@ enum Data {
 
 /// What is there of a page.
 #[derive(Clone, Copy, Debug)]
-pub struct Fate {
+pub struct PageOutcome {
     /// How many writes the last complete write-back included.
-    pub whole: usize,
+    pub complete: usize,
     /// How many a later, torn write-back included.
     torn: usize,
     sectors: u8,
 }
 
-impl Fate {
+impl PageOutcome {
     /// Whether a sector has this write, counted from 1.
     pub fn has(&self, version: usize, sector: usize) -> bool {
-        version <= if self.sectors >> sector & 1 == 1 { self.torn } else { self.whole }
+        version <= if self.sectors >> sector & 1 == 1 { self.torn } else { self.complete }
     }
 }
 
@@ -89,16 +89,16 @@ impl DataLoss {
     }
 
     /// What is there of a page that these operations wrote.
-    pub fn page(&mut self, writes: &[usize]) -> Fate {
-        let whole = match self.file {
+    pub fn page(&mut self, writes: &[usize]) -> PageOutcome {
+        let complete = match self.file {
             Data::Kept => writes.len(),
             Data::Lost => 0,
             Data::Until(end) => writes.partition_point(|write| *write < end),
             Data::ByFile | Data::ByPage => self.rng.index(writes.len() + 1),
         };
-        let torn = whole + self.rng.index(writes.len() - whole + 1);
+        let torn = complete + self.rng.index(writes.len() - complete + 1);
         let is_torn = matches!(self.file, Data::ByPage | Data::Until(_)) && self.rng.below(2) == 0;
         let sectors = if is_torn { self.rng.below(256) as u8 } else { 0 };
-        Fate { whole, torn, sectors }
+        PageOutcome { complete, torn, sectors }
     }
 }

@@ -93,7 +93,7 @@ impl Machine {
     }
 
     /// Has the power go off at the so many-th sync or change of names from now.
-    pub fn burn(&self, operations: u32) -> anyhow::Result<()> {
+    pub fn arm_cut(&self, operations: u32) -> anyhow::Result<()> {
         Ok(self.control.write_all_at(&operations.to_ne_bytes(), 16)?)
     }
 
@@ -128,7 +128,7 @@ impl Machine {
 
     /// Damages a page of the filler that no client reads, as a disk does it: without changing the file's time. False if the
     /// file has none. Nobody may be using the machine, and [`Machine::resume`] is yet to come.
-    pub fn damage(&self, path: &Path) -> anyhow::Result<bool> {
+    pub fn corrupt_page(&self, path: &Path) -> anyhow::Result<bool> {
         let text = crate::chaos::workload::filler();
         let text = &text.as_bytes()[..1024];
         let file = File::options().read(true).write(true).open(path)?;

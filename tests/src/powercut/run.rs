@@ -10,7 +10,7 @@
 //! leaves, the lead handed over.
 
 use super::disk::Recording;
-use super::load::{DATABASES, FOUND, Ledger, Life, Load, Site, schema};
+use super::load::{DATABASES, Ledger, Lifecycle, Load, SELECT_STATE, Site, schema};
 use super::loss::DataLoss;
 use super::recorder::{self, Machine};
 use crate::chaos::clients::Endpoint;
@@ -43,7 +43,7 @@ pub struct Config {
     /// Everything comes from it, but for what the operating system makes of it.
     pub seed: u64,
     /// Recorded moments.
-    pub moments: u64,
+    pub rounds: u64,
     /// Cuts that are tried of each.
     pub cuts: u64,
 }
@@ -54,7 +54,7 @@ pub struct Report {
     /// Cuts by kind.
     pub cuts: BTreeMap<&'static str, u64>,
     /// What went on at the moments that were recorded.
-    pub moments: BTreeMap<&'static str, u64>,
+    pub activities: BTreeMap<&'static str, u64>,
     /// Transactions by outcome.
     pub transactions: BTreeMap<&'static str, u64>,
     /// Operations on files.
@@ -71,7 +71,7 @@ impl Report {
     pub fn add(&mut self, other: &Report) {
         let maps = [
             (&mut self.cuts, &other.cuts),
-            (&mut self.moments, &other.moments),
+            (&mut self.activities, &other.activities),
             (&mut self.transactions, &other.transactions),
         ];
         for (sum, more) in maps {
@@ -85,7 +85,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} power cuts, {} operations on files recorded", self.total(), self.operations)?;
         writeln!(f, "  cuts: {:?}", self.cuts)?;
-        writeln!(f, "  moments: {:?}", self.moments)?;
+        writeln!(f, "  moments: {:?}", self.activities)?;
         write!(f, "  transactions: {:?}", self.transactions)
     }
 }
@@ -97,7 +97,7 @@ pub fn run(config: Config) -> (Report, anyhow::Result<()>) {
         Ok(world) => world,
         Err(why) => return (Report::default(), Err(why.context(format!("seed {}", config.seed)))),
     };
-    let result = (0..config.moments).try_for_each(|_| world.round(config.cuts));
+    let result = (0..config.rounds).try_for_each(|_| world.round(config.cuts));
     let result = result.map_err(|why| {
         let files = world.root.display();
         anyhow::anyhow!("seed {}: {why:#}\n{}\nfiles: {files}", config.seed, world.cluster.logs(25))
@@ -133,9 +133,9 @@ pub(super) struct World {
     /// It was asked to leave, and is gone when the membership says so.
     pub(super) leaving: Option<u64>,
     /// A page was damaged, so that a database may be fenced.
-    pub(super) damaged: bool,
+    pub(super) has_corruption: bool,
     /// Databases whose nodes had been started last amid a checkpoint, and up to which entry that was.
-    cut_short: BTreeMap<(u64, &'static str), u64>,
+    interrupted_checkpoints: BTreeMap<(u64, &'static str), u64>,
     report: Report,
     dir: TempDir,
 }
@@ -155,8 +155,8 @@ impl World {
             seed,
             ledger: Ledger::default(),
             leaving: None,
-            damaged: false,
-            cut_short: BTreeMap::new(),
+            has_corruption: false,
+            interrupted_checkpoints: BTreeMap::new(),
             report: Report::default(),
             dir,
         };
@@ -209,9 +209,9 @@ impl World {
             let node = self.cluster.node(*id)?;
             if load.is_some() {
                 let log = node.log();
-                self.cut_short.retain(|(node, _), _| node != id);
-                let of = |name| Some(((*id, name), cut_short(&log, name)?));
-                self.cut_short.extend(DATABASES.into_iter().filter_map(of));
+                self.interrupted_checkpoints.retain(|(node, _), _| node != id);
+                let of = |name| Some(((*id, name), interrupted_checkpoint(&log, name)?));
+                self.interrupted_checkpoints.extend(DATABASES.into_iter().filter_map(of));
             }
             if node.is_running() {
                 self.cluster.kill(*id)?;
@@ -238,7 +238,12 @@ impl World {
     }
 
     /// A machine that was off is switched on with these files.
-    pub(super) fn power(&mut self, id: u64, recording: &Recording, mut loss: DataLoss) -> anyhow::Result<()> {
+    pub(super) fn power_on(
+        &mut self,
+        id: u64,
+        recording: &Recording,
+        mut loss: DataLoss,
+    ) -> anyhow::Result<()> {
         let image = recording.image(&mut loss)?;
         let sync = Duration::from_micros(self.rng.pick(&[0, 200, 2000, 6000]));
         let machine = self.machine(id)?;
@@ -257,7 +262,7 @@ impl World {
     /// Opens the databases with stock SQLite before the node starts. SQLite copies what is left of the WALs into the files, which may
     /// be lost as well.
     fn open_with_stock_sqlite(&mut self, id: u64) -> anyhow::Result<()> {
-        *self.report.moments.entry("somebody looks first").or_default() += 1;
+        *self.report.activities.entry("somebody looks first").or_default() += 1;
         let environment = self.machines[&id].environment();
         for name in DATABASES {
             let path = self.cluster.node(id)?.database(name);
@@ -265,10 +270,11 @@ impl World {
             if path.metadata().is_ok_and(|metadata| metadata.len() > 0) {
                 // Cut short twice, first in a checkpoint and then in the start after it, which had emptied the WAL: only the
                 // node can complete the file, from its log.
-                let cut_short = self.cut_short.get(&(id, name));
-                let is_amid = cut_short.map_or(Ok(false), |target| is_amid_checkpoint(&path, *target))?;
+                let interrupted_checkpoint = self.interrupted_checkpoints.get(&(id, name));
+                let is_incomplete = interrupted_checkpoint
+                    .map_or(Ok(false), |target| is_checkpoint_incomplete(&path, *target))?;
                 let found = stock_in(&environment, &path, "PRAGMA quick_check");
-                ensure!(is_amid || found.as_deref() == Ok("ok"), "{}: {found:?}", path.display());
+                ensure!(is_incomplete || found.as_deref() == Ok("ok"), "{}: {found:?}", path.display());
             }
         }
         Ok(())
@@ -277,7 +283,7 @@ impl World {
     /// Works until the power goes, and tries several cuts of that moment.
     fn round(&mut self, cuts: u64) -> anyhow::Result<()> {
         let activity = self.choose();
-        *self.report.moments.entry(activity.name()).or_default() += 1;
+        *self.report.activities.entry(activity.name()).or_default() += 1;
         let sites = self.cluster.ids().into_iter().map(|id| Ok((id, self.site(id)?)));
         let sites = sites.collect::<anyhow::Result<_>>()?;
         let load = Load::new(&self.root, self.rng.below(1 << 40), std::mem::take(&mut self.ledger), sites);
@@ -300,8 +306,8 @@ impl World {
         for number in 1..=cuts {
             let seed = self.rng.below(1 << 40);
             let what = format!("cut {seed} beside {}", activity.name());
-            if let Err(why) = self.come_back(&recordings, seed, number == cuts) {
-                let kept = self.keep(&recordings, seed)?;
+            if let Err(why) = self.recover_from_cut(&recordings, seed, number == cuts) {
+                let kept = self.save_images(&recordings, seed)?;
                 return Err(why.context(format!("{what}; the files as it left them: {}", kept.display())));
             }
             if number < cuts {
@@ -312,7 +318,7 @@ impl World {
     }
 
     /// Which machines lose power, and what each loses.
-    fn losers(&self, rng: &mut Rng, ids: &[u64]) -> (&'static str, BTreeSet<u64>) {
+    fn unpowered(&self, rng: &mut Rng, ids: &[u64]) -> (&'static str, BTreeSet<u64>) {
         let mut ids = ids.to_vec();
         rng.shuffle(&mut ids);
         let (kind, count) = match rng.below(4) {
@@ -323,8 +329,8 @@ impl World {
         (kind, ids.into_iter().take(count).collect())
     }
 
-    fn loss(losers: &BTreeSet<u64>, seed: u64, id: u64) -> DataLoss {
-        if losers.contains(&id) {
+    fn loss(unpowered: &BTreeSet<u64>, seed: u64, id: u64) -> DataLoss {
+        if unpowered.contains(&id) {
             DataLoss::seeded(seed.wrapping_mul(64).wrapping_add(id))
         } else {
             DataLoss::none()
@@ -332,51 +338,53 @@ impl World {
     }
 
     /// One cut: the machines come back, and all is as it must be.
-    fn come_back(
+    fn recover_from_cut(
         &mut self,
-        moment: &BTreeMap<u64, Recording>,
+        recordings: &BTreeMap<u64, Recording>,
         seed: u64,
         is_last: bool,
     ) -> anyhow::Result<()> {
-        let ids: Vec<u64> = moment.keys().copied().collect();
-        let (kind, losers) = self.losers(&mut Rng::new(seed), &ids);
+        let ids: Vec<u64> = recordings.keys().copied().collect();
+        let (kind, unpowered) = self.unpowered(&mut Rng::new(seed), &ids);
         *self.report.cuts.entry(kind).or_default() += 1;
         let logs: BTreeMap<u64, usize> =
             self.cluster.nodes.iter().map(|node| (node.id, node.log().len())).collect();
-        for (id, recording) in moment {
-            self.power(*id, recording, World::loss(&losers, seed, *id))?;
+        for (id, recording) in recordings {
+            self.power_on(*id, recording, World::loss(&unpowered, seed, *id))?;
         }
-        let leader = self.settled().with_context(|| format!("{kind} lost power: {losers:?}"))?;
-        self.check_outcomes(leader, is_last).with_context(|| format!("{kind} lost power: {losers:?}"))?;
+        let leader = self.wait_converged().with_context(|| format!("{kind} lost power: {unpowered:?}"))?;
+        self.check_outcomes(leader, is_last).with_context(|| format!("{kind} lost power: {unpowered:?}"))?;
         for node in &self.cluster.nodes {
             let log = node.log();
             let mut lines = log[logs[&node.id]..].lines();
             if let Some(line) = lines.find(|line| line.contains("ERROR") && line.contains("fenced: "))
-                && !self.damaged
+                && !self.has_corruption
             {
-                bail!("{kind} lost power: {losers:?}: a database was fenced: {line}");
+                bail!("{kind} lost power: {unpowered:?}: a database was fenced: {line}");
             }
         }
         if is_last {
-            self.damaged = false;
+            self.has_corruption = false;
             self.complete_removal()?;
         }
         Ok(())
     }
 
     /// The files as a cut left them, to look at what a node makes of them.
-    fn keep(&self, moment: &BTreeMap<u64, Recording>, seed: u64) -> anyhow::Result<PathBuf> {
-        let ids: Vec<u64> = moment.keys().copied().collect();
-        let (_, losers) = self.losers(&mut Rng::new(seed), &ids);
+    fn save_images(&self, recordings: &BTreeMap<u64, Recording>, seed: u64) -> anyhow::Result<PathBuf> {
+        let ids: Vec<u64> = recordings.keys().copied().collect();
+        let (_, unpowered) = self.unpowered(&mut Rng::new(seed), &ids);
         let dir = self.root.join(format!("cut{seed}"));
-        for (id, recording) in moment {
-            recording.image(&mut World::loss(&losers, seed, *id))?.restore(&dir.join(format!("node{id}")))?;
+        for (id, recording) in recordings {
+            recording
+                .image(&mut World::loss(&unpowered, seed, *id))?
+                .restore(&dir.join(format!("node{id}")))?;
         }
         Ok(dir)
     }
 
     /// Waits until a condition holds, for as long as no node ends by itself.
-    pub(super) fn until<T>(
+    pub(super) fn wait_until<T>(
         &mut self,
         what: &str,
         mut condition: impl FnMut(&World) -> Option<T>,
@@ -399,9 +407,9 @@ impl World {
     }
 
     /// Waits until all members vote, are ready and have the same, without a write. The leader.
-    fn settled(&mut self) -> anyhow::Result<u64> {
+    fn wait_converged(&mut self) -> anyhow::Result<u64> {
         let mut states = BTreeMap::new();
-        let settled = self.until("all nodes to have the same", |world| {
+        let settled = self.wait_until("all nodes to have the same", |world| {
             states = world.cluster.nodes.iter().map(|node| (node.id, world.state(node.id))).collect();
             let members = || states.values().filter(|state| **state != State::Gone);
             let first = members().next()?;
@@ -441,7 +449,7 @@ impl World {
         let address = self.cluster.node(leader)?.http.clone();
         // What was damaged is found, and repaired.
         let mut faults = Vec::new();
-        let identical = poll(if self.damaged { scaled_timeout() } else { Duration::ZERO }, || {
+        let identical = poll(if self.has_corruption { scaled_timeout() } else { Duration::ZERO }, || {
             let report = verify(&address, true, true, scaled_timeout())?;
             faults = report.faults;
             Ok(report.identical.then_some(()))
@@ -458,7 +466,7 @@ impl World {
             let mut last = BTreeSet::new();
             for id in &members {
                 let file = self.cluster.node(*id)?.database(database);
-                let found = rows(&file, FOUND);
+                let found = rows(&file, SELECT_STATE);
                 let (is_intact, numbers) = found[0].split_once('|').context("two columns")?;
                 ensure!(is_intact == "1", "{}: half a transaction is there", file.display());
                 let found: BTreeSet<u64> = numbers.split(',').filter_map(|n| n.parse().ok()).collect();
@@ -482,25 +490,25 @@ impl World {
         let list: Value = serde_json::from_str(&self.request(leader, "GET", "/db/list", "")?)?;
         let there: BTreeSet<&str> =
             list["databases"].as_array().into_iter().flatten().filter_map(|db| db["name"].as_str()).collect();
-        for (name, life) in &self.ledger.lives {
+        for (name, stage) in &self.ledger.lifecycles {
             let exists = there.contains(name.as_str());
-            ensure!(exists || *life != Life::Written, "database {name} is lost");
-            ensure!(!exists || *life != Life::Dropped, "database {name} was dropped, and is there");
-            if *life == Life::Written {
+            ensure!(exists || *stage != Lifecycle::Written, "database {name} is lost");
+            ensure!(!exists || *stage != Lifecycle::Dropped, "database {name} was dropped, and is there");
+            if *stage == Lifecycle::Written {
                 let found = rows(&self.cluster.node(leader)?.database(name), "SELECT x FROM t");
                 ensure!(found == ["1"], "database {name} has lost its row: {found:?}");
             }
         }
         if is_last {
             let names: Vec<String> = there.iter().map(|name| (*name).to_owned()).collect();
-            self.ledger.lives.retain(|name, life| {
+            self.ledger.lifecycles.retain(|name, stage| {
                 let exists = names.contains(name);
-                *life = if !exists { Life::Dropped } else { (*life).min(Life::Written) };
+                *stage = if !exists { Lifecycle::Dropped } else { (*stage).min(Lifecycle::Written) };
                 exists
             });
             // Few enough to be quick.
-            while self.ledger.lives.len() > 4 {
-                let Some((name, _)) = self.ledger.lives.pop_first() else { break };
+            while self.ledger.lifecycles.len() > 4 {
+                let Some((name, _)) = self.ledger.lifecycles.pop_first() else { break };
                 self.request(leader, "POST", &format!("/db/drop?db={name}"), "")?;
             }
         }
@@ -509,7 +517,7 @@ impl World {
 }
 
 /// Up to which entry a checkpoint had come when a node opened a database last, if it was cut short.
-fn cut_short(log: &str, database: &str) -> Option<u64> {
+fn interrupted_checkpoint(log: &str, database: &str) -> Option<u64> {
     let opened = format!("opened database=\"{database}\" ");
     let line = log.lines().rfind(|line| line.contains(&opened))?;
     let number = |key: &str| line.split(key).nth(1)?.split(' ').next()?.parse().ok();
@@ -518,7 +526,7 @@ fn cut_short(log: &str, database: &str) -> Option<u64> {
 }
 
 /// Whether the checkpoint up to `target` is yet to be completed.
-fn is_amid_checkpoint(database: &Path, target: u64) -> anyhow::Result<bool> {
+fn is_checkpoint_incomplete(database: &Path, target: u64) -> anyhow::Result<bool> {
     let inspected = Command::new(&crate::programs().quire).args(["inspect", "db"]).arg(database).output()?;
     let had_begun = format!("a checkpoint up to entry {target} had begun");
     Ok(String::from_utf8_lossy(&inspected.stdout).contains(&had_begun))

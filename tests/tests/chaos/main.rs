@@ -13,7 +13,7 @@ fn survives(seed: u64, seconds: u64) {
 }
 
 #[test]
-fn nothing_is_lost_different_or_stuck() {
+fn histories_are_consistent_under_faults() {
     if !have_app() {
         return;
     }
@@ -40,5 +40,5 @@ fn lost_disks_are_restored_from_the_archive() {
     let report =
         wipes::run(&Config { seed: quire_raft::rng::seed(), duration: Duration::ZERO, nodes: 3 }).unwrap();
     println!("{report:#?}");
-    assert!(report.right_restores > 20 && report.green_checks > 0);
+    assert!(report.correct_restores > 20 && report.healthy_reports > 0);
 }

@@ -6,14 +6,14 @@ use quire_tests::http::{Answer, get, ok, post, request, snapshot};
 use serde_json::{Value, json};
 
 single_node_tests!(
-    bodies,
-    output,
+    example_requests,
+    output_options,
     timeouts,
     queues,
-    pages,
+    console_pages,
     statements_end_where_sqlite_ends_them,
-    codes,
-    texts,
+    status_codes,
+    plain_text_requests,
     databases
 );
 
@@ -22,7 +22,7 @@ fn value(text: &str) -> Value {
 }
 
 /// The eight examples of requests and their results.
-pub(super) fn bodies(fixture: &Fixture) {
+pub(super) fn example_requests(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE doc(id INTEGER PRIMARY KEY, name TEXT, age INTEGER)"]"#);
     let execute = "/db/execute";
@@ -109,7 +109,7 @@ pub(super) fn bodies(fixture: &Fixture) {
 }
 
 /// `pretty`, `timings`, `associative`, `blob_array`, `raft_index`, and values as they come out.
-pub(super) fn output(fixture: &Fixture) {
+pub(super) fn output_options(fixture: &Fixture) {
     fixture.execute(&["CREATE TABLE doc_output(id INTEGER PRIMARY KEY, age INTEGER)"]);
     let at = fixture.entry();
     let pretty = get(at, "/db/query?pretty&q=SELECT%201%20AS%20one").body;
@@ -171,7 +171,7 @@ pub(super) fn redirects(fixture: &Fixture) {
 }
 
 /// `level`, `freshness`, `freshness_strict`, `linearizable_timeout`.
-pub(super) fn levels(fixture: &Fixture) {
+pub(super) fn read_levels(fixture: &Fixture) {
     let one = r#"{"results":[{"columns":["1"],"types":["integer"],"values":[[1]]}]}"#;
     for address in fixture.all() {
         for query in [
@@ -215,7 +215,7 @@ pub(super) fn queues(fixture: &Fixture) {
 }
 
 /// `/nodes`, `/leader`, `/status`, `/debug/vars`, `/metrics`, OPTIONS, the version.
-pub(super) fn about_nodes(fixture: &Fixture) {
+pub(super) fn status_endpoints(fixture: &Fixture) {
     let at = &fixture.followers[0];
     let by_id = get(at, "/nodes?timeout=5s").json();
     let nodes = by_id.as_object().unwrap();
@@ -361,7 +361,7 @@ pub(super) fn snapshots(fixture: &Fixture) {
 }
 
 /// `/` and `/console/`.
-pub(super) fn pages(fixture: &Fixture) {
+pub(super) fn console_pages(fixture: &Fixture) {
     let root = get(&fixture.leader, "/");
     assert_eq!((root.status, root.header("location")), (303, Some("/console/")));
     let page = get(&fixture.leader, "/console/");
@@ -402,7 +402,7 @@ sleep'), (2, 'x');
 }
 
 /// What is wrong with a request decides on its status.
-pub(super) fn codes(fixture: &Fixture) {
+pub(super) fn status_codes(fixture: &Fixture) {
     let at = &fixture.leader;
     for (method, path, body, status) in [
         ("POST", "/db/execute", "{", 400),
@@ -425,7 +425,7 @@ pub(super) fn codes(fixture: &Fixture) {
 }
 
 /// `text/plain`, the order of keys, who served, and a queue that times out.
-pub(super) fn texts(fixture: &Fixture) {
+pub(super) fn plain_text_requests(fixture: &Fixture) {
     let plain = |at: &str, path: &str, sql: &str| {
         let response = request(at, "POST", path, &["Content-Type: text/plain"], sql.as_bytes()).unwrap();
         assert_eq!(response.status, 200, "{path} {sql}: {response:?}");
@@ -507,7 +507,7 @@ pub(super) fn databases(fixture: &Fixture) {
 }
 
 /// `/leader`: POST with `id` and `wait`.
-pub(super) fn leads(fixture: &Fixture) {
+pub(super) fn leader_transfer(fixture: &Fixture) {
     let leader = || get(&fixture.leader, "/leader").json()["id"].clone();
     let first = leader();
     let nodes = get(&fixture.leader, "/nodes").json();

@@ -7,11 +7,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread::{self, ScopedJoinHandle};
 
-single_node_tests!(refusals, bad_bodies, slow_clients, large_requests);
+single_node_tests!(forbidden_statements, bad_bodies, slow_clients, large_requests);
 
 /// What a browser sends for a page: refused if that is another site's and something could change.
 #[test]
-fn other_sites() {
+fn cross_site_writes_are_refused() {
     let fixture = &Fixture::single();
     let address = &fixture.leader;
     let fetch = |method: &str, path: &str, headers: &[&str], body: &str| {
@@ -45,7 +45,7 @@ fn other_sites() {
 
 /// Apps in a browser could not use a node: it allowed no page but the console.
 #[test]
-fn allowed_sites() {
+fn allowed_origins_get_cors_headers() {
     let server = Server::start(&["--http-allow-origin", "https://app.example,http://localhost:5173"]);
     let at = &server.address;
     let fetch = |method: &str, site: &str| {
@@ -74,7 +74,7 @@ fn allowed_sites() {
 
 /// A page whose own name leads here is for the browser a page of this node, and this node has no users.
 #[test]
-fn rebound_names() {
+fn dns_rebinding_is_refused() {
     let fixture = &Fixture::single();
     assert_eq!(post(&fixture.leader, "/db/execute", r#"["CREATE TABLE rebound(a)"]"#).status, 200);
     let fetch = |method: &str, path: &str, lines: &[&str]| {
@@ -119,7 +119,7 @@ fn rebound_names() {
     }
 }
 
-pub(super) fn refusals(fixture: &Fixture) {
+pub(super) fn forbidden_statements(fixture: &Fixture) {
     fixture.execute(&["CREATE TABLE after_refusals(x)"]);
     let escaped = fixture.dir().join("escaped.db");
     for address in fixture.all() {
@@ -260,7 +260,7 @@ fn large_results_are_streamed() {
 /// While somebody else has the database, what waits for it is bounded; what is refused, or not done in time, has changed
 /// nothing.
 #[test]
-fn overload() {
+fn overload_is_refused_without_changes() {
     let fixture = &Fixture::single();
     let at = &fixture.leader;
     ok(at, "/db/execute", r#"["CREATE TABLE overload(x)"]"#);

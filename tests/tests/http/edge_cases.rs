@@ -10,7 +10,15 @@ use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
-single_node_tests!(headers, urls, within_batches, whole_transactions, outside, times_out_behind_others, gone);
+single_node_tests!(
+    headers,
+    urls,
+    unbalanced_transaction_statements,
+    complete_transactions,
+    no_access_to_other_files,
+    times_out_behind_others,
+    abandoned_writes
+);
 
 const TEXT: &[&str] = &["Content-Type: text/plain"];
 
@@ -74,7 +82,7 @@ pub(super) fn urls(fixture: &Fixture) {
 
 /// A body of more than 64 MiB whose length nobody has said.
 #[test]
-fn unending() {
+fn oversized_chunked_bodies_are_refused() {
     let fixture = &Fixture::single();
     let mut stream = TcpStream::connect(&fixture.leader).unwrap();
     write!(stream, "POST /db/execute HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n").unwrap();
@@ -92,7 +100,7 @@ fn unending() {
 }
 
 /// A request that has one end of a transaction alone doesn't run. An end too many that undoes nothing is an error in its place.
-pub(super) fn within_batches(fixture: &Fixture) {
+pub(super) fn unbalanced_transaction_statements(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]"#);
     let refused = "transactions can't be begun or ended by a statement unless its request has both ends: use the \
@@ -122,7 +130,7 @@ pub(super) fn within_batches(fixture: &Fixture) {
 }
 
 /// BEGIN was refused in its place, and what came before the ROLLBACK was committed.
-pub(super) fn whole_transactions(fixture: &Fixture) {
+pub(super) fn complete_transactions(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE acct(id INTEGER PRIMARY KEY, v INT CHECK (v >= 0))"]"#);
     ok(at, "/db/execute", r#"["INSERT INTO acct VALUES(1, 100), (2, 200)"]"#);
@@ -170,7 +178,7 @@ pub(super) fn whole_transactions(fixture: &Fixture) {
 
 /// The schema is changed by nothing but statements that are there for it.
 #[test]
-fn schemas() {
+fn the_schema_table_is_read_only() {
     let fixture = &Fixture::single();
     fixture.execute(&["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]);
     let at = &fixture.leader;
@@ -198,8 +206,8 @@ fn schemas() {
             let results = response.json()["results"].clone();
             let last = results.as_array().unwrap().last().unwrap()["error"].clone();
             assert!(response.status == 200 && last.is_string(), "{path} {sql}: {response:?}");
-            let looks = sql == "PRAGMA writable_schema";
-            assert_eq!(results[0]["error"].is_null(), looks, "{path} {sql}: {response:?}");
+            let only_reads = sql == "PRAGMA writable_schema";
+            assert_eq!(results[0]["error"].is_null(), only_reads, "{path} {sql}: {response:?}");
         }
     }
     assert_eq!(fixture.rows("SELECT group_concat(sql) FROM sqlite_schema"), before);
@@ -207,7 +215,7 @@ fn schemas() {
 }
 
 /// No file but the database's is read or written, and no code is loaded.
-pub(super) fn outside(fixture: &Fixture) {
+pub(super) fn no_access_to_other_files(fixture: &Fixture) {
     let escaped = fixture.dir().join("outside.db");
     let path = escaped.display();
     let existing = fixture.dir().join("existing.csv");
@@ -261,7 +269,7 @@ pub(super) fn outside(fixture: &Fixture) {
 }
 
 /// A write whose rows exceeded the limit was answered by an error, and committed: a client that tried again had them twice.
-pub(super) fn answers_that_are_too_large(fixture: &Fixture) {
+pub(super) fn oversized_responses(fixture: &Fixture) {
     ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE large(x)"]"#);
     let insert = "INSERT INTO large VALUES(1),(2) RETURNING hex(zeroblob(10000000))";
     let text = format!("INSERT INTO large VALUES(3); {insert}");
@@ -347,7 +355,7 @@ fn send(address: &str, path: &str, body: &Value) -> TcpStream {
 }
 
 /// A write that nobody waits for any more ends, and those behind it go on; wherever it came in.
-pub(super) fn gone(fixture: &Fixture) {
+pub(super) fn abandoned_writes(fixture: &Fixture) {
     let at = &fixture.leader;
     fixture.execute(&["CREATE TABLE abandoned(id INTEGER PRIMARY KEY)", "INSERT INTO abandoned VALUES(1)"]);
     let numbers = |line: &str| get(at, "/metrics").body.contains(&format!("{line}\n"));
@@ -382,7 +390,7 @@ pub(super) fn gone(fixture: &Fixture) {
 }
 
 /// The same within a transaction: a read ends alone, a write takes it along.
-pub(super) fn gone_from_transactions(fixture: &Fixture) {
+pub(super) fn abandoned_statements_in_transactions(fixture: &Fixture) {
     let at = &fixture.followers[0];
     fixture.execute(&["CREATE TABLE abandoned_tx(id INTEGER PRIMARY KEY)"]);
     let read = json!([format!("{ENDLESS} SELECT max(n) FROM c")]);
@@ -391,7 +399,7 @@ pub(super) fn gone_from_transactions(fixture: &Fixture) {
         let id = post(at, "/tx?timeout=1h&idle=1h", "").json()["id"].as_str().unwrap().to_owned();
         let path = format!("/tx/{id}/query");
         // While it is at work, there is no answer to the next.
-        let is_at_work = || {
+        let is_running = || {
             let mut next = send(at, &path, &json!(["SELECT 1"]));
             next.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
             next.read(&mut [0; 64]).is_err()
@@ -401,7 +409,7 @@ pub(super) fn gone_from_transactions(fixture: &Fixture) {
             left.set_nonblocking(true).unwrap();
             // If it came just while the other one was looked at.
             let is_refused = || left.peek(&mut [0]).is_ok();
-            fixture.wait("it to be at work", || is_refused() || is_at_work());
+            fixture.wait("it to be at work", || is_refused() || is_running());
             if !is_refused() {
                 break left;
             }

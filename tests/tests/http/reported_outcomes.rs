@@ -29,7 +29,7 @@ enum Shape {
         bytes: u32,
     },
     /// The second row is refused.
-    Twice,
+    Duplicate,
     /// So is this one, and it ends its transaction.
     Rollback,
     /// It never ends.
@@ -37,9 +37,9 @@ enum Shape {
     /// Both rows in one text.
     Text,
     /// It can't be prepared.
-    Wrong,
+    Invalid,
     /// It has its connection to itself.
-    Alone,
+    OwnConnection,
 }
 
 /// What becomes of the answer.
@@ -66,12 +66,12 @@ fn shape() -> impl Strategy<Value = Shape> {
         6 => Just(Shape::Insert),
         4 => Just(Shape::Returning),
         1 => prop_oneof![Just(9_000_000), Just(17_000_000)].prop_map(|bytes| Shape::TooLong { bytes }),
-        2 => Just(Shape::Twice),
+        2 => Just(Shape::Duplicate),
         1 => Just(Shape::Rollback),
         1 => Just(Shape::Endless),
         2 => Just(Shape::Text),
-        1 => Just(Shape::Wrong),
-        1 => Just(Shape::Alone),
+        1 => Just(Shape::Invalid),
+        1 => Just(Shape::OwnConnection),
     ]
 }
 
@@ -104,7 +104,7 @@ impl Shape {
             Shape::Insert => rows,
             Shape::Returning => format!("{rows} RETURNING part, statement"),
             Shape::TooLong { bytes } => format!("{rows} RETURNING hex(zeroblob({bytes}))"),
-            Shape::Twice => format!("{rows}, ({statement}, 1)"),
+            Shape::Duplicate => format!("{rows}, ({statement}, 1)"),
             Shape::Rollback => format!("{rows}, ({statement}, 1)").replace("INSERT", "INSERT OR ROLLBACK"),
             Shape::Endless => format!(
                 "INSERT INTO truth(statement, part) {ENDLESS} SELECT {statement}, n FROM c WHERE n < 3 OR n < 0"
@@ -113,8 +113,8 @@ impl Shape {
                 let row = |part| format!("INSERT INTO truth(statement, part) VALUES({statement}, {part})");
                 format!("{}; {}", row(1), row(2))
             }
-            Shape::Wrong => format!("{rows} RETURNING nothing"),
-            Shape::Alone => format!("PRAGMA cache_size = 100; {rows}"),
+            Shape::Invalid => format!("{rows} RETURNING nothing"),
+            Shape::OwnConnection => format!("PRAGMA cache_size = 100; {rows}"),
         }
     }
 }
@@ -177,7 +177,7 @@ fn reported(call: &Call, response: Option<&Answer>) -> Vec<Reported> {
 }
 
 #[test]
-fn answers_match_what_was_committed() {
+fn responses_match_what_was_committed() {
     let fixture = &Fixture::three_nodes();
     let create = "CREATE TABLE truth(statement, part, UNIQUE(statement, part))";
     ok(&fixture.leader, "/db/execute", &json!([create]).to_string());
@@ -211,7 +211,7 @@ fn answers_match_what_was_committed() {
     // What a client left behind may still run: it has ended once a write of its database is through.
     ok(&fixture.leader, "/db/execute", r#"["INSERT INTO truth VALUES(-1, 1)"]"#);
     let rows = fixture.rows("SELECT statement, count(*) FROM truth GROUP BY 1");
-    let there: HashMap<u64, u64> = rows
+    let row_counts: HashMap<u64, u64> = rows
         .as_array()
         .unwrap()
         .iter()
@@ -220,12 +220,12 @@ fn answers_match_what_was_committed() {
     let mut counts = HashMap::new();
     for (call, first, reported, response) in &records {
         let found: Vec<_> =
-            (*first..).take(reported.len()).map(|n| there.get(&n).copied().unwrap_or(0)).collect();
+            (*first..).take(reported.len()).map(|n| row_counts.get(&n).copied().unwrap_or(0)).collect();
         let context = || {
             format!("SEED={seed} {call:?}\n{found:?} rows, though it was said: {reported:?}\n{response:?}")
         };
         // With a connection to itself, a text may be committed in part.
-        let may_be_in_part = call.statements.iter().any(|shape| matches!(shape, Shape::Alone));
+        let may_be_in_part = call.statements.iter().any(|shape| matches!(shape, Shape::OwnConnection));
         for (reported, rows) in reported.iter().zip(&found) {
             let is_true = match reported {
                 Reported::Done => *rows == 2,

@@ -4,9 +4,9 @@ use super::Fixture;
 use quire_tests::http::{get, ok, post, request};
 use serde_json::json;
 
-single_node_tests!(small_things, answers, numbers, loads);
+single_node_tests!(miscellaneous, exact_responses, numbers, loads);
 
-pub(super) fn small_things(fixture: &Fixture) {
+pub(super) fn miscellaneous(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE small(x)"]"#);
     let plan = ok(at, "/db/query", r#"["EXPLAIN QUERY PLAN INSERT INTO small SELECT * FROM small"]"#);
@@ -37,7 +37,7 @@ pub(super) fn debug_vars(fixture: &Fixture) {
 }
 
 /// What rqlite's own tests ask a node, and the answers that they take, byte for byte.
-pub(super) fn answers(fixture: &Fixture) {
+pub(super) fn exact_responses(fixture: &Fixture) {
     let at = fixture.entry();
     let (execute, query, unified) = ("/db/execute", "/db/query", "/db/request");
     for (path, body, expected) in [

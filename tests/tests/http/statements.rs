@@ -159,7 +159,7 @@ pub(super) fn queued_requests_share_log_entries(fixture: &Fixture) {
 
 /// What could end a transaction that others share, one at a time.
 #[test]
-fn endings() {
+fn rollbacks_affect_only_their_own_request() {
     let fixture = &Fixture::single();
     let at = &fixture.leader;
     ok(

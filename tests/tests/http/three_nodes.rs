@@ -30,7 +30,7 @@ fn run(cases: &[Case]) {
 }
 
 #[test]
-fn followers_answer_like_a_single_node() {
+fn followers_respond_like_a_single_node() {
     run(cases![
         statements::reads_and_writes_in_one_request,
         statements::settings_end_with_their_request,
@@ -40,24 +40,24 @@ fn followers_answer_like_a_single_node() {
         parameters::blobs_as_literals,
         parameters::columns_with_their_tables,
         parameters::flushed_queues,
-        rqlite::small_things,
-        rqlite::answers,
+        rqlite::miscellaneous,
+        rqlite::exact_responses,
         rqlite::numbers,
         rqlite::loads,
-        api::bodies,
-        api::output,
+        api::example_requests,
+        api::output_options,
         api::timeouts,
         api::queues,
-        api::pages,
+        api::console_pages,
         api::statements_end_where_sqlite_ends_them,
-        api::texts,
+        api::plain_text_requests,
         api::databases,
         edge_cases::headers,
         edge_cases::urls,
-        edge_cases::within_batches,
-        edge_cases::whole_transactions,
-        edge_cases::outside,
-        bad_input::refusals,
+        edge_cases::unbalanced_transaction_statements,
+        edge_cases::complete_transactions,
+        edge_cases::no_access_to_other_files,
+        bad_input::forbidden_statements,
         bad_input::bad_bodies,
     ]);
 }
@@ -71,7 +71,7 @@ fn requests_are_routed_and_batched() {
         statements::queued_requests_share_log_entries,
         transactions::interactive_anywhere,
         api::redirects,
-        api::levels,
+        api::read_levels,
     ]);
 }
 
@@ -80,13 +80,13 @@ fn cluster_endpoints() {
     run(cases![
         statements::metrics,
         rqlite::debug_vars,
-        api::about_nodes,
+        api::status_endpoints,
         api::readiness,
-        api::codes,
+        api::status_codes,
         api::backups,
         api::snapshots,
         // Last: if it fails, another node may lead.
-        api::leads,
+        api::leader_transfer,
     ]);
 }
 
@@ -94,10 +94,10 @@ fn cluster_endpoints() {
 fn large_requests_and_slow_clients() {
     run(cases![
         bad_input::large_requests,
-        edge_cases::answers_that_are_too_large,
+        edge_cases::oversized_responses,
         edge_cases::times_out_behind_others,
-        edge_cases::gone,
-        edge_cases::gone_from_transactions,
+        edge_cases::abandoned_writes,
+        edge_cases::abandoned_statements_in_transactions,
         bad_input::slow_clients,
     ]);
 }

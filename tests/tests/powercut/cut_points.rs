@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The side file had its name before it had its content: the node refused to start, for good.
 #[test]
-fn a_database_can_be_created_and_dropped_after_a_cut_at_each_step_of_that() {
+fn a_node_starts_after_a_cut_at_each_step_of_create_and_drop() {
     let mut test = TestCluster::prepare(1, &["--log-segment-mib 1"]);
     let dir = test.dir.path().canonicalize().unwrap();
     let mut machine = Machine::new(&build(&dir).unwrap(), &dir.join("node1")).unwrap();

@@ -18,14 +18,14 @@ fn what_was_acknowledged_survives_power_cuts() {
     }
     let first = seed();
     if !is_long("QUIRE_POWERCUT") {
-        let (report, failed) = run(Config { seed: first, moments: 3, cuts: 3 });
+        let (report, failed) = run(Config { seed: first, rounds: 3, cuts: 3 });
         println!("{report}");
         return failed.unwrap();
     }
     let goal = std::env::var("CUTS").ok().and_then(|cuts| cuts.parse().ok()).unwrap_or(1000);
     let (mut all, mut failures) = (Report::default(), Vec::new());
     for seed in first.. {
-        let (report, failed) = run(Config { seed, moments: 8, cuts: 8 });
+        let (report, failed) = run(Config { seed, rounds: 8, cuts: 8 });
         all.add(&report);
         println!("{all}");
         if let Err(why) = failed {

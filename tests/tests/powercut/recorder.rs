@@ -72,7 +72,7 @@ fn bytes(text: &str, times: usize) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn what_was_synced_is_there_and_the_rest_may_be() {
+fn synced_data_survives_and_unsynced_data_may_not() {
     let recording = Fixture::new().run(
         "",
         "put('a', b'A' * 8192, sync=True)\n\
@@ -96,7 +96,7 @@ fn what_was_synced_is_there_and_the_rest_may_be() {
 }
 
 #[test]
-fn names_change_in_their_order_and_stay_once_they_are_synced() {
+fn directory_changes_are_ordered_and_durable_once_synced() {
     let before = "put('name', b'old')\nput('other', b'old')";
     let rename =
         "put('new', b'new', sync=True)\nos.rename('new', 'name')\nos.remove('other')\nos.mkdir('dir')\n";
@@ -119,7 +119,7 @@ fn names_change_in_their_order_and_stay_once_they_are_synced() {
 }
 
 #[test]
-fn a_truncation_is_there_with_what_follows_it_or_not_at_all() {
+fn writes_after_a_lost_truncation_are_lost() {
     let script = "fd = os.open('a', os.O_RDWR)\nos.ftruncate(fd, 0)\nos.pwrite(fd, b'B' * 4096, 0)";
     let recording = Fixture::new().run("put('a', b'A' * 12288)", script).unwrap();
     let expected = [bytes("A", 12288), bytes("", 0), bytes("B", 4096)];
@@ -133,7 +133,7 @@ fn a_truncation_is_there_with_what_follows_it_or_not_at_all() {
 }
 
 #[test]
-fn a_sync_covers_what_had_ended_before_it_began() {
+fn a_sync_covers_only_writes_completed_before_it() {
     let write = |at, data| Op { at, time: 0, change: Change::Write { inode: 1, at: 0, data } };
     let create = Change::Create { inode: 1, mode: 0o600, path: "a".into() };
     let ops = vec![
@@ -147,10 +147,10 @@ fn a_sync_covers_what_had_ended_before_it_began() {
 }
 
 #[test]
-fn nobody_is_told_of_what_a_cut_takes() {
+fn acknowledged_writes_survive_an_armed_cut() {
     let mut fixture = Fixture::new();
     fixture.machine.switch_on(Duration::from_micros(200)).unwrap();
-    fixture.machine.burn(70).unwrap();
+    fixture.machine.arm_cut(70).unwrap();
     let script = "fd = os.open('a', os.O_RDWR | os.O_CREAT)\n\
          for n in range(1000):\n\
          \tos.pwrite(fd, b'%9d\\n' % n, 10 * n)\n\
@@ -173,7 +173,7 @@ fn nobody_is_told_of_what_a_cut_takes() {
 }
 
 #[test]
-fn what_is_not_recorded_is_refused() {
+fn unrecorded_changes_are_detected() {
     let before = "put('a', b'A' * 4096)";
     for (script, fragments) in [
         ("fd = os.open('a', os.O_RDWR)\nmmap.mmap(fd, 4096)[:3] = b'new'", "a: changed by an operation"),

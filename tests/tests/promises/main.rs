@@ -79,13 +79,13 @@ fn a_commit_needs_a_quorum() {
 #[test]
 fn commits_survive_a_power_cut() {
     let seed = quire_raft::rng::seed();
-    let (report, failed) = run(Config { seed, moments: 1, cuts: 2 });
+    let (report, failed) = run(Config { seed, rounds: 1, cuts: 2 });
     println!("{report}");
     failed.unwrap();
 }
 
 #[test]
-fn http_answers_what_happened() {
+fn http_reports_the_true_outcome() {
     let test = TestCluster::start(3, &[]);
     let leader = test.leader();
     let [first, second] = [leader, leader % 3 + 1].map(|id| test.node(id).http.clone());

@@ -1,7 +1,7 @@
 //! Transfers between accounts: whatever read sees all of each transfer or nothing of it, so the total never changes;
 //! each acknowledged transfer is there once, as it was made; in the end the balances are what the transfers make them.
 
-use super::{Fate, Last};
+use super::{FinalState, Status};
 use crate::chaos::history::Record;
 use crate::chaos::workload::{ACCOUNTS, OPENING_BALANCE, Op};
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,23 +9,23 @@ use std::collections::{BTreeMap, BTreeSet};
 const TOTAL: i64 = ACCOUNTS as i64 * OPENING_BALANCE;
 
 /// Checks transfers and balances.
-pub fn check(records: &[Record], last: &Last) -> Vec<String> {
+pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     let mut errors = Vec::new();
     let mut made = BTreeSet::new();
     for record in records {
         match &record.op {
             Op::Transfer { id, source, target, amount } => {
                 made.insert(*id);
-                let there = last.transfers.get(id);
-                match record.fate() {
-                    Fate::Done if there.is_none() => errors.push(format!("lost: {record:?}")),
-                    Fate::Refused if there.is_some() => {
+                let stored = final_state.transfers.get(id);
+                match record.status() {
+                    Status::Done if stored.is_none() => errors.push(format!("lost: {record:?}")),
+                    Status::Refused if stored.is_some() => {
                         errors.push(format!("refused, but there: {record:?}"));
                     }
                     _ => {}
                 }
-                if there.is_some_and(|there| *there != (*source, *target, *amount)) {
-                    errors.push(format!("another transfer is there, {there:?}: {record:?}"));
+                if stored.is_some_and(|stored| *stored != (*source, *target, *amount)) {
+                    errors.push(format!("another transfer is there, {stored:?}: {record:?}"));
                 }
             }
             Op::Balances(_) => {
@@ -38,15 +38,15 @@ pub fn check(records: &[Record], last: &Last) -> Vec<String> {
             _ => {}
         }
     }
-    let strange = last.transfers.keys().filter(|id| !made.contains(id));
-    errors.extend(strange.map(|id| format!("strange: nobody made transfer {id}")));
+    let unexpected = final_state.transfers.keys().filter(|id| !made.contains(id));
+    errors.extend(unexpected.map(|id| format!("strange: nobody made transfer {id}")));
     let mut expected: BTreeMap<u64, i64> = (0..ACCOUNTS).map(|id| (id, OPENING_BALANCE)).collect();
-    for (source, target, amount) in last.transfers.values() {
+    for (source, target, amount) in final_state.transfers.values() {
         *expected.entry(*source).or_default() -= amount;
         *expected.entry(*target).or_default() += amount;
     }
-    if expected != last.balances {
-        errors.push(format!("balances are {:?}; the transfers make them {expected:?}", last.balances));
+    if expected != final_state.balances {
+        errors.push(format!("balances are {:?}; the transfers make them {expected:?}", final_state.balances));
     }
     errors
 }
@@ -65,18 +65,18 @@ mod tests {
         Record { client: 1, via: String::new(), op, invoked, returned, outcome }
     }
 
-    fn state(moved: bool) -> Last {
+    fn state(moved: bool) -> FinalState {
         let mut balances: BTreeMap<u64, i64> = (0..ACCOUNTS).map(|id| (id, OPENING_BALANCE)).collect();
         let mut transfers = BTreeMap::new();
         if moved {
             balances.extend([(0, OPENING_BALANCE - 30), (1, OPENING_BALANCE + 30)]);
             transfers.insert(7, (0, 1, 30));
         }
-        Last { balances, transfers, ..Last::default() }
+        FinalState { balances, transfers, ..FinalState::default() }
     }
 
     #[test]
-    fn a_transfer_is_there_or_not_as_was_said() {
+    fn a_transfer_must_match_its_reported_outcome() {
         let done = || transfer(Outcome::Done(vec![]));
         let refused = || transfer(Outcome::Refused("no".into()));
         let unknown = || transfer(Outcome::Unknown("?".into()));

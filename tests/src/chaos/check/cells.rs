@@ -2,7 +2,7 @@
 //! so histories are short: cells are given up as the run goes on. A write of unknown outcome that nobody read is left
 //! out: what has an order with it has one without.
 
-use super::{Fate, Last};
+use super::{FinalState, Status};
 use crate::chaos::history::Record;
 use crate::chaos::workload::Op;
 use stateright::semantics::register::{Register, RegisterOp, RegisterRet};
@@ -17,17 +17,17 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
 type Tester = LinearizabilityTester<u64, Register<Option<u64>>>;
 
 /// Checks all cells.
-pub fn check(records: &[Record], last: &Last) -> Vec<String> {
+pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     let mut cells: BTreeMap<u64, Vec<&Record>> = BTreeMap::new();
     for record in records {
         if let Op::WriteCell(key, _) | Op::ReadCell(key) = record.op {
             cells.entry(key).or_default().push(record);
         }
     }
-    let all = last.cells.keys().filter(|key| !cells.contains_key(key));
+    let all = final_state.cells.keys().filter(|key| !cells.contains_key(key));
     let mut errors: Vec<String> = all.map(|key| format!("strange: nobody wrote cell {key}")).collect();
     for (key, records) in cells {
-        let value = last.cells.get(&key).copied();
+        let value = final_state.cells.get(&key).copied();
         if let Err(why) = check_cell(&records, value) {
             errors.push(format!("cell {key}, in the end {value:?}: {why}: {records:#?}"));
         }
@@ -36,20 +36,20 @@ pub fn check(records: &[Record], last: &Last) -> Vec<String> {
 }
 
 /// Checks one cell's records, which are in the order of their beginning.
-fn check_cell(records: &[&Record], last: Option<u64>) -> Result<(), &'static str> {
+fn check_cell(records: &[&Record], final_state: Option<u64>) -> Result<(), &'static str> {
     let mut seen: BTreeSet<u64> = records.iter().filter_map(|record| read(record).flatten()).collect();
-    seen.extend(last);
+    seen.extend(final_state);
     // Begun, returned, what, and with which result.
     let mut events = Vec::new();
     for (number, record) in records.iter().enumerate() {
-        let (op, ret) = match (&record.op, record.fate()) {
-            (Op::WriteCell(_, value), Fate::Done) => {
+        let (op, ret) = match (&record.op, record.status()) {
+            (Op::WriteCell(_, value), Status::Done) => {
                 (RegisterOp::Write(Some(*value)), Some(RegisterRet::WriteOk))
             }
-            (Op::WriteCell(_, value), Fate::Unknown) if seen.contains(value) => {
+            (Op::WriteCell(_, value), Status::Unknown) if seen.contains(value) => {
                 (RegisterOp::Write(Some(*value)), None)
             }
-            (Op::ReadCell(_), Fate::Done) => {
+            (Op::ReadCell(_), Status::Done) => {
                 let Some(value) = read(record) else { return Err("a read without a result") };
                 (RegisterOp::Read, Some(RegisterRet::ReadOk(value)))
             }
@@ -70,7 +70,7 @@ fn check_cell(records: &[&Record], last: Option<u64>) -> Result<(), &'static str
         let thread = *threads.entry(client).or_insert(client as u64);
         if let Some(op) = op {
             tester.on_invoke(thread, op).map_err(|_| "a client did two things at once")?;
-            if records[number].fate() == Fate::Unknown {
+            if records[number].status() == Status::Unknown {
                 fresh += 1;
                 threads.insert(client, fresh);
             }
@@ -82,7 +82,7 @@ fn check_cell(records: &[&Record], last: Option<u64>) -> Result<(), &'static str
     // A read of the end, after all that returned.
     let end = tester
         .on_invoke(u64::MAX, RegisterOp::Read)
-        .and_then(|tester| tester.on_return(u64::MAX, RegisterRet::ReadOk(last)));
+        .and_then(|tester| tester.on_return(u64::MAX, RegisterRet::ReadOk(final_state)));
     end.map_err(|_| "no read of the end")?;
     let (tx, rx) = channel();
     std::thread::spawn(move || tx.send(tester.is_consistent()));
@@ -124,13 +124,16 @@ mod tests {
         record(client, Op::ReadCell(1), span, Outcome::Done(vec![rows]))
     }
 
-    fn accepts(records: &[Record], last: Option<u64>) -> bool {
-        let last = Last { cells: last.map(|value| (1, value)).into_iter().collect(), ..Last::default() };
-        check(records, &last).is_empty()
+    fn accepts(records: &[Record], final_state: Option<u64>) -> bool {
+        let final_state = FinalState {
+            cells: final_state.map(|value| (1, value)).into_iter().collect(),
+            ..FinalState::default()
+        };
+        check(records, &final_state).is_empty()
     }
 
     #[test]
-    fn what_is_in_order_is_accepted() {
+    fn linearizable_histories_are_accepted() {
         let records = [read(1, None, (0, 1)), write(1, 5, (2, 4)), read(2, Some(5), (3, 5))];
         assert!(accepts(&records, Some(5)));
         let concurrent = [write(1, 5, (0, 9)), write(2, 6, (0, 9)), read(3, Some(6), (10, 11))];
@@ -158,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_may_take_effect_late_or_never_but_not_both() {
+    fn an_unknown_write_may_apply_late_or_never() {
         let unknown = record(1, Op::WriteCell(1, 5), (0, 1), Outcome::Unknown("?".into()));
         let late = [unknown.clone(), read(1, None, (2, 3)), read(1, Some(5), (4, 5))];
         assert!(accepts(&late, Some(5)));
@@ -168,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_is_not_read() {
+    fn a_refused_write_must_not_be_read() {
         let refused = record(1, Op::WriteCell(1, 5), (0, 1), Outcome::Refused("no".into()));
         assert!(accepts(std::slice::from_ref(&refused), None));
         assert!(!accepts(&[refused.clone(), read(2, Some(5), (2, 3))], None));

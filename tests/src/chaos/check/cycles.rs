@@ -20,13 +20,13 @@ impl Graph {
     }
 
     /// One node more; its number.
-    pub fn node(&mut self) -> usize {
+    pub fn add_node(&mut self) -> usize {
         self.edges.push(Vec::new());
         self.edges.len() - 1
     }
 
     /// Says that `from` comes before `to`. A node's edge to itself says nothing.
-    pub fn edge(&mut self, from: usize, to: usize, kind: Kind) {
+    pub fn add_edge(&mut self, from: usize, to: usize, kind: Kind) {
         if from != to {
             self.edges[from].push((to, kind));
         }
@@ -115,12 +115,12 @@ mod tests {
 
     fn graph(nodes: usize, edges: &[(usize, usize)]) -> Graph {
         let mut graph = Graph::new(nodes);
-        edges.iter().for_each(|&(from, to)| graph.edge(from, to, "e"));
+        edges.iter().for_each(|&(from, to)| graph.add_edge(from, to, "e"));
         graph
     }
 
     #[test]
-    fn what_has_an_order_has_no_cycle() {
+    fn an_acyclic_graph_has_no_cycles() {
         assert!(graph(4, &[(0, 1), (1, 2), (0, 2), (2, 3), (0, 3)]).cycles().is_empty());
         assert!(graph(2, &[(1, 1)]).cycles().is_empty());
     }
@@ -139,9 +139,9 @@ mod tests {
     fn a_long_chain_needs_no_deep_stack() {
         let count = 300_000;
         let mut long = Graph::new(count);
-        (1..count).for_each(|node| long.edge(node - 1, node, "e"));
+        (1..count).for_each(|node| long.add_edge(node - 1, node, "e"));
         assert!(long.cycles().is_empty());
-        long.edge(count - 1, 0, "e");
+        long.add_edge(count - 1, 0, "e");
         assert_eq!(long.cycles()[0].len(), count);
     }
 }

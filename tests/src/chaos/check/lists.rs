@@ -10,7 +10,7 @@
 //! An order of all exists if and only if there is no cycle. What a transaction reads after its own append must end
 //! with that; all that a list's reads show must be beginnings of the final list.
 
-use super::Fate;
+use super::Status;
 use super::cycles::Graph;
 use crate::chaos::workload::Step;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,20 +27,20 @@ pub struct Txn {
     /// When its outcome was known.
     pub returned: Duration,
     /// What came of it.
-    pub fate: Fate,
+    pub status: Status,
     /// Its reads may be old.
-    pub may_be_old: bool,
+    pub may_be_stale: bool,
     /// Its steps, in order; with what a read found, if it is known.
     pub steps: Vec<(Step, Option<Vec<u64>>)>,
 }
 
 /// Checks transactions against the lists as they were in the end. The errors name transactions by their places.
-pub fn check(txns: &[Txn], last: &Lists) -> Vec<String> {
-    let mut checker = Checker { txns, last, writers: BTreeMap::new(), errors: Vec::new() };
-    checker.appends();
+pub fn check(txns: &[Txn], final_lists: &Lists) -> Vec<String> {
+    let mut checker = Checker { txns, final_lists, writers: BTreeMap::new(), errors: Vec::new() };
+    checker.check_appends();
     let graph = checker.graph();
     for cycle in graph.cycles() {
-        checker.errors.push(checker.show(&cycle));
+        checker.errors.push(checker.describe(&cycle));
     }
     checker.errors
 }
@@ -48,7 +48,7 @@ pub fn check(txns: &[Txn], last: &Lists) -> Vec<String> {
 #[derive(Debug)]
 struct Checker<'a> {
     txns: &'a [Txn],
-    last: &'a Lists,
+    final_lists: &'a Lists,
     /// Who appended a value, and to which list.
     writers: BTreeMap<u64, (usize, u64)>,
     errors: Vec<String>,
@@ -57,9 +57,9 @@ struct Checker<'a> {
 impl Checker<'_> {
     /// What was appended is there, once, where it was appended; what was refused is not; all of a transaction or
     /// nothing.
-    fn appends(&mut self) {
+    fn check_appends(&mut self) {
         let mut present: BTreeMap<u64, u64> = BTreeMap::new();
-        for (key, values) in self.last {
+        for (key, values) in self.final_lists {
             for value in values {
                 if present.insert(*value, *key).is_some() {
                     self.errors.push(format!("duplicate: {value} is there twice, in list {key}"));
@@ -71,14 +71,14 @@ impl Checker<'_> {
             for (step, _) in &txn.steps {
                 let Step::Append(key, value) = step else { continue };
                 self.writers.insert(*value, (number, *key));
-                let there = present.get(value) == Some(key);
-                found.insert(there);
-                match txn.fate {
-                    Fate::Done if !there => {
+                let is_present = present.get(value) == Some(key);
+                found.insert(is_present);
+                match txn.status {
+                    Status::Done if !is_present => {
                         self.errors
                             .push(format!("lost: {value} of list {key}, appended by {number}: {txn:?}"));
                     }
-                    Fate::Refused if there => {
+                    Status::Refused if is_present => {
                         self.errors
                             .push(format!("refused, but there: {value} of list {key}: {number}: {txn:?}"));
                     }
@@ -97,32 +97,33 @@ impl Checker<'_> {
     }
 
     /// Whether it took effect: it was done, or something of it is there.
-    fn counts(&self, txn: &Txn) -> bool {
-        let is_there = |key: &u64, value: &u64| self.last.get(key).is_some_and(|all| all.contains(value));
-        txn.fate == Fate::Done
+    fn took_effect(&self, txn: &Txn) -> bool {
+        let is_there =
+            |key: &u64, value: &u64| self.final_lists.get(key).is_some_and(|all| all.contains(value));
+        txn.status == Status::Done
             || txn.steps.iter().any(|(step, _)| matches!(step, Step::Append(k, v) if is_there(k, v)))
     }
 
     fn graph(&mut self) -> Graph {
         let mut graph = Graph::new(self.txns.len());
-        for values in self.last.values() {
+        for values in self.final_lists.values() {
             for pair in values.windows(2) {
                 if let (Some(a), Some(b)) = (self.writers.get(&pair[0]), self.writers.get(&pair[1])) {
-                    graph.edge(a.0, b.0, "ww");
+                    graph.add_edge(a.0, b.0, "ww");
                 }
             }
         }
         for number in 0..self.txns.len() {
-            if self.txns[number].fate == Fate::Done {
-                self.reads(number, &mut graph);
+            if self.txns[number].status == Status::Done {
+                self.add_read_edges(number, &mut graph);
             }
         }
-        self.real_time(&mut graph);
+        self.add_real_time_edges(&mut graph);
         graph
     }
 
     /// Places a transaction by what it read.
-    fn reads(&mut self, number: usize, graph: &mut Graph) {
+    fn add_read_edges(&mut self, number: usize, graph: &mut Graph) {
         const EMPTY: &[u64] = &[];
         let txn = &self.txns[number];
         let mut own: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
@@ -149,54 +150,54 @@ impl Checker<'_> {
             if seen.insert(key, others).is_some_and(|before| before != others) {
                 self.errors.push(format!("list {key} changed under transaction {number}: {txn:?}"));
             }
-            let last = self.last.get(&key).map_or(EMPTY, Vec::as_slice);
-            if !last.starts_with(others) {
+            let final_lists = self.final_lists.get(&key).map_or(EMPTY, Vec::as_slice);
+            if !final_lists.starts_with(others) {
                 self.errors.push(format!(
-                    "lost: what transaction {number} read of list {key} is no beginning of {last:?}: {txn:?}"
+                    "lost: what transaction {number} read of list {key} is no beginning of {final_lists:?}: {txn:?}"
                 ));
                 continue;
             }
             let writer = |value: Option<&u64>| value.and_then(|value| self.writers.get(value));
             if let Some((writer, _)) = writer(others.last()) {
-                graph.edge(*writer, number, "wr");
+                graph.add_edge(*writer, number, "wr");
             }
-            if let Some((writer, _)) = writer(last.get(others.len())) {
-                graph.edge(number, *writer, "rw");
+            if let Some((writer, _)) = writer(final_lists.get(others.len())) {
+                graph.add_edge(number, *writer, "rw");
             }
         }
     }
 
     /// A chain of moments stands between those who had returned and those who were invoked later, so that the edges
     /// are as many as the transactions.
-    fn real_time(&self, graph: &mut Graph) {
+    fn add_real_time_edges(&self, graph: &mut Graph) {
         let mut events = Vec::new();
         for (number, txn) in self.txns.iter().enumerate() {
-            if txn.may_be_old || !self.counts(txn) {
+            if txn.may_be_stale || !self.took_effect(txn) {
                 continue;
             }
             // At the same moment: at the same time, so neither comes first.
             events.push((txn.invoked, 0, number));
-            if txn.fate == Fate::Done {
+            if txn.status == Status::Done {
                 events.push((txn.returned, 1, number));
             }
         }
         events.sort();
-        let mut moment = None;
+        let mut time_node = None;
         for (_, returns, number) in events {
             if returns == 1 {
-                let next = graph.node();
-                graph.edge(number, next, "rt");
-                if let Some(before) = moment {
-                    graph.edge(before, next, "rt");
+                let next = graph.add_node();
+                graph.add_edge(number, next, "rt");
+                if let Some(before) = time_node {
+                    graph.add_edge(before, next, "rt");
                 }
-                moment = Some(next);
-            } else if let Some(before) = moment {
-                graph.edge(before, number, "rt");
+                time_node = Some(next);
+            } else if let Some(before) = time_node {
+                graph.add_edge(before, number, "rt");
             }
         }
     }
 
-    fn show(&self, cycle: &[(usize, &str)]) -> String {
+    fn describe(&self, cycle: &[(usize, &str)]) -> String {
         let mut text = String::from("not serializable:");
         for (number, kind) in cycle {
             if let Some(txn) = self.txns.get(*number) {

@@ -5,8 +5,8 @@ fn txn(span: (u64, u64), steps: &[(Step, Option<&[u64]>)]) -> Txn {
     Txn {
         invoked: Duration::from_millis(span.0),
         returned: Duration::from_millis(span.1),
-        fate: Fate::Done,
-        may_be_old: false,
+        status: Status::Done,
+        may_be_stale: false,
         steps: steps.iter().map(|(step, found)| (*step, found.map(<[u64]>::to_vec))).collect(),
     }
 }
@@ -44,7 +44,7 @@ fn a_lost_append_is_rejected() {
     rejects(&[txn((0, 1), &[append(1, 10)])], &last(&[]), "lost");
     // It was seen, and is gone in the end.
     let mut unknown = txn((0, 1), &[append(1, 10)]);
-    unknown.fate = Fate::Unknown;
+    unknown.status = Status::Unknown;
     rejects(&[unknown, txn((2, 3), &[read(1, &[10])])], &last(&[]), "lost");
 }
 
@@ -56,35 +56,35 @@ fn a_duplicated_append_is_rejected() {
 #[test]
 fn an_append_that_was_refused_is_rejected() {
     let mut refused = txn((0, 1), &[append(1, 10)]);
-    refused.fate = Fate::Refused;
+    refused.status = Status::Refused;
     rejects(&[refused], &last(&[(1, &[10])]), "refused, but there");
 }
 
 #[test]
 fn a_torn_transaction_is_rejected() {
     let mut unknown = txn((0, 1), &[append(1, 10), append(2, 20)]);
-    unknown.fate = Fate::Unknown;
+    unknown.status = Status::Unknown;
     rejects(&[unknown], &last(&[(1, &[10])]), "torn");
 }
 
 #[test]
-fn a_stale_read_is_rejected_unless_it_may_be_old() {
+fn a_stale_read_is_rejected_unless_it_is_local() {
     let mut txns =
         [txn((0, 1), &[append(1, 10)]), txn((2, 3), &[append(1, 11)]), txn((4, 5), &[read(1, &[10])])];
     let end = last(&[(1, &[10, 11])]);
     rejects(&txns, &end, "not serializable");
-    txns[2].may_be_old = true;
+    txns[2].may_be_stale = true;
     assert!(check(&txns, &end).is_empty());
 }
 
 #[test]
-fn an_old_read_shows_one_state_of_all_lists() {
+fn a_stale_read_shows_one_state_of_all_lists() {
     let mut txns = [
         txn((0, 1), &[append(1, 10), append(2, 20)]),
         txn((2, 3), &[append(1, 11), append(2, 21)]),
         txn((4, 5), &[read(1, &[10]), read(2, &[20, 21])]),
     ];
-    txns[2].may_be_old = true;
+    txns[2].may_be_stale = true;
     rejects(&txns, &last(&[(1, &[10, 11]), (2, &[20, 21])]), "not serializable");
 }
 
@@ -109,13 +109,13 @@ fn write_skew_is_rejected() {
 }
 
 #[test]
-fn writes_in_another_order_than_they_were_made_are_rejected() {
+fn writes_out_of_real_time_order_are_rejected() {
     let txns = [txn((0, 1), &[append(1, 10)]), txn((2, 3), &[append(1, 11)])];
     rejects(&txns, &last(&[(1, &[11, 10])]), "not serializable");
 }
 
 #[test]
-fn its_own_append_is_read() {
+fn a_transaction_must_read_its_own_append() {
     let txns = [txn((0, 1), &[append(1, 10), read(1, &[])])];
     rejects(&txns, &last(&[(1, &[10])]), "its own append");
 }
@@ -126,20 +126,20 @@ fn generate(rng: &mut Rng, count: u64) -> (Vec<Txn>, Lists) {
     let mut lists = Lists::new();
     let mut txns = Vec::new();
     for number in 0..count {
-        let moment = number * 10 + 50;
+        let commit_time = number * 10 + 50;
         let (before, after) = (rng.below(40) + 1, rng.below(40) + 1);
-        let mut txn = txn((moment - before, moment + after), &[]);
+        let mut txn = txn((commit_time - before, commit_time + after), &[]);
         // Some never heard, some were refused.
-        txn.fate = match rng.below(10) {
-            0 => Fate::Unknown,
-            1 => Fate::Refused,
-            _ => Fate::Done,
+        txn.status = match rng.below(10) {
+            0 => Status::Unknown,
+            1 => Status::Refused,
+            _ => Status::Done,
         };
         for step in 0..rng.below(4) + 1 {
             let key = rng.below(3);
             if rng.below(2) == 0 {
                 txn.steps.push((Step::Append(key, number * 10 + step), None));
-                if txn.fate != Fate::Refused {
+                if txn.status != Status::Refused {
                     lists.entry(key).or_default().push(number * 10 + step);
                 }
             } else {
@@ -162,7 +162,7 @@ fn serializable_histories_are_accepted_and_corrupted_ones_rejected() {
         assert!(errors.is_empty(), "round {round}: {errors:#?}");
         // One acknowledged transaction reads as if it had come long before, or its append is gone.
         let victim = 20 + rng.index(20);
-        if txns[victim].fate != Fate::Done {
+        if txns[victim].status != Status::Done {
             continue;
         }
         let Some((step, found)) = txns[victim].steps.first_mut() else { continue };
@@ -179,7 +179,7 @@ fn serializable_histories_are_accepted_and_corrupted_ones_rejected() {
 
 /// What could not be read as a list was taken for a read that nothing is known of.
 #[test]
-fn a_read_that_is_no_list_is_rejected() {
+fn an_unparsable_read_is_rejected() {
     let txns = [txn((0, 1), &[append(1, 10)]), txn((2, 3), &[(Step::Read(1), None)])];
     rejects(&txns, &last(&[(1, &[10])]), "what transaction 1 read of list 1 is none");
 }

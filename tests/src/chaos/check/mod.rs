@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 
 /// What came of an operation, without its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Status {
     /// Acknowledged.
     Done,
     /// Definitely without effect.
@@ -34,11 +34,11 @@ pub enum Fate {
 
 impl Record {
     /// What came of it.
-    pub fn fate(&self) -> Fate {
+    pub fn status(&self) -> Status {
         match self.outcome {
-            Outcome::Done(_) => Fate::Done,
-            Outcome::Refused(_) => Fate::Refused,
-            Outcome::Unknown(_) => Fate::Unknown,
+            Outcome::Done(_) => Status::Done,
+            Outcome::Refused(_) => Status::Refused,
+            Outcome::Unknown(_) => Status::Unknown,
         }
     }
 
@@ -55,7 +55,7 @@ impl Record {
 
 /// The databases as they were in the end.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Last {
+pub struct FinalState {
     /// All lists.
     pub lists: lists::Lists,
     /// All cells.
@@ -71,13 +71,13 @@ pub struct Last {
 }
 
 /// What is wrong with a history; nothing, if it is empty.
-pub fn check(records: &[Record], last: &Last) -> Vec<String> {
+pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     let mut errors = Vec::new();
     let txns: Vec<lists::Txn> = records.iter().filter_map(transaction).collect();
-    errors.extend(lists::check(&txns, &last.lists));
-    errors.extend(cells::check(records, last));
-    errors.extend(numbers::check(records, last));
-    errors.extend(bank::check(records, last));
+    errors.extend(lists::check(&txns, &final_state.lists));
+    errors.extend(cells::check(records, final_state));
+    errors.extend(numbers::check(records, final_state));
+    errors.extend(bank::check(records, final_state));
     errors
 }
 
@@ -113,8 +113,8 @@ fn transaction(record: &Record) -> Option<lists::Txn> {
     Some(lists::Txn {
         invoked: record.invoked,
         returned: record.returned,
-        fate: record.fate(),
-        may_be_old: matches!(record.op, Op::ReadLists(_, Level::Local)),
+        status: record.status(),
+        may_be_stale: matches!(record.op, Op::ReadLists(_, Level::Local)),
         steps,
     })
 }

@@ -1,25 +1,25 @@
 //! Serial numbers and the counter. Both give out growing numbers, each once, so that a number given out must be greater
 //! than all that had been given out before it was asked for. That is linearizability, in one pass.
 
-use super::{Fate, Last};
+use super::{FinalState, Status};
 use crate::chaos::history::Record;
 use crate::chaos::workload::Op;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Checks serial numbers and the counter.
-pub fn check(records: &[Record], last: &Last) -> Vec<String> {
+pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     let mut errors = Vec::new();
-    serials(records, last, &mut errors);
-    counter(records, last, &mut errors);
+    check_serials(records, final_state, &mut errors);
+    check_counter(records, final_state, &mut errors);
     errors
 }
 
 /// What returns numbers must return more than all that had returned before it was begun; `is_read` may return as
 /// much, and may return the same as others.
-fn grows(records: &[(&Record, u64, bool)], errors: &mut Vec<String>) {
-    let mut given: BTreeMap<u64, &Record> = BTreeMap::new();
+fn check_monotonic(records: &[(&Record, u64, bool)], errors: &mut Vec<String>) {
+    let mut issued: BTreeMap<u64, &Record> = BTreeMap::new();
     for (record, number, is_read) in records {
-        if !is_read && let Some(other) = given.insert(*number, record) {
+        if !is_read && let Some(other) = issued.insert(*number, record) {
             errors.push(format!("{number} was given out twice: {other:?}, {record:?}"));
         }
     }
@@ -28,54 +28,54 @@ fn grows(records: &[(&Record, u64, bool)], errors: &mut Vec<String>) {
     let mut by_begin = records.to_vec();
     by_begin.sort_by_key(|(record, ..)| record.invoked);
     let mut returned = by_return.into_iter().peekable();
-    let mut most: Option<(&Record, u64)> = None;
+    let mut highest: Option<(&Record, u64)> = None;
     for (record, number, is_read) in by_begin {
         while let Some((before, n, _)) = returned.next_if(|(before, ..)| before.returned < record.invoked) {
-            if most.is_none_or(|(_, most)| n > most) {
-                most = Some((before, n));
+            if highest.is_none_or(|(_, highest)| n > highest) {
+                highest = Some((before, n));
             }
         }
-        if let Some((before, most)) = most
-            && (number < most || (number == most && !is_read))
+        if let Some((before, highest)) = highest
+            && (number < highest || (number == highest && !is_read))
         {
-            errors.push(format!("{number} came after {most}: {record:?} began after {before:?}"));
+            errors.push(format!("{number} came after {highest}: {record:?} began after {before:?}"));
         }
     }
 }
 
-fn serials(records: &[Record], last: &Last, errors: &mut Vec<String>) {
-    let tags: BTreeMap<u64, u64> = last.serials.iter().map(|(number, tag)| (*tag, *number)).collect();
+fn check_serials(records: &[Record], final_state: &FinalState, errors: &mut Vec<String>) {
+    let tags: BTreeMap<u64, u64> = final_state.serials.iter().map(|(number, tag)| (*tag, *number)).collect();
     let mut requested = BTreeSet::new();
-    let mut given = Vec::new();
+    let mut issued = Vec::new();
     for record in records {
         let Op::Serial(tag) = record.op else { continue };
         requested.insert(tag);
-        let there = tags.get(&tag).copied();
-        match (record.fate(), record.number()) {
-            (Fate::Done, None) => errors.push(format!("a serial without a number: {record:?}")),
-            (Fate::Done, Some(number)) => {
-                given.push((record, number, false));
-                if there != Some(number) {
-                    errors.push(format!("lost: serial {number}; its tag has {there:?}: {record:?}"));
+        let stored = tags.get(&tag).copied();
+        match (record.status(), record.number()) {
+            (Status::Done, None) => errors.push(format!("a serial without a number: {record:?}")),
+            (Status::Done, Some(number)) => {
+                issued.push((record, number, false));
+                if stored != Some(number) {
+                    errors.push(format!("lost: serial {number}; its tag has {stored:?}: {record:?}"));
                 }
             }
-            (Fate::Refused, _) if there.is_some() => {
+            (Status::Refused, _) if stored.is_some() => {
                 errors.push(format!("refused, but there: {record:?}"));
             }
             _ => {}
         }
     }
-    let strange = tags.keys().filter(|tag| !requested.contains(tag));
-    errors.extend(strange.map(|tag| format!("strange: nobody asked for the serial with tag {tag}")));
-    grows(&given, errors);
+    let unexpected = tags.keys().filter(|tag| !requested.contains(tag));
+    errors.extend(unexpected.map(|tag| format!("strange: nobody asked for the serial with tag {tag}")));
+    check_monotonic(&issued, errors);
 }
 
-fn counter(records: &[Record], last: &Last, errors: &mut Vec<String>) {
-    let (mut done, mut perhaps, mut given) = (0, 0, Vec::new());
+fn check_counter(records: &[Record], final_state: &FinalState, errors: &mut Vec<String>) {
+    let (mut done, mut unknown, mut issued) = (0, 0, Vec::new());
     for record in records {
-        match (&record.op, record.fate()) {
-            (Op::Increment, Fate::Done) => done += 1,
-            (Op::Increment, Fate::Unknown) => perhaps += 1,
+        match (&record.op, record.status()) {
+            (Op::Increment, Status::Done) => done += 1,
+            (Op::Increment, Status::Unknown) => unknown += 1,
             _ => {}
         }
         let is_read = record.op == Op::ReadCounter;
@@ -83,21 +83,24 @@ fn counter(records: &[Record], last: &Last, errors: &mut Vec<String>) {
             continue;
         }
         match record.number() {
-            Some(number) => given.push((record, number, is_read)),
-            None if record.fate() == Fate::Done => {
+            Some(number) => issued.push((record, number, is_read)),
+            None if record.status() == Status::Done => {
                 errors.push(format!("the counter without a number: {record:?}"));
             }
             None => {}
         }
     }
-    if last.counter < done || last.counter > done + perhaps {
-        let count = last.counter;
-        errors.push(format!("the counter is {count} after {done} increments and {perhaps} that may be"));
+    if final_state.counter < done || final_state.counter > done + unknown {
+        let count = final_state.counter;
+        errors.push(format!("the counter is {count} after {done} increments and {unknown} that may be"));
     }
-    if let Some((record, number, _)) = given.iter().find(|(_, number, _)| *number > last.counter) {
-        errors.push(format!("lost: the counter was {number} and is {} in the end: {record:?}", last.counter));
+    if let Some((record, number, _)) = issued.iter().find(|(_, number, _)| *number > final_state.counter) {
+        errors.push(format!(
+            "lost: the counter was {number} and is {} in the end: {record:?}",
+            final_state.counter
+        ));
     }
-    grows(&given, errors);
+    check_monotonic(&issued, errors);
 }
 
 #[cfg(test)]
@@ -116,8 +119,8 @@ mod tests {
         Record { client: 1, via: String::new(), op, invoked: time(span.0), returned: time(span.1), outcome }
     }
 
-    fn state(serials: &[(u64, u64)], counter: u64) -> Last {
-        Last { serials: serials.iter().copied().collect(), counter, ..Last::default() }
+    fn state(serials: &[(u64, u64)], counter: u64) -> FinalState {
+        FinalState { serials: serials.iter().copied().collect(), counter, ..FinalState::default() }
     }
 
     #[test]
@@ -144,8 +147,8 @@ mod tests {
         assert!(!check(&lost, &state(&[], 0)).is_empty());
         let back = [record(a, (0, 1), Some(2)), record(b, (2, 3), Some(1))];
         assert_eq!(check(&back, &state(&[(2, 70), (1, 71)], 0)).len(), 1);
-        let strange = check(&[], &state(&[(1, 70)], 0));
-        assert_eq!(strange.len(), 1, "{strange:?}");
+        let unexpected = check(&[], &state(&[(1, 70)], 0));
+        assert_eq!(unexpected.len(), 1, "{unexpected:?}");
     }
 
     #[test]

@@ -106,16 +106,16 @@ mod tests {
         history(writes).into_iter().map(|write| Ack { node: 1, write, began, ended }).collect()
     }
 
-    const SOUND: [(&str, u64); 5] = [("a", 1), ("a", 2), ("b", 3), ("c", 4), ("c", 5)];
+    const VALID: [(&str, u64); 5] = [("a", 1), ("a", 2), ("b", 3), ("c", 4), ("c", 5)];
 
     #[test]
-    fn runs_that_follow_each_other_are_sound() {
+    fn consecutive_runs_are_valid() {
         // Of the last commit before it was killed, an app may not have told.
-        assert_eq!(check(&history(&SOUND), &acks(&[("a", 1), ("b", 3), ("c", 4)])), Vec::<String>::new());
+        assert_eq!(check(&history(&VALID), &acks(&[("a", 1), ("b", 3), ("c", 4)])), Vec::<String>::new());
     }
 
     #[test]
-    fn two_writers_are_noticed() {
+    fn two_writers_are_detected() {
         for writes in [
             // The old run goes on beside the new one, each with its own count.
             &[("a", 1), ("a", 2), ("b", 3), ("a", 3), ("b", 4)][..],
@@ -129,8 +129,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_is_noticed() {
-        let errors = check(&history(&SOUND), &acks(&[("a", 2), ("c", 6)]));
+    fn lost_writes_are_detected() {
+        let errors = check(&history(&VALID), &acks(&[("a", 2), ("c", 6)]));
         assert!(errors.len() == 1 && errors[0].contains("lost"), "{errors:?}");
         let errors = check(&history(&[("a", 1), ("b", 3)]), &[]);
         assert_eq!(errors.len(), 1, "a gap: {errors:?}");

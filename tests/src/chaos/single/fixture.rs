@@ -5,7 +5,7 @@ use super::super::links::Link;
 use super::super::nodes::Nodes;
 use super::super::tally::Tally;
 use super::check::{Ack, Journal};
-use super::plan::{Fault, FaultDuration, Part, Step, Whom};
+use super::plan::{Fault, FaultDuration, Part, Step, Target};
 use crate::standby::Standby;
 use crate::wait;
 use anyhow::{Context as _, ensure};
@@ -90,7 +90,7 @@ impl Fixture {
         let before = std::fs::read_to_string(node.dir.with_extension("app").join("errors"));
         let before = before.map_or(0, |output| output.len());
         let namespace = self.nodes.network.as_ref().and_then(|network| network.namespace(id as u8));
-        let command = namespace.map_or_else(start, |namespace| namespace.within(start));
+        let command = namespace.map_or_else(start, |namespace| namespace.run_inside(start));
         let stands_by = || {
             let output = command.stderr_text();
             ["runs here now", "standing by"].iter().any(|state| output[before..].contains(state))
@@ -148,17 +148,17 @@ impl Fixture {
     /// Runs one step: faults, their time, their end. False if nothing has come about.
     pub fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
         let active = self.last()?.node;
-        let (mut flaps, mut has_begun, began) = (Vec::new(), false, now());
+        let (mut flaps, mut has_injected, began) = (Vec::new(), false, now());
         for fault in &step.faults {
-            match self.begin(fault, active, &mut flaps) {
+            match self.inject(fault, active, &mut flaps) {
                 Ok(()) => {
-                    has_begun = true;
+                    has_injected = true;
                     self.tally.add(fault.kind());
                 }
                 Err(why) => self.tally.skip(fault.kind(), format!("{why:#}")),
             }
         }
-        if !has_begun {
+        if !has_injected {
             return Ok(false);
         }
         match step.duration {
@@ -169,40 +169,40 @@ impl Fixture {
         Ok(true)
     }
 
-    fn begin(&mut self, fault: &Fault, active: u64, flaps: &mut Vec<u64>) -> anyhow::Result<()> {
+    fn inject(&mut self, fault: &Fault, active: u64, flaps: &mut Vec<u64>) -> anyhow::Result<()> {
         ensure!(!fault.needs_network() || self.nodes.network.is_some(), "there is no network of our own");
-        let whom = |whom| {
+        let resolve = |target| {
             let others =
                 || self.nodes.cluster.ids().into_iter().filter(|id| *id != active).collect::<Vec<_>>();
-            match whom {
-                Whom::Active => Ok(active),
-                Whom::Standby(pick) => {
+            match target {
+                Target::Active => Ok(active),
+                Target::Standby(pick) => {
                     let others = others();
                     others.get(pick as usize % others.len().max(1)).copied().context("no node stands by")
                 }
-                Whom::Leader => self.nodes.leader().context("there is no leader"),
+                Target::Leader => self.nodes.leader().context("there is no leader"),
             }
         };
         match *fault {
-            Fault::Kill(who, part) => self.kill(whom(who)?, part)?,
-            Fault::Stop(who, Part::Node) => self.nodes.stop(whom(who)?)?,
-            Fault::Stop(who, _) => {
-                let id = whom(who)?;
+            Fault::Kill(target, part) => self.kill(resolve(target)?, part)?,
+            Fault::Stop(target, Part::Node) => self.nodes.stop(resolve(target)?)?,
+            Fault::Stop(target, _) => {
+                let id = resolve(target)?;
                 kill(self.command(id)?.pid(), Signal::SIGTERM)?;
                 self.stopping.insert(id);
             }
-            Fault::Pause(who, part) => self.pause(whom(who)?, part)?,
-            Fault::Cut(who) => self.nodes.cut(whom(who)?, true, true),
-            Fault::OneWay(who, outward) => self.nodes.cut(whom(who)?, outward, !outward),
-            Fault::Flap(who) => flaps.push(whom(who)?),
-            Fault::Loss(loss) => self.nodes.everywhere(Link { loss, ..Link::default() }),
+            Fault::Pause(target, part) => self.pause(resolve(target)?, part)?,
+            Fault::Cut(target) => self.nodes.cut(resolve(target)?, true, true),
+            Fault::OneWay(target, outward) => self.nodes.cut(resolve(target)?, outward, !outward),
+            Fault::Flap(target) => flaps.push(resolve(target)?),
+            Fault::Loss(loss) => self.nodes.set_all_links(Link { loss, ..Link::default() }),
             Fault::Delay(ms) => {
                 let delay = Duration::from_millis(ms);
-                self.nodes.everywhere(Link { delay, jitter: delay, ..Link::default() });
+                self.nodes.set_all_links(Link { delay, jitter: delay, ..Link::default() });
             }
             Fault::Transfer => self.nodes.transfer()?,
-            Fault::Clock(who, seconds) => {
-                let disk = self.nodes.disk(whom(who)?).context("clocks can't be set here")?;
+            Fault::Clock(target, seconds) => {
+                let disk = self.nodes.disk(resolve(target)?).context("clocks can't be set here")?;
                 disk.clock(seconds)?;
             }
         }
@@ -282,10 +282,10 @@ impl Fixture {
 
     /// No command ends without being told to. One that has is forgotten.
     fn reap_exited(&mut self) {
-        let wrong = &mut self.nodes.wrong;
+        let violations = &mut self.nodes.violations;
         self.commands.retain(|id, command| {
             let Ok(Some(status)) = command.child.try_wait() else { return true };
-            wrong.push(format!(
+            violations.push(format!(
                 "the command on node {id} ended by itself: {status}\n{}",
                 command.stderr_text()
             ));
@@ -294,9 +294,9 @@ impl Fixture {
     }
 
     /// Ends all faults and the commands, and proves that all nodes have the same.
-    pub fn prove(&mut self) -> anyhow::Result<()> {
+    pub fn verify(&mut self) -> anyhow::Result<()> {
         self.heal()?;
         self.commands.clear();
-        self.nodes.prove(&[super::DATABASE])
+        self.nodes.verify(&[super::DATABASE])
     }
 }

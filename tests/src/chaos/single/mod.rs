@@ -7,7 +7,7 @@ pub mod fixture;
 pub mod plan;
 
 use super::nodes::Nodes;
-use super::run::{Config, apart, verdict};
+use super::run::{Config, run_on_own_thread, write_verdict};
 use super::tally::Tally;
 use crate::cluster::create;
 use crate::hosts::rows;
@@ -129,16 +129,16 @@ impl fmt::Display for Report {
         for Outage { time, step, .. } in slowest.into_iter().take(SLOWEST) {
             writeln!(f, "  {:.1} s: {:?} {:?}", time.as_secs_f64(), step.faults, step.duration)?;
         }
-        verdict(f, *seed, &self.violations, self.kept.as_deref(), "one writer at a time, nothing lost")
+        write_verdict(f, *seed, &self.violations, self.kept.as_deref(), "one writer at a time, nothing lost")
     }
 }
 
 /// Runs such an app on nodes that fail.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
-    apart("chaos --single", config, run_here)
+    run_on_own_thread("chaos --single", config, run_on_this_thread)
 }
 
-fn run_here(config: &Config) -> anyhow::Result<Report> {
+fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     let dir = tempfile::Builder::new().prefix("quire-chaos-").tempdir()?;
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     nodes.start_all(config.nodes)?;
@@ -146,16 +146,16 @@ fn run_here(config: &Config) -> anyhow::Result<Report> {
     let mut fixture = Fixture::start(dir.path(), nodes)?;
     let mut injections = Vec::new();
     let survived = inject_faults(config, &mut fixture, &mut injections);
-    let proven = fixture.prove();
+    let verified = fixture.verify();
     // Before the database is read: what was acknowledged by now is there.
     let mut acks = fixture.journal.acks().to_vec();
     // An app that was paused tells of its last write late.
     acks.sort_by_key(|ack| ack.ended);
     let history = read(&fixture.nodes.cluster.nodes[0].database(DATABASE))?;
-    let mut violations = std::mem::take(&mut fixture.nodes.wrong);
+    let mut violations = std::mem::take(&mut fixture.nodes.violations);
     // A node that has not caught up proves nothing.
-    violations.extend(if proven.is_ok() { check(&history, &acks) } else { Vec::new() });
-    violations.extend([survived, proven].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
+    violations.extend(if verified.is_ok() { check(&history, &acks) } else { Vec::new() });
+    violations.extend([survived, verified].into_iter().filter_map(Result::err).map(|why| format!("{why:#}")));
     let mut runs: Vec<&str> = history.iter().map(|write| write.run.as_str()).collect();
     runs.dedup();
     // A run's name begins with its node.

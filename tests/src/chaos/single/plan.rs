@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Whom a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum Target {
     /// The node where the app runs.
     Active,
     /// One of the others.
@@ -33,17 +33,17 @@ pub enum Part {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     /// SIGKILL.
-    Kill(Whom, Part),
+    Kill(Target, Part),
     /// SIGTERM.
-    Stop(Whom, Part),
+    Stop(Target, Part),
     /// SIGSTOP, later SIGCONT.
-    Pause(Whom, Part),
+    Pause(Target, Part),
     /// Nothing goes to a node, and nothing comes from it.
-    Cut(Whom),
+    Cut(Target),
     /// Nothing comes from a node, but it hears the others; or the other way round.
-    OneWay(Whom, bool),
+    OneWay(Target, bool),
     /// A node is cut off and not, in turns.
-    Flap(Whom),
+    Flap(Target),
     /// So many packets in a thousand are lost, everywhere.
     Loss(u64),
     /// Packets take longer, so many milliseconds, and not all as long, everywhere.
@@ -51,7 +51,7 @@ pub enum Fault {
     /// The lead is handed over.
     Transfer,
     /// The wall clock of a node steps so many seconds ahead, or back.
-    Clock(Whom, i64),
+    Clock(Target, i64),
 }
 
 impl Fault {
@@ -81,7 +81,9 @@ impl Fault {
     /// Faults of one lane exclude each other; those of different lanes come together.
     fn lane(&self) -> u8 {
         match self {
-            Fault::Kill(Whom::Active, _) | Fault::Stop(Whom::Active, _) | Fault::Pause(Whom::Active, _) => 0,
+            Fault::Kill(Target::Active, _)
+            | Fault::Stop(Target::Active, _)
+            | Fault::Pause(Target::Active, _) => 0,
             Fault::Kill(..) | Fault::Stop(..) | Fault::Pause(..) => 1,
             Fault::Cut(_) | Fault::OneWay(..) | Fault::Flap(_) => 2,
             Fault::Loss(_) | Fault::Delay(_) => 3,
@@ -98,9 +100,9 @@ impl Fault {
     /// Whether the app must move to another node if this lasts.
     fn moves(&self) -> bool {
         match self {
-            Fault::Kill(Whom::Active, part) | Fault::Stop(Whom::Active, part) => *part != Part::App,
-            Fault::Pause(Whom::Active, part) => matches!(part, Part::Node | Part::Machine),
-            Fault::Cut(Whom::Active) | Fault::OneWay(Whom::Active, _) => true,
+            Fault::Kill(Target::Active, part) | Fault::Stop(Target::Active, part) => *part != Part::App,
+            Fault::Pause(Target::Active, part) => matches!(part, Part::Node | Part::Machine),
+            Fault::Cut(Target::Active) | Fault::OneWay(Target::Active, _) => true,
             _ => false,
         }
     }
@@ -122,7 +124,7 @@ pub type Step = plan::Step<Fault, FaultDuration>;
 pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
     std::iter::repeat_with(move || {
-        let faults = bag.draw(&mut rng, every, Fault::lane);
+        let faults = bag.draw(&mut rng, all_kinds, Fault::lane);
         let (least, most) = rng.pick(&[(100, 1000), (1000, 5000), (5000, 15_000)]);
         let duration = FaultDuration::Fixed(rng.millis(least, most));
         let moves = faults.len() == 1 && faults[0].moves();
@@ -136,36 +138,36 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
 }
 
 /// Every kind; those that hit the app's node more often.
-fn every(rng: &mut Rng) -> Vec<Fault> {
+fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
     let mut pick = || rng.below(1 << 20);
     let parts = [Part::Node, Part::Command, Part::App, Part::Machine];
     let mut all = Vec::new();
     for part in parts {
-        all.extend([Fault::Kill(Whom::Active, part), Fault::Pause(Whom::Active, part)]);
+        all.extend([Fault::Kill(Target::Active, part), Fault::Pause(Target::Active, part)]);
     }
     // No app runs where a command stands by.
     let others = [Part::Node, Part::Command, Part::Machine];
     let [killed, paused] = [0; 2].map(|_| others[pick() as usize % others.len()]);
-    let whom = |pick: u64| if pick.is_multiple_of(2) { Whom::Leader } else { Whom::Standby(pick / 2) };
+    let target = |pick: u64| if pick.is_multiple_of(2) { Target::Leader } else { Target::Standby(pick / 2) };
     all.extend([
-        Fault::Stop(Whom::Active, Part::Node),
-        Fault::Stop(Whom::Active, Part::Command),
-        Fault::Kill(whom(pick()), killed),
-        Fault::Pause(whom(pick()), paused),
-        Fault::Stop(whom(pick()), Part::Node),
-        Fault::Cut(Whom::Active),
-        Fault::Cut(whom(pick())),
-        Fault::OneWay(Whom::Active, true),
-        Fault::OneWay(Whom::Active, false),
-        Fault::OneWay(whom(pick()), pick() % 2 == 0),
-        Fault::Flap(Whom::Active),
-        Fault::Flap(whom(pick())),
+        Fault::Stop(Target::Active, Part::Node),
+        Fault::Stop(Target::Active, Part::Command),
+        Fault::Kill(target(pick()), killed),
+        Fault::Pause(target(pick()), paused),
+        Fault::Stop(target(pick()), Part::Node),
+        Fault::Cut(Target::Active),
+        Fault::Cut(target(pick())),
+        Fault::OneWay(Target::Active, true),
+        Fault::OneWay(Target::Active, false),
+        Fault::OneWay(target(pick()), pick() % 2 == 0),
+        Fault::Flap(Target::Active),
+        Fault::Flap(target(pick())),
         Fault::Loss(pick() % 250 + 20),
         Fault::Delay(pick() % 60 + 2),
         Fault::Transfer,
         Fault::Transfer,
-        Fault::Clock(Whom::Active, pick() as i64 % 200_000 - 100_000),
-        Fault::Clock(whom(pick()), pick() as i64 % 200_000 - 100_000),
+        Fault::Clock(Target::Active, pick() as i64 % 200_000 - 100_000),
+        Fault::Clock(target(pick()), pick() as i64 % 200_000 - 100_000),
     ]);
     all
 }
@@ -176,7 +178,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_seed_is_a_schedule_with_every_kind() {
+    fn the_seed_determines_a_schedule_with_every_kind() {
         let steps = |seed| plan(seed).take(100).collect::<Vec<_>>();
         assert_eq!(steps(1), steps(1));
         assert_ne!(steps(1), steps(2));
