@@ -25,9 +25,9 @@ int kill(pid_t pid, int number) {
 
 /// The environment of an app that stops at this fault point, such as `part.taken:3`.
 pub fn environment(point: &str) -> anyhow::Result<Vec<(String, String)>> {
-    static LIBRARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let library = LIBRARY.get_or_init(|| build().map_err(|why| format!("{why:#}")));
-    let library = library.clone().map_err(anyhow::Error::msg)?;
+    static LIBRARY: OnceLock<anyhow::Result<PathBuf>> = OnceLock::new();
+    let library = LIBRARY.get_or_init(build);
+    let library = library.as_ref().map_err(|why| anyhow::anyhow!("{why:#}"))?;
     Ok(vec![("LD_PRELOAD".into(), library.display().to_string()), ("QUIRE_FAULT".into(), point.into())])
 }
 

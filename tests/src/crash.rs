@@ -70,14 +70,14 @@ impl Verdicts {
     }
 
     /// Checks the transactions found in a database against the verdicts.
-    pub fn check_outcomes(&self, found: &BTreeSet<u64>) -> Result<(), String> {
+    pub fn check_outcomes(&self, found: &BTreeSet<u64>) -> anyhow::Result<()> {
         let sets = [
             ("acknowledged transactions are lost", self.acked.difference(found).collect::<Vec<_>>()),
             ("refused transactions are there", self.refused.intersection(found).collect()),
             ("transactions are there that nobody began", found.difference(&self.tried).collect()),
         ];
         match sets.iter().find(|(_, wrong)| !wrong.is_empty()) {
-            Some((what, wrong)) => Err(format!("{what}: {wrong:?}")),
+            Some((what, wrong)) => bail!("{what}: {wrong:?}"),
             None => Ok(()),
         }
     }

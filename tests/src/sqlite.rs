@@ -3,6 +3,7 @@
 
 use crate::hosts::{Host, Load, Program, skip};
 use crate::toolchains::Sort;
+use anyhow::anyhow;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -35,7 +36,7 @@ impl Sqlite {
     }
 
     /// One of them: `oldest`, `distribution`, `newest`, or a version.
-    pub fn get(wanted: &str) -> Result<Sqlite, String> {
+    pub fn get(wanted: &str) -> anyhow::Result<Sqlite> {
         let (program, search_path) =
             if wanted == "distribution" { (Program::Python, None) } else { fetch(wanted)? };
         let mut sqlite = Sqlite { version: String::new(), program, search_path };
@@ -64,7 +65,7 @@ impl Sqlite {
 
 type Found = (Program, Option<(&'static str, PathBuf)>);
 
-fn fetch(wanted: &str) -> Result<Found, String> {
+fn fetch(wanted: &str) -> anyhow::Result<Found> {
     let sort = Sort("sqlite");
     let found = output_of(Command::new(sort.source("fetch")).arg(sort.place("")).arg(wanted))?;
     match found.split_once(' ') {
@@ -72,13 +73,13 @@ fn fetch(wanted: &str) -> Result<Found, String> {
             Ok((Program::Python, Some(("LD_LIBRARY_PATH", search_path.into()))))
         }
         Some(("apsw", search_path)) => Ok((Program::Apsw, Some(("PYTHONPATH", search_path.into())))),
-        _ => Err(format!("tests/sqlite/fetch said {found:?}")),
+        _ => Err(anyhow!("tests/sqlite/fetch printed {found:?}")),
     }
 }
 
 /// What a program prints; the error is what it says of it.
-fn output_of(command: &mut Command) -> Result<String, String> {
-    let output = command.output().map_err(|error| format!("{command:?}: {error}"))?;
+fn output_of(command: &mut Command) -> anyhow::Result<String> {
+    let output = command.output().map_err(|error| anyhow!("{command:?}: {error}"))?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();
-    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(anyhow!(text(&output.stderr))) }
 }

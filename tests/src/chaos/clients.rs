@@ -9,6 +9,7 @@ use super::http_client;
 use super::run::Shared;
 use super::workload::{Chooser, Level, Request};
 use crate::{hosts, programs};
+use anyhow::{Context as _, anyhow};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::ExitStatusExt;
@@ -68,13 +69,13 @@ impl App {
     }
 
     /// Ends it, if it still runs; the error says that it had ended by something else than a kill.
-    pub(crate) fn end(self) -> Result<(), String> {
+    pub(crate) fn end(self) -> anyhow::Result<()> {
         let Some(mut child) = self.process.lock().unwrap().take() else { return Ok(()) };
         let _ = child.kill();
         match child.wait() {
             Ok(status) if status.signal() == Some(nix::libc::SIGKILL) => Ok(()),
-            Ok(status) => Err(format!("an app ended by itself: {status}")),
-            Err(error) => Err(error.to_string()),
+            Ok(status) => Err(anyhow!("an app exited unexpectedly: {status}")),
+            Err(error) => Err(error.into()),
         }
     }
 }
@@ -146,7 +147,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         sleep(delay);
     }
     if let Some(Err(why)) = app.map(App::end) {
-        shared.report_violation(why);
+        shared.report_violation(why.to_string());
     }
 }
 
@@ -187,11 +188,11 @@ fn run_on_app(
     match line {
         Ok(line) => parse_response(&line).unwrap_or_else(|why| {
             shared.report_violation(format!("an app's answer: {why}: {line}"));
-            Outcome::Unknown(why)
+            Outcome::Unknown(why.to_string())
         }),
         Err(why) => {
             if let Some(Err(why)) = app.take().map(App::end) {
-                shared.report_violation(why);
+                shared.report_violation(why.to_string());
             }
             Outcome::Unknown(format!("the app was killed: {why}"))
         }
@@ -199,16 +200,20 @@ fn run_on_app(
 }
 
 /// What an app's answer means.
-pub(crate) fn parse_response(line: &str) -> Result<Outcome, String> {
-    let value: Value = serde_json::from_str(line).map_err(|error| error.to_string())?;
+pub(crate) fn parse_response(line: &str) -> anyhow::Result<Outcome> {
+    let value: Value = serde_json::from_str(line)?;
     if let Some(why) = value["refused"].as_str() {
         return Ok(Outcome::Refused(why.into()));
     }
     if let Some(why) = value["unknown"].as_str() {
         return Ok(Outcome::Unknown(why.into()));
     }
-    let rows = value["done"].as_array().ok_or("neither done nor failed")?;
-    rows.iter().map(rows_of).collect::<Option<_>>().map(Outcome::Done).ok_or("no rows".into())
+    let rows = value["done"].as_array().context("the response has no outcome")?;
+    rows.iter()
+        .map(rows_of)
+        .collect::<Option<_>>()
+        .map(Outcome::Done)
+        .context("the response has invalid rows")
 }
 
 /// Rows as they come.

@@ -161,11 +161,11 @@ impl ShortLivedApp {
     /// `None`: it has not answered in time.
     fn poll(&mut self, timeout: Duration) -> anyhow::Result<Option<Outcome>> {
         match self.app.as_ref().context("the app has ended")?.lines.recv_timeout(timeout) {
-            Ok(line) => clients::parse_response(&line).map(Some).map_err(anyhow::Error::msg),
+            Ok(line) => clients::parse_response(&line).map(Some),
             Err(RecvTimeoutError::Timeout) => Ok(None),
             Err(RecvTimeoutError::Disconnected) => {
                 let why = self.app.take().and_then(|app| app.end().err());
-                bail!("an app of {IDLE} is gone: {}", why.as_deref().unwrap_or("SIGKILL"))
+                bail!("an app of {IDLE} is gone: {}", why.map_or("SIGKILL".into(), |why| why.to_string()))
             }
         }
     }

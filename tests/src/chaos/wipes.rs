@@ -364,7 +364,7 @@ impl Run<'_> {
         let mut era = clients.era.lock().unwrap();
         era.complete_until = era.complete_until.max(since);
         for (name, ledger) in DATABASES.iter().zip(&era.ledgers) {
-            let state = self.restore(&era.url, name, &[])?.map_err(anyhow::Error::msg)?;
+            let state = self.restore(&era.url, name, &[])??;
             ledger
                 .check_time(&state, era.complete_until, u64::MAX)
                 .with_context(|| format!("the newest {name}"))?;
@@ -391,7 +391,8 @@ impl Run<'_> {
             Ok(state) => ledger.check_time(&state, time - CLOCK_TOLERANCE_MS, time + CLOCK_TOLERANCE_MS),
             Err(why) => {
                 // A new archive begins with the state at the time of its first upload.
-                let is_archived = time < era.complete_until && !why.contains("the first one in it is");
+                let is_archived =
+                    time < era.complete_until && !why.to_string().contains("the first one in it is");
                 ensure!(!is_archived, "{name} at {at} is refused: {why}");
                 self.report.refused_restores += 1;
                 return Ok(());
@@ -402,13 +403,13 @@ impl Run<'_> {
     }
 
     /// The restored state, or why the restore was refused.
-    fn restore(&self, url: &str, name: &str, flags: &[&str]) -> anyhow::Result<Result<State, String>> {
+    fn restore(&self, url: &str, name: &str, flags: &[&str]) -> anyhow::Result<anyhow::Result<State>> {
         let out = self.dir.join("restored.db");
         let mut command = Command::new(&programs().quire);
         command.args(["restore", "--from", url, "--db", name, "--force"]).args(flags).arg(&out);
         let done = command.envs(self.site.store.environment()).output()?;
         if !done.status.success() {
-            return Ok(Err(String::from_utf8_lossy(&done.stderr).into_owned()));
+            return Ok(Err(anyhow::anyhow!("{}", String::from_utf8_lossy(&done.stderr))));
         }
         Ok(Ok(rows(&out, SELECT).iter().map(|id| id.parse()).collect::<Result<_, _>>()?))
     }

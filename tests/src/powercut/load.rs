@@ -219,11 +219,10 @@ impl Load {
             return Outcome::Refused("its machine has no power".into());
         };
         let sent = writeln!(running.stdin, "{}", encode_request(&endpoint, request, false, 0));
-        let line = sent.map_err(|error| error.to_string());
-        let line =
-            line.and_then(|()| running.lines.recv_timeout(HANG_TIMEOUT).map_err(|error| error.to_string()));
+        let line = sent.map_err(anyhow::Error::from);
+        let line = line.and_then(|()| Ok(running.lines.recv_timeout(HANG_TIMEOUT)?));
         match line {
-            Ok(line) => parse_response(&line).unwrap_or_else(Outcome::Unknown),
+            Ok(line) => parse_response(&line).unwrap_or_else(|why| Outcome::Unknown(why.to_string())),
             Err(why) => {
                 let ended = app.take().map_or(Ok(()), App::end);
                 assert!(ended.is_ok(), "{ended:?}");

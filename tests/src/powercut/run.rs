@@ -472,9 +472,7 @@ impl World {
                 let found: BTreeSet<u64> = numbers.split(',').filter_map(|n| n.parse().ok()).collect();
                 let feed = check_feed(self.cluster.node(*id)?, database, &found);
                 feed.with_context(|| format!("the feed of {database} on node {id}"))?;
-                verdicts
-                    .check_outcomes(&found)
-                    .map_err(|why| anyhow::anyhow!("{}: {why}", file.display()))?;
+                verdicts.check_outcomes(&found).with_context(|| file.display().to_string())?;
                 last = found;
             }
             let file = self.cluster.node(leader)?.database(database);
