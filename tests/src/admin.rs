@@ -16,7 +16,7 @@ pub fn quire_json(args: &[&str]) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// Runs `quire`, which must fail, and returns what it says about that.
+/// Runs `quire`, which must fail, and returns its stderr.
 pub fn quire_fails(args: &[&str]) -> String {
     let output = quire(args);
     assert!(!output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stdout));

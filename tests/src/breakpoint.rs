@@ -33,7 +33,7 @@ pub fn environment(point: &str) -> anyhow::Result<Vec<(String, String)>> {
 
 fn build() -> anyhow::Result<PathBuf> {
     let library = programs().quire.with_file_name("libbreakpoint.so");
-    // Other test processes build and load it at the same time, so it takes its place by a rename.
+    // Other test processes build and load it concurrently, so install it by an atomic rename.
     let scratch = tempfile::tempdir_in(library.with_file_name(""))?;
     let (source, built) = (scratch.path().join("breakpoint.c"), scratch.path().join("breakpoint.so"));
     std::fs::write(&source, SOURCE)?;

@@ -23,7 +23,7 @@ use tempfile::TempDir;
 /// tests that kill or isolate a leader, or are about elections. A busy machine may cause further elections.
 pub const QUICK_ELECTIONS: &str = "<quick-elections>";
 
-/// The arguments of a node with these flags, of which one text may have several.
+/// A node's arguments for these flags. One string may hold several, separated by spaces.
 ///
 /// By default the leader stays and commits wait for it, however busy the machine is. [`QUICK_ELECTIONS`] or an explicit
 /// election timeout turns that off.
@@ -45,15 +45,15 @@ fn node_args(flags: &[&str]) -> Vec<String> {
 
 /// Status queries and flags of a node's process.
 pub trait NodeState {
-    /// Its Raft status; null if it doesn't answer.
+    /// Its Raft status; null if it doesn't respond.
     fn raft(&self) -> Value;
-    /// The status of the change feed of its first database; null if it doesn't answer.
+    /// The status of its first database's change feed; null if it doesn't respond.
     fn feed(&self) -> Value;
-    /// Whether it answers.
+    /// Whether it responds to status requests.
     fn answers(&self) -> bool;
     /// Whether it serves its databases.
     fn is_ready(&self) -> bool;
-    /// Whether it leads.
+    /// Whether it is the leader.
     fn leads(&self) -> bool;
     /// Sets the further flags of its next start, with the defaults of [`TestCluster::prepare`].
     fn set_flags(&mut self, flags: &[&str]);
@@ -115,7 +115,7 @@ impl Members for LocalCluster {
 pub struct TestCluster {
     /// The nodes.
     pub cluster: LocalCluster,
-    /// Where they live.
+    /// The parent of their data directories.
     pub dir: TempDir,
 }
 
@@ -127,8 +127,8 @@ pub fn own_address() -> IpAddr {
 }
 
 impl TestCluster {
-    /// Prepares nodes with these flags, of which one text may have several; none is started. Their timeouts are so
-    /// long that a busy machine causes no election, unless the flags have [`QUICK_ELECTIONS`] or an election timeout.
+    /// Prepares nodes without starting them. One string in `flags` may hold several flags. The timeouts are long
+    /// enough that a busy machine causes no election, unless `flags` has [`QUICK_ELECTIONS`] or an election timeout.
     pub fn prepare(count: u64, flags: &[&str]) -> TestCluster {
         let dir = tempfile::Builder::new().prefix("quire-test-").tempdir().unwrap();
         let mut cluster = LocalCluster::on(own_address(), &programs().quire, dir.path(), count).unwrap();
@@ -160,7 +160,7 @@ impl TestCluster {
         self.cluster.start_node(id).unwrap();
     }
 
-    /// Starts a node that is to die at a fault point, or with none.
+    /// Starts a node that kills itself at the fault point, if one is given.
     pub fn start_with(&mut self, id: u64, fault: Option<&str>) {
         self.node_mut(id).env = fault.map(|fault| ("QUIRE_FAULT".into(), fault.into())).into_iter().collect();
         self.start_node(id);
@@ -189,7 +189,7 @@ impl TestCluster {
         });
     }
 
-    /// Waits for a node to end by itself.
+    /// Waits for a node to exit.
     pub fn wait_exit(&mut self, id: u64) -> ExitStatus {
         self.cluster.wait_exit(id, scaled_timeout()).unwrap()
     }
@@ -236,7 +236,7 @@ impl TestCluster {
     pub fn make_leader(&self, node: u64) {
         self.wait(&format!("node {node} to lead"), || {
             let leader = self.leader();
-            // Refused for as long as the voter doesn't answer the leader.
+            // The leader refuses this while the voter is unresponsive.
             let body = format!(r#"{{"id":"{node}"}}"#);
             leader == node || {
                 let _ = request(&self.node(leader).http, "POST", "/leader?wait", &[], body.as_bytes());
@@ -253,7 +253,7 @@ impl TestCluster {
         connection
     }
 
-    /// Stock SQLite reads the same on all nodes; the files are intact, and identical once all is in them.
+    /// Asserts that stock SQLite gets the same results on all nodes, and that the files are intact and identical.
     pub fn assert_identical(&self, name: &str, queries: &[&str]) {
         self.wait_applied(name);
         for query in queries {
@@ -283,7 +283,7 @@ pub fn verify_identical(cluster: &LocalCluster, databases: &[&str]) -> anyhow::R
     Ok(())
 }
 
-/// Makes a database with these tables, on all nodes; `main` is there already.
+/// Creates a database with these tables, and waits until all nodes have it. `main` already exists.
 pub fn create(cluster: &LocalCluster, name: &str, tables: &Value) -> anyhow::Result<()> {
     let leader = &cluster.node(cluster.wait_leader()?)?.http;
     let requests = [

@@ -1,10 +1,10 @@
-//! Crash scenarios: a cluster, stock apps that write numbered transactions and report the outcome of each, a
-//! record of those verdicts, and the comparison of that with what the nodes' files hold in the end.
+//! Crash scenarios: stock apps write numbered transactions to a cluster and report each outcome. At the end, these
+//! verdicts are compared with the nodes' files.
 //!
 //! What must hold, whatever was killed:
 //! - every acknowledged transaction is in every node's file, and no definitely refused one is;
-//! - every transaction is there as a whole or not at all: it has as many rows as it wrote, and a counter on
-//!   another page agrees with the number of transactions;
+//! - every transaction is atomic: it has all of its rows or none, and a counter on another page agrees with the
+//!   number of transactions;
 //! - the files are intact, read by stock SQLite without the extension, and identical.
 
 use crate::breakpoint;
@@ -26,7 +26,7 @@ use std::time::Instant;
 /// The database that the scenarios write.
 pub const DATABASE: &str = "main";
 
-/// Rows of one transaction; as in the script.
+/// The number of rows in a transaction, as in `crash_app.py`.
 const PARTS: u64 = 4;
 /// Numbers that one `load` may use up.
 const BLOCK: u64 = 1_000_000;
@@ -74,7 +74,7 @@ impl Verdicts {
         let sets = [
             ("acknowledged transactions are lost", self.acked.difference(found).collect::<Vec<_>>()),
             ("refused transactions are there", self.refused.intersection(found).collect()),
-            ("transactions are there that nobody began", found.difference(&self.tried).collect()),
+            ("transactions are there that no app began", found.difference(&self.tried).collect()),
         ];
         match sets.iter().find(|(_, wrong)| !wrong.is_empty()) {
             Some((what, wrong)) => bail!("{what}: {wrong:?}"),
@@ -82,7 +82,7 @@ impl Verdicts {
         }
     }
 
-    /// All apps have ended and all nodes agree: what is there now stays, and nothing else comes.
+    /// Fixes every outcome according to `found`. All apps must have exited, and all nodes must agree.
     pub fn settle(&mut self, found: &BTreeSet<u64>) {
         self.acked.clone_from(found);
         self.refused = self.tried.difference(found).copied().collect();
@@ -148,14 +148,14 @@ impl App {
         kill(self.pid(), signal).unwrap();
     }
 
-    /// Gives it a command.
+    /// Sends it a command.
     pub fn tell(&mut self, command: &str) {
-        // An app that has died shows in what it doesn't say.
+        // Ignore errors: a dead app is detected by its missing response.
         let _ = writeln!(self.stdin.as_mut().unwrap(), "{command}");
     }
 
-    /// Waits for a line that begins with one of `words` (space included), and returns it with its time of
-    /// arrival. Lines before it are passed over. `None` if the app ended first.
+    /// Waits for a line whose first word is in `words`, and returns it with its arrival time. Skips earlier lines.
+    /// `None` if the app exits first.
     pub fn hear(&mut self, words: &[&str]) -> Option<(Instant, String)> {
         let deadline = Instant::now() + scaled_timeout();
         let mut lines = self.lines.lines.lock().unwrap();
@@ -170,7 +170,11 @@ impl App {
                 return None;
             }
             let left = deadline.saturating_duration_since(Instant::now());
-            assert!(!left.is_zero(), "the app does not say {words:?}: {:?}", lines.0.last());
+            assert!(
+                !left.is_zero(),
+                "timed out waiting for the app to print {words:?}: {:?}",
+                lines.0.last()
+            );
             lines = self.lines.more.wait_timeout(lines, left).unwrap().0;
         }
     }
@@ -178,10 +182,10 @@ impl App {
     /// As [`App::hear`], from an app that must be alive.
     pub fn until(&mut self, words: &[&str]) -> String {
         let output = self.hear(words);
-        output.unwrap_or_else(|| panic!("the app ended before it said {words:?}")).1
+        output.unwrap_or_else(|| panic!("the app exited before it printed {words:?}")).1
     }
 
-    /// Gives it a command and waits for what comes of it.
+    /// Sends a command, and waits for a response whose first word is in `words`.
     pub fn ask(&mut self, command: &str, words: &[&str]) -> String {
         self.tell(command);
         self.until(words)
@@ -206,12 +210,12 @@ impl App {
         self.rows(sql).unwrap_or_else(|why| panic!("{sql}: {why}"))[0].parse().unwrap()
     }
 
-    /// As [`App::lines`], with the times at which they came, without the first `from`.
+    /// As [`App::lines`], with arrival times, starting at line `from`.
     pub fn heard(&self, from: usize) -> Vec<(Instant, String)> {
         self.lines.lines.lock().unwrap().0[from..].to_vec()
     }
 
-    /// How long the slowest of its transactions has taken to come to a verdict, in seconds.
+    /// The duration of its slowest transaction, in seconds.
     pub fn slowest(&self) -> f64 {
         let lines = self.lines.lines.lock().unwrap();
         let verdicts = lines.0.iter().filter_map(|(_, line)| {
@@ -222,29 +226,29 @@ impl App {
         verdicts.fold(0.0, f64::max)
     }
 
-    /// How many of its verdicts are this one.
+    /// How many times it has reported `verdict`.
     pub fn verdicts(&self, verdict: &str) -> usize {
         self.lines().iter().filter(|line| line.split(' ').next() == Some(verdict)).count()
     }
 
-    /// All that it has said.
+    /// All lines that it has printed.
     pub fn lines(&self) -> Vec<String> {
         self.lines.lines.lock().unwrap().0.iter().map(|(_, line)| line.clone()).collect()
     }
 
-    /// Waits for it to end by itself.
+    /// Waits for it to exit.
     pub fn wait_exit(mut self) -> ExitStatus {
         let ended = retry(|| self.child.try_wait()?.context("the app still runs")).unwrap();
         self.join();
         ended
     }
 
-    /// Kills it, and has heard all that it said.
+    /// Kills it, and reads its remaining output.
     pub fn kill(mut self) {
         self.end();
     }
 
-    /// Has it close its connection and end.
+    /// Makes it close its connection and exit.
     pub fn quit(mut self) {
         self.tell("quit");
         assert!(self.wait_exit().success());
@@ -274,7 +278,7 @@ impl Drop for App {
 pub struct Fixture {
     /// The cluster.
     pub test: TestCluster,
-    /// Where its nodes live, if they can be cut off ([`crate::partition`]).
+    /// The virtual network, if the nodes can be partitioned ([`crate::partition`]).
     pub(crate) network: Option<Network>,
     journal: Arc<Mutex<Verdicts>>,
 }
@@ -296,7 +300,7 @@ impl Fixture {
         fixture
     }
 
-    /// A cluster that has the tables, and what was said of the transactions in them.
+    /// A cluster that already has the tables, with the verdicts of the transactions in them.
     pub fn resume(test: TestCluster, verdicts: Verdicts) -> Fixture {
         Fixture { test, network: None, journal: Arc::new(Mutex::new(verdicts)) }
     }
@@ -350,7 +354,7 @@ impl Fixture {
         App::start(&programs().extension, &self.journal, &[])
     }
 
-    /// Has an app open the database on a node; tries again while the node is starting.
+    /// Opens the database in an app on a node. Retries while the node is starting.
     pub fn open(&self, app: &mut App, node: u64, timeout: u64) {
         let file = self.test.node(node).database(DATABASE);
         self.open_file(app, &file, timeout);
@@ -366,14 +370,14 @@ impl Fixture {
         opened.unwrap_or_else(|why| panic!("{why}\n{}", self.test.cluster.logs(15)));
     }
 
-    /// A number for a transaction.
+    /// Allocates a transaction number.
     pub fn number(&self) -> u64 {
         let mut verdicts = self.verdicts();
         verdicts.next += 1;
         verdicts.next
     }
 
-    /// The first of many numbers, for a `load`.
+    /// Allocates a block of transaction numbers for a `load`, and returns the first.
     pub fn numbers(&self) -> u64 {
         let mut verdicts = self.verdicts();
         verdicts.next = verdicts.next.next_multiple_of(BLOCK) + BLOCK;
@@ -401,7 +405,7 @@ impl Fixture {
         assert!(verdict.starts_with("ack "), "{verdict}\n{}", self.test.cluster.logs(15));
     }
 
-    /// The same for an app whose busy timeout may be too short on a busy machine: it tries again.
+    /// The same, but retries on a busy timeout, which a loaded machine may cause.
     pub fn must_write_soon(&self, app: &mut App) {
         let written = retry(|| match self.write(app) {
             verdict if verdict.starts_with("busy ") => bail!("{verdict}"),
@@ -416,7 +420,7 @@ impl Fixture {
         app.tell(&format!("load {}", self.numbers()));
     }
 
-    /// Waits until the apps have been told of `count` more commits.
+    /// Waits until `count` more commits are acknowledged.
     pub fn wait_acks(&self, count: usize) {
         let goal = self.verdicts().acked.len() + count;
         self.test.wait(&format!("{count} more commits"), || self.verdicts().acked.len() >= goal);
@@ -428,7 +432,7 @@ impl Fixture {
         self.wait_ready(node);
     }
 
-    /// Stops a node so that it has nothing to read again, and starts it with a fault.
+    /// Stops a node cleanly, so that it has no log to replay, and restarts it with a fault point.
     pub fn restart_with(&mut self, node: u64, fault: &str) {
         self.test.stop(node);
         self.test.node_mut(node).env = vec![("QUIRE_FAULT".into(), fault.into())];
@@ -444,7 +448,7 @@ impl Fixture {
     /// Waits until the cluster has healed, then checks everything (see the module's header). All nodes must
     /// have been started. Returns how many transactions there are.
     pub fn check(&self) -> usize {
-        // First, as everything that was proposed comes before it in the log or never.
+        // Verify first: its log entry settles all earlier proposals.
         if let Err(error) = verify_identical(&self.test.cluster, &[DATABASE]) {
             let stores: Vec<_> = self.test.cluster.nodes.iter().map(|node| node.store()).collect();
             panic!("{error:#}\n{stores:#?}");
@@ -465,13 +469,13 @@ impl Fixture {
     pub fn check_file(&self, file: &Path) -> BTreeSet<u64> {
         let integrity = rows(file, "PRAGMA integrity_check");
         assert_eq!(integrity, ["ok"], "{}", file.display());
-        // One statement, so one snapshot, also where somebody writes.
+        // A single statement reads one snapshot, even during concurrent writes.
         let sql = "SELECT n, count(*), (SELECT n FROM total) FROM log GROUP BY n";
         let mut found = BTreeSet::new();
         let mut total = None;
         for row in rows(file, sql) {
             let values: Vec<u64> = row.split('|').map(|value| value.parse().unwrap()).collect();
-            assert_eq!(values[1], PARTS, "{}: transaction {} is not whole", file.display(), values[0]);
+            assert_eq!(values[1], PARTS, "{}: transaction {} is incomplete", file.display(), values[0]);
             found.insert(values[0]);
             total = Some(values[2]);
         }

@@ -1,5 +1,5 @@
-//! A client of the change feed: it keeps a copy of a database in an ordinary SQLite file, from nothing but what `GET /db/changes` says, and
-//! goes on where it was after whatever happens to the nodes.
+//! A change feed client. It maintains a replica in an ordinary SQLite file from `GET /db/changes` alone, and resumes
+//! from its last entry after any failure.
 
 use crate::http::{connect, post, send};
 use anyhow::{Context as _, bail, ensure};
@@ -14,12 +14,12 @@ use std::time::Duration;
 /// How long a feed may be silent: it sends a heartbeat every ten seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The lines of a feed as they come.
+/// A streaming feed response.
 #[derive(Debug)]
 pub struct Lines(BufReader<TcpStream>);
 
 impl Lines {
-    /// Asks a node. The inner error is its answer, with the status.
+    /// Requests the feed from a node. The inner error is the status and body of a refusal.
     pub fn open(
         address: &str,
         query: &str,
@@ -30,7 +30,7 @@ impl Lines {
         let (mut lines, mut status) = (BufReader::new(stream), None);
         loop {
             let mut line = String::new();
-            ensure!(lines.read_line(&mut line)? > 0, "no complete answer");
+            ensure!(lines.read_line(&mut line)? > 0, "incomplete response");
             let code = line.split(' ').nth(1).and_then(|code| code.parse().ok());
             status = status.or(code);
             if line == "\r\n" {
@@ -71,17 +71,17 @@ impl Lines {
     }
 }
 
-/// The copy of a database.
+/// A replica built from the feed.
 #[derive(Debug)]
 pub struct Replica {
     db: Connection,
-    /// The database that it copies.
+    /// The database's name.
     name: &'static str,
-    /// Lines of a transaction that goes on.
+    /// The lines of the transaction in progress.
     parts: Vec<Value>,
     /// The last entry that it has.
     pub index: u64,
-    /// How many transactions have come.
+    /// The number of transactions applied.
     pub count: u64,
 }
 
@@ -102,12 +102,13 @@ impl Replica {
         Replica { db: Connection::open(path).unwrap(), name: "main", parts: Vec::new(), index, count: 0 }
     }
 
-    /// Has it copy another database than `main`.
+    /// Follows another database than `main`.
     pub fn of(self, name: &'static str) -> Replica {
         Replica { name, ..self }
     }
 
-    /// Takes what a node says, until it says no more or the copy has an entry.
+    /// Applies a node's feed until the replica reaches the index that `until` returns. Fails if the stream ends
+    /// first.
     pub fn follow(&mut self, address: &str, until: &dyn Fn() -> Option<u64>) -> anyhow::Result<()> {
         self.parts.clear();
         let mut lines = match Lines::open(address, &format!("db={}&from={}", self.name, self.index), &[])? {
@@ -124,7 +125,7 @@ impl Replica {
         ensure!(line["error"].is_null(), "{line}");
         let index = line["index"].as_u64().context("no index")?;
         let (is_more, has_events) = (line["more"] == true, line["events"].is_array());
-        // A node that is behind says so, but never anything twice.
+        // A lagging node may send an older index, but must never repeat events.
         ensure!(index > self.index || !has_events, "entry {index} after {}", self.index);
         self.parts.push(line);
         if is_more {
@@ -170,7 +171,7 @@ fn apply(db: &Connection, event: &Value) -> anyhow::Result<()> {
     let text = |key: &str| event[key].as_str();
     let table = text("table").context("no table")?;
     if event["op"] == "SCHEMA" {
-        ensure!(text("before").is_none(), "this client knows no tables that change");
+        ensure!(text("before").is_none(), "this client doesn't support schema changes");
         return Ok(db.execute_batch(text("after").context("no table")?)?);
     }
     if let Some(rowid) = event["old_row_id"].as_i64() {

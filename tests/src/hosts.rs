@@ -1,9 +1,9 @@
 //! Stock hosts as children: programs with a SQLite of their own, which know nothing of Quire but the
 //! extension and the connection string.
 //!
-//! [`Program::Cli`] is driven through its standard input and shows where an answer ends by printing a mark;
-//! the Python hosts run `host.py` and speak JSON lines. Every answer has a deadline. A host that is not on
-//! this machine makes its test print why it is skipped; with `CI=true` it is a failure.
+//! [`Program::Cli`] is driven through its standard input, and prints a marker after each response. The Python hosts
+//! run `host.py` and exchange JSON lines. Every response has a timeout. If a host is not installed, its test prints
+//! why it is skipped; with `CI=true` it fails.
 
 use crate::{programs, scaled_timeout};
 use serde_json::{Value, json};
@@ -75,14 +75,14 @@ pub fn uri(database: &Path) -> String {
     format!("file:{}?vfs=quire", database.display())
 }
 
-/// The rows that stock `sqlite3` reads, without the extension. It waits for others.
+/// The rows that stock `sqlite3` reads without the extension, with a busy timeout.
 pub fn rows(database: &Path, sql: &str) -> Vec<String> {
     let rows = sqlite3(&[], &["-cmd", ".timeout 15000"], database, sql);
     let rows = rows.unwrap_or_else(|why| panic!("{}: {sql}: {why}", database.display()));
     rows.lines().map(str::to_owned).collect()
 }
 
-/// What stock `sqlite3` makes of one line of SQL, without the extension; the error is its message.
+/// Runs one line of SQL in stock `sqlite3`, without the extension. Returns its stdout, or its stderr as the error.
 pub fn stock(database: &Path, sql: &str) -> Result<String, String> {
     stock_in(&[], database, sql)
 }
@@ -127,7 +127,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Starts a host and has it load what it is to load.
+    /// Starts a host and loads the extension as `load` specifies.
     pub fn start(program: Program, load: Load) -> Host {
         Host::start_with_command(program, Command::new(program.path()), load)
     }
@@ -178,7 +178,7 @@ impl Host {
         host
     }
 
-    /// Opens a database, in place of the one that is open.
+    /// Opens a database, replacing the open one.
     pub fn connect(&mut self, database: &str) -> Result<(), String> {
         match self.program {
             Program::Cli => self.run_line(&format!(".open '{database}'")),
@@ -193,7 +193,7 @@ impl Host {
         self.receive()
     }
 
-    /// Begins to run statements; [`Host::receive`] gives the answer.
+    /// Sends statements without waiting; [`Host::receive`] returns the result.
     pub fn send(&mut self, sql: &str) {
         match self.program {
             // On one line, so that nothing after a statement that failed is run.
@@ -202,14 +202,14 @@ impl Host {
         }
     }
 
-    /// The answer to [`Host::send`].
+    /// Waits for the result of [`Host::send`].
     pub fn receive(&mut self) -> Result<Vec<String>, String> {
         let mut rows = Vec::new();
         let mut error = None;
         let mark = format!("--- {}", self.marks);
         loop {
             let line = self.lines.recv_timeout(scaled_timeout());
-            let line = line.unwrap_or_else(|why| panic!("{:?} does not answer: {why}", self.program));
+            let line = line.unwrap_or_else(|why| panic!("{:?} does not respond: {why}", self.program));
             if self.program == Program::Cli {
                 let is_log = line.split_once(") ").is_some_and(|(code, _)| {
                     code.strip_prefix('(').is_some_and(|code| code.parse::<u32>().is_ok())
@@ -240,13 +240,13 @@ impl Host {
         self.receive()
     }
 
-    /// Sends such a request; [`Host::receive`] gives the answer.
+    /// Sends such a request without waiting; [`Host::receive`] returns the result.
     pub fn post(&mut self, request: Value) {
         assert_ne!(self.program, Program::Cli, "the shell can't: {request}");
         self.write_line(&request.to_string());
     }
 
-    /// Takes a line of SQLite's log; Quire splits its own where they are long.
+    /// Records a line of SQLite's log, rejoining long messages that Quire has split.
     fn record_log(&mut self, line: String) {
         match (line.split_once(") quire: ... "), self.log.last_mut()) {
             (Some((_, rest)), Some(last)) => *last += &format!(" {rest}"),
@@ -286,11 +286,11 @@ impl Host {
         stdin.flush().unwrap();
     }
 
-    /// Ends the host as its user would: it closes its databases.
+    /// Shuts the host down cleanly, so that it closes its databases.
     pub fn close(mut self) {
         drop(self.stdin.take());
         while self.lines.recv_timeout(scaled_timeout()) != Err(RecvTimeoutError::Disconnected) {}
-        // The shell's exit status tells of errors that it was told to make.
+        // Accept any exit code: the shell's also reflects errors that the test provoked.
         let status = self.child.wait().unwrap();
         assert!(status.code().is_some(), "{:?} crashed at its end: {status}", self.program);
     }

@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
 pub struct Answer {
     /// Status code.
@@ -23,7 +23,7 @@ impl Answer {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// Whether all that was asked for was done.
+    /// Whether the status is 200 and the body reports no error.
     pub fn is_done(&self) -> bool {
         self.status == 200 && !self.body.contains("\"error\"")
     }
@@ -35,7 +35,7 @@ impl Answer {
     }
 }
 
-/// A connection on which nothing takes longer than this.
+/// Connects, with `timeout` for connecting and for each read and write.
 pub fn connect(address: &str, timeout: Duration) -> io::Result<TcpStream> {
     let address: SocketAddr = address.parse().map_err(io::Error::other)?;
     let stream = TcpStream::connect_timeout(&address, timeout)?;
@@ -61,17 +61,17 @@ pub fn send(
     stream.write_all(body)
 }
 
-/// Reads an answer to the end of the connection.
+/// Reads a response until the connection closes.
 pub fn read(stream: &mut TcpStream) -> io::Result<Answer> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    let (head, body) = text.split_once("\r\n\r\n").ok_or_else(|| io::Error::other("no complete answer"))?;
+    let (head, body) = text.split_once("\r\n\r\n").ok_or_else(|| io::Error::other("incomplete response"))?;
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
     Ok(Answer { status, head: head.to_lowercase(), body: body.to_owned() })
 }
 
-/// One request; the error is of the connection.
+/// Sends one request. Only connection failures are errors.
 pub fn request(address: &str, method: &str, path: &str, headers: &[&str], body: &[u8]) -> io::Result<Answer> {
     let mut stream = connect(address, scaled_timeout())?;
     send(&mut stream, method, path, headers, body)?;
@@ -93,7 +93,7 @@ pub fn snapshot(address: &str, query: &str) -> Answer {
     taken.unwrap()
 }
 
-/// POST that must succeed; the body of the answer.
+/// A POST that must succeed. Returns the response body.
 pub fn ok(address: &str, path: &str, body: &str) -> String {
     let response = post(address, path, body);
     assert_eq!(response.status, 200, "{path} {body}: {response:?}");

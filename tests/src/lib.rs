@@ -68,14 +68,13 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// A file or folder of this package. Cargo says where that is now: another clone may have compiled this.
+/// A path in this package. Prefers Cargo's run-time variable, as another clone may have compiled this code.
 pub fn package_file(name: &str) -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR");
     package.map_or_else(|| env!("CARGO_MANIFEST_DIR").into(), PathBuf::from).join(name)
 }
 
-/// Builds the programs as the tests themselves are built, once per test binary. `QUIRE_TEST_BUILT=1` says that they are
-/// built.
+/// Builds the programs with the tests' own profile, once per test binary. `QUIRE_TEST_BUILT=1` skips the build.
 pub fn programs() -> &'static Programs {
     static PROGRAMS: OnceLock<Programs> = OnceLock::new();
     PROGRAMS.get_or_init(|| {

@@ -1,4 +1,4 @@
-//! The programs under `tests/hosts` and `tests/clients`: how each is built ([`crate::toolchains`]), and how it is talked to.
+//! Builds ([`crate::toolchains`]) and drives the programs under `tests/hosts` and `tests/clients`.
 //!
 //! SQLite is compiled without optimisation where a host brings it as source: that takes a third of the time.
 
@@ -75,7 +75,7 @@ fn client(name: &str) -> Result<Command, String> {
     }
 }
 
-/// A program of Java that finds sqlite-jdbc.
+/// A Java program with sqlite-jdbc on its class path.
 pub fn with_sqlite_jdbc(sort: Sort, name: &str) -> Result<Command, String> {
     need("java", "-version")?;
     let place = HOSTS.place("java");
@@ -120,13 +120,13 @@ impl MatrixHost {
         MatrixHost { name, child, stdin, errors: errors.to_owned() }
     }
 
-    /// Tells it what to do.
+    /// Sends it a command.
     pub fn tell(&mut self, line: &str) {
         writeln!(self.stdin, "{line}")
             .unwrap_or_else(|error| panic!("{}: {error}: {}", self.name, self.errors()));
     }
 
-    /// What it has complained of.
+    /// What it has written to stderr.
     pub fn errors(&self) -> String {
         std::fs::read_to_string(&self.errors).unwrap_or_default()
     }
@@ -139,7 +139,7 @@ impl Drop for MatrixHost {
     }
 }
 
-/// Takes lines until each program has printed the one that it is to print, and returns all, by program.
+/// Collects the programs' output until `is_enough` accepts it, and returns the lines by program.
 pub fn until(
     programs: &[MatrixHost],
     lines: &Receiver<Line>,
@@ -153,7 +153,7 @@ pub fn until(
             Ok((name, Some(line))) => found.get_mut(name).unwrap().push(line),
             Ok((name, None)) => {
                 let program = programs.iter().find(|program| program.name == name).unwrap();
-                panic!("{name} ended while it was to {what}: {}", program.errors());
+                panic!("{name} exited during the step {what:?}: {}", program.errors());
             }
             Err(why) => panic!("waiting for {what}: {why}: {found:#?}"),
         }

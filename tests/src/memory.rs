@@ -8,19 +8,19 @@ pub struct Peak {
 }
 
 impl Peak {
-    /// Forgets the peak so far.
+    /// Resets the process's peak, and records its current usage.
     pub fn begin(pid: i32) -> Peak {
         // "5" resets it (proc_pid_clear_refs(5)).
         std::fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
         Peak { pid, before: read(pid, "VmRSS") }
     }
 
-    /// The most that the process has had since.
+    /// The peak resident size since [`Peak::begin`].
     pub fn most(&self) -> u64 {
         read(self.pid, "VmHWM")
     }
 
-    /// How much that is above what it had then.
+    /// How far the peak is above the usage at [`Peak::begin`].
     pub fn growth(&self) -> u64 {
         self.most().saturating_sub(self.before)
     }

@@ -1,5 +1,5 @@
-//! Fixtures whose nodes can be cut off from each other: each in a network namespace of its own ([`crate::chaos::net`]), which
-//! needs root and /dev/net/tun. Apps and harness reach every node all the same.
+//! Fixtures whose nodes can be partitioned. Each node has its own network namespace ([`crate::chaos::net`]), which
+//! needs root and /dev/net/tun. Apps and the harness always reach every node.
 
 use crate::chaos::links::Link;
 use crate::chaos::net::Network;
@@ -9,13 +9,13 @@ use crate::hosts::skip;
 use std::time::Duration;
 
 impl Fixture {
-    /// As [`Fixture::start`], with nodes that can be cut off where that is possible; else it says so, and `CI=true` fails. The
+    /// As [`Fixture::start`], in a virtual network. If none is available, prints why, or fails with `CI=true`. The
     /// calling thread enters the network.
     pub fn start_apart(flags: &[&str]) -> Fixture {
         Fixture::start_far(flags, Duration::ZERO)
     }
 
-    /// The same with nodes that are so far from each other that a packet takes this long.
+    /// The same, with this one-way latency between the nodes.
     pub fn start_far(flags: &[&str], delay: Duration) -> Fixture {
         let mut test = TestCluster::prepare(3, flags);
         let network = match Network::start(1) {
@@ -35,17 +35,17 @@ impl Fixture {
         fixture
     }
 
-    /// Whether nodes can be cut off.
+    /// Whether nodes can be partitioned.
     pub fn can_cut(&self) -> bool {
         self.network.is_some()
     }
 
-    /// Moves the nodes: a packet takes this long between them from now on.
+    /// Sets the one-way latency between the nodes.
     pub fn spread(&self, delay: Duration) {
         self.network.as_ref().expect("Fixture::can_cut").links().set_latency(&node_ids(&self.test), delay);
     }
 
-    /// Nothing gets from this node to the others, nor from them to it, until [`Fixture::heal`].
+    /// Partitions a node from the others until [`Fixture::heal`].
     pub fn cut(&self, node: u64) {
         let mut links = self.network.as_ref().expect("Fixture::can_cut").links();
         for other in node_ids(&self.test).into_iter().filter(|other| u64::from(*other) != node) {
@@ -55,7 +55,7 @@ impl Fixture {
         }
     }
 
-    /// The network is whole again.
+    /// Heals all partitions.
     pub fn heal(&self) {
         if let Some(network) = &self.network {
             network.links().heal();

@@ -1,4 +1,4 @@
-//! A receiver of webhooks that answers as a test says.
+//! A webhook receiver whose responses a test controls.
 
 use crate::cluster::own_address;
 use serde_json::Value;
@@ -13,11 +13,11 @@ pub struct Request {
     pub head: String,
     /// The body.
     pub body: Value,
-    /// The answer.
+    /// The response status; `None` if the connection was closed instead.
     pub status: Option<u16>,
 }
 
-/// What has come, and what is answered. Without a status, the connection is closed instead.
+/// A running receiver, which records all requests.
 #[derive(Debug)]
 pub struct Receiver {
     /// Where it listens.
@@ -26,7 +26,7 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    /// Answers each request by its number, from 0 on.
+    /// Starts a receiver. `status_of` maps a request's number, from 0, to its status; `None` closes the connection.
     pub fn start(status_of: impl Fn(usize) -> Option<u16> + Send + 'static) -> Receiver {
         let listener = TcpListener::bind((own_address(), 0)).unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
@@ -34,7 +34,7 @@ impl Receiver {
         let all = requests.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().map_while(Result::ok) {
-                // The sender may be killed at any moment.
+                // The sender may be killed at any time.
                 let Some((head, body)) = read(&stream) else { continue };
                 let mut all = all.lock().unwrap();
                 let status = status_of(all.len());
@@ -49,7 +49,7 @@ impl Receiver {
         Receiver { url, requests }
     }
 
-    /// What has come so far.
+    /// The requests so far.
     pub fn requests(&self) -> MutexGuard<'_, Vec<Request>> {
         self.requests.lock().unwrap()
     }

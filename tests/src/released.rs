@@ -1,4 +1,4 @@
-//! The programs of the released commits: what they left on disk, and they themselves beside today's, must go on working.
+//! The released programs. Their files on disk must stay readable, and they must interoperate with the current build.
 //!
 //! They are built from this repository's own history, once, under `target/released`, with the crates from elsewhere that
 //! today's build has compiled: by today's lock file and profiles, and with the features that today's programs have turned
@@ -20,9 +20,9 @@ const COMMITS: [&str; 3] = [
     "ed28026b051df948d29977a6ae829f2d6028c389",
 ];
 
-/// The programs of the released commit whose hash begins with `prefix`, with the fault points of the end-to-end tests.
-/// Where the repository's history is missing, says so and returns `None`: a copy of the sources, or of the newest commits
-/// alone, is no fault of the machine.
+/// The programs of the released commit whose hash begins with `prefix`, with the fault points of the end-to-end
+/// tests. If the repository lacks that commit, as a source archive or a shallow clone does, prints why and returns
+/// `None`, even in CI.
 pub fn released(prefix: &str) -> Option<Programs> {
     let commit = COMMITS.iter().find(|commit| commit.starts_with(prefix));
     build(commit.unwrap_or_else(|| panic!("{prefix} is not a released commit"))).unwrap()
@@ -146,9 +146,9 @@ fn build_as_today(source: &Path) -> io::Result<()> {
     std::fs::write(member.join("Cargo.toml"), crates)
 }
 
-/// Gives a new build what another one has compiled of crates from elsewhere. Cargo looks whether they are what it needs.
+/// Seeds a new build with another build's compiled dependencies. Cargo checks whether they are up to date.
 fn take_dependencies(from: &Path, to: &Path) -> io::Result<()> {
-    // First what says that something is complete.
+    // Copy the fingerprints first: they mark an artifact as complete.
     for part in [".fingerprint", "build", "deps"] {
         copy(&from.join(part), &to.join(part), &|name| {
             !name.trim_start_matches("lib").starts_with("quire") && (part != "deps" || is_of_library(name))

@@ -1,5 +1,5 @@
-//! The SQLites that apps bring: the oldest that Quire supports, the distribution's, and the newest that the registry has today.
-//! `tests/sqlite/fetch` gets them; `QUIRE_SQLITE="3.45.3 3.50.4"` asks for more.
+//! The SQLite versions under test: the oldest that Quire supports, the distribution's, and the newest in the
+//! registry. `tests/sqlite/fetch` downloads them; `QUIRE_SQLITE="3.45.3 3.50.4"` adds more.
 
 use crate::hosts::{Host, Load, Program, skip};
 use crate::toolchains::Sort;
@@ -18,7 +18,7 @@ pub struct Sqlite {
 }
 
 impl Sqlite {
-    /// All that can be had here. Prints their versions, and which are missing; with `CI=true` none may be.
+    /// All available versions. Prints them, and which are missing; with `CI=true` a missing one is a failure.
     pub fn all() -> Vec<Sqlite> {
         let more = std::env::var("QUIRE_SQLITE").unwrap_or_default();
         let wanted = ["oldest", "distribution", "newest"].into_iter().chain(more.split_whitespace());
@@ -77,7 +77,7 @@ fn fetch(wanted: &str) -> anyhow::Result<Found> {
     }
 }
 
-/// What a program prints; the error is what it says of it.
+/// Runs a program and returns its stdout, or its stderr as the error.
 fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let output = command.output().map_err(|error| anyhow!("{command:?}: {error}"))?;
     let text = |bytes| String::from_utf8_lossy(bytes).trim_end().to_owned();

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// A command on a node, with a directory of its own. It ends with this.
+/// A `quire run --single` on a node, with its own working directory. It is killed on drop.
 #[derive(Debug)]
 pub struct Standby {
     /// The node's id.

@@ -106,7 +106,7 @@ impl Differences {
         Differences { files }
     }
 
-    /// Why a case of a file may come out another way, if that is known.
+    /// The listed reason for a case's difference, if any. Marks the difference as seen.
     pub fn reason(&mut self, file: &str, case: &str) -> Option<&str> {
         // A case that comes again is the same case.
         let name = case.split('#').next().unwrap_or(case);
@@ -115,13 +115,13 @@ impl Differences {
         Some(&expected.reason)
     }
 
-    /// What is listed for a file, but has not happened.
+    /// The required differences of a file that have not occurred.
     pub fn unheard(&self, file: &str) -> Vec<&str> {
         let expected = self.files.get(file).into_iter().flatten();
         expected.filter(|e| e.is_certain && !e.happened).map(|e| e.pattern.as_str()).collect()
     }
 
-    /// Forgets what has happened.
+    /// Marks all differences of a file as not yet seen.
     pub fn begin(&mut self, file: &str) {
         self.files.get_mut(file).into_iter().flatten().for_each(|expected| expected.happened = false);
     }

@@ -7,12 +7,12 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Programs of one sort: `tests/SORT/NAME`, built in `target/SORT/NAME`.
+/// A group of programs: `tests/GROUP/NAME`, built in `target/GROUP/NAME`.
 #[derive(Clone, Copy, Debug)]
 pub struct Sort(pub &'static str);
 
 impl Sort {
-    /// Where a program's source is; where all are, without a name.
+    /// A program's source directory; the group's, if `name` is empty.
     pub fn source(self, name: &str) -> PathBuf {
         crate::package_file(self.0).join(name)
     }
@@ -29,7 +29,7 @@ impl Sort {
     pub fn python(self, program: Program, name: &str, module: &str) -> Result<Command, String> {
         step(Command::new(program.path()).args(["-c", &format!("import {module}")]))?;
         let mut command = Command::new(program.path());
-        // The steps that all of them share, and what stands beside the program.
+        // The group's shared modules, and the program's own.
         let paths = [self.source(""), self.source(name)].map(|path| path.display().to_string());
         command.arg("-B").arg(self.source(name).join("main.py")).env("PYTHONPATH", paths.join(":"));
         Ok(command)
@@ -94,13 +94,13 @@ pub fn litestream() -> Result<PathBuf, String> {
     Ok(program)
 }
 
-/// Waits until no other test, of any process, builds at this place. The turn ends with what this returns.
+/// Locks a build directory against tests in all processes, until the returned file is dropped.
 pub fn alone(place: &Path) -> Result<File, String> {
     let turn = File::create(place.join("lock")).and_then(|file| file.lock().map(|()| file));
     turn.map_err(|why| format!("{}: {why}", place.display()))
 }
 
-/// Runs a step of a build; the error is all that it said.
+/// Runs a build step. The error includes all of its output.
 pub fn step(command: &mut Command) -> Result<(), String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     if output.status.success() {
@@ -110,7 +110,7 @@ pub fn step(command: &mut Command) -> Result<(), String> {
     Err(format!("{command:?}: {}\n{}", output.status, printed.join("\n")))
 }
 
-/// A program that does nothing but say that it is there.
+/// Checks that a program is installed, by running it with a harmless argument.
 pub fn need(program: &str, argument: &str) -> Result<(), String> {
     needs(program, &[argument])
 }
@@ -120,7 +120,7 @@ pub fn needs(program: &str, arguments: &[&str]) -> Result<(), String> {
     step(Command::new(program).args(arguments)).map_err(|why| format!("there is no usable {program}: {why}"))
 }
 
-/// Cargo, without what it tells a test of its package: dependencies would be rebuilt for the difference.
+/// Cargo, without the package variables that a test inherits: they would cause dependencies to be rebuilt.
 pub(crate) fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     let inherited = std::env::vars_os().map(|(name, _)| name).filter(|name| {

@@ -1,5 +1,5 @@
-//! `cargo run --release -p quire-tests --bin chaos -- [--single | --wipes] [--seed S] [--minutes M] [--nodes N]`: faults for
-//! a long time; see docs/testing.md. Exits with 1 if anything is not as it must be.
+//! `cargo run --release -p quire-tests --bin chaos -- [--single | --wipes] [--seed S] [--minutes M] [--nodes N]` runs
+//! a long chaos test; see docs/testing.md. Exits with 1 on any violation.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "test support")]
 
 use quire_tests::chaos::run::{Config, run};

@@ -1,5 +1,6 @@
-//! The archive under chaos: its store fails at times ([`super::store`]), and one client counts. At the end, past states are restored by their
-//! entries and by times. `quire restore` proves each by its checksum, and the client's count must be in it.
+//! The archive under chaos: its store fails intermittently ([`super::store`]) while one client inserts and counts
+//! rows. At the end, earlier states are restored by log index and by time. `quire restore` verifies each one's
+//! checksum, and its row count must match the client's.
 
 use super::http_client;
 use super::idle::{IDLE, SELECT_COMMITS};
@@ -20,17 +21,17 @@ use std::time::Duration;
 
 /// The counting client's database.
 pub const COUNTED: &str = "counted";
-/// What makes it.
+/// Its schema.
 pub const TABLE: &str = "CREATE TABLE t(n INTEGER PRIMARY KEY, body)";
 
 /// Clocks that differ by less are taken as the same (`cluster::clocks`), in milliseconds.
 const CLOCK_TOLERANCE_MS: u64 = 600;
 
-/// How many rows there were after an insert.
+/// The row count after an insert.
 #[derive(Clone, Copy, Debug)]
 pub struct Count {
     rows: u64,
-    /// The entry of the log.
+    /// The insert's log index.
     entry: u64,
     /// When the insert was sent and acknowledged, in milliseconds since 1970.
     sent: u64,
@@ -52,13 +53,13 @@ pub fn count(shared: &Shared) -> Vec<Count> {
             response.and_then(|response| serde_json::from_str(&response.body).ok()).unwrap_or_default();
         let found = response["results"][1]["values"][0][0].as_u64().zip(response["raft_index"].as_u64());
         let Some((found, entry)) = found else {
-            // It may have been inserted all the same.
+            // The insert may still have committed.
             unknown += 1;
             continue;
         };
         if !(rows + 1..=rows + 1 + unknown).contains(&found) {
             shared.report_violation(format!(
-                "{found} rows after {rows}, and {unknown} of which nothing is known"
+                "{found} rows after {rows}, and {unknown} inserts with an unknown outcome"
             ));
         }
         (rows, unknown) = (found, 0);
@@ -67,16 +68,16 @@ pub fn count(shared: &Shared) -> Vec<Count> {
     counts
 }
 
-/// The fewest and the most rows at a time: all that was acknowledged by then, and perhaps what was under way.
+/// The minimum and maximum row count at a time: every insert acknowledged by then, plus any that were in flight.
 fn row_bounds_at(counts: &[Count], time: u64) -> (u64, u64) {
     let most = |fits: &dyn Fn(&&Count) -> bool| counts.iter().filter(fits).map(|count| count.rows).max();
     let fewest = most(&|count| count.done + CLOCK_TOLERANCE_MS <= time).unwrap_or_default();
-    // What nobody has an answer for comes before the next count.
+    // Inserts with an unknown outcome precede the next count.
     let next = counts.iter().find(|count| count.sent > time + CLOCK_TOLERANCE_MS).map(|count| count.rows - 1);
     (fewest, next.or(most(&|_| true)).unwrap_or_default())
 }
 
-/// Restores so many states of the past, and compares the counts.
+/// Restores `restores` random points in time, and checks their row counts.
 pub fn verify(
     nodes: &Nodes,
     (store, dir): (&Store, &Path),
@@ -101,7 +102,7 @@ pub fn verify(
             (fewest..=most).contains(&found),
             "{COUNTED} had {fewest} to {most} rows at {at}, restored are {found}"
         );
-        // Any state of the others: its checksum is the proof.
+        // For the other databases, the restore's own checksum verification is the test.
         restore(store, [MAIN, BANK, IDLE][number % 3], &at, &out)?;
     }
     println!("{restores} restores of {COUNTED} and of others, among {} states", counts.len());

@@ -1,8 +1,7 @@
-//! The clients: apps that use the VFS, each on one node, and HTTP clients, which go to any. Every client does one
-//! thing at a time, and records the outcome of each.
+//! The clients: apps that use the VFS, each on one node, and HTTP clients, which use any node. Each client runs one
+//! operation at a time and records its outcome.
 //!
-//! A client waits for [`HANG_TIMEOUT`]: more than all deadlines of the product and all that a fault may add to them on a slow
-//! machine. An operation that takes longer counts as hung.
+//! [`HANG_TIMEOUT`] exceeds all of the product's timeouts, plus the delay that a fault may add on a slow machine.
 
 use super::history::{Outcome, Record, Rows};
 use super::http_client;
@@ -25,7 +24,7 @@ pub const HANG_TIMEOUT: Duration = Duration::from_secs(90);
 /// An app's busy timeout.
 const BUSY_TIMEOUT_S: u64 = 4;
 
-/// Where a node is, for its clients.
+/// How clients reach a node.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     /// Its id.
@@ -36,7 +35,7 @@ pub struct Endpoint {
     pub dir: PathBuf,
 }
 
-/// An app's process, which somebody else may signal meanwhile.
+/// An app's process, shared so that the nemesis can signal it.
 pub type Process = Arc<Mutex<Option<Child>>>;
 
 /// A running app.
@@ -48,7 +47,7 @@ pub(crate) struct App {
 }
 
 impl App {
-    /// Starts one, with further environment.
+    /// Starts an app with additional environment variables.
     pub(crate) fn start(errors: &Path, process: &Process, env: &[(String, String)]) -> std::io::Result<App> {
         let errors = std::fs::File::options().create(true).append(true).open(errors)?;
         let mut command = hosts::app("chaos_app.py", &programs().extension);
@@ -68,7 +67,7 @@ impl App {
         Ok(App { process: process.clone(), stdin, lines })
     }
 
-    /// Ends it, if it still runs; the error says that it had ended by something else than a kill.
+    /// Kills the app. Fails if it had already exited for another reason than SIGKILL.
     pub(crate) fn end(self) -> anyhow::Result<()> {
         let Some(mut child) = self.process.lock().unwrap().take() else { return Ok(()) };
         let _ = child.kill();
@@ -94,7 +93,7 @@ pub enum Via {
     Http,
 }
 
-/// Does operations until the run ends.
+/// Runs operations until the run ends.
 pub fn run(shared: &Shared, client: usize, via: &Via) {
     let mut chooser = Chooser::new(shared.seed, client);
     let mut app = None;
@@ -102,9 +101,9 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         let op = chooser.next(shared.phase());
         let (slot, deferred) = (chooser.index(shared.slots()), chooser.below(4) == 0);
         let think_time = Duration::from_millis(chooser.below(40));
-        // Some transactions stand open for a while: for kills to meet, and for others to wait.
+        // Keep some transactions open for a while, so that kills hit them and other writers have to wait.
         let hold_ms = if chooser.below(8) == 0 { chooser.below(400) } else { 0 };
-        // Over HTTP some take several requests.
+        // Some HTTP transactions span several requests.
         let is_interactive = chooser.below(6) == 0;
         let slot = if let Via::Vfs { slot, .. } = via { *slot } else { slot };
         let Some(endpoint) = shared.endpoint(slot) else {
@@ -131,10 +130,10 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
             ));
         }
         if outcome.shows_corruption() {
-            shared.report_violation(format!("a damaged database: client {client}: {op:?}: {outcome:?}"));
+            shared.report_violation(format!("a corrupt database: client {client}: {op:?}: {outcome:?}"));
         }
         let how = if matches!(via, Via::Http) { "http" } else { "vfs" };
-        // What refuses at once is not asked at once again.
+        // Back off after a failure.
         let delay = if matches!(outcome, Outcome::Done(_)) { think_time } else { think_time * 4 };
         shared.history.add(Record {
             client,
@@ -151,13 +150,13 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
     }
 }
 
-/// An operation as an app takes it.
+/// Encodes a request as a line for `chaos_app.py`.
 pub(crate) fn encode_request(endpoint: &Endpoint, request: &Request, deferred: bool, hold_ms: u64) -> String {
     let path = endpoint.dir.join("db").join(format!("{}.db", request.database));
     let (begin, reads) = match request.reads {
         Some(Level::Linearizable) => ("BEGIN", "linearizable"),
         Some(Level::Local) => ("BEGIN", "local"),
-        // The snapshot is then taken before the right to write.
+        // A deferred transaction takes its snapshot before the write lock.
         None if deferred => ("BEGIN", "local"),
         None => ("BEGIN IMMEDIATE", "local"),
     };
@@ -187,7 +186,7 @@ fn run_on_app(
         if sent { running.lines.recv_timeout(HANG_TIMEOUT) } else { Err(RecvTimeoutError::Disconnected) };
     match line {
         Ok(line) => parse_response(&line).unwrap_or_else(|why| {
-            shared.report_violation(format!("an app's answer: {why}: {line}"));
+            shared.report_violation(format!("invalid response from an app: {why}: {line}"));
             Outcome::Unknown(why.to_string())
         }),
         Err(why) => {
@@ -199,7 +198,7 @@ fn run_on_app(
     }
 }
 
-/// What an app's answer means.
+/// Parses an app's response line.
 pub(crate) fn parse_response(line: &str) -> anyhow::Result<Outcome> {
     let value: Value = serde_json::from_str(line)?;
     if let Some(why) = value["refused"].as_str() {
@@ -216,7 +215,7 @@ pub(crate) fn parse_response(line: &str) -> anyhow::Result<Outcome> {
         .context("the response has invalid rows")
 }
 
-/// Rows as they come.
+/// Converts a JSON array of arrays to rows.
 pub(super) fn rows_of(rows: &Value) -> Option<Rows> {
     rows.as_array()?.iter().map(|row| row.as_array().cloned()).collect()
 }

@@ -1,16 +1,16 @@
-//! Faults of a node's disk and clock, by a library that is preloaded into the node alone (`shim.c`, built here
-//! with `gcc`) and obeys a control file, which it maps:
+//! Injects disk and clock faults through a library that is preloaded into the node only (`shim.c`, built here with
+//! `gcc`). The library maps a control file:
 //!
 //! | offset | size | what |
 //! |---|---|---|
 //! | 0 | 8 | nanoseconds by which the wall clock is ahead, signed |
 //! | 8 | 4 | microseconds that each sync takes longer |
 //! | 12 | 4 | microseconds that each write takes longer |
-//! | 16 | 4 | errno of what fails, or 0 |
-//! | 20 | 4 | how many operations more fail; -1: all |
+//! | 16 | 4 | errno of failing operations, or 0 |
+//! | 20 | 4 | how many more operations fail; -1: all |
 //! | 24 | 8 | how many have failed; the library counts |
 //!
-//! The product is never run so: what it does when a disk fails it must do by itself.
+//! Only tests use the library: the node must handle a failing disk without its help.
 
 use crate::programs;
 use std::fs::File;
@@ -23,7 +23,7 @@ use std::time::Duration;
 const SOURCE: &str = include_str!("shim.c");
 const CONTROL_SIZE: u64 = 32;
 
-/// Builds the library; the error says why it can't be had.
+/// Builds the library in `dir`.
 pub fn build(dir: &Path) -> io::Result<PathBuf> {
     let (source, library) = (dir.join("shim.c"), dir.join("libshim.so"));
     std::fs::write(&source, SOURCE)?;
@@ -44,14 +44,14 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A perfect disk.
+    /// Creates a control file with no faults.
     pub fn create(path: PathBuf) -> io::Result<Disk> {
         let file = File::options().create(true).truncate(true).read(true).write(true).open(&path)?;
         file.set_len(CONTROL_SIZE)?;
         Ok(Disk { file, path })
     }
 
-    /// What the node's environment must be to obey.
+    /// The environment variables that make a node load the library.
     pub fn environment(&self, library: &Path, data_dir: &Path) -> Vec<(String, String)> {
         let text = |path: &Path| path.display().to_string();
         vec![
@@ -61,7 +61,7 @@ impl Disk {
         ]
     }
 
-    /// Steps the wall clock to be ahead by so many seconds.
+    /// Sets the wall clock's offset from the real time.
     pub fn clock(&self, seconds: i64) -> io::Result<()> {
         self.file.write_all_at(&(seconds * 1_000_000_000).to_ne_bytes(), 0)
     }
@@ -72,19 +72,19 @@ impl Disk {
         self.file.write_all_at(&us.concat(), 8)
     }
 
-    /// Has each sync hang until [`Disk::heal`]; with `writes`, each write, too, as on a frozen file system.
+    /// Blocks every sync until [`Disk::heal`]. With `writes`, blocks writes too, as on a frozen file system.
     pub fn hang(&self, writes: bool) -> io::Result<()> {
         let hour = Duration::from_secs(3600);
         self.slow(hour, if writes { hour } else { Duration::ZERO })
     }
 
-    /// Has the next `count` operations fail, or all.
+    /// Fails the next `count` operations, or all of them.
     pub fn fail(&self, errno: i32, count: Option<i32>) -> io::Result<()> {
         self.file.write_all_at(&count.unwrap_or(-1).to_ne_bytes(), 20)?;
         self.file.write_all_at(&errno.to_ne_bytes(), 16)
     }
 
-    /// A perfect disk again; the clock stays as it is.
+    /// Clears all disk faults. The clock offset stays.
     pub fn heal(&self) -> io::Result<()> {
         self.file.write_all_at(&[0; 16], 8)
     }
@@ -106,7 +106,7 @@ pub fn prepare(dir: &Path) -> io::Result<PathBuf> {
 mod tests {
     use super::*;
 
-    /// Python under the library: writes that fail, and the year.
+    /// Runs Python under the library, with failing writes and a shifted clock.
     #[test]
     fn the_library_follows_its_control_file() {
         let dir = tempfile::tempdir().unwrap();
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(run()[..4], ["5", "5", "ok", "ok"], "only under the directory");
         assert_eq!(run()[..4], ["ok", "ok", "ok", "ok"], "and only so often");
         disk.fail(nix::libc::ENOSPC, None).unwrap();
-        assert_eq!(run()[..4], ["28", "ok", "ok", "ok"], "a sync needs no room");
+        assert_eq!(run()[..4], ["28", "ok", "ok", "ok"], "a sync needs no free space");
         assert_eq!(disk.injected(), 3);
         disk.heal().unwrap();
         let before: i64 = run()[4].parse().unwrap();

@@ -1,4 +1,4 @@
-//! A client of the change feed: it copies a database from whichever node answers, and has every row in the end.
+//! A change feed client that replicates a database from any available node. At the end it must have every row.
 
 use super::idle::IDLE;
 use super::nodes::Nodes;
@@ -23,7 +23,7 @@ pub fn follow(shared: &Shared, replica: &mut Replica) {
         let Some(endpoint) = shared.endpoint(rng.index(shared.slots())) else { continue };
         if let Err(why) = replica.follow(&endpoint.http, &until) {
             let why = format!("{why:#}");
-            // Said of a line that doesn't fit what came before it.
+            // These errors mean that a line contradicts earlier ones.
             if why.starts_with("entry ") {
                 return shared.report_violation(format!("the feed of node {}: {why}", endpoint.id));
             }
@@ -32,21 +32,21 @@ pub fn follow(shared: &Shared, replica: &mut Replica) {
     }
 }
 
-/// Gets what is left, and compares all rows.
+/// Catches up with the leader, and compares all rows.
 pub fn verify(nodes: &Nodes, replica: &mut Replica) -> anyhow::Result<()> {
-    let leader = nodes.leader().context("no node leads")?;
+    let leader = nodes.leader().context("there is no leader")?;
     let node = nodes.cluster.node(leader)?;
     let last = node.database_status(MAIN)["index"].as_u64();
     retry(|| replica.follow(&node.http, &|| last))?;
     for (table, order) in TABLES {
         replica.prove(&node.http, table, order)?;
     }
-    println!("a copy of {MAIN} has followed {} transactions", replica.count);
+    println!("a replica of {MAIN} has applied {} transactions", replica.count);
     Ok(())
 }
 
-/// Copies the idle database from the feed of each node, from the beginning. A node may say that it lacks changes, but
-/// must not skip them.
+/// Replays the idle database's feed from the beginning, on each node. A node may report that it lacks changes, but
+/// must not skip any.
 pub fn verify_idle(nodes: &Nodes, dir: &Path) -> anyhow::Result<()> {
     let mut complete = 0;
     for node in &nodes.cluster.nodes {

@@ -1,4 +1,5 @@
-//! Faults of one node's files: corrupt pages, removed files, offline changes, and a directory from an older copy.
+//! Faults in one node's files: corrupt pages, removed files, offline changes, and a directory restored from an old
+//! backup.
 
 use super::idle::{self, IDLE};
 use super::nodes::Nodes;
@@ -20,7 +21,7 @@ use std::process::Command;
 use std::time::Duration;
 
 const PAGE: usize = 4096;
-/// A node looks for changed files every two seconds.
+/// A node checks for changed files every two seconds.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a fault waits for nodes to catch up, before it is skipped.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -38,7 +39,7 @@ pub fn corrupt(nodes: &Nodes, id: u64, database: &str, pick: u64) -> anyhow::Res
     flipped
 }
 
-/// Corrupts a page and ends the node: before it can notice, once it has, or the other way round.
+/// Corrupts a page and stops the node. `pick` selects the order: stop first, stop at once, or stop after detection.
 pub fn corrupt_and_stop(nodes: &mut Nodes, id: u64, database: &str, pick: u64) -> anyhow::Result<()> {
     let (order, is_killed) = (pick % 3, (pick / 3).is_multiple_of(2));
     if order == 0 {
@@ -47,7 +48,7 @@ pub fn corrupt_and_stop(nodes: &mut Nodes, id: u64, database: &str, pick: u64) -
     }
     corrupt(nodes, id, database, pick)?;
     if order == 1 {
-        // So that no repair comes first.
+        // Partition the node, so that it can't repair the page first.
         nodes.cut(id, true, true);
         let node = nodes.cluster.node(id)?;
         poll(DETECTION_TIMEOUT, || Ok(node.database_status(database)["fenced"].is_string().then_some(())))?;
@@ -55,8 +56,8 @@ pub fn corrupt_and_stop(nodes: &mut Nodes, id: u64, database: &str, pick: u64) -
     nodes.end(id, is_killed)
 }
 
-/// Changes bytes of a page that no client reads. As with a failing disk, the file's modification time stays: with a new
-/// one, this would be its owner's change, which a node may adopt.
+/// Flips bytes in a page that no client reads. The modification time is preserved, as with a failing disk. With a new
+/// one, the node might adopt the change as the owner's.
 fn flip_bytes(path: &Path, pick: u64) -> anyhow::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let modified = file.metadata()?.modified()?;
@@ -81,7 +82,7 @@ pub fn remove(nodes: &Nodes, id: u64, database: &str, suffix: &str) -> anyhow::R
     Ok(std::fs::remove_file(path)?)
 }
 
-/// A change to a stopped node's copy of the idle database, which has got another commit meanwhile.
+/// A change to a stopped node's replica of the idle database, made after the others have committed again.
 #[derive(Debug)]
 pub struct OfflineChange {
     id: u64,
@@ -92,7 +93,7 @@ pub struct OfflineChange {
 }
 
 impl OfflineChange {
-    /// Ends the node, has the others commit, and changes the file with stock SQLite.
+    /// Stops the node, commits on the others, and changes the file with stock SQLite.
     pub fn make(shared: &Shared, nodes: &mut Nodes, id: u64, pick: u64) -> anyhow::Result<OfflineChange> {
         let file = nodes.cluster.node(id)?.database(IDLE);
         ensure!(nodes.cluster.node(id)?.is_ready() && file.exists(), "node {id} isn't ready");
@@ -126,7 +127,7 @@ fn kept_aside(database: &Path) -> BTreeSet<PathBuf> {
     files.map(|file| file.path()).filter(is_kept).collect()
 }
 
-/// Kills a follower and its app, and replaces its directory by an older copy: a new one, or that of the last time.
+/// Kills a follower and its app, and restores its directory from a backup: a new one, or the previous one.
 ///
 /// The node forgets entries that it has acknowledged. Raft survives that only if they are on a majority without it, so
 /// all other nodes have them first.

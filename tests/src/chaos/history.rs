@@ -1,5 +1,4 @@
-//! The history of a run: one record for each operation, with the times between which it took effect
-//! if it did, and a verdict that is definite or unknown.
+//! The history of a run: one record for each operation, with its invocation and return times and its outcome.
 
 use super::workload::Op;
 use serde_json::Value;
@@ -10,14 +9,14 @@ use std::time::{Duration, Instant};
 /// The rows of one statement.
 pub type Rows = Vec<Vec<Value>>;
 
-/// What came of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     /// Done; the rows of each statement.
     Done(Vec<Rows>),
     /// Definitely without effect, now and ever.
     Refused(String),
-    /// It may take effect at any time after it was begun, or never.
+    /// It may take effect at any time after its invocation, or never.
     Unknown(String),
 }
 
@@ -32,12 +31,13 @@ impl Outcome {
     }
 }
 
-/// What SQLite says of a database that is not in order, and Python of a text.
+/// Error messages that indicate corruption: SQLite's, and Python's for invalid text.
 const CORRUPTION_MESSAGES: [&str; 4] =
     ["database disk image is malformed", "database corruption", "file is not a database", "Could not decode"];
 
 impl Outcome {
-    /// Whether the client met a damaged database. No fault allows for that: what the nemesis damages, no client reads.
+    /// Whether the client saw a corrupt database. No fault excuses that: the nemesis only corrupts pages that no
+    /// client reads.
     pub fn shows_corruption(&self) -> bool {
         let (Outcome::Refused(why) | Outcome::Unknown(why)) = self else { return false };
         CORRUPTION_MESSAGES.iter().any(|expected| why.contains(expected))
@@ -47,21 +47,21 @@ impl Outcome {
 /// One operation.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Who did it: one thing at a time.
+    /// The client, which runs one operation at a time.
     pub client: usize,
-    /// How: `vfs` or `http`, and on which node.
+    /// The transport, `vfs` or `http`, and the node's id.
     pub via: String,
-    /// What.
+    /// The operation.
     pub op: Op,
-    /// When it was begun, since the start of the run.
+    /// When it was invoked, relative to the start of the run.
     pub invoked: Duration,
     /// When its outcome was known.
     pub returned: Duration,
-    /// What came of it.
+    /// Its outcome.
     pub outcome: Outcome,
 }
 
-/// Takes records from all clients.
+/// Collects the records of all clients.
 #[derive(Debug)]
 pub struct History {
     began: Instant,
@@ -76,12 +76,12 @@ impl Default for History {
 }
 
 impl History {
-    /// The time, as records have it.
+    /// The time since the start of the run.
     pub fn now(&self) -> Duration {
         self.began.elapsed()
     }
 
-    /// Takes a record.
+    /// Adds a record.
     pub fn add(&self, record: Record) {
         if matches!(record.outcome, Outcome::Done(_)) && record.op.request().reads.is_none() {
             self.writes.fetch_add(1, Ordering::Relaxed);
@@ -89,12 +89,12 @@ impl History {
         self.records.lock().unwrap().push(record);
     }
 
-    /// How many of them wrote something.
+    /// The number of acknowledged writes.
     pub fn done_writes(&self) -> u64 {
         self.writes.load(Ordering::Relaxed)
     }
 
-    /// All records, in the order of their beginning.
+    /// All records, sorted by invocation time.
     pub fn records(&self) -> Vec<Record> {
         let mut records = self.records.lock().unwrap().clone();
         records.sort_by_key(|record| record.invoked);
@@ -106,7 +106,7 @@ impl History {
 mod tests {
     use super::*;
 
-    /// Such an answer counted as one of many that were refused.
+    /// Regression: these errors were counted as ordinary refusals.
     #[test]
     fn corruption_errors_are_recognized() {
         let refused = |why: &str| Outcome::Refused(why.into()).shows_corruption();

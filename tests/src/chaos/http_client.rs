@@ -1,4 +1,4 @@
-//! Operations over HTTP, and what an answer means by docs/http.md.
+//! Runs operations over HTTP, and classifies responses as docs/http.md specifies.
 
 use super::clients::{Endpoint, HANG_TIMEOUT, rows_of};
 use super::history::Outcome;
@@ -6,10 +6,10 @@ use super::workload::{Level, Request};
 use crate::http::{self, Answer};
 use serde_json::Value;
 
-/// How long a request may take, as the node is told.
+/// The `timeout` parameter of each request.
 const REQUEST_TIMEOUT_S: u64 = 8;
 
-/// An operation: one request, or a transaction over several.
+/// Runs an operation as one request, or as an interactive transaction.
 pub fn run(endpoint: &Endpoint, request: &Request, is_interactive: bool) -> Outcome {
     let body = Value::from(request.statements.clone()).to_string();
     let (path, options) = match request.reads {
@@ -27,7 +27,7 @@ pub fn run(endpoint: &Endpoint, request: &Request, is_interactive: bool) -> Outc
     }
 }
 
-/// Begins a transaction, runs the statements in it, and commits it. Before the commit was sent nothing is done.
+/// Begins a transaction, runs the statements, and commits. Any failure before the commit is sent is definite.
 fn transaction(endpoint: &Endpoint, database: &str, body: &str) -> Result<Outcome, Outcome> {
     let definite = |outcome: Outcome| match outcome {
         Outcome::Unknown(why) => Outcome::Refused(format!("before COMMIT: {why}")),
@@ -44,7 +44,7 @@ fn transaction(endpoint: &Endpoint, database: &str, body: &str) -> Result<Outcom
     let response = post(endpoint, &format!("/tx/{id}/request"), body).map_err(definite)?;
     let done = definite(classify(response.status, &response.body));
     if !matches!(done, Outcome::Done(_)) {
-        // If this doesn't get through, it is rolled back when its time is over.
+        // If this fails, the transaction is rolled back when it times out.
         let _ = post(endpoint, &format!("/tx/{id}/rollback"), "");
         return Err(done);
     }
@@ -58,7 +58,7 @@ fn transaction(endpoint: &Endpoint, database: &str, body: &str) -> Result<Outcom
     }
 }
 
-/// One request. Nothing was sent if there was no connection; after that nothing is known without an answer.
+/// Sends one request. A failure to connect is a refusal; any later failure leaves the outcome unknown.
 pub(super) fn post(endpoint: &Endpoint, path: &str, body: &str) -> Result<Answer, Outcome> {
     let mut stream = http::connect(&endpoint.http, HANG_TIMEOUT)
         .map_err(|error| Outcome::Refused(format!("no connection: {error}")))?;
@@ -67,7 +67,7 @@ pub(super) fn post(endpoint: &Endpoint, path: &str, body: &str) -> Result<Answer
         .map_err(|error| Outcome::Unknown(format!("{path}: the connection broke: {error}")))
 }
 
-/// What an answer with results means.
+/// Maps a response to an outcome.
 fn classify(status: u16, body: &str) -> Outcome {
     match status {
         200 => {}
@@ -75,7 +75,7 @@ fn classify(status: u16, body: &str) -> Outcome {
         _ => return Outcome::Unknown(format!("{status}: {}", body.trim_end())),
     }
     let Ok(value) = serde_json::from_str::<Value>(body) else {
-        return Outcome::Unknown(format!("no JSON: {body}"));
+        return Outcome::Unknown(format!("invalid JSON: {body}"));
     };
     let failed = |why: &str| match why.contains("outcome unknown") {
         true => Outcome::Unknown(why.into()),
@@ -90,7 +90,7 @@ fn classify(status: u16, body: &str) -> Outcome {
     if let Some(why) = results.iter().find_map(|result| result["error"].as_str()) {
         return failed(why);
     }
-    // Statements without rows have none. What is there but no rows is kept as it is: no checker takes it for any.
+    // A missing `values` means no rows. Keep a malformed value as it is, so that the checkers reject it.
     let rows = |values: &Value| match values {
         Value::Null => Vec::new(),
         values => rows_of(values).unwrap_or_else(|| vec![vec![values.clone()]]),

@@ -1,5 +1,5 @@
-//! A database that no client writes. In a busy one, the next commit exposes and repairs a stale copy before anybody
-//! reads it. This one gets a commit only as part of a fault, and is then read on every node before it gets another.
+//! A database that no client writes. In a busy database, the next commit exposes and repairs a stale replica before
+//! it is read. This one gets a commit only as part of a fault, and is then read on every node before it gets another.
 //!
 //! Each transaction adds its number to the table `commits`. A linearizable read must have every number that was
 //! acknowledged or read before it began, and none that was refused.
@@ -97,7 +97,7 @@ fn numbers(results: &[Rows]) -> BTreeSet<u64> {
     results.first().into_iter().flatten().filter_map(|row| row.first()?.as_u64()).collect()
 }
 
-/// Reads on any node, also amid faults, until the run ends. Returns how many reads were answered.
+/// Reads on random nodes, also during faults, until the run ends. Returns the number of successful reads.
 pub fn watch(shared: &Shared) -> u64 {
     let (mut rng, mut served) = (Rng::new(shared.seed), 0);
     let request = fresh_read(IDLE, json!([SELECT_COMMITS]));
@@ -132,13 +132,13 @@ pub fn commit(shared: &Shared, nodes: &Nodes) -> anyhow::Result<u64> {
     committed?.context("the other nodes commit nothing")
 }
 
-/// Whether a node's own copy has a transaction.
+/// Whether a node's local replica has a transaction.
 pub fn has_commit(endpoint: &Endpoint, number: u64) -> bool {
     let request = Request { reads: Some(Level::Local), ..fresh_read(IDLE, json!([SELECT_COMMITS])) };
     matches!(http_client::run(endpoint, &request, false), Outcome::Done(results) if numbers(&results).contains(&number))
 }
 
-/// An app that ends with its owner, so that it holds no files between two faults.
+/// An app that is killed on drop, so that it keeps no files open between faults.
 #[derive(Debug)]
 struct ShortLivedApp {
     app: Option<App>,
@@ -158,7 +158,7 @@ impl ShortLivedApp {
         Ok(writeln!(app.stdin, "{}", clients::encode_request(endpoint, request, false, 0))?)
     }
 
-    /// `None`: it has not answered in time.
+    /// Waits for the app's response; `None` on timeout.
     fn poll(&mut self, timeout: Duration) -> anyhow::Result<Option<Outcome>> {
         match self.app.as_ref().context("the app has ended")?.lines.recv_timeout(timeout) {
             Ok(line) => clients::parse_response(&line).map(Some),
@@ -171,7 +171,7 @@ impl ShortLivedApp {
     }
 
     fn outcome(&mut self) -> anyhow::Result<Outcome> {
-        self.poll(HANG_TIMEOUT)?.with_context(|| format!("hang: an app of {IDLE} doesn't answer"))
+        self.poll(HANG_TIMEOUT)?.with_context(|| format!("hang: an app of {IDLE} doesn't respond"))
     }
 }
 
@@ -198,7 +198,7 @@ impl LargeCommit {
         let stopped = poll(HANG_TIMEOUT, || {
             if let Some(outcome) = app.poll(Duration::ZERO)? {
                 shared.idle.record(number, &outcome);
-                bail!("it has ended at once: {outcome:?}");
+                bail!("the transaction ended before the fault point: {outcome:?}");
             }
             Ok(breakpoint::is_stopped(app.pid).then_some(()))
         });
@@ -222,7 +222,7 @@ impl LargeCommit {
     }
 }
 
-/// The numbers in the first answer to a read. A node may refuse for a while, but must not answer from a stale copy.
+/// The numbers in the first successful read. A node may refuse reads for a while, but must not serve a stale replica.
 fn first_result(
     nodes: &mut Nodes,
     what: &str,
@@ -241,7 +241,7 @@ fn first_result(
     }
 }
 
-/// Checks the copy of every node, by an app and over HTTP, without a write. All faults must have ended.
+/// Checks every node's replica through an app and over HTTP, without writing. All faults must have ended.
 pub fn check(shared: &Shared, nodes: &mut Nodes) -> anyhow::Result<()> {
     let request = fresh_read(IDLE, json!([SELECT_COMMITS]));
     let mut app = ShortLivedApp::start(shared, &[])?;
@@ -257,7 +257,7 @@ pub fn check(shared: &Shared, nodes: &mut Nodes) -> anyhow::Result<()> {
     }
     let mut statuses: Vec<Value> = Vec::new();
     let agreed =
-        nodes.wait_until(&format!("all copies of {IDLE} to agree, without unfinished parts"), |nodes| {
+        nodes.wait_until(&format!("all replicas of {IDLE} to agree, without unfinished parts"), |nodes| {
             statuses = nodes.cluster.nodes.iter().map(|node| node.database_status(IDLE)).collect();
             statuses.iter().all(|status| {
                 let is_same = ["index", "checksum"].iter().all(|key| status[key] == statuses[0][key]);

@@ -1,11 +1,11 @@
-//! What the network between two nodes does to a packet. No sockets and no clock in here: a packet goes in, and
-//! after how long it arrives comes out, not at all, once or twice.
+//! A model of the links between nodes, without sockets or a clock. For each packet it returns the delay of each
+//! delivery: none, one or two.
 
 use quire_raft::rng::Rng;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// One direction between two nodes. Shares are in thousandths of the packets.
+/// One direction between two nodes. Rates are in thousandths of the packets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     /// Nothing arrives.
@@ -16,53 +16,53 @@ pub struct Link {
     pub duplication: u64,
     /// Packets that others overtake.
     pub reordering: u64,
-    /// How long each takes.
+    /// The base latency.
     pub delay: Duration,
-    /// Up to how much longer it may take.
+    /// The maximum random addition to the latency.
     pub jitter: Duration,
 }
 
 /// The extra delay of a reordered packet.
 const REORDER_DELAY: Duration = Duration::from_millis(15);
 
-/// All directions that aren't perfect.
+/// The links between all nodes. A link without a rule is perfect.
 #[derive(Debug)]
 pub struct Links {
     rules: BTreeMap<(u8, u8), Link>,
-    /// What they are when nothing is wrong.
+    /// The rules that apply when there is no fault.
     baseline: BTreeMap<(u8, u8), Link>,
     rng: Rng,
 }
 
 impl Links {
-    /// A perfect network, whose chances come from `seed`.
+    /// A perfect network. `seed` drives its random choices.
     pub fn new(seed: u64) -> Links {
         Links { rules: BTreeMap::new(), baseline: BTreeMap::new(), rng: Rng::new(seed) }
     }
 
-    /// Says what a direction is like.
+    /// Sets the link in one direction.
     pub fn set(&mut self, from: u8, to: u8, link: Link) {
         self.rules.insert((from, to), link);
     }
 
-    /// What a direction is like.
+    /// The link in one direction.
     pub fn get(&self, from: u8, to: u8) -> Link {
         self.rules.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    /// Puts nodes so far from each other that a packet takes this long.
+    /// Sets the baseline one-way latency between these nodes, and clears all faults.
     pub fn set_latency(&mut self, nodes: &[u8], delay: Duration) {
         let pairs = nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to)));
         self.baseline = pairs.map(|pair| (pair, Link { delay, ..Link::default() })).collect();
         self.heal();
     }
 
-    /// Makes the network whole again: perfect, but for distances.
+    /// Clears all faults. The baseline latency stays.
     pub fn heal(&mut self) {
         self.rules.clone_from(&self.baseline);
     }
 
-    /// After how long the copies of a packet arrive.
+    /// The delay of each delivery of a packet; empty if it is lost.
     pub fn arrival_delays(&mut self, from: u8, to: u8) -> Vec<Duration> {
         let Some(link) = self.rules.get(&(from, to)).copied() else { return vec![Duration::ZERO] };
         if link.cut || self.rng.below(1000) < link.loss {

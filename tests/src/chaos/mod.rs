@@ -1,17 +1,18 @@
-//! Chaos: real nodes and real apps, faults of every kind at the same time, and the proof that what was promised holds.
+//! Chaos tests: real nodes and apps under concurrent faults of every kind, with a check of all guarantees.
 //!
-//! One seed gives the schedule of faults ([`plan`]) and what each client does ([`workload`]). The nodes ([`nodes`]) live in
-//! a network of our own ([`net`], [`links`]), on disks and by clocks that obey a preloaded library ([`disk`]). The
-//! clients ([`clients`], [`http_client`]) use the VFS and HTTP together and record what they did ([`history`]); the nemesis
-//! ([`nemesis`]) injects the faults; [`run`] ends with all healed, and has the history checked ([`check`]).
+//! One seed determines the fault schedule ([`plan`]) and each client's operations ([`workload`]). The [`nodes`] run
+//! in a virtual network ([`net`], [`links`]), and a preloaded library controls their disks and clocks ([`disk`]). The
+//! clients ([`clients`], [`http_client`]) use the VFS and HTTP concurrently and record a [`history`], while the
+//! [`nemesis`] injects faults. Finally [`run`] heals everything and checks the history ([`check`]).
 //!
 //! The nemesis also corrupts a node's [`files`]. The [`idle`] database, which no client writes, shows what that leaves behind.
 //!
-//! [`archive`] restores states of the past in the end, from a [`store`] that failed at times. [`feed`] has copied a database from its changes.
+//! [`archive`] tests point-in-time recovery from a [`store`] that fails intermittently. [`feed`] replicates a
+//! database through its change feed.
 //!
-//! [`single`] is a run of its own, for an app that runs on one node at a time. So is [`wipes`], which loses disks.
+//! Two runs are separate: [`single`] tests an app that runs on one node at a time, and [`wipes`] tests lost disks.
 //!
-//! How to run it for long: docs/testing.md.
+//! docs/testing.md describes long runs.
 
 pub mod archive;
 pub mod check;

@@ -22,7 +22,7 @@ const DISK_FAULT_EXIT_WINDOW: Duration = Duration::from_secs(120);
 const EXIT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a step has begun.
+/// The state needed to heal an injected fault.
 #[derive(Debug)]
 enum Injected {
     Nothing,
@@ -41,7 +41,7 @@ enum Injected {
     },
     Rotating,
     Replica(u64),
-    /// A disk of which so many operations had failed before.
+    /// A failing disk, with its count of failed operations before this fault.
     Disk {
         id: u64,
         kind: &'static str,
@@ -59,7 +59,7 @@ pub struct Nemesis<'a> {
     store: &'a Store,
     /// The faults so far.
     pub tally: Tally,
-    /// Large transactions that were acknowledged, though they stood amid other faults.
+    /// The number of large transactions that committed although other faults interrupted them.
     pub large_commits: u64,
 }
 
@@ -69,7 +69,7 @@ impl<'a> Nemesis<'a> {
         Nemesis { shared, nodes, apps, store, tally: Tally::default(), large_commits: 0 }
     }
 
-    /// Runs one step: faults, their time, their end.
+    /// Injects a step's faults, waits for its duration, and heals them.
     pub fn step(&mut self, step: &Step) {
         let mut injected = Vec::new();
         for fault in &step.faults {
@@ -103,12 +103,12 @@ impl<'a> Nemesis<'a> {
                 among(&others, pick)
             }
         };
-        found.ok_or_else(|| anyhow::anyhow!("there is none: {target:?}"))
+        found.ok_or_else(|| anyhow::anyhow!("no node matches {target:?}"))
     }
 
     fn inject(&mut self, fault: &Fault) -> anyhow::Result<Injected> {
         if fault.needs_network() && self.nodes.network.is_none() {
-            anyhow::bail!("there is no network of our own");
+            anyhow::bail!("there is no virtual network");
         }
         if fault.changes_files() && self.nodes.cluster.ids().len() < 3 {
             anyhow::bail!("a repair needs a majority without that node");
@@ -263,7 +263,7 @@ impl<'a> Nemesis<'a> {
         Ok(Injected::Wiped { name: name.as_str().unwrap_or_default().to_owned(), slot })
     }
 
-    /// Ends all faults, and completes what was begun.
+    /// Heals all faults, and completes pending operations.
     fn heal(&mut self, injected: Vec<Injected>) -> anyhow::Result<()> {
         self.store.heal()?;
         self.nodes.heal()?;
@@ -274,7 +274,7 @@ impl<'a> Nemesis<'a> {
                 Injected::PausedApp(app) => drop(signal(&app, Signal::SIGCONT)),
                 Injected::Disk { id, kind, before } => {
                     if self.nodes.disk(id).is_some_and(|disk| disk.injected() == before) {
-                        self.tally.record_ineffective(kind, "no operation met it");
+                        self.tally.record_ineffective(kind, "no operation hit it");
                     }
                 }
                 Injected::Large(large) => {
@@ -335,7 +335,7 @@ impl<'a> Nemesis<'a> {
         })
     }
 
-    /// Has the nodes' disks forgiven: what ends by itself from now on plus a while has another reason.
+    /// After a disk fault has healed, excuses a node's exit only for a grace period.
     pub fn limit_exit_window(&mut self, step: &Step) {
         if step.faults.iter().any(|fault| matches!(fault, Fault::BadDisk(..) | Fault::FullDisk(_))) {
             self.nodes.shorten_exit_window(EXIT_GRACE_PERIOD);
@@ -346,7 +346,7 @@ impl<'a> Nemesis<'a> {
 fn request_removal(nodes: &Nodes, id: u64) {
     let other = nodes.up().into_iter().find(|other| *other != id);
     let body = json!({ "id": id.to_string() }).to_string();
-    // What came of it is seen in the membership.
+    // The caller checks the outcome in the membership.
     let _ = other.map(|other| nodes.request(other, "DELETE", "/remove", &body, REQUEST_TIMEOUT));
 }
 
@@ -357,7 +357,7 @@ fn rotate_key(nodes: &Nodes, timeout: Duration) -> bool {
     nodes.up().last().copied().is_some_and(rotate)
 }
 
-/// Whether a node is a member, as the leader has it. `None` while no leader answers.
+/// Whether the leader lists a node as a member. `None` while no leader responds.
 fn is_member(nodes: &Nodes, id: u64) -> Option<bool> {
     let store = nodes.cluster.node(nodes.leader()?).ok()?.store();
     Some(store["nodes"].as_array()?.iter().any(|node| node["id"] == id.to_string().as_str()))

@@ -1,6 +1,6 @@
-//! A network of our own: each node in a network namespace, whose only device is a TUN; all TUNs end in one
-//! thread here, which passes the packets on as [`Links`] says. Node `N` has 10.77.0.`N`; the harness has
-//! 10.77.0.254, and its links are perfect.
+//! A virtual network. Each node has a network namespace whose only device is a TUN. One thread switches packets
+//! between the devices, applying the rules in [`Links`]. Node `N` has 10.77.0.`N`; the harness has 10.77.0.254, and
+//! its links are perfect.
 //!
 //! `tc netem`, iptables and nft would do the same, where the kernel has them; this needs /dev/net/tun and root.
 
@@ -20,14 +20,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The harness's place in the network.
+/// The last byte of the harness's address.
 pub const HARNESS: u8 = 254;
-/// Packets under way; beyond that they are dropped, as by any switch.
+/// Further packets are dropped, as by any switch.
 const MAX_QUEUED_PACKETS: usize = 20_000;
-/// How soon the switch notices that a node was added, or that it is to end.
+/// How often the switch checks for new nodes and for shutdown.
 const POLL_INTERVAL_MS: u8 = 20;
 
-/// Where a node listens, in its place.
+/// The ports on which a node listens in its namespace.
 const HTTP_PORT: u16 = 4001;
 const RAFT_PORT: u16 = 4002;
 
@@ -36,7 +36,7 @@ pub fn address(id: u8) -> String {
     format!("10.77.0.{id}")
 }
 
-/// A network namespace, for as long as this or a process in it lives.
+/// A network namespace. It exists as long as this handle or a process in it does.
 #[derive(Debug)]
 pub struct Namespace {
     handle: File,
@@ -59,12 +59,12 @@ impl Namespace {
         made.unwrap_or_else(|_| Err(io::Error::other("the thread that made a namespace panicked")))
     }
 
-    /// Moves the calling thread there, with all threads and processes that it starts from then on.
+    /// Moves the calling thread into the namespace. Threads and processes that it starts afterwards inherit it.
     pub fn enter(&self) -> io::Result<()> {
         Ok(setns(self.handle.as_fd(), CloneFlags::CLONE_NEWNET)?)
     }
 
-    /// Runs something there, on a thread of its own.
+    /// Runs `body` in the namespace, on a separate thread.
     pub fn run_inside<T: Send>(&self, body: impl FnOnce() -> T + Send) -> T {
         let there = || {
             self.enter().unwrap();
@@ -111,14 +111,14 @@ impl Network {
         Ok(network)
     }
 
-    /// Makes a node's place.
+    /// Creates a node's namespace and connects it to the switch.
     pub fn add(&mut self, id: u8) -> io::Result<&Namespace> {
         let (namespace, device) = Namespace::create(id)?;
         self.shared.ports.lock().unwrap().insert(id, Arc::new(device));
         Ok(self.namespaces.entry(id).or_insert(namespace))
     }
 
-    /// Makes a cluster's node its place, and gives it the addresses there.
+    /// Creates a namespace for a node, and assigns the node its addresses there.
     pub fn attach(&mut self, node: &mut LocalNode) -> anyhow::Result<()> {
         let id = u8::try_from(node.id)?;
         node.http = format!("{}:{HTTP_PORT}", address(id));
@@ -127,7 +127,7 @@ impl Network {
         Ok(())
     }
 
-    /// Starts a cluster's node in its place, or where the others are if there is no network.
+    /// Starts a node in its namespace, or in the current one if there is no virtual network.
     pub fn start_node(network: Option<&Network>, cluster: &mut LocalCluster, id: u64) -> anyhow::Result<()> {
         match network.and_then(|network| network.namespace(id as u8)) {
             Some(namespace) => namespace.run_inside(|| cluster.start_node(id)),
@@ -135,17 +135,17 @@ impl Network {
         }
     }
 
-    /// Starts all nodes so, and waits until all vote.
+    /// Starts all nodes with [`Network::start_node`], and waits until all are voters.
     pub fn start_all(network: Option<&Network>, cluster: &mut LocalCluster) -> anyhow::Result<()> {
         cluster.start_by(|cluster, id| Network::start_node(network, cluster, id))
     }
 
-    /// A node's place.
+    /// A node's namespace.
     pub fn namespace(&self, id: u8) -> Option<&Namespace> {
         self.namespaces.get(&id)
     }
 
-    /// What the links are like.
+    /// The link rules.
     pub fn links(&self) -> MutexGuard<'_, Links> {
         self.shared.links.lock().unwrap()
     }
@@ -160,7 +160,7 @@ impl Drop for Network {
     }
 }
 
-/// A packet under way: when it is due, in which order it came, to whom.
+/// A packet in flight: delivery time, sequence number, destination and bytes.
 type QueuedPacket = Reverse<(Instant, u64, u8, Vec<u8>)>;
 
 fn switch(shared: &Shared) {
@@ -180,10 +180,10 @@ fn switch(shared: &Shared) {
         }
         let ready: Vec<bool> = polled.iter().map(|p| p.any() == Some(true)).collect();
         for (port, _) in ports.iter().zip(ready).filter(|(_, ready)| *ready) {
-            // What has come, but not for ever: others wait.
+            // Read a bounded batch, so that other ports don't starve.
             for _ in 0..64 {
                 let Ok(len) = port.as_ref().read(&mut buffer) else { break };
-                // IPv4 only; the last bytes of source and destination say between whom.
+                // IPv4 only. The last byte of each address identifies the node.
                 if len < 20 || buffer[0] >> 4 != 4 {
                     continue;
                 }
@@ -199,7 +199,7 @@ fn switch(shared: &Shared) {
         while heap.peek().is_some_and(|Reverse((due, ..))| *due <= Instant::now()) {
             let Some(Reverse((_, _, to, packet))) = heap.pop() else { break };
             let port = shared.ports.lock().unwrap().get(&to).cloned();
-            // Nobody there, or its queue is full: lost, as on any network.
+            // If the destination is missing or its queue is full, the packet is lost.
             let _ = port.map(|port| port.as_ref().write(&packet));
         }
     }

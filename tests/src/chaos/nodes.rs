@@ -1,5 +1,5 @@
-//! The nodes of a run: each a `quire` process, in a network namespace of its own if that can be had, with a disk and
-//! a clock that can be made to fail.
+//! The nodes of a run. Each is a `quire` process, in its own network namespace where possible, with a disk and a
+//! clock that accept faults.
 
 use super::clients::Endpoint;
 use super::disk::{self, Disk};
@@ -21,14 +21,14 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// How often links flap, and how soon a node that has ended is started again.
+/// How often a flapping link changes state.
 const FLAP_INTERVAL: Duration = Duration::from_millis(150);
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 1 --commit-timeout-ms 5000 \
                      --catch-up-ms 5000 --scrub-rate-mib 64 --changes main,idle";
 
-/// By which runs differ beside their faults: the size of a part in KiB, and further flags. With the smallest size, many
-/// transactions of the clients travel in parts, too.
+/// Configurations, selected by the seed: the part size in KiB, and further flags. With the smallest size, many of the
+/// clients' transactions are split into parts, too.
 const VARIANTS: [(u64, &[&str]); 3] = [(256, &[]), (8, &[]), (64, &["--election-timeout-ms", "1000"])];
 
 /// The nodes.
@@ -43,27 +43,27 @@ pub struct Nodes {
     shim: Option<PathBuf>,
     part_kib: u64,
     variant: &'static [&'static str],
-    /// Flags and environment that all nodes are started with beside that.
+    /// Additional flags and environment variables for all nodes.
     flags: Vec<String>,
     environment: Vec<(String, String)>,
     /// Whether a writer loses its turn after 3 s. If not, a stopped app keeps it through a step, as by default.
     pub has_lease_timeout: bool,
-    /// Which were killed, and are to be started.
+    /// Nodes that have exited and are to be restarted.
     pub down: BTreeSet<u64>,
-    /// Which have a SIGSTOP.
+    /// Nodes that were sent SIGSTOP.
     pub paused: BTreeSet<u64>,
-    /// Which have a SIGTERM, and are to end.
+    /// Nodes that were sent SIGTERM and have not exited yet.
     pub stopping: BTreeSet<u64>,
-    /// Until when an exit is the consequence of a disk's fault.
+    /// For each node, the time until which a disk fault excuses an exit.
     exit_allowed_until: BTreeMap<u64, Instant>,
     /// How many operations of each disk have failed.
     failed: BTreeMap<u64, u64>,
-    /// What is not as it must be.
+    /// The violations found so far.
     pub violations: Vec<String>,
 }
 
 impl Nodes {
-    /// Prepares a place for nodes. The calling thread enters the network.
+    /// Sets up the fault library and the network, without nodes. The calling thread enters the network.
     pub fn prepare(dir: &Path, seed: u64) -> anyhow::Result<Nodes> {
         let shim = match disk::prepare(dir) {
             Ok(library) => Some(library),
@@ -80,7 +80,7 @@ impl Nodes {
             }
         };
         let program = &crate::programs().quire;
-        // In a namespace nobody else is on loopback.
+        // A namespace has its own loopback interface, so ports can't collide.
         let ip = if network.is_some() { Ipv4Addr::LOCALHOST.into() } else { own_address() };
         let cluster = LocalCluster::on(ip, program, dir, 0)?;
         let (part_kib, variant) = VARIANTS[(seed % VARIANTS.len() as u64) as usize];
@@ -110,7 +110,7 @@ impl Nodes {
         self.environment = store.environment();
     }
 
-    /// Starts so many nodes, and waits until all vote.
+    /// Starts `count` nodes, and waits until all are voters.
     pub fn start_all(&mut self, count: u64) -> anyhow::Result<()> {
         for _ in 0..count {
             self.add(&[])?;
@@ -118,7 +118,7 @@ impl Nodes {
         Network::start_all(self.network.as_ref(), &mut self.cluster)
     }
 
-    /// Prepares one more node; its id.
+    /// Prepares another node and returns its id.
     pub fn add(&mut self, flags: &[&str]) -> anyhow::Result<u64> {
         let id = self.cluster.add()?;
         let disk = Disk::create(self.dir.join(format!("control{id}")))?;
@@ -143,7 +143,7 @@ impl Nodes {
         Ok(id)
     }
 
-    /// Kills a node and forgets it, with all that it has.
+    /// Kills a node, and removes its files and state.
     pub fn forget(&mut self, id: u64) -> anyhow::Result<()> {
         let dir = self.cluster.node(id)?.dir.clone();
         self.cluster.forget(id)?;
@@ -152,7 +152,7 @@ impl Nodes {
         self.stopping.remove(&id);
         self.exit_allowed_until.remove(&id);
         self.disks.remove(&id);
-        // Its place in the network stays: what its kernel has to say to its clients must get through.
+        // Keep its namespace, so that its kernel can still reset the clients' connections.
         std::fs::remove_dir_all(&dir)?;
         let backup = Nodes::backup_dir(&dir);
         if backup.exists() {
@@ -168,7 +168,7 @@ impl Nodes {
         Ok(std::fs::rename(new, self.dir.join("cluster.key"))?)
     }
 
-    /// Where an older copy of a node's directory is kept.
+    /// The path of a node directory's backup.
     pub fn backup_dir(dir: &Path) -> PathBuf {
         dir.with_extension("copy")
     }
@@ -197,7 +197,7 @@ impl Nodes {
         Ok(true)
     }
 
-    /// The ids of those that run and go on running.
+    /// The ids of the nodes that are not down, paused or stopping.
     pub fn up(&self) -> Vec<u64> {
         let not_up = [&self.down, &self.paused, &self.stopping];
         let up = |id: &u64| not_up.iter().all(|ids| !ids.contains(id));
@@ -210,19 +210,19 @@ impl Nodes {
         self.disks.get(&id)
     }
 
-    /// A disk's fault may end its node from now on, and for so long.
+    /// Allows a node to exit because of a disk fault, for `duration` from now.
     pub fn allow_exit(&mut self, id: u64, duration: Duration) {
         self.exit_allowed_until.insert(id, Instant::now() + duration);
     }
 
-    /// Has a node end in good order; `Nodes::reap` sees it.
+    /// Sends SIGTERM to a node. `Nodes::reap` collects its exit.
     pub fn stop(&mut self, id: u64) -> anyhow::Result<()> {
         self.cluster.node(id)?.signal(Signal::SIGTERM)?;
         self.stopping.insert(id);
         Ok(())
     }
 
-    /// Ends a node by SIGKILL or SIGTERM, and returns when it has ended.
+    /// Stops a node with SIGKILL or SIGTERM, and waits for it to exit.
     pub fn end(&mut self, id: u64, is_killed: bool) -> anyhow::Result<()> {
         if is_killed {
             self.kill(id)?;
@@ -234,13 +234,13 @@ impl Nodes {
         Ok(())
     }
 
-    /// Waits for those that are to end.
+    /// Waits for the nodes that were sent SIGTERM to exit.
     fn wait_stopped(&mut self) {
         let ended = retry(|| {
             self.reap();
             ensure!(
                 self.stopping.is_empty(),
-                "hang: {:?} don't end\n{}",
+                "hang: {:?} don't exit\n{}",
                 self.stopping,
                 self.cluster.logs(15)
             );
@@ -252,13 +252,13 @@ impl Nodes {
         }
     }
 
-    /// The disks have healed: from so long on no exit is their doing.
+    /// Limits every window of [`Nodes::allow_exit`] to `duration` from now.
     pub fn shorten_exit_window(&mut self, duration: Duration) {
         let deadline = Instant::now() + duration;
         self.exit_allowed_until.values_mut().for_each(|end| *end = deadline.min(*end));
     }
 
-    /// Notices nodes that have ended.
+    /// Collects nodes that have exited, and records unexpected exits as violations.
     fn reap(&mut self) {
         for id in self.cluster.ids() {
             let running = self.cluster.node(id).is_ok_and(|node| node.is_running());
@@ -268,12 +268,12 @@ impl Nodes {
             };
             self.down.insert(id);
             self.paused.remove(&id);
-            // In its first moments the signal ends it at once.
+            // Early in startup there is no handler yet, so SIGTERM kills the node.
             let by_signal = status.signal() == Some(Signal::SIGTERM as i32);
             if self.stopping.remove(&id) && (status.success() || by_signal) {
                 continue;
             }
-            // With a status of its own: it has said why. A signal is a crash.
+            // An exit code means that the node has logged its reason. A signal means a crash.
             let log = self.cluster.node(id).map(|node| node.log()).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             // Another fault may keep this check waiting until long after the disk has healed.
@@ -286,12 +286,12 @@ impl Nodes {
                 .is_some_and(|deadline| blames_disk || Instant::now() <= *deadline);
             if status.code().is_none() || !is_exit_allowed {
                 let end = lines[lines.len().saturating_sub(12)..].join("\n");
-                self.violations.push(format!("node {id} ended by itself: {status}\n{end}"));
+                self.violations.push(format!("node {id} exited unexpectedly: {status}\n{end}"));
             }
         }
     }
 
-    /// Starts what is down.
+    /// Restarts the nodes that are down.
     pub fn restart(&mut self) {
         self.reap();
         for id in self.down.clone() {
@@ -301,7 +301,7 @@ impl Nodes {
         }
     }
 
-    /// Waits for a condition, and starts nodes meanwhile that end by what a disk did to them.
+    /// Waits for a condition, and meanwhile restarts nodes that exit because of a disk fault.
     pub fn wait_until(
         &mut self,
         what: &str,
@@ -318,7 +318,7 @@ impl Nodes {
         met.with_context(|| format!("waited {timeout:?} for {what}\n{}", self.cluster.logs(15)))
     }
 
-    /// Lets time go by, while these nodes are cut off and not, in turns.
+    /// Waits for `time`, while alternately partitioning and reconnecting these nodes.
     pub fn flap(&self, time: Duration, ids: &[u64]) {
         let deadline = Instant::now() + time;
         let mut cut = false;
@@ -329,7 +329,7 @@ impl Nodes {
         }
     }
 
-    /// Ends all faults of links, disks and processes, and starts what is down.
+    /// Heals all link, disk and process faults, and restarts the nodes that are down.
     pub fn heal(&mut self) -> anyhow::Result<()> {
         if let Some(network) = &self.network {
             network.links().heal();
@@ -351,8 +351,8 @@ impl Nodes {
         self.failed.values().sum()
     }
 
-    /// Looks in the logs, also of nodes that are gone, for databases that were fenced for another reason than a fault that
-    /// fences them rightly.
+    /// Scans all logs, including those of removed nodes, for databases that were fenced for a reason that no injected
+    /// fault explains.
     fn check_unexpected_fences(&mut self) -> std::io::Result<()> {
         const EXPECTED_REASONS: [&str; 7] = [
             "changed or damaged",
@@ -377,7 +377,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Cuts a node off from the others, or puts it back.
+    /// Partitions a node from the others in the given directions, and reconnects it in the others.
     pub fn cut(&self, id: u64, outward: bool, inward: bool) {
         let Some(network) = &self.network else { return };
         let mut links = network.links();
@@ -389,7 +389,7 @@ impl Nodes {
         }
     }
 
-    /// The same for all links between nodes; what is cut stays so.
+    /// Applies `link` to all links between nodes. Partitions stay.
     pub fn set_all_links(&self, link: Link) {
         let Some(network) = &self.network else { return };
         let mut links = network.links();
@@ -402,7 +402,7 @@ impl Nodes {
         }
     }
 
-    /// Has the leader hand over the lead.
+    /// Requests a leadership transfer.
     pub fn transfer(&self) -> anyhow::Result<()> {
         let leader = self.leader().context("there is no leader")?;
         let response = self.request(leader, "POST", "/leader", "", Duration::from_secs(10))?;
@@ -410,7 +410,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Proves that these databases are intact and identical on all nodes, once they have healed. No app may write.
+    /// Verifies that these databases are intact and identical on all nodes, once they have healed. No app may write.
     pub fn verify(&mut self, databases: &[&str]) -> anyhow::Result<()> {
         self.wait_until("all nodes to be ready", |nodes| {
             nodes.cluster.nodes.iter().all(LocalNode::is_ready)
@@ -421,12 +421,12 @@ impl Nodes {
         Ok(self.check_unexpected_fences()?)
     }
 
-    /// Has all nodes find and repair damaged pages that no read has touched, until their checksums agree.
+    /// Scrubs all nodes, which finds and repairs corrupt pages, until their checksums agree.
     pub fn scrub(&mut self) -> anyhow::Result<()> {
         let mut report = None;
-        let same = self.wait_until("damage to be repaired", |nodes| {
+        let same = self.wait_until("corruption to be repaired", |nodes| {
             let Some(leader) = nodes.leader() else { return false };
-            // Not for long: a node may have ended a moment ago, and is started between two attempts.
+            // Use a short timeout: a node may have just exited, and is only restarted between attempts.
             let timeout = scaled_timeout() / 6;
             let found = nodes.cluster.node(leader).and_then(|node| verify(&node.http, false, true, timeout));
             let is_same = found.as_ref().is_ok_and(|found| found.identical);
@@ -436,7 +436,7 @@ impl Nodes {
         same.with_context(|| format!("the last report: {report:#?}"))
     }
 
-    /// Who leads, as far as those know that answer.
+    /// The leader with the highest term among the nodes that are up.
     pub fn leader(&self) -> Option<u64> {
         let term = |node: &LocalNode| {
             let raft = node.raft();
@@ -447,7 +447,7 @@ impl Nodes {
         up.filter_map(term).max().map(|(_, id)| id)
     }
 
-    /// A request, to be answered in time.
+    /// Sends an HTTP request to a node, with a timeout.
     pub fn request(
         &self,
         id: u64,
@@ -461,7 +461,7 @@ impl Nodes {
         Ok(http::read(&mut stream)?)
     }
 
-    /// Where a node is, for its clients.
+    /// A node's endpoint for clients.
     pub fn endpoint(&self, id: u64) -> anyhow::Result<Endpoint> {
         let node = self.cluster.node(id)?;
         Ok(Endpoint { id, http: node.http.clone(), dir: node.dir.clone() })

@@ -1,5 +1,5 @@
-//! The schedule of a run: which faults, when, for how long, together with which others. It comes from the seed and
-//! nothing else; the cluster decides who leads at that time.
+//! The fault schedule: which faults occur together, when, and for how long. It depends only on the seed; targets such
+//! as the leader are resolved at injection.
 
 use super::idle::IDLE;
 use super::workload::MAIN;
@@ -7,14 +7,14 @@ use quire_raft::rng::Rng;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Whom a fault hits.
+/// The node that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// The leader of the moment.
+    /// The current leader.
     Leader,
-    /// One that doesn't lead.
+    /// A follower.
     Follower(u64),
-    /// One of all.
+    /// Any node.
     Any(u64),
 }
 
@@ -25,33 +25,33 @@ pub enum Fault {
     Kill(Target),
     /// SIGKILL for all nodes.
     KillAll,
-    /// SIGTERM: the node ends by itself, in good order.
+    /// SIGTERM: a graceful shutdown.
     Stop(Target),
     /// SIGSTOP, later SIGCONT.
     Pause(Target),
-    /// Nothing goes to a node, and nothing comes from it: the leader is in the minority, or a follower.
+    /// Partitions a node from all others.
     Cut(Target),
-    /// Nothing comes from a node, but it hears the others; or the other way round.
+    /// Drops a node's outgoing packets (true) or its incoming ones.
     OneWay(Target, bool),
-    /// A node is cut off and not, in turns.
+    /// Alternately partitions and reconnects a node.
     Flap(Target),
-    /// So many packets in a thousand are lost, everywhere.
+    /// Packet loss on all links, in thousandths.
     Loss(u64),
-    /// Packets take longer, and not all as long, everywhere.
+    /// Latency and jitter on all links, in milliseconds.
     Delay(u64),
-    /// Packets come twice and in another order, everywhere.
+    /// Duplicated and reordered packets on all links.
     Disorder,
-    /// The wall clock steps so many seconds ahead, or back.
+    /// Shifts a node's wall clock by this many seconds.
     Clock(Target, i64),
-    /// Syncs and writes take longer, so many milliseconds.
+    /// Delays each sync by this many milliseconds, and each write by a tenth of that.
     SlowDisk(Target, u64),
-    /// No write or sync ends, for longer than a node takes to notice.
+    /// Blocks all writes and syncs, long enough for the node to detect it.
     FrozenDisk(Target),
     /// A node loses its disk, and returns under its name.
     Wipe(Target),
     /// The cluster key is rotated.
     RotateKey,
-    /// So many operations on the disk fail with EIO.
+    /// This many disk operations fail with EIO.
     BadDisk(Target, u64),
     /// Writes fail with ENOSPC.
     FullDisk(Target),
@@ -61,15 +61,15 @@ pub enum Fault {
     CorruptAndRestart(Target, &'static str, u64),
     /// The file of a database with this suffix is removed.
     RemoveFile(Target, &'static str, &'static str),
-    /// A stopped node's copy of the idle database is changed, while the others commit to it.
+    /// A stopped node's replica of the idle database is changed, while the others commit to it.
     OfflineChange(Target, u64),
-    /// A follower's directory is restored from an older copy; the copy is new, or that of the last time.
+    /// A follower's directory is restored from a backup: a new one (true), or the previous one.
     RollBack(u64, bool),
-    /// A large transaction on the idle database stands between two parts while the other faults last. Then it goes on.
+    /// A large transaction on the idle database pauses between two parts during the other faults, and then resumes.
     Large(Target, u64),
     /// The same, but its app is killed.
     AbandonedLarge(Target, u64),
-    /// The lead is handed over.
+    /// A leadership transfer.
     Transfer,
     /// A member is removed, and a new one joins.
     Replace(Target),
@@ -79,12 +79,12 @@ pub enum Fault {
     KillApp(u64),
     /// An app is stopped for a while, wherever it is in a transaction.
     PauseApp(u64),
-    /// The archive's store can't be used, or fails in one of its ways.
+    /// The archive's store is unavailable, or fails in one of several modes.
     Store(u64),
 }
 
 impl Fault {
-    /// Its kind, for the count.
+    /// Its name in the report.
     pub fn kind(&self) -> &'static str {
         match self {
             Fault::Kill(Target::Leader) => "kill -9 of the leader",
@@ -123,7 +123,7 @@ impl Fault {
         }
     }
 
-    /// Faults of one lane exclude each other; those of different lanes come together.
+    /// Faults in the same lane exclude each other; faults in different lanes can be combined.
     fn lane(&self) -> u8 {
         match self {
             Fault::Kill(_) | Fault::KillAll | Fault::Stop(_) | Fault::Pause(_) => 0,
@@ -131,7 +131,7 @@ impl Fault {
             Fault::Loss(_) | Fault::Delay(_) | Fault::Disorder => 2,
             Fault::Clock(..) => 3,
             Fault::SlowDisk(..) | Fault::BadDisk(..) | Fault::FullDisk(_) | Fault::FrozenDisk(_) => 4,
-            // In the lane of the disks, so that only one node's copies are bad at a time.
+            // These share the disk lane, so that only one node's replicas are bad at a time.
             Fault::Corrupt(..)
             | Fault::CorruptAndRestart(..)
             | Fault::RemoveFile(..)
@@ -145,7 +145,7 @@ impl Fault {
         }
     }
 
-    /// When it begins within its step. Those that need a commit come before the faults that may prevent one.
+    /// Its injection order within a step. Faults that need a commit precede those that may prevent one.
     fn rank(&self) -> u8 {
         match self {
             Fault::OfflineChange(..) | Fault::RollBack(..) | Fault::Wipe(_) => 0,
@@ -168,22 +168,22 @@ impl Fault {
         self.lane() == 8
     }
 
-    /// Whether it needs a network of our own.
+    /// Whether it needs the virtual network.
     pub fn needs_network(&self) -> bool {
         matches!(self.lane(), 1 | 2)
     }
 }
 
-/// Faults that come together, and what follows.
+/// Concurrent faults, and what follows them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step<F = Fault, L = Duration> {
     /// The faults.
     pub faults: Vec<F>,
     /// How long they last.
     pub duration: L,
-    /// How long nothing follows.
+    /// The delay before the next step.
     pub cooldown: Duration,
-    /// All must work again before the next step.
+    /// Whether the system must recover before the next step.
     pub awaits_recovery: bool,
 }
 
@@ -192,7 +192,7 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     let (mut rng, mut bag) = (Rng::new(seed), Bag::default());
     std::iter::repeat_with(move || {
         let mut faults = bag.draw(&mut rng, all_kinds, Fault::lane);
-        // By chance alone, a copy would too seldom be replaced amid a large transaction.
+        // Otherwise a replica would too rarely be replaced during a large transaction.
         if faults.iter().any(Fault::changes_files) && !faults.iter().any(Fault::is_large) && rng.below(3) > 0
         {
             faults.push(Fault::Large(Target::Any(rng.below(1 << 20)), rng.below(1 << 20)));
@@ -204,7 +204,7 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     })
 }
 
-/// Every kind; those that are quick more often.
+/// Every kind of fault; quick ones appear more often.
 fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
     let mut all = Vec::new();
     for _ in 0..2 {
@@ -263,7 +263,7 @@ fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
     all
 }
 
-/// Faults that are yet to come, in an order by chance.
+/// The faults not yet drawn, in random order.
 #[derive(Debug)]
 pub struct Bag<F>(VecDeque<F>);
 
@@ -274,7 +274,7 @@ impl<F> Default for Bag<F> {
 }
 
 impl<F> Bag<F> {
-    /// Takes up to three faults of different lanes. Before it is empty, one of `all_kinds` kind comes in.
+    /// Draws up to three faults of different lanes. Refills from `all_kinds` when fewer than three are left.
     pub fn draw(&mut self, rng: &mut Rng, all_kinds: fn(&mut Rng) -> Vec<F>, lane: fn(&F) -> u8) -> Vec<F> {
         if self.0.len() < 3 {
             let mut all = all_kinds(rng);

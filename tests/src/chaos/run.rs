@@ -26,19 +26,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// HTTP clients.
+/// The number of HTTP clients.
 const HTTP_CLIENTS: usize = 3;
-/// Violations beyond that are not kept.
+/// Further violations are discarded.
 const MAX_VIOLATIONS: usize = 50;
 
-/// What a run is to be.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Faults and operations come from it.
+    /// Determines the faults and the operations.
     pub seed: u64,
-    /// How long there are faults.
+    /// How long faults are injected.
     pub duration: Duration,
-    /// Nodes that vote.
+    /// The number of voters.
     pub nodes: u64,
 }
 
@@ -49,7 +49,7 @@ pub struct Shared {
     pub seed: u64,
     /// Where the run keeps its files.
     pub dir: PathBuf,
-    /// What was done.
+    /// The clients' operations.
     pub history: History,
     /// What the idle database must contain.
     pub idle: Model,
@@ -73,12 +73,12 @@ impl Shared {
         }
     }
 
-    /// Whether clients are to end.
+    /// Whether the clients should stop.
     pub fn should_stop(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    /// How often lists and cells have been given up for new ones.
+    /// How many times the workload has moved to new lists and cells.
     pub fn phase(&self) -> u64 {
         self.phase.load(Ordering::Relaxed)
     }
@@ -104,7 +104,7 @@ impl Shared {
         endpoints.iter().position(|endpoint| endpoint.as_ref().is_some_and(|endpoint| endpoint.id == id))
     }
 
-    /// Something is not as it must be.
+    /// Records and prints a violation.
     pub fn report_violation(&self, what: String) {
         let mut violations = self.violations.lock().unwrap();
         if violations.len() < MAX_VIOLATIONS {
@@ -114,10 +114,10 @@ impl Shared {
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// The run.
+    /// The run's parameters.
     pub config: Config,
     /// The faults.
     pub faults: Tally,
@@ -125,15 +125,15 @@ pub struct Report {
     pub failed_operations: u64,
     /// Operations by name and outcome.
     pub operations: BTreeMap<(&'static str, &'static str), u64>,
-    /// Operations by how they were done.
+    /// Operation counts by transport and outcome.
     pub by_transport: BTreeMap<String, u64>,
     /// The slowest operation, and how long it took.
     pub slowest: Option<(Duration, String)>,
-    /// How long all took.
+    /// The run's total duration.
     pub elapsed: Duration,
-    /// What is wrong.
+    /// The violations found.
     pub violations: Vec<String>,
-    /// Where the files are, if something is wrong.
+    /// The run's directory, which is kept if there are violations.
     pub kept: Option<PathBuf>,
 }
 
@@ -166,7 +166,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// How a report ends.
+/// Writes the end of a report: the violations, and whether the run passed.
 pub(super) fn write_verdict(
     f: &mut fmt::Formatter<'_>,
     seed: u64,
@@ -208,7 +208,7 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     let mut nodes = Nodes::prepare(dir.path(), config.seed)?;
     let store = Store::start(dir.path(), config.seed, nodes.network.as_mut())?;
     nodes.archive_to(&store);
-    // With it, most large transactions are refused, as they stand for longer.
+    // With a short lease timeout most large transactions are refused, as they pause for longer.
     nodes.has_lease_timeout = config.seed.is_multiple_of(4);
     nodes.start_all(config.nodes)?;
     let endpoints =
@@ -246,7 +246,7 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
         (counts.join().unwrap_or_default(), idle_reads.join().unwrap_or_default())
     });
     println!(
-        "{idle_reads} reads of {IDLE} amid faults; {} large transactions have committed",
+        "{idle_reads} reads of {IDLE} during faults; {} large transactions have committed",
         nemesis.large_commits
     );
     let last = verify_final_state(&shared, &mut nemesis);
@@ -299,7 +299,7 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-/// Faults, as the plan says, until the time is over.
+/// Injects the planned faults for the configured duration.
 fn inject_faults(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
     let deadline = Instant::now() + config.duration;
     for (number, step) in plan(config.seed).enumerate() {
@@ -318,14 +318,14 @@ fn inject_faults(config: &Config, shared: &Shared, nemesis: &mut Nemesis<'_>) {
     }
 }
 
-/// Checks what a step may have left behind. After a step that needs no check, the next one meets the nodes as they are.
+/// Checks the effects of a step. If it needs no check, the next step starts without waiting for recovery.
 fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow::Result<()> {
     let changes_files = step.faults.iter().any(Fault::changes_files);
     if step.awaits_recovery || changes_files || step.faults.iter().any(Fault::is_large) {
         idle::check(shared, &mut nemesis.nodes)?;
     }
     if changes_files {
-        // Before the next fault hits another node's copy: a repair needs an intact one.
+        // Repair now, before the next fault hits another replica: a repair needs an intact source.
         nemesis.nodes.scrub()?;
         idle::check_filler(&mut nemesis.nodes)?;
     }
@@ -336,7 +336,7 @@ fn check_step(shared: &Shared, nemesis: &mut Nemesis<'_>, step: &Step) -> anyhow
     Ok(())
 }
 
-/// Heals everything, and proves that nothing is lost and all are the same.
+/// Verifies that all replicas are intact and identical, and returns their contents.
 fn verify_final_state(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Result<FinalState> {
     let verified = idle::check(shared, &mut nemesis.nodes)
         .and_then(|()| nemesis.nodes.verify(&[MAIN, BANK, IDLE]))
@@ -347,12 +347,12 @@ fn verify_final_state(shared: &Shared, nemesis: &mut Nemesis<'_>) -> anyhow::Res
     for node in &nemesis.nodes.cluster.nodes {
         let found = read_final_state(&node.database(MAIN), &node.database(BANK))?;
         let before = last.get_or_insert_with(|| found.clone());
-        ensure!(*before == found, "node {} reads something else than the first", node.id);
+        ensure!(*before == found, "node {} differs from the first node", node.id);
     }
     last.context("there is no node")
 }
 
-/// Reads all by stock SQLite.
+/// Reads the final state with stock SQLite.
 fn read_final_state(main: &Path, bank: &Path) -> anyhow::Result<FinalState> {
     let mut last = FinalState::default();
     for line in rows(main, "SELECT k, vs FROM lists") {

@@ -1,5 +1,5 @@
-//! The archive's store under chaos, by the seed a directory or a server that speaks S3 (`tests/src/s3.py`). It is away at times,
-//! and the server fails in ways of its own.
+//! The archive's store under chaos: a directory or an S3 server (`tests/src/s3.py`), depending on the seed. Either
+//! can be unavailable, and the server has further failure modes.
 
 use super::net::{Network, address};
 use crate::cluster::own_address;
@@ -10,21 +10,21 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The server's place in the network.
+/// The last byte of the server's address in the virtual network.
 const HOST_NUMBER: u8 = 253;
 const PORT: u16 = 9000;
 
-/// Such a store.
+/// A store that accepts faults.
 #[derive(Debug)]
 pub enum Store {
-    /// It is below this one, which is the run's.
+    /// A directory inside the run's directory.
     Directory(PathBuf),
     /// The server, and where it listens.
     Server(String, Owned),
 }
 
 impl Store {
-    /// That of a seed.
+    /// Starts the store that `seed` selects.
     pub fn start(dir: &Path, seed: u64, network: Option<&mut Network>) -> anyhow::Result<Store> {
         if seed.is_multiple_of(2) {
             return Ok(Store::Directory(dir.join("archive")));
@@ -32,7 +32,7 @@ impl Store {
         Store::server(network)
     }
 
-    /// The server, in this network or on loopback.
+    /// Starts the S3 server, in this network or on loopback.
     pub fn server(network: Option<&mut Network>) -> anyhow::Result<Store> {
         let mut command = Command::new("/usr/bin/python3");
         command.arg(crate::package_file("src/s3.py")).stdout(Stdio::piped()).stderr(Stdio::null());
@@ -61,7 +61,7 @@ impl Store {
         }
     }
 
-    /// What programs that use it have in their environment.
+    /// The environment variables that its clients need.
     pub fn environment(&self) -> Vec<(String, String)> {
         let Store::Server(at, _) = self else { return Vec::new() };
         let endpoint = format!("http://{at}");
@@ -70,7 +70,7 @@ impl Store {
             ("AWS_ACCESS_KEY_ID", "key"),
             ("AWS_SECRET_ACCESS_KEY", "secret"),
             ("AWS_REGION", "us-east-1"),
-            // A silent server costs no more than that.
+            // Bounds the wait for an unresponsive server.
             ("AWS_READ_TIMEOUT", "3"),
         ];
         all.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
@@ -80,7 +80,7 @@ impl Store {
         directory.with_extension("away")
     }
 
-    /// From now on nothing can be read or written there, or a server fails in one of its ways.
+    /// Makes the directory inaccessible, or puts the server into the failure mode that `pick` selects.
     pub fn fail(&self, pick: u64) -> anyhow::Result<()> {
         match self {
             Store::Directory(directory) => {
@@ -102,7 +102,7 @@ impl Store {
         Ok(())
     }
 
-    /// It is as it should be.
+    /// Clears the fault.
     pub fn heal(&self) -> anyhow::Result<()> {
         match self {
             Store::Directory(directory) if Store::moved_path(directory).exists() => {
@@ -116,7 +116,7 @@ impl Store {
     }
 }
 
-/// Has the server fail so.
+/// Sets the server's faults.
 fn set_faults(at: &str, faults: &Value) -> anyhow::Result<()> {
     let response = http::request(at, "PUT", "/faults", &[], faults.to_string().as_bytes())?;
     ensure!(response.status == 200, "{response:?}");

@@ -8,23 +8,23 @@ use std::fmt;
 pub struct Tally {
     /// Those that took effect, by kind.
     counts: BTreeMap<&'static str, u64>,
-    /// Those that could not be brought about, by kind, and why the last one.
+    /// Faults that could not be injected, by kind: their count and the last reason.
     skipped: BTreeMap<&'static str, (u64, String)>,
 }
 
 impl Tally {
-    /// A fault has come about.
+    /// Counts an injected fault.
     pub fn add(&mut self, kind: &'static str) {
         *self.counts.entry(kind).or_default() += 1;
     }
 
-    /// A fault could not be brought about.
+    /// Counts a fault that could not be injected.
     pub fn skip(&mut self, kind: &'static str, why: String) {
         let skipped = self.skipped.entry(kind).or_default();
         *skipped = (skipped.0 + 1, why);
     }
 
-    /// A fault that was begun has met nothing: it doesn't count.
+    /// Recounts an injected fault as skipped, because it had no effect.
     pub fn record_ineffective(&mut self, kind: &'static str, why: &str) {
         if let Some(count) = self.counts.get_mut(kind) {
             *count -= 1;
@@ -45,7 +45,7 @@ impl fmt::Display for Tally {
             writeln!(f, "  {count:5}  {kind}")?;
         }
         for (kind, (count, why)) in &self.skipped {
-            writeln!(f, "  not brought about: {count} x {kind}, the last as {why}")?;
+            writeln!(f, "  skipped: {count} x {kind}; last reason: {why}")?;
         }
         Ok(())
     }

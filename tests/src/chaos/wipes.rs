@@ -5,7 +5,7 @@
 //!
 //! - A restored cluster has all commits before any `complete_until` that a node has reported.
 //! - No node reports a healthy archive while that lacks an old commit.
-//! - A restore by entry or time is right, or refused. It isn't refused for a moment before `complete_until`.
+//! - A restore by entry or time is correct, or refused. It isn't refused for a time before `complete_until`.
 
 pub mod ledger;
 mod site;
@@ -32,8 +32,8 @@ use std::time::{Duration, Instant};
 
 const DATABASES: [&str; 2] = ["main", "shop"];
 const SELECT: &str = "SELECT id FROM t";
-/// How long a commit may be missing under a green status, in milliseconds. A node allows 63 s for the commits that it
-/// saw last, and only then looks at later ones.
+/// How long a commit may be missing from an archive that is reported as healthy. A node allows 63 s for the commits
+/// that it saw last, and only then checks later ones.
 const MAX_UNREPORTED_LAG_MS: u64 = 2 * 63_000 + 10_000;
 /// How far a commit's time may be from the client's clock, in milliseconds.
 const CLOCK_TOLERANCE_MS: u64 = 600;
@@ -41,7 +41,7 @@ const CLOCK_TOLERANCE_MS: u64 = 600;
 /// What happens in a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A member loses its disk, and a new one without flags takes its place.
+    /// A member loses its disk, and a new one without flags replaces it.
     WipeOne,
     /// All nodes lose their disks, and as many new ones start.
     WipeAll,
@@ -73,9 +73,9 @@ pub struct Report {
     pub lost_commits: usize,
     /// Status reports without an archive fault.
     pub healthy_reports: u64,
-    /// Restores that had the right state.
+    /// Restores that produced the correct state.
     pub correct_restores: u64,
-    /// Restores that were refused, of moments that the archive never had.
+    /// Refused restores of points in time that the archive never covered.
     pub refused_restores: u64,
 }
 
@@ -84,7 +84,7 @@ pub struct Report {
 struct Era {
     url: String,
     ledgers: [Ledger; 2],
-    /// The latest time before which a node said that the archive has all commits.
+    /// The latest `complete_until` that a node has reported.
     complete_until: u64,
     /// Whether a recovery ended it, after which its last entries were used again.
     is_recovered: bool,
@@ -158,7 +158,7 @@ impl Clients {
         }
     }
 
-    /// Collects what the nodes say of the archive.
+    /// Polls the nodes' archive status, and checks it.
     fn monitor(&self) -> anyhow::Result<()> {
         while !self.stop.load(Relaxed) {
             sleep(Duration::from_millis(200));
@@ -180,7 +180,10 @@ impl Clients {
                     let mut acks = era.ledgers.iter().flat_map(Ledger::acks);
                     let overdue =
                         acks.find(|(.., time)| until <= *time && time + MAX_UNREPORTED_LAG_MS < requested_at);
-                    ensure!(overdue.is_none(), "{address} is green without {overdue:?}: {archive}");
+                    ensure!(
+                        overdue.is_none(),
+                        "{address} reports a healthy archive without {overdue:?}: {archive}"
+                    );
                 }
             }
         }
@@ -204,7 +207,8 @@ struct Run<'a> {
     report: Report,
 }
 
-/// Runs rounds of faults, at least one of each kind that loses a disk. Then it restores a moment for every two seconds.
+/// Runs rounds of faults, at least one of each kind that loses a disk. Then restores one point in time for every two
+/// seconds of the duration.
 pub fn run(config: &Config) -> anyhow::Result<Report> {
     run_on_own_thread("chaos with lost disks", config, |config| {
         let dir = tempfile::Builder::new().prefix("quire-wipes-").tempdir()?;
@@ -376,7 +380,7 @@ impl Run<'_> {
         self.site.command(&["verify", "--archive"]).map(drop)
     }
 
-    /// Restores a random moment of any era, often one of its last.
+    /// Restores a random point in time of any era, often near its end.
     fn restore_point_in_time(&mut self) -> anyhow::Result<()> {
         let (era, database) = (&self.eras[self.rng.index(self.eras.len())], self.rng.index(DATABASES.len()));
         let (name, ledger) = (DATABASES[database], &era.ledgers[database]);

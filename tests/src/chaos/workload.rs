@@ -1,15 +1,15 @@
-//! What the clients do: operations, chosen at random, and the SQL that each is. The same SQL goes over the VFS and
-//! over HTTP, to the same databases.
+//! The clients' workload: random operations and their SQL. The same SQL runs through the VFS and over HTTP, on the
+//! same databases.
 //!
 //! | operation | database | must hold |
 //! |---|---|---|
 //! | transactions that append to lists and read them | `main` | strict serializability |
 //! | write and read a cell | `main` | linearizability, cell by cell |
-//! | transfers between accounts, and all balances | `bank` | the total never changes, in whatever read |
-//! | serial numbers | `bank` | unique, growing in real time, each as often as it was given out |
+//! | transfers between accounts, and all balances | `bank` | every read sees the same total |
+//! | serial numbers | `bank` | unique, increasing in real time, and never lost |
 //! | a counter | `bank` | likewise |
 //!
-//! Lists and cells are given up for new ones as the run goes on (`phase`), so that each has a short history.
+//! The workload moves to new lists and cells in each `phase`, so that each has a short history.
 
 use quire_raft::rng::Rng;
 use serde_json::{Value, json};
@@ -20,11 +20,11 @@ pub const MAIN: &str = "main";
 pub const BANK: &str = "bank";
 /// Both.
 pub const DATABASES: [&str; 2] = [MAIN, BANK];
-/// Accounts, and what is in each at the start.
+/// The number of accounts.
 pub const ACCOUNTS: u64 = 8;
 /// What each account has at the start.
 pub const OPENING_BALANCE: i64 = 100;
-/// Values of one client: its number is what stands above them.
+/// The size of each client's range of unique values.
 pub const VALUES_PER_CLIENT: u64 = 10_000_000;
 
 /// Lists and cells that are in use at a time.
@@ -34,11 +34,11 @@ const CHARS: u64 = 4000;
 /// Rows of the [`filler`].
 pub const FILLERS: u64 = 60;
 
-/// Chance in here is the database's: what it writes is on all nodes the same.
+/// Uses SQLite's own random functions, whose results must be the same on all nodes.
 const BALLAST: &str =
     "INSERT OR REPLACE INTO ballast VALUES (abs(random() % 20), randomblob(10000 + abs(random() % 40000)))";
 
-/// What fills pages that nobody reads, so that their damage is not what a read returns.
+/// Text for pages that no client reads, so that corrupting them never changes a result.
 pub fn filler() -> String {
     "filler. ".repeat((CHARS * 2 / 8) as usize)
 }
@@ -88,10 +88,10 @@ pub enum Step {
     Read(u64),
 }
 
-/// How new a read must be.
+/// A read's consistency level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
-    /// As new as when it was begun.
+    /// Sees every commit that preceded it.
     Linearizable,
     /// Any committed state of the whole database.
     Local,
@@ -104,7 +104,7 @@ pub enum Op {
     Lists {
         /// What it does.
         steps: Vec<Step>,
-        /// It writes several pages more, which nobody reads.
+        /// Whether it also writes several pages that no client reads.
         ballast: bool,
     },
     /// A transaction that only reads lists.
@@ -113,20 +113,20 @@ pub enum Op {
     WriteCell(u64, u64),
     /// Reads a cell.
     ReadCell(u64),
-    /// Moves money; with the id of the move.
+    /// Transfers money between two accounts.
     Transfer {
-        /// Nothing else has it.
+        /// The transfer's unique id.
         id: u64,
         /// From this account.
         source: u64,
         /// To this one.
         target: u64,
-        /// So much.
+        /// The amount.
         amount: i64,
     },
     /// Reads all balances.
     Balances(Level),
-    /// Asks for a serial number, with a tag that nothing else has.
+    /// Requests a serial number, with a unique tag.
     Serial(u64),
     /// Adds one to the counter and reads it.
     Increment,
@@ -141,7 +141,7 @@ pub struct Request {
     pub database: &'static str,
     /// Statements with their values, as HTTP takes them.
     pub statements: Vec<Value>,
-    /// Only reads, at this level.
+    /// The consistency level of a read; `None` for a write.
     pub reads: Option<Level>,
 }
 
@@ -163,7 +163,7 @@ impl Op {
         }
     }
 
-    /// What it is in SQL.
+    /// Its SQL.
     pub fn request(&self) -> Request {
         let write = |database, statements| Request { database, statements, reads: None };
         let read = |database, statement, level| Request {
@@ -246,7 +246,7 @@ impl Chooser {
         self.rng.below(n)
     }
 
-    /// A place in something of this length.
+    /// A random index below `len`.
     pub fn index(&mut self, len: usize) -> usize {
         self.rng.index(len)
     }

@@ -21,7 +21,7 @@ pub(super) enum Activity {
     Joining,
     Leaving,
     LeaderTransfer,
-    /// One machine loses power, and the others go on.
+    /// One machine loses power while the others keep running.
     Outage,
 }
 
@@ -30,10 +30,10 @@ impl Activity {
         match self {
             Activity::Nothing => "writes, checkpoints and purges alone",
             Activity::Lagging => "a member that lags",
-            Activity::Repair => "a damaged page",
+            Activity::Repair => "a corrupt page",
             Activity::Joining => "a member that joins",
             Activity::Leaving => "a member that leaves",
-            Activity::LeaderTransfer => "the lead handed over",
+            Activity::LeaderTransfer => "a leadership transfer",
             Activity::Outage => "a machine that comes back",
         }
     }
@@ -53,7 +53,7 @@ impl World {
         }
     }
 
-    /// Works until the power of a machine goes.
+    /// Runs an activity until a machine loses power.
     pub(super) fn work(&mut self, activity: Activity, load: &Load) -> anyhow::Result<()> {
         let writes = self.rng.pick(&[10, 30, 150]);
         self.wait_for_writes(load, writes)?;
@@ -64,7 +64,7 @@ impl World {
             Activity::Lagging => {
                 let last = self.raft(id)["last_log_index"].as_u64();
                 self.cut(&[id], Some(load))?;
-                // What it needs next is no longer in the log of who leads.
+                // Wait until the leader has purged the entries that this node needs next.
                 self.wait_until("the log to be purged", |world| {
                     let leader = world.cluster.nodes.iter().find(|node| node.leads())?;
                     let _ = world.request(leader.id, "POST", "/snapshot", "");
@@ -121,7 +121,7 @@ impl World {
         self.trigger_cut(id)
     }
 
-    /// Has a machine's power go off at one of the next syncs or changes of names, and waits for that.
+    /// Arms a power cut at one of a machine's next syncs or directory changes, and waits for it.
     fn trigger_cut(&mut self, id: u64) -> anyhow::Result<()> {
         let operations = 1 + self.rng.below(80) as u32;
         self.machine(id)?.arm_cut(operations)?;
@@ -132,7 +132,7 @@ impl World {
         Ok(())
     }
 
-    /// Waits until so many more transactions were acknowledged.
+    /// Waits until `more` further transactions are acknowledged.
     fn wait_for_writes(&mut self, load: &Load, more: usize) -> anyhow::Result<()> {
         let goal = load.done() + more;
         self.wait_until("writes to get through", |_| (load.done() >= goal).then_some(()))
@@ -150,14 +150,14 @@ impl World {
         self.cluster.node(id).map(LocalNode::raft).unwrap_or_default()
     }
 
-    /// Asks for something, whatever comes of it: the answer may never come.
+    /// Sends a request without waiting: the response may never arrive.
     fn request_in_background(&self, id: u64, method: &'static str, path: &'static str, body: &str) {
         let Ok(address) = self.cluster.node(id).map(|node| node.http.clone()) else { return };
         let body = body.to_owned();
         std::thread::spawn(move || drop(request(&address, method, path, &[], body.as_bytes())));
     }
 
-    /// One that was asked to leave is gone in the end.
+    /// Completes the removal of a leaving member, if there is one.
     pub(super) fn complete_removal(&mut self) -> anyhow::Result<()> {
         let Some(id) = self.leaving else { return Ok(()) };
         let ids = self.cluster.ids();

@@ -1,24 +1,25 @@
 //! What a power cut leaves of a machine's files.
 //!
-//! A [`Recording`] is what was on the disk when the machine was switched on, and all that its processes did since then.
-//! [`Recording::image`] makes of it one of the states that ext4 or XFS may leave with their default options. The rules:
+//! A [`Recording`] holds the disk's contents at power-on, and every file operation since. [`Recording::image`]
+//! derives one of the states that ext4 or XFS may leave with their default options. The rules:
 //!
-//! 1. **Names, sizes, times** go through the file system's own journal, in their order: a cut leaves some first part of
-//!    these changes, each of them whole. A sync of a directory makes its changes durable, and a sync of a file the last of
-//!    its own, such as its creation; with them everything that came before. `fdatasync` does not care for a time alone.
-//! 2. **Data** is written back page by page (4 KiB), at any time and in any order. So of each page that was written since the
-//!    file was last synced, some version of that time is there. The last write-back may have been torn: then some of its
-//!    sectors (512 bytes) are there, and the others have what an earlier one left.
-//! 3. **A new page** (behind the end of the file, or in a hole) appears once it has been written as a whole, and that is a
-//!    change of the first kind. Until then there are zeros, or the file is shorter. A file that grows within its last page may
-//!    have the new size and zeros.
-//! 4. What lies behind a **truncation** that did not become durable is as it was before.
-//! 5. A sync covers what had ended before it began. One that had not ended covers nothing.
+//! 1. **Metadata** (names, sizes, times) goes through the file system's journal, in order: a cut leaves a prefix of
+//!    these changes, each one atomic. Syncing a directory makes its changes durable, and syncing a file makes its
+//!    last metadata change durable, such as its creation; all earlier changes become durable with them. `fdatasync`
+//!    ignores a change of the time alone.
+//! 2. **Data** is written back page by page (4 KiB), at any time and in any order. So each page written since the
+//!    file's last sync survives in any of its versions since then. The last write-back may be torn: some of its
+//!    sectors (512 bytes) are new, and the others hold an earlier version.
+//! 3. **A new page** (beyond the end of the file, or in a hole) appears only once it is completely written, which is
+//!    a metadata change. Until then it reads as zeros, or the file is shorter. A file that grows within its last page
+//!    may have the new size and zeros.
+//! 4. Data beyond a **truncation** that did not become durable is unchanged.
+//! 5. A sync covers the operations that completed before it began. An unfinished sync covers nothing.
 //!
 //! `-shm` files are lost: SQLite's index lives in memory. Sockets are not kept, either.
 //!
-//! The time at which an inode was changed can't be put back. So each database file looks touched to a node that starts, which
-//! then reads all of it: pages that a checkpoint lost show at once, and not only in a scrub.
+//! An inode's ctime can't be restored. So a starting node sees each database file as externally changed, and reads
+//! all of it. Pages that a checkpoint lost are therefore detected at once, not only by a scrub.
 
 use super::loss::{DataLoss, PageOutcome};
 use super::tree::{Contents, Entry, Tree};
@@ -31,10 +32,10 @@ use std::sync::Arc;
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 
-/// An operation as the journal has it.
+/// An operation in the journal.
 #[derive(Clone, Debug)]
 pub struct Op {
-    /// Where its record begins.
+    /// The offset of its record.
     pub at: usize,
     /// When the file was changed, in nanoseconds since 1970.
     pub time: u64,
@@ -46,7 +47,7 @@ pub struct Op {
 #[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Change {
-    /// The data stands in the journal.
+    /// `data` is a range of the journal.
     Write {
         inode: u64,
         at: usize,
@@ -67,7 +68,7 @@ pub enum Change {
     },
     Remove(PathBuf),
     Rename(PathBuf, PathBuf),
-    /// Covers what the journal had before this place.
+    /// Covers the records before the journal offset `began`.
     Sync {
         inode: u64,
         began: usize,
@@ -97,15 +98,15 @@ impl Change {
 struct Log {
     base: Option<Arc<Contents>>,
     mode: u32,
-    /// Operations, and whether each is more than a change of data in place.
+    /// The file's operations, each with whether it changes metadata.
     events: Vec<(usize, bool)>,
-    /// Those before this one were synced.
+    /// Operations before this index were synced.
     synced: usize,
-    /// To find out what is new.
+    /// The current extent, to detect writes that allocate.
     state: State,
 }
 
-/// How far a file reaches, and which of its pages have a place on the disk.
+/// A file's length, and which of its pages are allocated.
 #[derive(Clone, Debug, Default)]
 struct State {
     len: usize,
@@ -184,7 +185,7 @@ impl Recording {
         ops: &[Op],
         before: impl Fn(usize) -> usize,
     ) {
-        // One that has no name, as a temporary file may, is nobody's.
+        // Ignore files without a name, such as temporary ones.
         let file = |inode: &u64| inodes.get(inode).copied();
         match &op.change {
             Change::Create { inode, mode, .. } => {
@@ -230,7 +231,7 @@ impl Recording {
         self.ops.len()
     }
 
-    /// The same, had the power gone right after the so many-th operation that changed names of files that begin so.
+    /// The recording cut right after directory change number `change`, from 0, among paths with the prefix `names`.
     pub fn up_to(&self, change: usize, names: &str) -> Option<Recording> {
         let is_one = |(_, op): &(usize, &Op)| {
             let is_named = |path: &Path| path.to_str().is_some_and(|path| path.starts_with(names));
@@ -244,7 +245,7 @@ impl Recording {
         Some(Recording::new(self.base.clone(), self.ops[..=number].to_vec(), self.journal.clone()))
     }
 
-    /// What is there after the cut, with this loss.
+    /// The files after the cut, with this loss.
     pub fn image(&self, loss: &mut DataLoss) -> anyhow::Result<Tree> {
         let first_lost = loss.first_lost(self.floor, self.ops.len());
         let mut tree = Tree::default();
@@ -260,7 +261,7 @@ impl Recording {
         Ok(tree)
     }
 
-    /// Fails if nothing lost makes other files than there are: something was done that isn't recorded.
+    /// Fails if the lossless image differs from the real files, which means that an operation wasn't recorded.
     pub fn check(&self, root: &Path) -> anyhow::Result<()> {
         let (expected, found) = (self.image(&mut DataLoss::none())?, Tree::scan(root)?);
         let is_kept = |name: &&PathBuf| !name.as_os_str().as_encoded_bytes().ends_with(b"-shm");
@@ -332,7 +333,7 @@ impl Recording {
         let outcomes: HashMap<usize, PageOutcome> =
             pages.iter().map(|(page, versions)| (*page, loss.page(versions))).collect();
         pages.values_mut().for_each(Vec::clear);
-        // Behind here all is as it was before a truncation that is lost.
+        // Data from this offset on is unchanged, because a truncation was lost.
         let mut lost_end = usize::MAX;
         for (number, _) in &log.events {
             let (number, op) = (*number, &self.ops[*number]);
@@ -402,7 +403,7 @@ impl Recording {
 }
 
 impl Log {
-    /// Whether the file's time was another one before this operation.
+    /// Whether this operation changed the file's modification time.
     fn has_new_time(&self, number: usize, ops: &[Op]) -> bool {
         let index = self.events.partition_point(|(event, _)| *event < number);
         let base = self.base.as_ref().map_or(0, |base| base.time);
@@ -424,7 +425,7 @@ fn copy(bytes: &mut Vec<u8>, at: usize, data: &[u8]) {
     bytes[at..at + data.len()].copy_from_slice(data);
 }
 
-/// The parts of a range that lie within blocks of so many bytes.
+/// Splits a range at multiples of `block`.
 fn split(range: Range<usize>, block: usize) -> impl Iterator<Item = Range<usize>> {
     let mut at = range.start;
     std::iter::from_fn(move || {

@@ -1,8 +1,8 @@
 //! The workload during a power cut, and the outcomes that its clients received.
 //!
-//! Apps with the extension and clients over HTTP write numbered transactions into two databases: `main`, with large ones
-//! in between, is checkpointed all the time, `side` hardly ever. Each transaction adds a row, counts it in another table, and
-//! says *done*, *refused* or nothing. One more client creates and drops databases.
+//! Apps with the extension and HTTP clients write numbered transactions to two databases. `main` also gets large
+//! ones, and is checkpointed constantly; `side` hardly ever is. Each transaction adds a row and counts it in another
+//! table. Its outcome is *done*, *refused* or *unknown*. One more client creates and drops databases.
 
 use crate::chaos::clients::{App, Endpoint, HANG_TIMEOUT, Process, encode_request, parse_response};
 use crate::chaos::history::Outcome;
@@ -37,29 +37,29 @@ pub fn schema() -> Value {
     ])
 }
 
-/// One row: whether all is as the transactions left it, and their numbers.
+/// Returns one row: whether the tables are consistent, and the transactions' numbers.
 pub const SELECT_STATE: &str = "SELECT (SELECT n FROM total) = count(*) AND total(body = printf('%0*d', length(body), n)) = count(*) \
      AND NOT EXISTS (SELECT 1 FROM ballast WHERE n NOT IN (SELECT n FROM log)), coalesce(group_concat(n), '') FROM log";
 
-/// How far a database has come that was to be created, and perhaps dropped.
+/// The stage of a database that the workload creates and may drop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lifecycle {
-    /// It may be there.
+    /// Its creation has begun; it may exist.
     Begun,
-    /// It is there, with a row.
+    /// It exists, with one row.
     Written,
-    /// It may be gone.
+    /// Its drop has begun; it may exist.
     Dropping,
     /// It is gone.
     Dropped,
 }
 
-/// What clients were told.
+/// The outcomes that clients received.
 #[derive(Clone, Debug, Default)]
 pub struct Ledger {
     /// By database.
     pub verdicts: BTreeMap<&'static str, Verdicts>,
-    /// Databases that come and go.
+    /// The databases that are created and dropped.
     pub lifecycles: BTreeMap<String, Lifecycle>,
     /// Operations by outcome.
     pub outcomes: BTreeMap<&'static str, u64>,
@@ -68,9 +68,9 @@ pub struct Ledger {
 /// A node and the environment of its machine.
 #[derive(Clone, Debug)]
 pub struct Site {
-    /// Where it is.
+    /// How clients reach it.
     pub endpoint: Endpoint,
-    /// For its apps.
+    /// The environment of its apps.
     pub env: Vec<(String, String)>,
 }
 
@@ -89,7 +89,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Clients that go on with this ledger.
+    /// Creates clients that continue this ledger.
     pub fn new(dir: &Path, seed: u64, ledger: Ledger, sites: BTreeMap<u64, Site>) -> Load {
         let last = ledger.verdicts.values().filter_map(|verdicts| verdicts.tried.last()).max();
         let next = AtomicU64::new(last.map_or(1, |last| last + 1));
@@ -98,7 +98,7 @@ impl Load {
         Load { dir: dir.to_owned(), seed, sites, apps, ledger, next, stop: AtomicBool::new(false) }
     }
 
-    /// What was told until now.
+    /// The outcomes so far.
     pub fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().unwrap()
     }
@@ -108,12 +108,12 @@ impl Load {
         self.ledger().verdicts.values().map(|verdicts| verdicts.acked.len()).sum()
     }
 
-    /// A node has power again.
+    /// Makes a node available to clients.
     pub fn add(&self, id: u64, site: Site) {
         self.sites.lock().unwrap().insert(id, site);
     }
 
-    /// A machine has no power: no client goes there, and its apps end.
+    /// Makes a node unavailable to clients, and kills its apps.
     pub fn kill(&self, id: u64) {
         self.sites.lock().unwrap().remove(&id);
         for (process, node) in &self.apps {
@@ -126,7 +126,7 @@ impl Load {
         }
     }
 
-    /// Has all clients end once they know what came of what they do.
+    /// Stops all clients after their current operation.
     pub fn end(&self) {
         self.stop.store(true, Ordering::SeqCst);
     }
@@ -213,7 +213,7 @@ impl Load {
         let id = node.load(Ordering::SeqCst);
         let endpoint = self.sites.lock().unwrap().get(&id).map(|site| site.endpoint.clone());
         let (Some(running), Some(endpoint)) = (app.as_mut(), endpoint) else {
-            // What it was asked before is over.
+            // The app has no request in flight, so it can be killed.
             let ended = app.take().map_or(Ok(()), App::end);
             assert!(ended.is_ok(), "{ended:?}");
             return Outcome::Refused("its machine has no power".into());

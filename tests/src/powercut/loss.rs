@@ -8,14 +8,14 @@ use quire_raft::rng::Rng;
 enum Data {
     Kept,
     Lost,
-    /// What was written before this operation is there.
+    /// Writes before this operation survive.
     Until(usize),
     /// Each file is kept, lost, or has pages of each kind.
     ByFile,
     ByPage,
 }
 
-/// What is there of a page.
+/// Which writes to a page survive.
 #[derive(Clone, Copy, Debug)]
 pub struct PageOutcome {
     /// How many writes the last complete write-back included.
@@ -47,7 +47,7 @@ impl DataLoss {
         DataLoss { rng: Rng::new(0), keeps_names: true, data: Data::Kept, file: Data::Kept }
     }
 
-    /// All names are there, and none of the data that wasn't synced.
+    /// All metadata survives, and no unsynced data does.
     pub fn empty_files() -> DataLoss {
         DataLoss { data: Data::Lost, ..DataLoss::none() }
     }
@@ -65,7 +65,7 @@ impl DataLoss {
         DataLoss { rng, keeps_names: false, data, file: data }
     }
 
-    /// The first change of names, sizes and times that isn't there, of those from `floor` to `end`.
+    /// Chooses the first lost metadata change, between `floor` and `end`.
     pub fn first_lost(&mut self, floor: usize, end: usize) -> usize {
         if self.keeps_names {
             return end;
@@ -80,7 +80,7 @@ impl DataLoss {
         }
     }
 
-    /// Goes on to another file.
+    /// Chooses the policy for the next file.
     pub fn next_file(&mut self) {
         self.file = match self.data {
             Data::ByFile => self.rng.pick(&[Data::Kept, Data::Lost, Data::ByPage]),
@@ -88,7 +88,7 @@ impl DataLoss {
         };
     }
 
-    /// What is there of a page that these operations wrote.
+    /// Chooses which of these writes to a page survive.
     pub fn page(&mut self, writes: &[usize]) -> PageOutcome {
         let complete = match self.file {
             Data::Kept => writes.len(),

@@ -1,14 +1,14 @@
-//! Power cuts: real nodes and real apps, whose machines lose power in the middle of their work, and the proof that what was
-//! acknowledged is there.
+//! Power-cut tests: the machines of real nodes and apps lose power under load, and every acknowledged commit must
+//! survive.
 //!
-//! A killed process leaves the page cache; a power cut doesn't. So a library that is preloaded into all processes of a
-//! machine ([`recorder`]) keeps a journal of what they do to files and of what they sync. From that journal the files are
-//! built as a power cut may leave them ([`disk`]), by a seed ([`loss`]), and the nodes are started on them. One recorded
-//! moment gives many such states.
+//! The page cache survives a killed process, but not a power cut. So a library that is preloaded into all processes
+//! of a machine ([`recorder`]) journals their file operations and syncs. From that journal, [`disk`] builds the files
+//! as a power cut may leave them, a seed choosing the [`loss`], and the nodes start on those files. One recording
+//! yields many such states.
 //!
-//! [`load`] is what the cluster is busy with, and remembers what was acknowledged; [`run`] cuts and checks.
+//! [`load`] runs the workload and records what was acknowledged; [`run`] cuts the power and checks the result.
 //!
-//! What is promised after a power cut: docs/operations.md. How to run this for long: docs/testing.md.
+//! docs/operations.md lists the guarantees after a power cut, and docs/testing.md describes long runs.
 
 mod activity;
 pub mod disk;

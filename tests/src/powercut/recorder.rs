@@ -1,21 +1,22 @@
-//! What the processes of one machine did to its files, by a library that is preloaded into them (`recorder.c`, built
-//! here with `gcc`). It obeys a control file, which all of them map, and writes a journal.
+//! Records the file operations of one machine's processes through a preloaded library (`recorder.c`, built here with
+//! `gcc`). All processes map one control file, and append to one journal.
 //!
 //! | control, offset | size | what |
 //! |---|---|---|
 //! | 0 | 4 | the lock under which an operation is done and recorded |
 //! | 4 | 4 | not 0: the power is off, and no operation returns |
 //! | 8 | 8 | bytes in the journal |
-//! | 16 | 4 | the power goes off at the so many-th sync or change of names from now; 0: it stays on |
+//! | 16 | 4 | the number of syncs and directory changes until the power goes off; 0: it stays on |
 //! | 20 | 4 | microseconds that a sync takes |
 //!
-//! The journal is a sequence of records: `u32` kind, `u32` length of what follows the record, `u64` inode, `u64` place,
-//! `u64` time; then data or a path. Both are little-endian, as the machine is.
+//! The journal is a sequence of records: `u32` kind, `u32` payload length, `u64` inode, `u64` offset or mode, `u64`
+//! time, then data or a path. Both files are little-endian, as the machine is.
 //!
-//! **Instant of the cut.** [`Machine::cut`] sets the flag, waits until nobody holds the lock, and only then kills. So each
-//! operation is whole in the journal or never happened, and the journal ends where the disk stopped. What a process still
-//! sends until it is killed rests on syncs that had ended before, so that it may be taken for sent before the cut. That is
-//! also why machines may be cut one after the other: each has a disk that hangs, and then no power.
+//! **Instant of the cut.** [`Machine::cut`] sets the flag and waits until the lock is free; only then are the
+//! processes killed. So each operation is either fully in the journal or never happened, and the journal ends where
+//! the disk stopped. Anything that a process sends before it is killed depends only on completed syncs, so it can be
+//! treated as sent before the cut. For the same reason machines can be cut one after the other: each one's disk hangs
+//! first, and then it loses power.
 
 use super::disk::{Change, Op, Recording};
 use super::tree::Tree;
@@ -32,7 +33,7 @@ const SOURCE: &str = include_str!("recorder.c");
 const CONTROL_SIZE: u64 = 24;
 const HEAD: usize = 32;
 
-/// Builds the library; the error says why it can't be had.
+/// Builds the library in `dir`.
 pub fn build(dir: &Path) -> anyhow::Result<PathBuf> {
     let (source, library) = (dir.join("recorder.c"), dir.join("librecorder.so"));
     std::fs::write(&source, SOURCE)?;
@@ -81,8 +82,8 @@ impl Machine {
         ]
     }
 
-    /// Switches it on: all that is in its directory is taken for synced, and a new journal begins. None of its
-    /// processes may run.
+    /// Switches it on: everything in its directory counts as synced, and a new journal begins. None of its processes
+    /// may be running.
     pub fn switch_on(&mut self, sync: Duration) -> anyhow::Result<()> {
         std::fs::create_dir_all(&self.dir)?;
         self.base = Tree::scan(&self.dir)?;
@@ -92,7 +93,7 @@ impl Machine {
         Ok(self.control.write_all_at(&control, 0)?)
     }
 
-    /// Has the power go off at the so many-th sync or change of names from now.
+    /// Cuts the power after this many further syncs or directory changes.
     pub fn arm_cut(&self, operations: u32) -> anyhow::Result<()> {
         Ok(self.control.write_all_at(&operations.to_ne_bytes(), 16)?)
     }
@@ -108,8 +109,8 @@ impl Machine {
         Ok(self.word(4)? != 0)
     }
 
-    /// The power goes off: from now on no operation returns. Returns once none is under way. The processes are still to be
-    /// killed.
+    /// Cuts the power: no later operation returns. Waits for the one in progress. The caller must still kill the
+    /// processes.
     pub fn cut(&self) -> anyhow::Result<()> {
         self.control.write_all_at(&1u32.to_ne_bytes(), 4)?;
         fence(Ordering::SeqCst);
@@ -121,13 +122,13 @@ impl Machine {
         Ok(())
     }
 
-    /// The processes were killed, but the power was never off: others may go on with the files.
+    /// Restores power without any loss, as if the processes had only been killed.
     pub fn resume(&self) -> anyhow::Result<()> {
         Ok(self.control.write_all_at(&0u32.to_ne_bytes(), 4)?)
     }
 
-    /// Damages a page of the filler that no client reads, as a disk does it: without changing the file's time. False if the
-    /// file has none. Nobody may be using the machine, and [`Machine::resume`] is yet to come.
+    /// Corrupts a filler page as a disk would, without changing the file's time. Returns false if the file has none.
+    /// Call it between [`Machine::cut`] and [`Machine::resume`], with no process running.
     pub fn corrupt_page(&self, path: &Path) -> anyhow::Result<bool> {
         let text = crate::chaos::workload::filler();
         let text = &text.as_bytes()[..1024];
@@ -164,8 +165,8 @@ impl Machine {
         Ok(self.control.write_all_at(&(end + record.len() as u64).to_ne_bytes(), 8)?)
     }
 
-    /// What was recorded, once all processes of the machine have been killed. Fails if a file is not what the journal
-    /// makes of it.
+    /// Returns the recording, once all of the machine's processes are killed. Fails if a file doesn't match the
+    /// journal.
     pub fn recording(&mut self) -> anyhow::Result<Recording> {
         let mut journal = std::fs::read(&self.journal_path)?;
         journal.truncate(self.end()? as usize);

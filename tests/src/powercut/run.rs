@@ -1,13 +1,14 @@
-//! Cuts: a cluster at work, the power gone, and what must hold once it is back.
+//! Cuts the power of a cluster under load, and checks the guarantees after it restarts.
 //!
-//! A *moment* is recorded on all machines at once. Each *cut* then says which of them lost power (one, a majority, all) and
-//! what each loses; on the others only the processes were killed. The nodes are started on the files that this gives, and must
-//! come to the same state without a write: every acknowledged transaction on every node, no refused one, and `quire verify
-//! --files --scrub` finds nothing. The next cut of the moment begins where it did; after the last one the cluster works on.
-//! In some rounds one machine loses power, and comes back, while the others go on.
+//! Each *round* records all machines up to the same instant. Each *cut* then chooses which of them lost power (one, a
+//! majority, all) and what each loses; on the others, the processes were only killed. The nodes start on the
+//! resulting files, and must converge without a write: every node has every acknowledged transaction and no refused
+//! one, and `quire verify --files --scrub` finds nothing. All cuts of a round start from the same recordings, and the
+//! cluster continues from the last one. In some rounds one machine loses power and restarts while the others keep
+//! running.
 //!
-//! Meanwhile, by the seed: a member that was away and lags, a damaged page that is being repaired, a member that joins or
-//! leaves, the lead handed over.
+//! The seed also selects a concurrent activity: a lagging member, the repair of a corrupt page, a membership change,
+//! or a leadership transfer.
 
 use super::disk::Recording;
 use super::load::{DATABASES, Ledger, Lifecycle, Load, SELECT_STATE, Site, schema};
@@ -33,27 +34,27 @@ use tempfile::TempDir;
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 0 --scrub-rate-mib 64 \
                      --commit-timeout-ms 5000 --catch-up-ms 5000 --changes main,side";
-/// By which clusters differ: the size of a transaction's parts, and how long an unused database stays open.
+/// Configurations, selected by the seed: the part size, and the idle timeout of databases.
 const VARIANTS: [&[&str]; 3] =
     [&["--part-kib", "64"], &["--part-kib", "8", "--idle-timeout-ms", "300"], &["--idle-timeout-ms", "1000"]];
 
-/// What a run is to be.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Everything comes from it, but for what the operating system makes of it.
+    /// Determines everything but the operating system's scheduling.
     pub seed: u64,
-    /// Recorded moments.
+    /// The number of rounds, each with one recording of all machines.
     pub rounds: u64,
-    /// Cuts that are tried of each.
+    /// The number of cuts tried in each round.
     pub cuts: u64,
 }
 
-/// How much was done.
+/// Statistics of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     /// Cuts by kind.
     pub cuts: BTreeMap<&'static str, u64>,
-    /// What went on at the moments that were recorded.
+    /// Counts of the concurrent activities.
     pub activities: BTreeMap<&'static str, u64>,
     /// Transactions by outcome.
     pub transactions: BTreeMap<&'static str, u64>,
@@ -85,12 +86,12 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{} power cuts, {} operations on files recorded", self.total(), self.operations)?;
         writeln!(f, "  cuts: {:?}", self.cuts)?;
-        writeln!(f, "  moments: {:?}", self.activities)?;
+        writeln!(f, "  activities: {:?}", self.activities)?;
         write!(f, "  transactions: {:?}", self.transactions)
     }
 }
 
-/// Runs it. An error is a violation; it names the seed and where the files are.
+/// Runs the test. An error is a violation; it names the seed and the run's directory.
 pub fn run(config: Config) -> (Report, anyhow::Result<()>) {
     println!("power cuts: {config:?}");
     let mut world = match World::start(config.seed) {
@@ -111,9 +112,9 @@ pub fn run(config: Config) -> (Report, anyhow::Result<()>) {
 /// How a node describes itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum State {
-    /// It was removed, as it was asked to.
+    /// It was removed as requested.
     Gone,
-    /// It doesn't answer, or has something to do.
+    /// It doesn't respond, isn't ready, or has queued entries.
     Busy(String),
     Ready {
         leader: String,
@@ -130,11 +131,11 @@ pub(super) struct World {
     pub(super) rng: Rng,
     seed: u64,
     ledger: Ledger,
-    /// It was asked to leave, and is gone when the membership says so.
+    /// The member whose removal was requested.
     pub(super) leaving: Option<u64>,
-    /// A page was damaged, so that a database may be fenced.
+    /// A page was corrupted, so a database may be fenced.
     pub(super) has_corruption: bool,
-    /// Databases whose nodes had been started last amid a checkpoint, and up to which entry that was.
+    /// By node and database: the target entry of a checkpoint that the node found interrupted at its last start.
     interrupted_checkpoints: BTreeMap<(u64, &'static str), u64>,
     report: Report,
     dir: TempDir,
@@ -199,7 +200,7 @@ impl World {
         Ok(Site { endpoint, env: self.machines[&id].environment() })
     }
 
-    /// The power of these machines goes off, at one instant but for microseconds, and their processes end.
+    /// Cuts the power of these machines within microseconds of each other, and kills their processes.
     pub(super) fn cut(&mut self, ids: &[u64], load: Option<&Load>) -> anyhow::Result<()> {
         ids.iter().try_for_each(|id| self.machines[id].cut())?;
         for id in ids {
@@ -224,20 +225,20 @@ impl World {
         self.machines.get_mut(&id).with_context(|| format!("there is no machine {id}"))
     }
 
-    /// One machine lost power, and the others went on.
+    /// Counts a power cut of one machine while the others kept running.
     pub(super) fn count_outage(&mut self, recording: &Recording) {
-        *self.report.cuts.entry("one machine, while the others go on").or_default() += 1;
+        *self.report.cuts.entry("one machine, while the others keep running").or_default() += 1;
         self.report.operations += recording.operations();
     }
 
-    /// A node is gone for good.
+    /// Removes a node and its files.
     pub(super) fn forget(&mut self, id: u64) -> anyhow::Result<()> {
         self.cluster.forget(id)?;
         let machine = self.machines.remove(&id).context("its machine")?;
         Ok(std::fs::remove_dir_all(&machine.dir)?)
     }
 
-    /// A machine that was off is switched on with these files.
+    /// Powers a machine on with the files that `loss` leaves, and starts its node.
     pub(super) fn power_on(
         &mut self,
         id: u64,
@@ -262,14 +263,14 @@ impl World {
     /// Opens the databases with stock SQLite before the node starts. SQLite copies what is left of the WALs into the files, which may
     /// be lost as well.
     fn open_with_stock_sqlite(&mut self, id: u64) -> anyhow::Result<()> {
-        *self.report.activities.entry("somebody looks first").or_default() += 1;
+        *self.report.activities.entry("stock SQLite opens the files first").or_default() += 1;
         let environment = self.machines[&id].environment();
         for name in DATABASES {
             let path = self.cluster.node(id)?.database(name);
             // A member that has just joined has none.
             if path.metadata().is_ok_and(|metadata| metadata.len() > 0) {
-                // Cut short twice, first in a checkpoint and then in the start after it, which had emptied the WAL: only the
-                // node can complete the file, from its log.
+                // After two cuts, one in a checkpoint and one in the next start, which emptied the WAL, only the node
+                // can complete the file, from its log.
                 let interrupted_checkpoint = self.interrupted_checkpoints.get(&(id, name));
                 let is_incomplete = interrupted_checkpoint
                     .map_or(Ok(false), |target| is_checkpoint_incomplete(&path, *target))?;
@@ -280,7 +281,7 @@ impl World {
         Ok(())
     }
 
-    /// Works until the power goes, and tries several cuts of that moment.
+    /// Runs the workload until the power is cut, and tries several cuts of the recordings.
     fn round(&mut self, cuts: u64) -> anyhow::Result<()> {
         let activity = self.choose();
         *self.report.activities.entry(activity.name()).or_default() += 1;
@@ -297,7 +298,7 @@ impl World {
         });
         self.ledger = load.ledger().clone();
         self.report.transactions = self.ledger.outcomes.clone();
-        worked.with_context(|| format!("beside {}", activity.name()))?;
+        worked.with_context(|| format!("during {}", activity.name()))?;
         let mut recordings = BTreeMap::new();
         for id in self.cluster.ids() {
             recordings.insert(id, self.machine(id)?.recording()?);
@@ -305,7 +306,7 @@ impl World {
         self.report.operations += recordings.values().map(Recording::operations).sum::<usize>();
         for number in 1..=cuts {
             let seed = self.rng.below(1 << 40);
-            let what = format!("cut {seed} beside {}", activity.name());
+            let what = format!("cut {seed} during {}", activity.name());
             if let Err(why) = self.recover_from_cut(&recordings, seed, number == cuts) {
                 let kept = self.save_images(&recordings, seed)?;
                 return Err(why.context(format!("{what}; the files as it left them: {}", kept.display())));
@@ -317,7 +318,7 @@ impl World {
         Ok(())
     }
 
-    /// Which machines lose power, and what each loses.
+    /// Chooses the machines that lose power, and names the kind of cut.
     fn unpowered(&self, rng: &mut Rng, ids: &[u64]) -> (&'static str, BTreeSet<u64>) {
         let mut ids = ids.to_vec();
         rng.shuffle(&mut ids);
@@ -337,7 +338,7 @@ impl World {
         }
     }
 
-    /// One cut: the machines come back, and all is as it must be.
+    /// Restarts the machines after one cut, and checks all guarantees.
     fn recover_from_cut(
         &mut self,
         recordings: &BTreeMap<u64, Recording>,
@@ -370,7 +371,7 @@ impl World {
         Ok(())
     }
 
-    /// The files as a cut left them, to look at what a node makes of them.
+    /// Saves the files as a cut left them, for debugging.
     fn save_images(&self, recordings: &BTreeMap<u64, Recording>, seed: u64) -> anyhow::Result<PathBuf> {
         let ids: Vec<u64> = recordings.keys().copied().collect();
         let (_, unpowered) = self.unpowered(&mut Rng::new(seed), &ids);
@@ -383,7 +384,7 @@ impl World {
         Ok(dir)
     }
 
-    /// Waits until a condition holds, for as long as no node ends by itself.
+    /// Waits until a condition holds. Fails if a node exits meanwhile.
     pub(super) fn wait_until<T>(
         &mut self,
         what: &str,
@@ -398,7 +399,7 @@ impl World {
                 if self.cluster.node(id)?.is_running()
                     && let Ok(status) = self.cluster.wait_exit(id, Duration::ZERO)
                 {
-                    bail!("node {id} ended by itself: {status}");
+                    bail!("node {id} exited unexpectedly: {status}");
                 }
             }
             Ok(None)
@@ -406,10 +407,10 @@ impl World {
         found.with_context(|| format!("waited {timeout:?} for {what}"))
     }
 
-    /// Waits until all members vote, are ready and have the same, without a write. The leader.
+    /// Waits, without writing, until all members are ready voters with the same state. Returns the leader.
     fn wait_converged(&mut self) -> anyhow::Result<u64> {
         let mut states = BTreeMap::new();
-        let settled = self.wait_until("all nodes to have the same", |world| {
+        let settled = self.wait_until("all nodes to converge", |world| {
             states = world.cluster.nodes.iter().map(|node| (node.id, world.state(node.id))).collect();
             let members = || states.values().filter(|state| **state != State::Gone);
             let first = members().next()?;
@@ -444,10 +445,10 @@ impl World {
         }
     }
 
-    /// What was acknowledged is there, what was refused isn't, and all nodes hold the same.
+    /// Checks that every acknowledged transaction is present, no refused one is, and all replicas are identical.
     fn check_outcomes(&mut self, leader: u64, is_last: bool) -> anyhow::Result<()> {
         let address = self.cluster.node(leader)?.http.clone();
-        // What was damaged is found, and repaired.
+        // Corrupt pages must be found and repaired.
         let mut faults = Vec::new();
         let identical = poll(if self.has_corruption { scaled_timeout() } else { Duration::ZERO }, || {
             let report = verify(&address, true, true, scaled_timeout())?;
@@ -476,7 +477,7 @@ impl World {
                 last = found;
             }
             let file = self.cluster.node(leader)?.database(database);
-            ensure!(rows(&file, "PRAGMA integrity_check") == ["ok"], "{} is damaged", file.display());
+            ensure!(rows(&file, "PRAGMA integrity_check") == ["ok"], "{} is corrupt", file.display());
             if is_last {
                 verdicts.settle(&last);
             }
@@ -504,7 +505,7 @@ impl World {
                 *stage = if !exists { Lifecycle::Dropped } else { (*stage).min(Lifecycle::Written) };
                 exists
             });
-            // Few enough to be quick.
+            // Keep few databases, so that checks stay fast.
             while self.ledger.lifecycles.len() > 4 {
                 let Some((name, _)) = self.ledger.lifecycles.pop_first() else { break };
                 self.request(leader, "POST", &format!("/db/drop?db={name}"), "")?;
@@ -514,7 +515,7 @@ impl World {
     }
 }
 
-/// Up to which entry a checkpoint had come when a node opened a database last, if it was cut short.
+/// The target entry of the interrupted checkpoint, if the node's log shows one when it last opened the database.
 fn interrupted_checkpoint(log: &str, database: &str) -> Option<u64> {
     let opened = format!("opened database=\"{database}\" ");
     let line = log.lines().rfind(|line| line.contains(&opened))?;
@@ -530,7 +531,7 @@ fn is_checkpoint_incomplete(database: &Path, target: u64) -> anyhow::Result<bool
     Ok(String::from_utf8_lossy(&inspected.stdout).contains(&had_begun))
 }
 
-/// The change feed has all that was written since its database was created, or says from where on it has all.
+/// Checks that the change feed has every transaction since the database was created, unless it reports a gap.
 fn check_feed(node: &LocalNode, database: &str, found: &BTreeSet<u64>) -> anyhow::Result<()> {
     let last = node.database_status(database)["index"].as_u64().context("no index")?;
     let mut lines = match Lines::open(&node.http, &format!("db={database}&from=0&tables=log"), &[])? {

@@ -22,7 +22,7 @@ pub struct Contents {
     pub time: u64,
 }
 
-/// What has a name.
+/// A directory entry.
 #[derive(Clone, Debug)]
 pub enum Entry {
     /// A directory with this mode.
@@ -36,7 +36,7 @@ pub enum Entry {
 pub struct Tree(pub BTreeMap<PathBuf, Entry>);
 
 impl Tree {
-    /// What is there.
+    /// Reads the tree under `root`.
     pub fn scan(root: &Path) -> anyhow::Result<Tree> {
         let mut tree = Tree::default();
         let mut rest = vec![root.to_owned()];
@@ -70,7 +70,7 @@ impl Tree {
         }
     }
 
-    /// Puts this into the place of what is there.
+    /// Replaces the contents of `root` with this tree.
     pub fn restore(&self, root: &Path) -> anyhow::Result<()> {
         if root.exists() {
             std::fs::remove_dir_all(root)?;

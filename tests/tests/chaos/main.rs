@@ -1,4 +1,5 @@
-//! Chaos in its short form: a seed that stays and one by chance (or by `QUIRE_SEED`), or the one in `SEED`. The long form: docs/testing.md.
+//! Short chaos runs: one fixed seed and one random one (or from `QUIRE_SEED`), or only the one in `SEED`.
+//! docs/testing.md describes long runs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::chaos::run::{Config, run};

@@ -1,4 +1,4 @@
-//! What rqlite's clients and tools expect, row by row and parameter by parameter: each request, and the answer to it.
+//! The rqlite-compatible API, endpoint by endpoint and parameter by parameter.
 
 use super::{ENDLESS, Fixture, Server, WriteLock};
 use quire_tests::hosts::stock;
@@ -21,7 +21,7 @@ fn value(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|why| panic!("{why}: {text}"))
 }
 
-/// The eight examples of requests and their results.
+/// Example requests and their exact results.
 pub(super) fn example_requests(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE doc(id INTEGER PRIMARY KEY, name TEXT, age INTEGER)"]"#);
@@ -84,7 +84,7 @@ pub(super) fn example_requests(fixture: &Fixture) {
             r#"["INSERT INTO doc(id) VALUES(7)","SELECT id FROM doc WHERE id > 2","SELECT * FROM bar"]"#,
             r#"{"results":[{"last_insert_id":7,"rows_affected":1},{"columns":["id"],"types":["integer"],"values":[[7]]},{"error":"no such table: bar"}]}"#,
         ),
-        // SQLite says that it returns rows, not its text.
+        // Whether a statement returns rows is decided by SQLite, not from its text.
         (
             "/db/request",
             r#"["DELETE FROM doc WHERE id = 7 RETURNING id"]"#,
@@ -136,7 +136,7 @@ pub(super) fn output_options(fixture: &Fixture) {
     expected[3] = json!([0, 255]);
     assert_eq!(rows("blob_array")["results"][0]["values"][0], expected);
     assert_eq!(rows("associative&blob_array")["results"][0]["rows"][0]["b"], json!([0, 255]));
-    // What rqlite needs because it sends statements, and pages don't.
+    // Parameters that rqlite needs for statement replication are accepted and have no effect.
     let same =
         ok(at, "/db/execute?noparse&norwrandom&norwtime", r#"["UPDATE doc_output SET age = 1 WHERE 0"]"#);
     assert!(!same.contains("error"), "{same}");
@@ -150,7 +150,7 @@ pub(super) fn timeouts(fixture: &Fixture) {
         json!([format!("INSERT INTO doc_timeouts(age) {ENDLESS} SELECT max(n) FROM c")]).to_string();
     let limited = ok(at, "/db/execute?db_timeout=50ms", &endless);
     assert_eq!(limited, r#"{"results":[{"error":"execute timeout"}]}"#);
-    // Another writer has the database for longer than the request has time.
+    // Another writer holds the lock beyond the request's timeout.
     let lock = WriteLock::take(&fixture.leader);
     let late =
         post(at, "/db/execute?timeout=300ms&retries=3", r#"["INSERT INTO doc_timeouts(id) VALUES(60)"]"#);
@@ -271,7 +271,7 @@ pub(super) fn status_endpoints(fixture: &Fixture) {
     for (key, expected) in [
         ("store.raft.state", json!("Follower")),
         ("store.leader.node_id", leader["id"].clone()),
-        // As rqlite has it: what isn't there is an empty object, and what is no object ends the path.
+        // As in rqlite, a missing key gives an empty object, and a scalar ends the path.
         ("store.nothing", json!({})),
         ("nothing.at.all", json!({})),
         ("store.raft.state.more", json!("Follower")),
@@ -356,7 +356,7 @@ pub(super) fn snapshots(fixture: &Fixture) {
     assert_eq!(take("?trailing_logs=1000000").status, 204);
     assert_eq!(take("?trailing_logs=x").status, 400);
     assert_eq!(get(at, "/snapshot").status, 405);
-    // It is as before.
+    // The data is unchanged.
     assert_eq!(fixture.count("SELECT count(*) FROM doc_snapshot WHERE id = 80"), 1);
 }
 
@@ -376,8 +376,8 @@ pub(super) fn console_pages(fixture: &Fixture) {
     assert_eq!(session["nodes"].as_array().map(Vec::len), Some(fixture.all().count()), "{session}");
 }
 
-/// The console cut statements at line ends: `DELETE FROM orders` emptied the table before its `WHERE` was seen, and the lines
-/// of a text value ran as SQL.
+/// Regression: the console split statements at line ends, so `DELETE FROM orders` emptied the table before its
+/// `WHERE` was seen, and the lines of a text value ran as SQL.
 pub(super) fn statements_end_where_sqlite_ends_them(fixture: &Fixture) {
     let sql = "CREATE TABLE console(id INTEGER PRIMARY KEY, note TEXT);
         INSERT INTO console VALUES (9007199254740993, 'to do:
@@ -401,7 +401,7 @@ sleep'), (2, 'x');
     }
 }
 
-/// What is wrong with a request decides on its status.
+/// Each kind of invalid request gets its status code.
 pub(super) fn status_codes(fixture: &Fixture) {
     let at = &fixture.leader;
     for (method, path, body, status) in [
@@ -424,7 +424,7 @@ pub(super) fn status_codes(fixture: &Fixture) {
     }
 }
 
-/// `text/plain`, the order of keys, who served, and a queue that times out.
+/// `text/plain` bodies, the order of keys, `x-rqlite-served-by`, and a queued write that times out.
 pub(super) fn plain_text_requests(fixture: &Fixture) {
     let plain = |at: &str, path: &str, sql: &str| {
         let response = request(at, "POST", path, &["Content-Type: text/plain"], sql.as_bytes()).unwrap();
@@ -471,7 +471,7 @@ pub(super) fn plain_text_requests(fixture: &Fixture) {
             rest.split_once(&format!("\"{key}\":")).unwrap_or_else(|| panic!("{key}: {response}"));
         rest = after;
     }
-    // Another writer has the database for longer than that.
+    // Another writer holds the lock beyond the timeout.
     let lock = WriteLock::take(&fixture.leader);
     let late = post(at, "/db/execute?queue&wait&timeout=300ms", r#"["UPDATE doc_text SET x = 7"]"#);
     assert_eq!((late.status, late.body.as_str()), (408, "timeout\n"));
@@ -514,12 +514,12 @@ pub(super) fn leader_transfer(fixture: &Fixture) {
     let other = nodes.as_object().unwrap().keys().find(|id| first != id.as_str()).unwrap();
     for id in [json!(other), first] {
         let body = json!({ "id": id }).to_string();
-        // Refused for as long as that voter doesn't answer.
+        // The leader refuses this while that voter is unresponsive.
         let hand_over = || {
             let response = post(&fixture.leader, "/leader?wait&timeout=20s", &body);
             response.status == 200 || leader() == id
         };
-        fixture.wait("the lead to be handed over", hand_over);
+        fixture.wait("the leadership transfer", hand_over);
         fixture.cluster().leader();
         assert_eq!(leader(), id);
     }

@@ -1,4 +1,4 @@
-//! What clients get wrong, on purpose or not, and too much of everything.
+//! Invalid, hostile and oversized requests.
 
 use super::{ENDLESS, Fixture, Server, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
@@ -9,7 +9,7 @@ use std::thread::{self, ScopedJoinHandle};
 
 single_node_tests!(forbidden_statements, bad_bodies, slow_clients, large_requests);
 
-/// What a browser sends for a page: refused if that is another site's and something could change.
+/// A browser's request is refused if it comes from another site and could change something.
 #[test]
 fn cross_site_writes_are_refused() {
     let fixture = &Fixture::single();
@@ -43,7 +43,7 @@ fn cross_site_writes_are_refused() {
     assert_eq!(fixture.count("SELECT count(*) FROM sqlite_schema WHERE name='pages'"), 1);
 }
 
-/// Apps in a browser could not use a node: it allowed no page but the console.
+/// Regression: browser apps could not use a node, as it allowed no origin but the console's.
 #[test]
 fn allowed_origins_get_cors_headers() {
     let server = Server::start(&["--http-allow-origin", "https://app.example,http://localhost:5173"]);
@@ -72,7 +72,7 @@ fn allowed_origins_get_cors_headers() {
     assert!(response.starts_with("http/1.0 403") && !response.contains("access-control"), "{response}");
 }
 
-/// A page whose own name leads here is for the browser a page of this node, and this node has no users.
+/// After DNS rebinding, a browser treats a foreign page as this node's own. A node without users must refuse it.
 #[test]
 fn dns_rebinding_is_refused() {
     let fixture = &Fixture::single();
@@ -195,7 +195,7 @@ pub(super) fn bad_bodies(fixture: &Fixture) {
 
 pub(super) fn slow_clients(fixture: &Fixture) {
     fixture.execute(&["CREATE TABLE beside_slow(x)"]);
-    // Half a request each, or nothing at all, which nobody waits for.
+    // Partial or empty requests must not block other clients.
     let held: Vec<TcpStream> = (0..2000)
         .map(|n| {
             let mut stream = TcpStream::connect(&fixture.leader).unwrap();
@@ -208,12 +208,12 @@ pub(super) fn slow_clients(fixture: &Fixture) {
             stream
         })
         .collect();
-    // A large result that nobody reads.
+    // A large result that the client never reads.
     let mut greedy = TcpStream::connect(&fixture.leader).unwrap();
     let body = json!([format!("{ENDLESS} SELECT n, hex(zeroblob(500)) FROM c")]).to_string();
     write!(greedy, "POST /db/query HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         .unwrap();
-    // Endless reads of clients that have gone.
+    // Endless reads whose clients have disconnected.
     for _ in 0..20 {
         let mut gone = TcpStream::connect(fixture.entry()).unwrap();
         let body = json!([format!("{ENDLESS} SELECT max(n) FROM c")]).to_string();
@@ -257,7 +257,7 @@ fn large_results_are_streamed() {
     assert_eq!(value["results"][0]["values"][99_999][0], 100_000);
 }
 
-/// While somebody else has the database, what waits for it is bounded; what is refused, or not done in time, has changed
+/// While another writer holds the lock, the write queue is bounded. A request that is refused or times out changes
 /// nothing.
 #[test]
 fn overload_is_refused_without_changes() {
@@ -270,7 +270,7 @@ fn overload_is_refused_without_changes() {
         let lock = WriteLock::take(at);
         let send = || post(at, "/db/execute?timeout=1h", &body);
         let threads: Vec<_> = (0..40).map(|_| scope.spawn(send)).collect();
-        // Until the lock is released, only a refused request has an answer.
+        // Until the lock is released, only refused requests get a response.
         fixture.wait("a request to be refused", || threads.iter().any(ScopedJoinHandle::is_finished));
         // A small request still fits into the queue.
         let late = post(at, "/db/execute?timeout=300ms", r#"["INSERT INTO overload VALUES(0)"]"#);

@@ -1,5 +1,4 @@
-//! What lies between the rows of the document: what is in every answer, bad input in each place where there can be some, and
-//! clients that are slow or leave.
+//! Edge cases of the API: common headers, invalid input in each position, and clients that are slow or disconnect.
 
 use super::{ENDLESS, Fixture, WriteLock};
 use quire_tests::http::{get, ok, post, read, request};
@@ -22,7 +21,7 @@ single_node_tests!(
 
 const TEXT: &[&str] = &["Content-Type: text/plain"];
 
-/// The version is in every answer, results are JSON, errors text or JSON.
+/// Every response has the version header. Results are JSON; errors are text or JSON.
 pub(super) fn headers(fixture: &Fixture) {
     let at = fixture.entry();
     let json = "application/json; charset=utf-8";
@@ -49,7 +48,7 @@ pub(super) fn headers(fixture: &Fixture) {
             "{path}: {response:?}"
         );
     }
-    // As bodies come from curl, which names another kind.
+    // curl sends this content type by default.
     let form = ["Content-Type: application/x-www-form-urlencoded"];
     let response = request(at, "POST", "/db/query", &form, br#"["SELECT 1"]"#).unwrap();
     assert!(response.status == 200 && response.body.contains("[[1]]"), "{response:?}");
@@ -80,7 +79,7 @@ pub(super) fn urls(fixture: &Fixture) {
     assert_eq!(write["results"][0]["error"], "attempt to change database via query operation");
 }
 
-/// A body of more than 64 MiB whose length nobody has said.
+/// A body of more than 64 MiB without a declared length.
 #[test]
 fn oversized_chunked_bodies_are_refused() {
     let fixture = &Fixture::single();
@@ -93,13 +92,14 @@ fn oversized_chunked_bodies_are_refused() {
     assert!(sent >= 64, "{sent} MiB were taken");
     match read(&mut stream) {
         Ok(response) => assert_eq!(response.status, 413, "{response:?}"),
-        // What came after the answer was not read: the connection is reset, and the answer may be lost.
+        // The node left the rest unread, so the connection is reset and the response may be lost.
         Err(why) => assert_eq!(why.kind(), std::io::ErrorKind::ConnectionReset, "{why}"),
     }
     ok(&fixture.leader, "/db/query", r#"["SELECT 1"]"#);
 }
 
-/// A request that has one end of a transaction alone doesn't run. An end too many that undoes nothing is an error in its place.
+/// A request with an unmatched BEGIN, SAVEPOINT or ROLLBACK doesn't run at all. An unmatched COMMIT, END or RELEASE
+/// fails as a single statement.
 pub(super) fn unbalanced_transaction_statements(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]"#);
@@ -129,7 +129,7 @@ pub(super) fn unbalanced_transaction_statements(fixture: &Fixture) {
     assert_eq!(fixture.rows("SELECT count(*), max(id) FROM edge"), json!([[6, 12]]));
 }
 
-/// BEGIN was refused in its place, and what came before the ROLLBACK was committed.
+/// Regression: BEGIN alone was refused, and the statements before the ROLLBACK were committed.
 pub(super) fn complete_transactions(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE acct(id INTEGER PRIMARY KEY, v INT CHECK (v >= 0))"]"#);
@@ -142,10 +142,10 @@ pub(super) fn complete_transactions(fixture: &Fixture) {
         ("/db/request", json!(["SAVEPOINT a", both[0], both[1], "ROLLBACK TO a", "RELEASE a"]), 1),
         ("/db/execute?transaction", json!(["BEGIN", both[0], both[1], "ROLLBACK"]), 1),
         ("/db/execute", json!(settings), 1),
-        // All of a text ends at its first error.
+        // A multi-statement text stops at its first error.
         ("/db/execute", json!([text]), 1),
         ("/db/execute?queue&wait", json!(["BEGIN", both[0], "ROLLBACK"]), 0),
-        // What SQLite undoes takes the rest of the transaction with it.
+        // When SQLite rolls back, the rest of the transaction fails too.
         (
             "/db/execute",
             json!(["BEGIN", both[0], "INSERT OR ROLLBACK INTO acct VALUES(1, 1)", both[0], "COMMIT"]),
@@ -161,7 +161,7 @@ pub(super) fn complete_transactions(fixture: &Fixture) {
     assert_eq!(
         ok(at, "/db/request", &lost.to_string()).matches("\"error\"").count(),
         3,
-        "what comes behind runs"
+        "later statements still run"
     );
     let keys = [
         "PRAGMA foreign_keys=ON; BEGIN; CREATE TABLE parent(x PRIMARY KEY); CREATE TABLE child(x REFERENCES parent); COMMIT",
@@ -176,7 +176,7 @@ pub(super) fn complete_transactions(fixture: &Fixture) {
     assert_eq!(fixture.rows("SELECT count(*) FROM child"), json!([[1]]));
 }
 
-/// The schema is changed by nothing but statements that are there for it.
+/// Only DDL statements can change the schema.
 #[test]
 fn the_schema_table_is_read_only() {
     let fixture = &Fixture::single();
@@ -257,7 +257,7 @@ pub(super) fn no_access_to_other_files(fixture: &Fixture) {
         }
     }
     assert!(!escaped.exists());
-    // SQLite takes pointers from those who bind them; to nowhere, here.
+    // SQLite accepts pointers in bound parameters; these are invalid.
     for sql in ["SELECT fts3_tokenizer(?)", "SELECT fts3_tokenizer('mine', ?)"] {
         let body = json!([[sql, [1, 2, 3, 4, 5, 6, 7, 8]]]).to_string();
         for kind in ["/db/execute", "/db/query", "/db/request"] {
@@ -268,7 +268,8 @@ pub(super) fn no_access_to_other_files(fixture: &Fixture) {
     }
 }
 
-/// A write whose rows exceeded the limit was answered by an error, and committed: a client that tried again had them twice.
+/// Regression: a write whose result exceeded the limit returned an error but was committed, so a retry duplicated its
+/// rows.
 pub(super) fn oversized_responses(fixture: &Fixture) {
     ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE large(x)"]"#);
     let insert = "INSERT INTO large VALUES(1),(2) RETURNING hex(zeroblob(10000000))";
@@ -276,7 +277,7 @@ pub(super) fn oversized_responses(fixture: &Fixture) {
     let bodies = [json!([insert]), json!([text]), json!(["PRAGMA busy_timeout=5", insert])];
     for (n, at) in fixture.all().enumerate() {
         for (m, path) in ["/db/execute", "/db/request", "/db/execute?transaction"].iter().enumerate() {
-            // Each answer has 40 MB: of node, path and body, any two come together once.
+            // Each response has 40 MB, so cover each pair of node, path and body only once.
             let body = &bodies[(n + m) % bodies.len()];
             let response = post(at, path, &body.to_string());
             let results = response.json()["results"].clone();
@@ -291,7 +292,7 @@ pub(super) fn oversized_responses(fixture: &Fixture) {
     assert_eq!(fixture.count("SELECT count(*) FROM large"), 1);
 }
 
-/// Clients that read slowly get all of their results, though their time is over by then, and keep nobody else from reading.
+/// Slow readers get their complete results even after their timeout, and don't block other readers.
 #[test]
 fn slow_readers() {
     let fixture = &Fixture::single();
@@ -311,9 +312,9 @@ fn slow_readers() {
     let endless = json!([format!("{ENDLESS} SELECT max(n) FROM c")]).to_string();
     let late = ok(at, "/db/query?db_timeout=100ms&level=none", &endless);
     assert_eq!(late, r#"{"results":[{"error":"query timeout"}]}"#);
-    // Their time passes.
+    // Wait until their timeout has expired.
     thread::sleep(Duration::from_millis(15_100).saturating_sub(began.elapsed()));
-    // All at once: a client that takes nothing for too long is cut off.
+    // Read concurrently: the node disconnects a client that stalls for too long.
     thread::scope(|scope| {
         for mut stream in slow {
             scope.spawn(move || {
@@ -325,7 +326,7 @@ fn slow_readers() {
     });
 }
 
-/// A write waited for a long one, before it or in the same transaction, however short its time was.
+/// Regression: a write waited for a long one, ahead of it or in the same batch, regardless of its own timeout.
 pub(super) fn times_out_behind_others(fixture: &Fixture) {
     ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE queue(x)"]"#);
     let endless = json!([format!("INSERT INTO queue {ENDLESS} SELECT max(n) FROM c")]);
@@ -344,17 +345,17 @@ pub(super) fn times_out_behind_others(fixture: &Fixture) {
     assert_eq!(fixture.rows("SELECT x FROM queue"), json!([[2]]), "one of those that were late has run");
 }
 
-/// Sends a request, whose answer is for nobody.
+/// Sends a request without reading the response.
 fn send(address: &str, path: &str, body: &Value) -> TcpStream {
     let body = body.to_string();
     let mut stream = TcpStream::connect(address).unwrap();
-    // By HTTP/1.1, so that the node goes on reading, and sees the end of the connection.
+    // With HTTP/1.1 the node keeps reading, and so detects the disconnect.
     write!(stream, "POST {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{body}", body.len())
         .unwrap();
     stream
 }
 
-/// A write that nobody waits for any more ends, and those behind it go on; wherever it came in.
+/// A write is cancelled when its client disconnects, on any node, and the writes behind it proceed.
 pub(super) fn abandoned_writes(fixture: &Fixture) {
     let at = &fixture.leader;
     fixture.execute(&["CREATE TABLE abandoned(id INTEGER PRIMARY KEY)", "INSERT INTO abandoned VALUES(1)"]);
@@ -366,7 +367,7 @@ pub(super) fn abandoned_writes(fixture: &Fixture) {
         for (m, sql) in [endless.clone(), format!("PRAGMA foreign_keys=ON; {endless}")].iter().enumerate() {
             let before = count();
             assert!(before > 0);
-            // It begins when another writer, and then one behind it, can be seen to wait.
+            // Hold the lock until this write, and then one behind it, are visibly waiting.
             let lock = WriteLock::take(at);
             let left = send(address, "/db/execute?timeout=1h", &json!(["DELETE FROM abandoned", sql]));
             fixture.wait("it to wait", || holds_up(1));
@@ -377,7 +378,7 @@ pub(super) fn abandoned_writes(fixture: &Fixture) {
                 let waits = || numbers("quire_http_waiting_requests{db=\"main\"} 1");
                 fixture.wait("a write to wait for it", waits);
                 drop(lock);
-                // Alone on its connection, what came before is committed by itself.
+                // On a dedicated connection, the earlier statement commits separately.
                 let runs = || if m == 0 { holds_up(0) } else { count() == 0 };
                 fixture.wait("it to run", runs);
                 drop(left);
@@ -389,7 +390,7 @@ pub(super) fn abandoned_writes(fixture: &Fixture) {
     }
 }
 
-/// The same within a transaction: a read ends alone, a write takes it along.
+/// The same in an interactive transaction: a cancelled read leaves it open, and a cancelled write ends it.
 pub(super) fn abandoned_statements_in_transactions(fixture: &Fixture) {
     let at = &fixture.followers[0];
     fixture.execute(&["CREATE TABLE abandoned_tx(id INTEGER PRIMARY KEY)"]);
@@ -398,7 +399,7 @@ pub(super) fn abandoned_statements_in_transactions(fixture: &Fixture) {
     for (body, status) in [(read, 200), (write, 404)] {
         let id = post(at, "/tx?timeout=1h&idle=1h", "").json()["id"].as_str().unwrap().to_owned();
         let path = format!("/tx/{id}/query");
-        // While it is at work, there is no answer to the next.
+        // While the statement runs, the next request gets no response.
         let is_running = || {
             let mut next = send(at, &path, &json!(["SELECT 1"]));
             next.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
@@ -407,9 +408,9 @@ pub(super) fn abandoned_statements_in_transactions(fixture: &Fixture) {
         let left = loop {
             let left = send(at, &format!("/tx/{id}/execute"), &body);
             left.set_nonblocking(true).unwrap();
-            // If it came just while the other one was looked at.
+            // It is refused if it arrives while a probe is being served.
             let is_refused = || left.peek(&mut [0]).is_ok();
-            fixture.wait("it to be at work", || is_refused() || is_running());
+            fixture.wait("the statement to run", || is_refused() || is_running());
             if !is_refused() {
                 break left;
             }

@@ -60,7 +60,7 @@ fn foreign_keys_are_set_or_refused(enforced: bool) {
     let (turn, same) = if enforced { ("OFF", "ON") } else { ("ON", "OFF") };
     let (turn, same) = (format!("PRAGMA foreign_keys={turn}"), format!("PRAGMA foreign_keys={same}"));
 
-    // By itself it would be over before it is of use.
+    // On its own, the setting would end before any statement could use it.
     for path in ["/db/execute", "/db/request"] {
         let reply = errors(path, &[&turn]);
         assert!(reply[0].starts_with("PRAGMA foreign_keys ends with its request"), "{reply:?}");
@@ -69,7 +69,7 @@ fn foreign_keys_are_set_or_refused(enforced: bool) {
     assert!(errors("/db/query", &[&turn])[0].contains("can't be set here"));
     // Apps send it when they connect.
     assert_eq!(errors("/db/query", &[&same]), [""]);
-    // In a transaction SQLite would leave it as it is, and say nothing.
+    // In a transaction, SQLite would silently ignore it.
     let orphan = "INSERT INTO c VALUES(9)";
     let returning = format!("{turn}; {orphan} RETURNING x");
     let in_transactions =
@@ -88,7 +88,7 @@ fn foreign_keys_are_set_or_refused(enforced: bool) {
     assert_eq!(request(&at, "POST", &format!("/tx/{id}/rollback"), &[], b"").unwrap().status, 200);
     assert_eq!(count("c"), 0);
 
-    // Where it holds, it does what it says.
+    // Where it is accepted, it takes effect.
     if enforced {
         assert_eq!(errors("/db/execute", &["INSERT INTO p VALUES(1)", "INSERT INTO c VALUES(1)"]), ["", ""]);
         assert_eq!(errors("/db/execute", &[&turn, "DROP TABLE p"]), ["", ""]);

@@ -10,7 +10,7 @@ fn json_of(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|why| panic!("{why}: {text}"))
 }
 
-/// Some clients send BLOBs as SQL writes them; a node that forwards or queues the write sends them on.
+/// Some clients send BLOBs as SQL literals, which must survive forwarding and queueing.
 pub(super) fn blobs_as_literals(fixture: &Fixture) {
     ok(&fixture.leader, "/db/execute", r#"["CREATE TABLE literals(n INTEGER PRIMARY KEY, x)"]"#);
     for address in fixture.all() {
@@ -47,7 +47,7 @@ pub(super) fn columns_with_their_tables(fixture: &Fixture) {
     }
 }
 
-/// A write that waits, with nothing to write, waits for what is queued. Its number says so, too.
+/// An empty write with `wait` flushes the queue, and returns the last sequence number.
 pub(super) fn flushed_queues(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE flushed(x)"]"#);
@@ -60,5 +60,5 @@ pub(super) fn flushed_queues(fixture: &Fixture) {
         let written = get(at, "/status?key=http.queue._default.sequence_number").json();
         assert_eq!(written.as_u64(), number);
     }
-    assert_eq!(post(at, "/db/execute?queue", "[]").status, 400, "nobody waits, and there is nothing to do");
+    assert_eq!(post(at, "/db/execute?queue", "[]").status, 400, "an empty queued write needs wait");
 }

@@ -1,6 +1,6 @@
-//! What an answer says is what happened: requests of every shape, sent to leader and followers at the same time, by clients
-//! that stay, leave or read slowly. Each statement writes rows that name it, so that the database tells at the end which
-//! of them were committed.
+//! Responses must report the true outcome. Requests of every shape go to the leader and followers concurrently, from
+//! clients that read normally, read slowly or disconnect. Each statement writes rows with its own number, so the
+//! final database shows which ones were committed.
 //!
 //! `SEED` replays the requests.
 
@@ -24,7 +24,7 @@ const REQUESTS: u64 = 15;
 enum Shape {
     Insert,
     Returning,
-    /// Its rows exceed what an answer may hold, the second one alone or both together.
+    /// Its rows exceed the response limit, the second one alone or both together.
     TooLong {
         bytes: u32,
     },
@@ -42,7 +42,7 @@ enum Shape {
     OwnConnection,
 }
 
-/// What becomes of the answer.
+/// How the client treats the response.
 #[derive(Clone, Copy, Debug)]
 enum Client {
     Reads,
@@ -149,7 +149,7 @@ fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Answer> {
     Some(read(&mut stream).unwrap_or_else(|why| panic!("{call:?}: {why}")))
 }
 
-/// What an answer says of each statement.
+/// The outcome that a response reports for each statement.
 fn reported(call: &Call, response: Option<&Answer>) -> Vec<Reported> {
     let all = |reported| vec![reported; call.statements.len()];
     let Some(response) = response else { return all(Reported::Nothing) };
@@ -208,7 +208,7 @@ fn responses_match_what_was_committed() {
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
 
-    // What a client left behind may still run: it has ended once a write of its database is through.
+    // Abandoned requests may still be running. They have ended once a later write completes.
     ok(&fixture.leader, "/db/execute", r#"["INSERT INTO truth VALUES(-1, 1)"]"#);
     let rows = fixture.rows("SELECT statement, count(*) FROM truth GROUP BY 1");
     let row_counts: HashMap<u64, u64> = rows
@@ -222,7 +222,9 @@ fn responses_match_what_was_committed() {
         let found: Vec<_> =
             (*first..).take(reported.len()).map(|n| row_counts.get(&n).copied().unwrap_or(0)).collect();
         let context = || {
-            format!("SEED={seed} {call:?}\n{found:?} rows, though it was said: {reported:?}\n{response:?}")
+            format!(
+                "SEED={seed} {call:?}\n{found:?} rows, but the response reported {reported:?}\n{response:?}"
+            )
         };
         // With a connection to itself, a text may be committed in part.
         let may_be_in_part = call.statements.iter().any(|shape| matches!(shape, Shape::OwnConnection));

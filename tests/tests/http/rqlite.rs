@@ -1,4 +1,4 @@
-//! What tools made for rqlite rely on, beyond what its documents say.
+//! Undocumented behaviour that rqlite's tools rely on.
 
 use super::Fixture;
 use quire_tests::http::{get, ok, post, request};
@@ -36,13 +36,13 @@ pub(super) fn debug_vars(fixture: &Fixture) {
     assert_eq!(get(at, "/debug/vars").json()["cmdline"][1], "node");
 }
 
-/// What rqlite's own tests ask a node, and the answers that they take, byte for byte.
+/// Requests like those of rqlite's own tests, and the exact responses that they expect.
 pub(super) fn exact_responses(fixture: &Fixture) {
     let at = fixture.entry();
     let (execute, query, unified) = ("/db/execute", "/db/query", "/db/request");
     for (path, body, expected) in [
         (execute, r#"["CREATE TABLE tool(id INTEGER NOT NULL PRIMARY KEY, desc TEXT, made BLOB)"]"#, "[{}]"),
-        // In double quotes, what is no column is a text.
+        // A double-quoted name that matches no column is a string.
         (
             execute,
             r#"["INSERT INTO tool(desc) VALUES(\"saw\")"]"#,
@@ -105,7 +105,7 @@ pub(super) fn exact_responses(fixture: &Fixture) {
         assert_eq!(ok(at, path, body), format!(r#"{{"results":{expected}}}"#), "{path} {body}");
     }
     ok(at, "/db/execute?queue", r#"["INSERT INTO tool(id) VALUES(52)"]"#);
-    // Whoever waits for nothing waits for what is queued.
+    // An empty write with `wait` flushes the queue.
     assert!(ok(at, "/db/execute?queue&wait", "null").starts_with(r#"{"results":[],"sequence_number":"#));
     assert_eq!(fixture.count("SELECT count(*) FROM tool"), 3);
     ok(at, execute, r#"["CREATE TABLE bare (name text)"]"#);
@@ -133,14 +133,14 @@ pub(super) fn numbers(fixture: &Fixture) {
         let response = ok(at, "/db/execute", &body);
         assert!(response.contains(&format!(r#"[["{kind}",{stored}]]"#)), "{sent}: {response}");
     }
-    // Whoever wants values as they are gets SQLite's literal.
+    // `exact` returns SQLite's literal.
     let exact = ok(at, "/db/query?exact", r#"["SELECT stored FROM number WHERE sent = '9e999'"]"#);
     assert!(exact.contains("[[9e999]]"), "{exact}");
     let refused = post(at, "/db/execute", r#"[["SELECT ?", NaN]]"#);
     assert_eq!(refused.status, 400, "{refused:?}");
 }
 
-/// rqlite's shell takes a load for a failure whose answer has no results.
+/// rqlite's shell treats a load as failed if the response has no results.
 pub(super) fn loads(fixture: &Fixture) {
     let at = fixture.entry();
     let script = "CREATE TABLE a(x);\nINSERT INTO a VALUES(1),(2);\n";

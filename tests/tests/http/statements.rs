@@ -1,4 +1,4 @@
-//! Statements: writes and reads, alone and in company.
+//! Writes and reads, alone and batched.
 
 use super::{ENDLESS, Fixture};
 use quire_tests::http::{get, ok, post, request};
@@ -86,7 +86,7 @@ pub(super) fn reads_and_writes_in_one_request(fixture: &Fixture) {
     assert_eq!(late, r#"{"results":[{"error":"query timeout"}]}"#);
 }
 
-/// Many at the same time, each of which must have what it would have alone.
+/// Each of many concurrent requests must get the result that it would get alone.
 pub(super) fn batched_requests_keep_their_results(fixture: &Fixture) {
     ok(
         &fixture.leader,
@@ -157,7 +157,7 @@ pub(super) fn queued_requests_share_log_entries(fixture: &Fixture) {
     assert_eq!((requests_after - requests) - (batches_after - batches), (CLIENTS - entries) as f64);
 }
 
-/// What could end a transaction that others share, one at a time.
+/// Statements that could roll back a shared transaction, tested one at a time.
 #[test]
 fn rollbacks_affect_only_their_own_request() {
     let fixture = &Fixture::single();
@@ -206,7 +206,7 @@ pub(super) fn settings_end_with_their_request(fixture: &Fixture) {
     assert_eq!(value["results"][0]["values"], json!([[0]]));
     assert_eq!(ok(at, "/db/execute", r#"["PRAGMA user_version=7","VACUUM"]"#), r#"{"results":[{},{}]}"#);
     assert_eq!(fixture.rows("PRAGMA user_version"), json!([[7]]));
-    // Of a text, what is committed stands, and is said; the letters of a word make no difference.
+    // The error of a multi-statement text reports what was committed. A name that contains "temp" is not special.
     ok(at, "/db/execute", r#"["CREATE TABLE temperatures(x INTEGER PRIMARY KEY)"]"#);
     let text = "INSERT INTO temperatures VALUES(1); INSERT INTO temperatures VALUES(1)";
     let failed = r#"{"results":[{"error":"UNIQUE constraint failed: temperatures.x"}]}"#;

@@ -33,7 +33,7 @@ pub(super) fn queued_writes_keep_their_order(fixture: &Fixture) {
     ok(at, "/db/execute?queue&wait", "[]");
 }
 
-/// While another writer has the database, these come together, and stay apart nevertheless.
+/// Writes that queue up behind another writer are batched, but fail independently.
 pub(super) fn queued_writes_fail_independently(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE apart(x INTEGER PRIMARY KEY)"]"#);
@@ -71,8 +71,8 @@ pub(super) fn interactive(fixture: &Fixture) {
         r#"{"results":[{"last_insert_id":1,"rows_affected":1},{"error":"UNIQUE constraint failed: i.x"}]}"#;
     assert_eq!(done, expected);
     assert!(ok(at, &format!("/tx/{id}/query"), r#"["SELECT x FROM i"]"#).contains("[[1]]"));
-    assert_eq!(fixture.count("SELECT count(*) FROM i"), 0, "nobody else sees it");
-    // Whoever writes meanwhile waits.
+    assert_eq!(fixture.count("SELECT count(*) FROM i"), 0, "other connections don't see it");
+    // A concurrent write waits.
     thread::scope(|scope| {
         let waits = scope.spawn(|| ok(fixture.entry(), "/db/execute", r#"["INSERT INTO i VALUES(2)"]"#));
         fixture.wait_for_blocked_writer();
@@ -101,7 +101,7 @@ pub(super) fn interactive(fixture: &Fixture) {
     assert_eq!(fixture.rows("SELECT x FROM i"), json!([[1], [2]]));
 }
 
-/// Transactions on a node that doesn't lead; what they have committed is there for the next read, at any node.
+/// Transactions on a follower. The next read on any node sees their commits.
 pub(super) fn interactive_anywhere(fixture: &Fixture) {
     let at = &fixture.followers[0];
     fixture.execute(&["CREATE TABLE anywhere(x INTEGER PRIMARY KEY)", "CREATE TABLE blobs(x)"]);
@@ -110,11 +110,15 @@ pub(super) fn interactive_anywhere(fixture: &Fixture) {
         let insert = json!([["INSERT INTO anywhere VALUES(?)", n]]).to_string();
         assert!(ok(at, &format!("/tx/{id}/execute"), &insert).contains(r#""rows_affected":1"#));
         if n % 3 == 0 {
-            // Here it only has to be shown; the leader has to write it.
+            // A large transaction: this node only publishes it, while the leader has to apply it.
             let insert = r#"["INSERT INTO blobs VALUES(randomblob(3000000))"]"#;
             ok(at, &format!("/tx/{id}/execute"), insert);
         }
-        assert_eq!(post(&fixture.leader, &format!("/tx/{id}/commit"), "").status, 404, "it lives elsewhere");
+        assert_eq!(
+            post(&fixture.leader, &format!("/tx/{id}/commit"), "").status,
+            404,
+            "the transaction is on another node"
+        );
         let committed = post(at, &format!("/tx/{id}/commit"), "");
         assert!(committed.json()["raft_index"].as_u64().unwrap() > 0, "{committed:?}");
         let reader = fixture.all().nth(n % 3).unwrap();

@@ -1,4 +1,4 @@
-//! Steps of the product at which a power cut comes exactly: right after a change of names, whose data isn't synced yet.
+//! Power cuts at exact points: right after a directory change, before the file's data is synced.
 
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::{get, ok};
@@ -6,7 +6,7 @@ use quire_tests::powercut::loss::DataLoss;
 use quire_tests::powercut::recorder::{Machine, build};
 use std::time::Duration;
 
-/// The side file had its name before it had its content: the node refused to start, for good.
+/// Regression: the side file's name was durable before its content, and the node never started again.
 #[test]
 fn a_node_starts_after_a_cut_at_each_step_of_create_and_drop() {
     let mut test = TestCluster::prepare(1, &["--log-segment-mib 1"]);

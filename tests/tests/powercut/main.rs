@@ -1,5 +1,5 @@
-//! Power cuts: the layer that records what a machine's disk was told, by small programs, and a cluster whose machines lose
-//! power. The long form: docs/testing.md.
+//! Power cuts: tests of the recorder with small programs, and of a cluster whose machines lose power. docs/testing.md
+//! describes long runs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 mod cut_points;

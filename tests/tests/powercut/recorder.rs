@@ -1,4 +1,5 @@
-//! The layer alone: small programs that sync or don't, and what a power cut may leave of their files.
+//! The recorder and the disk model alone: small programs that sync or don't, and what a power cut may leave of their
+//! files.
 
 use quire_tests::powercut::disk::{Change, Op, Recording};
 use quire_tests::powercut::loss::DataLoss;
@@ -14,7 +15,7 @@ use tempfile::TempDir;
 
 const PYTHON: &str = "/usr/bin/python3";
 const SEEDS: u64 = 400;
-/// What the programs have at hand.
+/// Helpers for the programs.
 const PRELUDE: &str = "import mmap, os, sys\n\
     os.chdir(sys.argv[1])\n\
     def put(name, data, at=0, sync=False):\n\
@@ -47,7 +48,7 @@ impl Fixture {
         command
     }
 
-    /// Runs a program from its beginning to its end, with all synced that `before` leaves.
+    /// Runs `before`, treats its files as synced, and records `script`.
     fn run(&mut self, before: &str, script: &str) -> anyhow::Result<Recording> {
         for script in [before, script] {
             self.machine.switch_on(Duration::ZERO).unwrap();
@@ -62,7 +63,7 @@ fn images(recording: &Recording) -> Vec<Tree> {
     (0..SEEDS).map(|seed| recording.image(&mut DataLoss::seeded(seed)).unwrap()).collect()
 }
 
-/// What a name has in the images, each once.
+/// The distinct contents of a file across the images.
 fn found(images: &[Tree], name: &str) -> BTreeSet<Option<Vec<u8>>> {
     images.iter().map(|image| image.file(name).map(<[u8]>::to_vec)).collect()
 }
@@ -157,7 +158,7 @@ fn acknowledged_writes_survive_an_armed_cut() {
          \tos.fdatasync(fd)\n\
          \tos.write(1, b'%d\\n' % n)";
     let mut child = fixture.command(script).stdout(Stdio::piped()).spawn().unwrap();
-    wait("the fuse to burn", || fixture.machine.is_off().unwrap()).unwrap();
+    wait("the armed power cut", || fixture.machine.is_off().unwrap()).unwrap();
     fixture.machine.cut().unwrap();
     child.kill().unwrap();
     let reported = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok).count();

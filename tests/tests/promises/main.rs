@@ -1,5 +1,5 @@
-//! What Quire promises, on real processes: a quorum has each commit, no leader's death and no power cut loses one, HTTP
-//! answers what happened, and the archive brings back every state.
+//! Quire's main guarantees, on real processes: a quorum has each commit, neither a killed leader nor a power cut
+//! loses one, HTTP reports the true outcome, and the archive restores every state.
 //!
 //! These tests need no other program than `sqlite3`. The programs beside this one go further, and take longer.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
@@ -36,7 +36,7 @@ fn commits_outlive_a_killed_leader() {
         if commit == 20 {
             test.kill(leader);
         }
-        // While nobody leads, a commit may fail; the app goes on with the next order.
+        // Without a leader a commit may fail; the app continues with the next order.
         test.wait("a commit", || {
             n += 1;
             app.sql(&format!("INSERT INTO orders VALUES({n}, 'tea')")).is_ok()

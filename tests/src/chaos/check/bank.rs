@@ -1,5 +1,5 @@
-//! Transfers between accounts: whatever read sees all of each transfer or nothing of it, so the total never changes;
-//! each acknowledged transfer is there once, as it was made; in the end the balances are what the transfers make them.
+//! Checks transfers between accounts. Every read sees a transfer entirely or not at all, so the total never changes.
+//! Each acknowledged transfer is stored exactly once, unaltered, and the final balances match the transfers.
 
 use super::{FinalState, Status};
 use crate::chaos::history::Record;
@@ -25,7 +25,7 @@ pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
                     _ => {}
                 }
                 if stored.is_some_and(|stored| *stored != (*source, *target, *amount)) {
-                    errors.push(format!("another transfer is there, {stored:?}: {record:?}"));
+                    errors.push(format!("a different transfer is stored, {stored:?}: {record:?}"));
                 }
             }
             Op::Balances(_) => {
@@ -39,14 +39,14 @@ pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
         }
     }
     let unexpected = final_state.transfers.keys().filter(|id| !made.contains(id));
-    errors.extend(unexpected.map(|id| format!("strange: nobody made transfer {id}")));
+    errors.extend(unexpected.map(|id| format!("unexpected: no client made transfer {id}")));
     let mut expected: BTreeMap<u64, i64> = (0..ACCOUNTS).map(|id| (id, OPENING_BALANCE)).collect();
     for (source, target, amount) in final_state.transfers.values() {
         *expected.entry(*source).or_default() -= amount;
         *expected.entry(*target).or_default() += amount;
     }
     if expected != final_state.balances {
-        errors.push(format!("balances are {:?}; the transfers make them {expected:?}", final_state.balances));
+        errors.push(format!("balances are {:?}; the transfers imply {expected:?}", final_state.balances));
     }
     errors
 }

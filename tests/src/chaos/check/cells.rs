@@ -1,6 +1,6 @@
-//! Linearizability of cells, each by itself, by stateright's tester. Its search is exponential in what is concurrent,
-//! so histories are short: cells are given up as the run goes on. A write of unknown outcome that nobody read is left
-//! out: what has an order with it has one without.
+//! Checks each cell for linearizability with stateright's tester. Its search is exponential in the number of
+//! concurrent operations, so the workload keeps moving to new cells to keep histories short. A write with an unknown
+//! outcome that was never read is omitted: a history that is linearizable with it is also linearizable without it.
 
 use super::{FinalState, Status};
 use crate::chaos::history::Record;
@@ -25,21 +25,21 @@ pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
         }
     }
     let all = final_state.cells.keys().filter(|key| !cells.contains_key(key));
-    let mut errors: Vec<String> = all.map(|key| format!("strange: nobody wrote cell {key}")).collect();
+    let mut errors: Vec<String> = all.map(|key| format!("unexpected: no client wrote cell {key}")).collect();
     for (key, records) in cells {
         let value = final_state.cells.get(&key).copied();
         if let Err(why) = check_cell(&records, value) {
-            errors.push(format!("cell {key}, in the end {value:?}: {why}: {records:#?}"));
+            errors.push(format!("cell {key}, final value {value:?}: {why}: {records:#?}"));
         }
     }
     errors
 }
 
-/// Checks one cell's records, which are in the order of their beginning.
+/// Checks one cell's records, which are sorted by invocation time.
 fn check_cell(records: &[&Record], final_state: Option<u64>) -> Result<(), &'static str> {
     let mut seen: BTreeSet<u64> = records.iter().filter_map(|record| read(record).flatten()).collect();
     seen.extend(final_state);
-    // Begun, returned, what, and with which result.
+    // Each event: time, 0 for an invocation or 1 for a return, record number, operation, result.
     let mut events = Vec::new();
     for (number, record) in records.iter().enumerate() {
         let (op, ret) = match (&record.op, record.status()) {
@@ -62,14 +62,14 @@ fn check_cell(records: &[&Record], final_state: Option<u64>) -> Result<(), &'sta
     }
     events.sort_by_key(|event| (event.0, event.1, event.2));
     let mut tester: Tester = LinearizabilityTester::new(Register(None));
-    // A client whose outcome is unknown goes on as another one.
+    // After an unknown outcome, the client continues as a new thread.
     let mut threads: BTreeMap<usize, u64> = BTreeMap::new();
     let mut fresh = 1000;
     for (_, _, number, op, ret) in events {
         let client = records[number].client;
         let thread = *threads.entry(client).or_insert(client as u64);
         if let Some(op) = op {
-            tester.on_invoke(thread, op).map_err(|_| "a client did two things at once")?;
+            tester.on_invoke(thread, op).map_err(|_| "a client has two operations in flight")?;
             if records[number].status() == Status::Unknown {
                 fresh += 1;
                 threads.insert(client, fresh);
@@ -79,21 +79,21 @@ fn check_cell(records: &[&Record], final_state: Option<u64>) -> Result<(), &'sta
             tester.on_return(thread, ret).map_err(|_| "a client returned twice")?;
         }
     }
-    // A read of the end, after all that returned.
+    // Model the final state as a read that follows every completed operation.
     let end = tester
         .on_invoke(u64::MAX, RegisterOp::Read)
         .and_then(|tester| tester.on_return(u64::MAX, RegisterRet::ReadOk(final_state)));
-    end.map_err(|_| "no read of the end")?;
+    end.map_err(|_| "can't record the final read")?;
     let (tx, rx) = channel();
     std::thread::spawn(move || tx.send(tester.is_consistent()));
     match rx.recv_timeout(SEARCH_TIMEOUT) {
         Ok(true) => Ok(()),
         Ok(false) => Err("not linearizable"),
-        Err(_) => Err("no order found in time: not decided"),
+        Err(_) => Err("undecided: the search timed out"),
     }
 }
 
-/// What a read found, if it was done.
+/// The value that a successful read returned.
 fn read(record: &Record) -> Option<Option<u64>> {
     if !matches!(record.op, Op::ReadCell(_)) {
         return None;

@@ -1,10 +1,10 @@
-//! Cycles in a graph of dependencies: strongly connected components (Tarjan), and of one that has several members
-//! a shortest cycle, to be shown.
+//! Finds cycles in a dependency graph: computes the strongly connected components (Tarjan), and reports a shortest
+//! cycle of each component that has several nodes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Why one comes before another.
+/// The kind of dependency that an edge stands for.
 pub type Kind = &'static str;
 
 /// A graph whose nodes are numbers from 0.
@@ -14,26 +14,26 @@ pub struct Graph {
 }
 
 impl Graph {
-    /// A graph of so many nodes.
+    /// A graph with `nodes` nodes and no edges.
     pub fn new(nodes: usize) -> Graph {
         Graph { edges: vec![Vec::new(); nodes] }
     }
 
-    /// One node more; its number.
+    /// Adds a node and returns its number.
     pub fn add_node(&mut self) -> usize {
         self.edges.push(Vec::new());
         self.edges.len() - 1
     }
 
-    /// Says that `from` comes before `to`. A node's edge to itself says nothing.
+    /// Records that `from` precedes `to`. Self-edges are ignored.
     pub fn add_edge(&mut self, from: usize, to: usize, kind: Kind) {
         if from != to {
             self.edges[from].push((to, kind));
         }
     }
 
-    /// For each component with a cycle, a shortest cycle through its first node: nodes, each with why it comes
-    /// before the next.
+    /// For each cyclic component, a shortest cycle through its first node. Each node is paired with the kind of its
+    /// outgoing edge.
     pub fn cycles(&self) -> Vec<Vec<(usize, Kind)>> {
         self.components().iter().filter(|c| c.len() > 1).filter_map(|c| self.cycle(c)).collect()
     }

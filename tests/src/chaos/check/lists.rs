@@ -1,14 +1,14 @@
-//! Strict serializability of transactions on lists, after Elle (Kingsbury and Alvaro, VLDB 2020): since every value is
-//! appended once and every read shows the whole list, the final lists give the order of all writes, and each read its
-//! place in it. From that follows which transaction must come before which:
+//! Checks list transactions for strict serializability, after Elle (Kingsbury and Alvaro, VLDB 2020). Every value is
+//! appended once and every read returns the full list, so the final lists give the order of all writes, and each
+//! read's position in that order. One transaction must precede another in these cases:
 //!
 //! - `ww`: its append precedes the other's in a list;
 //! - `wr`: the other read what it appended;
 //! - `rw`: the other appended what it did not see yet;
-//! - `rt`: it had returned before the other was invoked. Not for reads that may be old.
+//! - `rt`: it had returned before the other was invoked. This doesn't apply to reads that may be stale.
 //!
-//! An order of all exists if and only if there is no cycle. What a transaction reads after its own append must end
-//! with that; all that a list's reads show must be beginnings of the final list.
+//! A serial order exists if and only if there is no cycle. In addition, a read that follows the transaction's own
+//! append must end with that value, and every read must be a prefix of the final list.
 
 use super::Status;
 use super::cycles::Graph;
@@ -22,19 +22,19 @@ pub type Lists = BTreeMap<u64, Vec<u64>>;
 /// A transaction on lists.
 #[derive(Clone, Debug)]
 pub struct Txn {
-    /// When it was begun.
+    /// When it was invoked.
     pub invoked: Duration,
     /// When its outcome was known.
     pub returned: Duration,
-    /// What came of it.
+    /// Its outcome.
     pub status: Status,
-    /// Its reads may be old.
+    /// Its reads may be stale.
     pub may_be_stale: bool,
-    /// Its steps, in order; with what a read found, if it is known.
+    /// Its steps in order, each read with its result if known.
     pub steps: Vec<(Step, Option<Vec<u64>>)>,
 }
 
-/// Checks transactions against the lists as they were in the end. The errors name transactions by their places.
+/// Checks transactions against the final lists. Errors identify a transaction by its index in `txns`.
 pub fn check(txns: &[Txn], final_lists: &Lists) -> Vec<String> {
     let mut checker = Checker { txns, final_lists, writers: BTreeMap::new(), errors: Vec::new() };
     checker.check_appends();
@@ -49,14 +49,14 @@ pub fn check(txns: &[Txn], final_lists: &Lists) -> Vec<String> {
 struct Checker<'a> {
     txns: &'a [Txn],
     final_lists: &'a Lists,
-    /// Who appended a value, and to which list.
+    /// For each value, the transaction that appended it and the list's key.
     writers: BTreeMap<u64, (usize, u64)>,
     errors: Vec<String>,
 }
 
 impl Checker<'_> {
-    /// What was appended is there, once, where it was appended; what was refused is not; all of a transaction or
-    /// nothing.
+    /// Checks that each acknowledged append is in its list exactly once, no refused one is, and transactions are
+    /// atomic.
     fn check_appends(&mut self) {
         let mut present: BTreeMap<u64, u64> = BTreeMap::new();
         for (key, values) in self.final_lists {
@@ -91,12 +91,12 @@ impl Checker<'_> {
         }
         for (value, key) in present {
             if self.writers.get(&value).is_none_or(|(_, wrote)| *wrote != key) {
-                self.errors.push(format!("strange: nobody appended {value} to list {key}"));
+                self.errors.push(format!("unexpected: no client appended {value} to list {key}"));
             }
         }
     }
 
-    /// Whether it took effect: it was done, or something of it is there.
+    /// Whether the transaction was acknowledged, or one of its appends is in the final lists.
     fn took_effect(&self, txn: &Txn) -> bool {
         let is_there =
             |key: &u64, value: &u64| self.final_lists.get(key).is_some_and(|all| all.contains(value));
@@ -122,7 +122,7 @@ impl Checker<'_> {
         graph
     }
 
-    /// Places a transaction by what it read.
+    /// Adds the `wr` and `rw` edges that follow from a transaction's reads.
     fn add_read_edges(&mut self, number: usize, graph: &mut Graph) {
         const EMPTY: &[u64] = &[];
         let txn = &self.txns[number];
@@ -135,7 +135,7 @@ impl Checker<'_> {
                     continue;
                 }
                 (Step::Read(key), Some(found)) => (*key, found),
-                // Without a result that is a list, nothing could be said of what it read.
+                // An acknowledged read must have returned a valid list.
                 (Step::Read(key), None) => {
                     self.errors
                         .push(format!("what transaction {number} read of list {key} is none: {txn:?}"));
@@ -153,7 +153,7 @@ impl Checker<'_> {
             let final_lists = self.final_lists.get(&key).map_or(EMPTY, Vec::as_slice);
             if !final_lists.starts_with(others) {
                 self.errors.push(format!(
-                    "lost: what transaction {number} read of list {key} is no beginning of {final_lists:?}: {txn:?}"
+                    "lost: what transaction {number} read of list {key} is not a prefix of {final_lists:?}: {txn:?}"
                 ));
                 continue;
             }
@@ -167,15 +167,15 @@ impl Checker<'_> {
         }
     }
 
-    /// A chain of moments stands between those who had returned and those who were invoked later, so that the edges
-    /// are as many as the transactions.
+    /// Adds the `rt` edges through a chain of auxiliary nodes, one for each return, so that the number of edges is
+    /// linear in the number of transactions.
     fn add_real_time_edges(&self, graph: &mut Graph) {
         let mut events = Vec::new();
         for (number, txn) in self.txns.iter().enumerate() {
             if txn.may_be_stale || !self.took_effect(txn) {
                 continue;
             }
-            // At the same moment: at the same time, so neither comes first.
+            // On equal timestamps, invocations sort first, so the transactions count as concurrent.
             events.push((txn.invoked, 0, number));
             if txn.status == Status::Done {
                 events.push((txn.returned, 1, number));

@@ -42,7 +42,7 @@ fn a_serial_history_is_accepted() {
 #[test]
 fn a_lost_append_is_rejected() {
     rejects(&[txn((0, 1), &[append(1, 10)])], &last(&[]), "lost");
-    // It was seen, and is gone in the end.
+    // The value was read, but is missing from the final list.
     let mut unknown = txn((0, 1), &[append(1, 10)]);
     unknown.status = Status::Unknown;
     rejects(&[unknown, txn((2, 3), &[read(1, &[10])])], &last(&[]), "lost");
@@ -120,8 +120,7 @@ fn a_transaction_must_read_its_own_append() {
     rejects(&txns, &last(&[(1, &[10])]), "its own append");
 }
 
-/// A history that some serial order explains: transactions take effect one after the other, at a moment within
-/// their span.
+/// Generates a serializable history: each transaction takes effect at one instant between its invocation and return.
 fn generate(rng: &mut Rng, count: u64) -> (Vec<Txn>, Lists) {
     let mut lists = Lists::new();
     let mut txns = Vec::new();
@@ -129,7 +128,7 @@ fn generate(rng: &mut Rng, count: u64) -> (Vec<Txn>, Lists) {
         let commit_time = number * 10 + 50;
         let (before, after) = (rng.below(40) + 1, rng.below(40) + 1);
         let mut txn = txn((commit_time - before, commit_time + after), &[]);
-        // Some never heard, some were refused.
+        // Some outcomes are unknown, and some transactions are refused.
         txn.status = match rng.below(10) {
             0 => Status::Unknown,
             1 => Status::Refused,
@@ -160,7 +159,7 @@ fn serializable_histories_are_accepted_and_corrupted_ones_rejected() {
         let (mut txns, mut end) = generate(&mut rng, 40);
         let errors = check(&txns, &end);
         assert!(errors.is_empty(), "round {round}: {errors:#?}");
-        // One acknowledged transaction reads as if it had come long before, or its append is gone.
+        // Corrupt one acknowledged transaction: make its read stale, or drop its append.
         let victim = 20 + rng.index(20);
         if txns[victim].status != Status::Done {
             continue;
@@ -177,7 +176,7 @@ fn serializable_histories_are_accepted_and_corrupted_ones_rejected() {
     assert!(corrupted > 50, "{corrupted}");
 }
 
-/// What could not be read as a list was taken for a read that nothing is known of.
+/// Regression: an unparsable list was treated as a read with an unknown result.
 #[test]
 fn an_unparsable_read_is_rejected() {
     let txns = [txn((0, 1), &[append(1, 10)]), txn((2, 3), &[(Step::Read(1), None)])];

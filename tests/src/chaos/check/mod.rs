@@ -7,8 +7,8 @@
 //! | serials, counter | [`numbers`]: unique, and growing in real time |
 //! | accounts | [`bank`]: the total, and each transfer once |
 //!
-//! All of them know the state in the end, which must have everything that was acknowledged and nothing that was
-//! refused. What is unknown may be there or not, but as a whole.
+//! Every checker also gets the final state, which must contain every acknowledged write and no refused one. A write
+//! with an unknown outcome may be present or absent, but not partly.
 
 pub mod bank;
 pub mod cells;
@@ -21,19 +21,19 @@ use super::workload::{Level, Op, Step};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// What came of an operation, without its result.
+/// The outcome of an operation, without its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     /// Acknowledged.
     Done,
     /// Definitely without effect.
     Refused,
-    /// Either.
+    /// May or may not have taken effect.
     Unknown,
 }
 
 impl Record {
-    /// What came of it.
+    /// Its outcome, without the result.
     pub fn status(&self) -> Status {
         match self.outcome {
             Outcome::Done(_) => Status::Done,
@@ -53,7 +53,7 @@ impl Record {
     }
 }
 
-/// The databases as they were in the end.
+/// The contents of the databases at the end of a run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FinalState {
     /// All lists.
@@ -70,7 +70,7 @@ pub struct FinalState {
     pub transfers: BTreeMap<u64, (u64, u64, i64)>,
 }
 
-/// What is wrong with a history; nothing, if it is empty.
+/// Returns the violations in a history.
 pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     let mut errors = Vec::new();
     let txns: Vec<lists::Txn> = records.iter().filter_map(transaction).collect();
@@ -81,7 +81,7 @@ pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     errors
 }
 
-/// A list as the table has it.
+/// Parses a list as it is stored: values separated by commas.
 pub fn parse_list(text: &str) -> Option<Vec<u64>> {
     text.split(',').map(|value| value.parse().ok()).collect()
 }

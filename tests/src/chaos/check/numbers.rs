@@ -1,5 +1,5 @@
-//! Serial numbers and the counter. Both give out growing numbers, each once, so that a number given out must be greater
-//! than all that had been given out before it was asked for. That is linearizability, in one pass.
+//! Checks serial numbers and the counter. Both issue unique, increasing numbers, so each must exceed every number
+//! returned before it was requested. This checks linearizability in one pass.
 
 use super::{FinalState, Status};
 use crate::chaos::history::Record;
@@ -14,13 +14,13 @@ pub fn check(records: &[Record], final_state: &FinalState) -> Vec<String> {
     errors
 }
 
-/// What returns numbers must return more than all that had returned before it was begun; `is_read` may return as
-/// much, and may return the same as others.
+/// Checks that each number exceeds all that were returned before its invocation. A read (the third field) may also
+/// equal them, and need not be unique.
 fn check_monotonic(records: &[(&Record, u64, bool)], errors: &mut Vec<String>) {
     let mut issued: BTreeMap<u64, &Record> = BTreeMap::new();
     for (record, number, is_read) in records {
         if !is_read && let Some(other) = issued.insert(*number, record) {
-            errors.push(format!("{number} was given out twice: {other:?}, {record:?}"));
+            errors.push(format!("{number} was issued twice: {other:?}, {record:?}"));
         }
     }
     let mut by_return = records.to_vec();
@@ -66,7 +66,7 @@ fn check_serials(records: &[Record], final_state: &FinalState, errors: &mut Vec<
         }
     }
     let unexpected = tags.keys().filter(|tag| !requested.contains(tag));
-    errors.extend(unexpected.map(|tag| format!("strange: nobody asked for the serial with tag {tag}")));
+    errors.extend(unexpected.map(|tag| format!("unexpected: no client requested the serial with tag {tag}")));
     check_monotonic(&issued, errors);
 }
 
@@ -92,7 +92,9 @@ fn check_counter(records: &[Record], final_state: &FinalState, errors: &mut Vec<
     }
     if final_state.counter < done || final_state.counter > done + unknown {
         let count = final_state.counter;
-        errors.push(format!("the counter is {count} after {done} increments and {unknown} that may be"));
+        errors.push(format!(
+            "the counter is {count} after {done} increments and {unknown} with an unknown outcome"
+        ));
     }
     if let Some((record, number, _)) = issued.iter().find(|(_, number, _)| *number > final_state.counter) {
         errors.push(format!(

@@ -1,6 +1,6 @@
-//! Checks what an app that runs on one node at a time has written. Each of its runs reads the last number, and counts on in
-//! memory. So two that write at the same time, one that writes after the next has begun, and one that began without all that
-//! was written before show in the database alone.
+//! Checks the writes of an app that runs on one node at a time. Each run of the app reads the last number and then
+//! counts in memory. So the database alone reveals two concurrent writers, a write after the next run has started,
+//! and a run that started from stale data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -17,7 +17,7 @@ pub struct Write {
     pub n: u64,
 }
 
-/// A write whose commit succeeded, as the app says.
+/// A write that the app reported as committed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ack {
     /// Where the app ran.
@@ -50,13 +50,13 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// An empty one.
+    /// Creates an empty journal.
     pub fn create(path: &Path) -> io::Result<Journal> {
         let file = File::options().create_new(true).read(true).append(true).open(path)?;
         Ok(Journal { file, rest: String::new(), acks: Vec::new() })
     }
 
-    /// All that it has by now.
+    /// Reads new lines, and returns all acknowledgements so far.
     pub fn acks(&mut self) -> &[Ack] {
         if self.file.read_to_string(&mut self.rest).is_ok()
             && let Some(end) = self.rest.rfind('\n')
@@ -68,7 +68,7 @@ impl Journal {
     }
 }
 
-/// What is wrong with a history; the commits are in their order.
+/// Returns the violations in a history, which is in commit order.
 pub fn check(history: &[Write], acks: &[Ack]) -> Vec<String> {
     let mut errors = Vec::new();
     // Each run's last number.
@@ -81,7 +81,7 @@ pub fn check(history: &[Write], acks: &[Ack]) -> Vec<String> {
                 errors.push(format!("two writers: {run} wrote {n} after {last:?} of the next run"));
             }
             if *n != last.n + 1 {
-                errors.push(format!("{run} wrote {n} after {last:?}: it did not know of that"));
+                errors.push(format!("{run} wrote {n} after {last:?}: it missed that write"));
             }
         }
         runs.insert(run, *n);
@@ -110,14 +110,14 @@ mod tests {
 
     #[test]
     fn consecutive_runs_are_valid() {
-        // Of the last commit before it was killed, an app may not have told.
+        // A killed app may not have reported its last commit.
         assert_eq!(check(&history(&VALID), &acks(&[("a", 1), ("b", 3), ("c", 4)])), Vec::<String>::new());
     }
 
     #[test]
     fn two_writers_are_detected() {
         for writes in [
-            // The old run goes on beside the new one, each with its own count.
+            // The old run continues beside the new one, each with its own count.
             &[("a", 1), ("a", 2), ("b", 3), ("a", 3), ("b", 4)][..],
             // It commits once more after the new one has read the last number, and before that one's first write.
             &[("a", 1), ("a", 2), ("a", 3), ("b", 3), ("b", 4)],

@@ -1,5 +1,5 @@
-//! The machines of a run: on each a node, `quire run --single` and, on one of them, the app. Injects their faults, and
-//! heals them.
+//! The machines of a run: each has a node and `quire run --single`, and one runs the app. Injects and heals their
+//! faults.
 
 use super::super::links::Link;
 use super::super::nodes::Nodes;
@@ -20,32 +20,32 @@ use std::time::{Duration, UNIX_EPOCH};
 
 const SCRIPT: &str = include_str!("app.py");
 
-/// The time as the app's journal has it.
+/// The time since 1970, as in the app's journal.
 pub fn now() -> Duration {
     UNIX_EPOCH.elapsed().unwrap()
 }
 
-/// All that runs.
+/// All processes of a run.
 #[derive(Debug)]
 pub struct Fixture {
     /// The nodes.
     pub nodes: Nodes,
-    /// What the app says of its writes.
+    /// The writes that the app has reported.
     pub journal: Journal,
     /// The faults so far.
     pub tally: Tally,
     dir: PathBuf,
     commands: BTreeMap<u64, Standby>,
-    /// Commands that have a SIGTERM.
+    /// Commands that were sent SIGTERM.
     stopping: BTreeSet<u64>,
-    /// Commands and apps that have a SIGSTOP.
+    /// Commands and apps that were sent SIGSTOP.
     paused: Vec<Pid>,
-    /// As long as somebody has a node's lock, no command starts a node there.
+    /// Holding each node's lock keeps the commands from starting nodes themselves.
     _locks: Vec<Flock<File>>,
 }
 
 impl Fixture {
-    /// Starts a command on each of the nodes, which run.
+    /// Starts a command on each node. The nodes must be running.
     pub fn start(dir: &Path, nodes: Nodes) -> anyhow::Result<Fixture> {
         std::fs::write(dir.join("app.py"), SCRIPT)?;
         let lock = |id: u64| {
@@ -69,14 +69,14 @@ impl Fixture {
         Ok(fixture)
     }
 
-    /// Where others reach the app by way of a node, and where it listens itself.
+    /// The proxy's address on a node, and the app's own address there.
     fn addresses(&self, id: u64) -> anyhow::Result<[String; 2]> {
         let http = &self.nodes.cluster.node(id)?.http;
         let host = http.rsplit_once(':').context("an address without a port")?.0;
         Ok([0, 1].map(|port| format!("{host}:{}", 8000 + 2 * id + port)))
     }
 
-    /// Starts a command, and waits until it stands by or runs the app: until then it ends if its node does.
+    /// Starts a command, and waits until it stands by or runs the app. Before that, it would exit if its node did.
     fn start_command(&mut self, id: u64) -> anyhow::Result<()> {
         let [listen, address] = self.addresses(id)?;
         let node = self.nodes.cluster.node(id)?;
@@ -128,12 +128,12 @@ impl Fixture {
                     .map_or_else(|error| error.to_string(), |response| response.body);
                 journal.acks().last().is_some_and(|ack| ack.write.run == response)
             })
-            .with_context(|| format!("{listen} says {response}\n{}", self.logs()))?;
+            .with_context(|| format!("{listen} returned {response}\n{}", self.logs()))?;
         }
         Ok(())
     }
 
-    /// How the logs of commands and nodes end.
+    /// The last lines of the commands' and nodes' logs.
     fn logs(&self) -> String {
         let mut logs = String::new();
         for command in self.commands.values() {
@@ -145,7 +145,7 @@ impl Fixture {
         logs + &self.nodes.cluster.logs(15)
     }
 
-    /// Runs one step: faults, their time, their end. False if nothing has come about.
+    /// Injects a step's faults, waits, and heals them. Returns false if none could be injected.
     pub fn step(&mut self, step: &Step) -> anyhow::Result<bool> {
         let active = self.last()?.node;
         let (mut flaps, mut has_injected, began) = (Vec::new(), false, now());
@@ -170,7 +170,7 @@ impl Fixture {
     }
 
     fn inject(&mut self, fault: &Fault, active: u64, flaps: &mut Vec<u64>) -> anyhow::Result<()> {
-        ensure!(!fault.needs_network() || self.nodes.network.is_some(), "there is no network of our own");
+        ensure!(!fault.needs_network() || self.nodes.network.is_some(), "there is no virtual network");
         let resolve = |target| {
             let others =
                 || self.nodes.cluster.ids().into_iter().filter(|id| *id != active).collect::<Vec<_>>();
@@ -259,7 +259,7 @@ impl Fixture {
         Ok(())
     }
 
-    /// Ends all faults, and starts what is down.
+    /// Heals all faults, and restarts what is down.
     fn heal(&mut self) -> anyhow::Result<()> {
         for process in self.paused.drain(..) {
             // It may have been killed meanwhile.
@@ -280,20 +280,20 @@ impl Fixture {
         Ok(())
     }
 
-    /// No command ends without being told to. One that has is forgotten.
+    /// Removes commands that have exited unexpectedly, and records each as a violation.
     fn reap_exited(&mut self) {
         let violations = &mut self.nodes.violations;
         self.commands.retain(|id, command| {
             let Ok(Some(status)) = command.child.try_wait() else { return true };
             violations.push(format!(
-                "the command on node {id} ended by itself: {status}\n{}",
+                "the command on node {id} exited unexpectedly: {status}\n{}",
                 command.stderr_text()
             ));
             false
         });
     }
 
-    /// Ends all faults and the commands, and proves that all nodes have the same.
+    /// Heals all faults, kills the commands, and verifies that all replicas are identical.
     pub fn verify(&mut self) -> anyhow::Result<()> {
         self.heal()?;
         self.commands.clear();

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 /// The app's database.
 const DATABASE: &str = "app";
 const TABLE: &str = "CREATE TABLE history(id INTEGER PRIMARY KEY, run TEXT, n INTEGER, UNIQUE(run, n))";
-/// So many of the longest outages are named.
+/// How many of the longest outages the report lists.
 const SLOWEST: usize = 5;
 
 /// The faults of one step, with their start and end times.
@@ -34,12 +34,12 @@ struct Injection {
     ended: Duration,
 }
 
-/// How the app came through some faults.
+/// The app's downtime during one step.
 #[derive(Debug)]
 pub struct Outage {
-    /// The longest time without a write, since they began and until the next ones.
+    /// The longest time without a write, from the start of these faults to the next ones.
     pub time: Duration,
-    /// How much of it was after their end, unless the next ones came first.
+    /// The part after the faults had healed; `None` if the next faults began first.
     pub after: Option<Duration>,
     /// Whether another node ran the app after it.
     pub has_moved: bool,
@@ -48,7 +48,7 @@ pub struct Outage {
 }
 
 impl Outage {
-    /// All of them; the journal is in the order of time.
+    /// The outage of each injection. `acks` must be sorted by time.
     fn all(injections: &[Injection], acks: &[Ack]) -> Vec<Outage> {
         let until = |at: usize| injections.get(at + 1).map_or(Duration::MAX, |next| next.began);
         injections
@@ -64,7 +64,7 @@ impl Outage {
         let before = acks.get(first.checked_sub(1)?)?;
         let writes = &acks[first..acks.len().min(last + 1)];
         let starts = std::iter::once(injection.began).chain(writes.iter().map(|ack| ack.ended));
-        // What begins after these faults and ends after the next ones came is the doing of those.
+        // A gap that starts after these faults and extends into the next ones belongs to those.
         let outages =
             starts.zip(writes).filter(|(start, ack)| *start <= injection.ended || ack.ended < until);
         let (start, next) = outages.max_by_key(|(start, next)| next.ended - *start)?;
@@ -77,14 +77,14 @@ impl Outage {
     }
 }
 
-/// What came of a run.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// The run.
+    /// The run's parameters.
     pub config: Config,
     /// The faults.
     pub faults: Tally,
-    /// What each step of faults has done.
+    /// The outage of each step.
     pub outages: Vec<Outage>,
     /// How many writes there are.
     pub writes: usize,
@@ -92,9 +92,9 @@ pub struct Report {
     pub runs: usize,
     /// How often that was on another node than the last time.
     pub moves: usize,
-    /// What is wrong.
+    /// The violations found.
     pub violations: Vec<String>,
-    /// Where the files are, if something is wrong.
+    /// The run's directory, which is kept if there are violations.
     pub kept: Option<PathBuf>,
 }
 
@@ -147,9 +147,9 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     let mut injections = Vec::new();
     let survived = inject_faults(config, &mut fixture, &mut injections);
     let verified = fixture.verify();
-    // Before the database is read: what was acknowledged by now is there.
+    // Read the journal first: everything acknowledged by now must be in the database.
     let mut acks = fixture.journal.acks().to_vec();
-    // An app that was paused tells of its last write late.
+    // A paused app reports its last write late.
     acks.sort_by_key(|ack| ack.ended);
     let history = read(&fixture.nodes.cluster.nodes[0].database(DATABASE))?;
     let mut violations = std::mem::take(&mut fixture.nodes.violations);
@@ -175,7 +175,7 @@ fn run_on_this_thread(config: &Config) -> anyhow::Result<Report> {
     })
 }
 
-/// Faults, as the plan says, until the time is over. Ends with an app that writes.
+/// Injects the planned faults for the configured duration, then waits until the app writes again.
 fn inject_faults(
     config: &Config,
     fixture: &mut Fixture,

@@ -1,11 +1,11 @@
-//! The schedule of faults for an app that runs on one node at a time. It comes from the seed and nothing else; where the app
-//! runs at that time is up to the cluster.
+//! The fault schedule for an app that runs on one node at a time. It depends only on the seed; the app's node is
+//! resolved at injection.
 
 use super::super::plan::{self, Bag};
 use quire_raft::rng::Rng;
 use std::time::Duration;
 
-/// Whom a fault hits.
+/// The node that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// The node where the app runs.
@@ -38,24 +38,24 @@ pub enum Fault {
     Stop(Target, Part),
     /// SIGSTOP, later SIGCONT.
     Pause(Target, Part),
-    /// Nothing goes to a node, and nothing comes from it.
+    /// Partitions a node from all others.
     Cut(Target),
-    /// Nothing comes from a node, but it hears the others; or the other way round.
+    /// Drops a node's outgoing packets (true) or its incoming ones.
     OneWay(Target, bool),
-    /// A node is cut off and not, in turns.
+    /// Alternately partitions and reconnects a node.
     Flap(Target),
-    /// So many packets in a thousand are lost, everywhere.
+    /// Packet loss on all links, in thousandths.
     Loss(u64),
-    /// Packets take longer, so many milliseconds, and not all as long, everywhere.
+    /// Latency and jitter on all links, in milliseconds.
     Delay(u64),
-    /// The lead is handed over.
+    /// A leadership transfer.
     Transfer,
-    /// The wall clock of a node steps so many seconds ahead, or back.
+    /// Shifts a node's wall clock by this many seconds.
     Clock(Target, i64),
 }
 
 impl Fault {
-    /// Its kind, for the count.
+    /// Its name in the report.
     pub fn kind(&self) -> &'static str {
         match self {
             Fault::Kill(_, Part::Node) => "kill -9 of the node",
@@ -78,7 +78,7 @@ impl Fault {
         }
     }
 
-    /// Faults of one lane exclude each other; those of different lanes come together.
+    /// Faults in the same lane exclude each other; faults in different lanes can be combined.
     fn lane(&self) -> u8 {
         match self {
             Fault::Kill(Target::Active, _)
@@ -92,7 +92,7 @@ impl Fault {
         }
     }
 
-    /// Whether it needs a network of our own.
+    /// Whether it needs the virtual network.
     pub fn needs_network(&self) -> bool {
         matches!(self.lane(), 2 | 3)
     }
@@ -111,13 +111,13 @@ impl Fault {
 /// How long faults last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultDuration {
-    /// So long.
+    /// For a fixed time.
     Fixed(Duration),
     /// Until the app writes on another node.
     UntilMoved,
 }
 
-/// Faults that come together, and what follows.
+/// Concurrent faults, and what follows them.
 pub type Step = plan::Step<Fault, FaultDuration>;
 
 /// The endless schedule of a seed.
@@ -137,7 +137,7 @@ pub fn plan(seed: u64) -> impl Iterator<Item = Step> {
     })
 }
 
-/// Every kind; those that hit the app's node more often.
+/// Every kind of fault; those that hit the app's node appear more often.
 fn all_kinds(rng: &mut Rng) -> Vec<Fault> {
     let mut pick = || rng.below(1 << 20);
     let parts = [Part::Node, Part::Command, Part::App, Part::Machine];

@@ -25,7 +25,7 @@ pub struct Insert {
 pub struct Ledger {
     /// The state with which the era began.
     pub base: State,
-    /// In the order in which one client sent them, each after the answer to the one before.
+    /// In the order in which one client sent them, each after the previous response.
     pub inserts: Vec<Insert>,
 }
 
@@ -66,7 +66,7 @@ impl Ledger {
         let allowed: State =
             self.inserts.iter().filter(|insert| is_allowed(insert)).map(|insert| insert.id).collect();
         let extra: Vec<_> = state.difference(&self.base).filter(|id| !allowed.contains(id)).collect();
-        ensure!(extra.is_empty(), "rows of another moment or history: {extra:?}");
+        ensure!(extra.is_empty(), "rows of another point in time or history: {extra:?}");
         Ok(())
     }
 }

@@ -14,9 +14,9 @@ const FLAGS: &str = "--log-segment-mib 1 --log-retain-mib 1 --checkpoint-mib 1";
 /// A cluster and its archive.
 #[derive(Debug)]
 pub(super) struct Site<'a> {
-    /// The present nodes.
+    /// The current nodes.
     pub(super) test: TestCluster,
-    /// The present archive.
+    /// The current archive's URL.
     pub(super) url: String,
     /// The archive's store.
     pub(super) store: &'a Store,
@@ -28,7 +28,7 @@ impl<'a> Site<'a> {
         let mut test = TestCluster::prepare(nodes, &[]);
         let all: Vec<_> = test.cluster.nodes.iter().map(|node| node.raft.clone()).collect();
         for id in 1..=nodes {
-            // Each node but the first is told to join the first.
+            // Each node but the first joins the first.
             let others = all[usize::from(id > 1)..].join(",");
             let flags = [
                 Some(FLAGS.to_owned()),
@@ -51,7 +51,7 @@ impl<'a> Site<'a> {
         wait("all nodes to be ready", || self.test.cluster.nodes.iter().all(|node| is_ready(&node.http)))
     }
 
-    /// Adds a member without the archive's flag, and has it lead.
+    /// Adds a member without the archive's flag, and makes it the leader.
     pub(super) fn add_member(&mut self) -> anyhow::Result<()> {
         let id = self.test.cluster.add()?;
         self.test.node_mut(id).set_flags(&[FLAGS]);
