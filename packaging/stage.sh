@@ -31,7 +31,7 @@ while (($#)); do
 done
 [[ -n $out ]] || usage
 if [[ ! -x $binary ]]; then
-    echo "$binary is no program: build it by cargo build --release -p quire-node, or name another by --binary" >&2
+    echo "$binary is not an executable: build it by cargo build --release -p quire-node, or name another by --binary" >&2
     exit 1
 fi
 

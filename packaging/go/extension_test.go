@@ -20,7 +20,7 @@ func TestUnpackRepairsAndKeepsOthersOut(t *testing.T) {
 		t.Fatal(again, err)
 	}
 	if found, err := os.ReadFile(path); err != nil || !bytes.Equal(found, library) {
-		t.Fatal("the damaged copy is still there", err)
+		t.Fatal("the corrupt copy is still there", err)
 	}
 	if err := os.Chmod(directory, 0o770); err != nil {
 		t.Fatal(err)

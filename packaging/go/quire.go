@@ -48,7 +48,7 @@ func (*Driver) Open(name string) (driver.Conn, error) {
 	return &Conn{SQLiteConn: conn.(*sqlite3.SQLiteConn)}, nil
 }
 
-// uri completes a URI with what it doesn't say, or makes one of a path.
+// uri completes a URI with default parameters, or makes one of a path.
 func uri(name string) (string, error) {
 	if !strings.HasPrefix(name, "file:") {
 		path, err := filepath.Abs(name)
@@ -58,12 +58,12 @@ func uri(name string) (string, error) {
 		name = "file:" + (&url.URL{Path: path}).EscapedPath()
 	}
 	_, query, hasQuery := strings.Cut(name, "?")
-	said, err := url.ParseQuery(query)
+	given, err := url.ParseQuery(query)
 	if err != nil {
 		return "", fmt.Errorf("quire: %s: %w", name, err)
 	}
 	defaults := []string{"vfs=quire", "_txlock=immediate"}
-	if !said.Has("_timeout") {
+	if !given.Has("_timeout") {
 		defaults = append(defaults, "_busy_timeout=10000")
 	}
 	separator := "?"
@@ -71,7 +71,7 @@ func uri(name string) (string, error) {
 		separator = "&"
 	}
 	for _, parameter := range defaults {
-		if key, _, _ := strings.Cut(parameter, "="); !said.Has(key) {
+		if key, _, _ := strings.Cut(parameter, "="); !given.Has(key) {
 			name += separator + parameter
 			separator = "&"
 		}
@@ -79,7 +79,7 @@ func uri(name string) (string, error) {
 	return name, nil
 }
 
-// loader returns the connection that has loaded the extension, for the whole process. It answers quire_error().
+// loader returns the connection that has loaded the extension, for the whole process. It serves quire_error().
 var loader = sync.OnceValues(func() (*Conn, error) {
 	path, err := extension()
 	if err != nil {
@@ -99,23 +99,23 @@ var loader = sync.OnceValues(func() (*Conn, error) {
 // Conn is a connection to a replicated database. sql.Conn.Raw gives access to it, and so to that of go-sqlite3.
 type Conn struct {
 	*sqlite3.SQLiteConn
-	asking sync.Mutex
+	explainMu sync.Mutex
 }
 
-// explain adds Quire's reason to an error, in which SQLite says no more than "disk I/O error".
-func (c *Conn) explain(err error, question string) error {
-	var said sqlite3.Error
-	if !errors.As(err, &said) {
+// explain adds Quire's reason to an error, in which SQLite reports only "disk I/O error".
+func (c *Conn) explain(err error, reasonSQL string) error {
+	var sqliteErr sqlite3.Error
+	if !errors.As(err, &sqliteErr) {
 		return err
 	}
-	switch said.Code {
+	switch sqliteErr.Code {
 	case sqlite3.ErrBusy, sqlite3.ErrReadonly, sqlite3.ErrIoErr, sqlite3.ErrFull, sqlite3.ErrCantOpen:
 	default:
 		return err
 	}
-	c.asking.Lock()
-	defer c.asking.Unlock()
-	rows, failure := c.SQLiteConn.QueryContext(context.Background(), question, nil)
+	c.explainMu.Lock()
+	defer c.explainMu.Unlock()
+	rows, failure := c.SQLiteConn.QueryContext(context.Background(), reasonSQL, nil)
 	if failure != nil {
 		return err
 	}

@@ -139,7 +139,7 @@ class Pod:
         return subprocess.run([*enter, *command], check=False, capture_output=True, text=True)
 
     def status(self, path: str) -> int:
-        """The status of a request from outside the pod, without a user; 0 without an answer."""
+        """The status of a request from outside the pod, without a user; 0 without a response."""
         try:
             with urllib.request.urlopen(f"http://{self.address}:4001{path}", timeout=5) as response:
                 return int(response.status)
@@ -161,7 +161,7 @@ class Pod:
 
 
 def acknowledged() -> list[str]:
-    """The rows that the apps were told are committed."""
+    """The rows whose commits were acknowledged to the apps."""
     return Path("/archive/acknowledged").read_text().split("\n")[:-1]
 
 

@@ -10,7 +10,7 @@ const { TIMEOUT, explain, explainAll, extension } = require("./shared.js");
 const REFUSALS = new Set([5, 8, 10, 13, 14]);
 
 /**
- * The connection that has loaded the extension. It answers `quire_error()`.
+ * The connection that has loaded the extension. It serves `quire_error()`.
  * @type {DatabaseSync | undefined}
  */
 let loader;
@@ -19,12 +19,12 @@ let loader;
  * Adds Quire's reason to an error, if Quire may have refused something.
  * @param {any} error
  * @param {DatabaseSync} db
- * @param {string} question
+ * @param {string} reasonSql
  */
-function explained(error, db, question) {
+function explained(error, db, reasonSql) {
   // The connection's own `prepare` would explain its errors in turn.
-  const ask = () => Object.values(DatabaseSync.prototype.prepare.call(db, question).get() ?? {})[0];
-  return REFUSALS.has(error?.errcode & 0xff) ? explain(error, ask) : error;
+  const getReason = () => Object.values(DatabaseSync.prototype.prepare.call(db, reasonSql).get() ?? {})[0];
+  return REFUSALS.has(error?.errcode & 0xff) ? explain(error, getReason) : error;
 }
 
 /** @type {typeof import("./builtin.js").open} */

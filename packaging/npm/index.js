@@ -10,7 +10,7 @@ const { TIMEOUT, explain, explainAll, explaining, extension } = require("./share
 /** @typedef {import("better-sqlite3").Database} Connection */
 
 /**
- * For each build of better-sqlite3 the connection that has loaded the extension. It answers `quire_error()`.
+ * For each build of better-sqlite3 the connection that has loaded the extension. It serves `quire_error()`.
  * @type {Map<unknown, Connection>}
  */
 const loaders = new Map();
@@ -92,8 +92,8 @@ function open(file, options = {}) {
   try {
     return withReasons(new Database(absolute, { timeout: TIMEOUT, ...options }));
   } catch (error) {
-    const ask = () => loaders.get(options.nativeBinding)?.prepare("SELECT quire_error()").pluck().get();
-    throw error instanceof Database.SqliteError ? explain(error, ask) : error;
+    const getReason = () => loaders.get(options.nativeBinding)?.prepare("SELECT quire_error()").pluck().get();
+    throw error instanceof Database.SqliteError ? explain(error, getReason) : error;
   }
 }
 

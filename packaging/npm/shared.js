@@ -13,14 +13,14 @@ exports.TIMEOUT = 10_000;
 /** @typedef {(error: any) => unknown} Explain */
 
 /**
- * Adds Quire's reason to the message of an error, in which SQLite says no more than "disk I/O error".
+ * Adds Quire's reason to the message of an error, in which SQLite reports only "disk I/O error".
  * @param {Error} error
- * @param {() => unknown} ask Fetches the reason.
+ * @param {() => unknown} getReason Fetches the reason.
  */
-exports.explain = function explain(error, ask) {
+exports.explain = function explain(error, getReason) {
   let why;
   try {
-    why = ask();
+    why = getReason();
   } catch {
     return error; // The connection is closed, or busy with a query.
   }

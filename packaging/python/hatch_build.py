@@ -1,4 +1,4 @@
-"""Says on which systems the wheel runs: those that can load the extension, which `build` has put beside the sources."""
+"""Tags the wheel for the systems that can load the extension, which `build` has put beside the sources."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ class Node:
 
 @contextmanager
 def node_of_version(version, databases):
-    """Answers every greeting as a node would that speaks another version of the gate protocol (vfs/src/gate/proto.rs)."""
+    """Acts as a node that speaks another version of the gate protocol (vfs/src/gate/proto.rs)."""
 
     class Greeting(socketserver.BaseRequestHandler):
         def handle(self):
@@ -134,8 +134,8 @@ class Scenarios:
         self.assertIn("100", counts)
         # The node has them, too.
         query = urllib.parse.urlencode({"db": "two", "q": "SELECT count(*) FROM t"})
-        with urllib.request.urlopen(f"http://{self.node.http}/db/query?{query}", timeout=DEADLINE) as answer:
-            self.assertEqual(json.load(answer)["results"][0]["values"], [[100]])
+        with urllib.request.urlopen(f"http://{self.node.http}/db/query?{query}", timeout=DEADLINE) as response:
+            self.assertEqual(json.load(response)["results"][0]["values"], [[100]])
 
     def test_a_refused_commit_says_why(self):
         app = self.start("write-much", self.node.databases / "large.db")

@@ -1,4 +1,4 @@
-"""What the Python clients have in common: being told what to do."""
+"""What the Python clients have in common: reading commands."""
 
 import sys
 import time
@@ -32,6 +32,6 @@ def anywhere(hosts, failures, work):
         except failures as why:
             if time.monotonic() > deadline:
                 raise
-            print(f"{hosts[0]}: {why}; the next is asked", file=sys.stderr, flush=True)
+            print(f"{hosts[0]}: {why}; trying the next", file=sys.stderr, flush=True)
             hosts.append(hosts.pop(0))
             time.sleep(0.05)

@@ -20,7 +20,7 @@ const MARKUP = '<img src=x onerror="document.title=\'broken\'">';
 
 /** Opening the page creates no database, and lands in the one that has something: an empty `main` was made, and shown. */
 async function visits(browser) {
-  const ask = async (path) => (await fetch(`http://${first}${path}`, { method: 'POST' })).text();
+  const postPath = async (path) => (await fetch(`http://${first}${path}`, { method: 'POST' })).text();
   const names = async () =>
     JSON.parse(await (await fetch(`http://${first}/db/list`)).text()).databases.map(({ name }) => name);
   const visit = async (text) => {
@@ -31,14 +31,14 @@ async function visits(browser) {
   };
   await visit('No tables yet.');
   assert.deepEqual(await names(), []);
-  await ask('/db/create?db=app');
+  await postPath('/db/create?db=app');
   await sql(first, ['CREATE TABLE customers(name)'], 'app');
   await visit('customers');
   assert.deepEqual(await names(), ['app']);
-  // Some other client asks for it.
+  // Another client requests it.
   await fetch(`http://${first}/db/query?q=SELECT%201`);
   await visit('customers');
-  await ask('/db/drop?db=app');
+  await postPath('/db/drop?db=app');
 }
 
 const status = '.result .status';
@@ -121,7 +121,7 @@ async function types({ page }) {
   );
 }
 
-/** The page goes on while many rows come, keeps few elements, and writes files that read back the same. */
+/** The page stays responsive while many rows arrive, keeps few elements, and writes files that read back the same. */
 async function many({ page }) {
   const rows = 200_000;
   await page.evaluate(() => {
@@ -239,7 +239,7 @@ async function tables({ page }) {
   await shows(page, '.grid .row >> nth=0', 'item 450');
   await page.getByLabel('Value to filter by').fill('tem 44');
   await shows(page, '.foot', '11 rows');
-  // As in a spreadsheet: what is typed replaces a value, Enter and Tab go on, Escape and Ctrl+Z take back.
+  // As in a spreadsheet: what is typed replaces a value, Enter and Tab move on, Escape and Ctrl+Z take back.
   const cell = (row, column) => page.locator('.grid .row').nth(row).locator('[role=gridcell]').nth(column);
   await cell(0, 1).click(HUMAN);
   await page.keyboard.type('changed;');
@@ -277,7 +277,7 @@ async function tables({ page }) {
       ['changed;\nDROP TABLE stock', 551],
     ],
   );
-  // A row that somebody else has changed meanwhile isn't overwritten, nor is any other.
+  // A row that another client has changed meanwhile isn't overwritten, nor is any other.
   await cell(1, 2).click(HUMAN);
   await page.keyboard.type('2');
   await sql(first, ['UPDATE stock SET amount = amount + 1000']);
@@ -396,7 +396,7 @@ async function undoing({ page }) {
   await page.locator('.foot').getByRole('button', { name: 'Undo…' }).click();
   await shows(page, 'dialog .difference', /goods\s*3 restored/);
   await shows(page, 'dialog', '6 rows will be reverted');
-  await suits(page, 'the question before an undo');
+  await suits(page, 'the confirmation before an undo');
   await page.getByRole('button', { name: 'Undo', exact: true }).click();
   await shows(page, '#notices', '6 rows reverted');
   await page.locator('dialog').waitFor({ state: 'detached' });
@@ -419,7 +419,7 @@ async function undoing({ page }) {
 }
 
 /** Commits, what each has changed, one row put back, the whole database as it was, and a copy of that. */
-async function past({ page }) {
+async function timeTravel({ page }) {
   await sql(first, ['UPDATE goods SET stock = 0']);
   await sql(first, ["INSERT INTO goods VALUES(4, 'rice', 1)"]);
   await page.getByRole('link', { name: 'History' }).click();
@@ -450,7 +450,7 @@ async function past({ page }) {
   await page.locator('.tree .name').filter({ hasText: 'goods' }).click();
   await shows(page, '.foot', '3 rows');
   assert.equal(await page.getByRole('button', { name: /Add row|Delete rows/ }).count(), 0);
-  await suits(page, 'a table of the past');
+  await suits(page, 'a historical table');
   await page.getByRole('button', { name: 'Fork…' }).click();
   await page.locator('dialog input').fill('trial');
   await page.getByRole('button', { name: 'Fork', exact: true }).click();
@@ -522,7 +522,7 @@ async function databases({ page }) {
   await page.locator('.databases tbody tr').filter({ hasText: 'copy' }).waitFor({ state: 'detached' });
 }
 
-/** Who leads, and whether all copies agree. */
+/** The leader, and whether all replicas agree. */
 async function cluster({ page }) {
   await shows(page, '.health', /Leader: node \d · replicas in sync/);
   await page.locator('.health').click();
@@ -640,7 +640,7 @@ async function main() {
       tables,
       design,
       undoing,
-      past,
+      timeTravel,
       fullText,
       cluster,
       databases,

@@ -31,20 +31,20 @@ async function statements() {
 }
 
 /** A response means the same, however it is cut into pieces. */
-async function answers() {
+async function responses() {
   const { ResponseParser } = await load('response.js');
   const text =
     '{"results":[{"columns":["id","a\\"b"],"types":["integer",""],"values":[[9007199254740993,"x\\\\"],[1.0,null],' +
     '[[1,255],"é\\n\\"]"],[-9e999,[]]]},{"rows_affected":2},{"error":"no"},{"columns":["a"],"types":[""]}],"time":0.5}';
   const read = (size) => {
     const found = [];
-    const answer = new ResponseParser({
+    const parser = new ResponseParser({
       columns: (names) => found.push(names),
       row: (row) => found.push(row),
       end: ({ error, rows_affected: changed }) => found.push([error, changed]),
     });
-    for (let from = 0; from < text.length; from += size) answer.take(text.slice(from, from + size));
-    return [...found, answer.finish().time];
+    for (let from = 0; from < text.length; from += size) parser.take(text.slice(from, from + size));
+    return [...found, parser.finish().time];
   };
   const none = [undefined, undefined];
   const expected = [
@@ -260,10 +260,10 @@ async function indenting() {
   assert.equal(pretty('[not'), null);
 }
 
-/** What the page concludes from what the nodes say. */
+/** What the page concludes from what the nodes report. */
 async function conclusions() {
   const { clusterStatus } = await load('members.js');
-  const copy = {
+  const replica = {
     name: 'main',
     id: 1,
     index: 9,
@@ -295,52 +295,52 @@ async function conclusions() {
       database_count: 1,
       arriving: [],
       awaited: [],
-      databases: [{ ...copy, ...details }],
+      databases: [{ ...replica, ...details }],
     },
   });
-  const say = (members, before = 10) => {
+  const summary = (members, before = 10) => {
     const { nodes, replicas } = clusterStatus(members, before);
     return `${nodes.text} ${replicas.text}`;
   };
   const good = [member('1'), member('2')];
-  assert.equal(say([...good, member('3')]), 'Node 2 is the leader. All 3 nodes are up. All replicas are in sync.');
-  assert.match(say([...good, member('3', {}, { index: 7, checksum: 'b' })]), /All replicas are in sync/);
+  assert.equal(summary([...good, member('3')]), 'Node 2 is the leader. All 3 nodes are up. All replicas are in sync.');
+  assert.match(summary([...good, member('3', {}, { index: 7, checksum: 'b' })]), /All replicas are in sync/);
   assert.match(
-    say([...good, member('3', {}, { checksum: 'b' })]),
+    summary([...good, member('3', {}, { checksum: 'b' })]),
     /The replica of main on node 3 is unavailable: checksum mismatch/,
   );
-  assert.match(say([...good, member('3', {}, { fenced: 'damaged' })]), /on node 3 is unavailable: being repaired/);
+  assert.match(summary([...good, member('3', {}, { fenced: 'damaged' })]), /on node 3 is unavailable: being repaired/);
   assert.match(
-    say([...good, member('3', {}, { transfer: { received: 1, total: 4 } })]),
+    summary([...good, member('3', {}, { transfer: { received: 1, total: 4 } })]),
     /Node 3 is receiving a snapshot of main/,
   );
-  assert.match(say(good, 12), /Node 1 is catching up: 2 entries behind/);
+  assert.match(summary(good, 12), /Node 1 is catching up: 2 entries behind/);
   assert.match(
-    say([...good, { ...member('3', { reachable: false }), details: undefined }]),
+    summary([...good, { ...member('3', { reachable: false }), details: undefined }]),
     /Unreachable: node 3.*Reachable replicas are in sync/,
   );
-  assert.match(say([member('1')]), /No leader/);
+  assert.match(summary([member('1')]), /No leader/);
   const dead = (id) => ({ ...member(id, { reachable: false }), details: undefined });
-  assert.match(say([dead('1'), member('2'), dead('3')]), /^No leader/, 'a leader without a majority');
+  assert.match(summary([dead('1'), member('2'), dead('3')]), /^No leader/, 'a leader without a majority');
   const removed = member('1');
   removed.details.removed = 'stop it';
-  assert.match(say([removed, member('3')]), /^Node 1 was removed from the cluster/);
+  assert.match(summary([removed, member('3')]), /^Node 1 was removed from the cluster/);
   const archived = member('1', {});
   const archive = { uploads: true, error: 'no such bucket', delay_ms: 12_400, size: 3_000_000, oldest: null };
   archived.details.archive = archive;
   assert.deepEqual(clusterStatus([archived], 10).work, ['Node 1 can’t use the archive: no such bucket']);
   const failing = clusterStatus([archived], 10).archive;
   assert.deepEqual([failing.severity, failing.text], ['bad', '12 seconds behind']);
-  // Another node repeats what that one says.
+  // Another node repeats what that one reports.
   const repeats = member('2');
   repeats.details.archive = { ...archive, uploads: false, failed_on: 1 };
   assert.deepEqual(clusterStatus([archived, repeats], 10).work, ['Node 1 can’t use the archive: no such bucket']);
   Object.assign(archive, { delay_ms: 510, oldest: 1_777_630_830_000 });
   assert.match(clusterStatus([archived], 10).archive.text, /^Not up to date, back to/);
   Object.assign(archive, { error: null, holes: 2 });
-  const sound = clusterStatus([archived], 10).archive;
-  assert.equal(sound.severity, 'good');
-  assert.match(sound.text, /^Up to date, back to .*2026.*, 2.9 MiB, with 2 gaps$/);
+  const valid = clusterStatus([archived], 10).archive;
+  assert.equal(valid.severity, 'good');
+  assert.match(valid.text, /^Up to date, back to .*2026.*, 2.9 MiB, with 2 gaps$/);
   assert.equal(clusterStatus([member('1')], 10).archive, null);
 
   const { describeApp } = await load('apps.js');
@@ -356,7 +356,7 @@ async function conclusions() {
 
 module.exports = {
   statements,
-  answers,
+  responses,
   values,
   saving,
   spreadsheets,

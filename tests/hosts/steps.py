@@ -1,4 +1,4 @@
-"""What the Python hosts have in common: going from node to node, and being told what to do."""
+"""What the Python hosts have in common: going from node to node, and reading commands."""
 
 import sys
 import time

@@ -31,7 +31,7 @@ def order(db: sqlite3.Connection, item: int, think: float) -> None:
     db.execute("COMMIT")
 
 
-def look(db: sqlite3.Connection, item: int, think: float) -> None:
+def browse(db: sqlite3.Connection, item: int, think: float) -> None:
     db.execute("BEGIN")
     db.execute("SELECT count(*) FROM orders WHERE item = ?", (item,)).fetchone()
     time.sleep(think)
@@ -48,15 +48,15 @@ def work(database: str, seconds: float, think: float, pause: float, reads: float
     print("ready", flush=True)
     sys.stdin.readline()
     done, failed, slowest = 0, 0, 0.0
-    looks: list[float] = []
+    times: list[float] = []
     began = time.monotonic()
     for n in range(10**9):
         if time.monotonic() - began > seconds:
             break
         start = time.monotonic()
         if n * 7 % 10 < reads:
-            look(db, n % 50 + 1, think)
-            looks.append(time.monotonic() - start)
+            browse(db, n % 50 + 1, think)
+            times.append(time.monotonic() - start)
         else:
             try:
                 order(db, n % 50 + 1, think)
@@ -68,8 +68,8 @@ def work(database: str, seconds: float, think: float, pause: float, reads: float
                 db.execute("ROLLBACK")
             slowest = max(slowest, time.monotonic() - start)
         time.sleep(random.uniform(0, 2 * pause))
-    looks.sort()
-    print(json.dumps({"done": done, "failed": failed, "looks": looks, "slowest": slowest}))
+    times.sort()
+    print(json.dumps({"done": done, "failed": failed, "times": times, "slowest": slowest}))
 
 
 def run(databases: list[str], args: argparse.Namespace) -> str:
@@ -88,11 +88,11 @@ def run(databases: list[str], args: argparse.Namespace) -> str:
         worker.stdin.flush()
     found = [json.loads(worker.communicate()[0]) for worker in workers]
     done, failed = (sum(one[key] for one in found) for key in ("done", "failed"))
-    looks = sorted(look for one in found for look in one["looks"])
+    times = sorted(seconds for one in found for seconds in one["times"])
     text = f"{failed / max(1, done + failed):6.1%} of {done + failed} failed, {done / args.seconds:5.0f} orders/s"
     text += f", slowest {max(one['slowest'] for one in found) * 1000:.0f} ms"
-    if looks:
-        text += f", reads p50 {looks[len(looks) // 2] * 1000:.1f} p99 {looks[len(looks) * 99 // 100] * 1000:.1f} ms"
+    if times:
+        text += f", reads p50 {times[len(times) // 2] * 1000:.1f} p99 {times[len(times) * 99 // 100] * 1000:.1f} ms"
     return text
 
 
@@ -103,17 +103,17 @@ WITH c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 50) INSERT INTO i
 """
 
 
-def compare(title: str, places: list[str], args: argparse.Namespace) -> None:
-    """`places`: the database of each worker on Quire."""
+def compare(title: str, uris: list[str], args: argparse.Namespace) -> None:
+    """`uris`: the database of each worker on Quire."""
     for _ in range(args.rounds):
         with tempfile.TemporaryDirectory(dir=args.dir) as directory:
             plain = f"{directory}/plain.db"
             db = sqlite3.connect(plain)
             db.execute("PRAGMA journal_mode = WAL")
             db.executescript(SCHEMA)
-            print(f"{title:>46}: plain {run([f'file:{plain}'] * len(places), args)}", flush=True)
+            print(f"{title:>46}: plain {run([f'file:{plain}'] * len(uris), args)}", flush=True)
             db.close()
-        print(f"{'':>46}  Quire {run(places, args)}", flush=True)
+        print(f"{'':>46}  Quire {run(uris, args)}", flush=True)
 
 
 def uri(node: storage.Node) -> str:
@@ -149,8 +149,8 @@ def main() -> None:
             for workers in args.workers:
                 compare(f"{nodes} node{'s' * (nodes > 1)}, {workers} workers on one", [uri(leader)] * workers, args)
                 if others:
-                    places = [uri([leader, others[0]][n % 2]) for n in range(workers)]
-                    compare(f"{nodes} nodes, {workers} workers on two", places, args)
+                    uris = [uri([leader, others[0]][n % 2]) for n in range(workers)]
+                    compare(f"{nodes} nodes, {workers} workers on two", uris, args)
 
 
 if __name__ == "__main__":

@@ -33,10 +33,10 @@ TABLES = [
 def post(path: str, body: object) -> None:
     connection = http.client.HTTPConnection(HOST, PORT, timeout=30)
     connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
-    answer = connection.getresponse()
-    text = answer.read().decode()
+    response = connection.getresponse()
+    text = response.read().decode()
     connection.close()
-    if answer.status != 200 or '"error"' in text:
+    if response.status != 200 or '"error"' in text:
         raise OSError(text)
 
 
@@ -55,7 +55,7 @@ class Watch:
         self.folder = folder
         self.seen: set[str] = set()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         self.seen |= {str(path.relative_to(self.folder)) for path in self.folder.glob("main/**/*-*")}
         record = self.folder / "quire.json"
         if record.exists():
@@ -103,12 +103,12 @@ def measure(watch: Watch, seconds: float, rate: float) -> None:
         except OSError:
             time.sleep(0.2)
     began, number = time.monotonic(), 0
-    watch.look()
+    watch.poll()
     before = len(watch.seen)
     while time.monotonic() - began < seconds:
         number += 1
         commit(number)
-        watch.look()
+        watch.poll()
         time.sleep(max(0.0, number / rate - (time.monotonic() - began)))
     took = time.monotonic() - began
     puts = (len(watch.seen) - before) / took * MONTH

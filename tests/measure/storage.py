@@ -64,13 +64,13 @@ class Node:
         self.process.wait()
 
     def get(self, path):
-        with urllib.request.urlopen(f"http://{self.http}{path}", timeout=10) as answer:
-            return answer.read().decode()
+        with urllib.request.urlopen(f"http://{self.http}{path}", timeout=10) as response:
+            return response.read().decode()
 
     def post(self, path, body):
         request = urllib.request.Request(f"http://{self.http}{path}", body.encode(), JSON)
-        with urllib.request.urlopen(request, timeout=60) as answer:
-            return answer.read().decode()
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return response.read().decode()
 
     def status(self):
         return json.loads(self.get("/status"))["store"]
@@ -106,9 +106,9 @@ def wait(what, condition, timeout=600):
 
 
 class Cluster:
-    def __init__(self, place, count, flags=(), first=1):
+    def __init__(self, parent, count, flags=(), first=1):
         """`first`: the number of the first node, where another cluster runs at the same time."""
-        self.dir = pathlib.Path(tempfile.mkdtemp(prefix="measure-", dir=place))
+        self.dir = pathlib.Path(tempfile.mkdtemp(prefix="measure-", dir=parent))
         self.key = self.dir / "cluster.key"
         with open(os.open(self.key, os.O_CREAT | os.O_WRONLY, 0o600), "wb") as key:
             key.write(os.urandom(32))
@@ -219,7 +219,7 @@ def restart(args):
                       f"written {wrote:.2f} s after the start; {node.memory('VmRSS'):.0f} MiB", flush=True)
 
 
-def said(node, pattern):
+def logged(node, pattern):
     return re.findall(pattern, node.log.read_text())
 
 
@@ -240,14 +240,14 @@ def snapshot(args):
             wait("the new node to have it", lambda: new.database("app")["index"] >= index)
             took = time.monotonic() - began
             begun = r"receiving state database=\"app\".*? pages=(\d+)"
-            pages = said(new, begun)[-1]
+            pages = logged(new, begun)[-1]
             print(f"{size / 1e6:.0f} MB to a new node: {took:.1f} s from its start, {size / 1e6 / took:.0f} MB/s, "
                   f"{int(pages) * 4096 / 1e6:.0f} MB shipped, {new.memory():.0f} MiB there, {leader.memory():.0f} MiB "
                   "on the leader", flush=True)
             # Away while the log is purged past what it has; a few pages of rows change, and a small table grows.
             last = new.status()["raft"]["last_log_index"]
             new.end()
-            before = len(said(new, begun))
+            before = len(logged(new, begun))
             app.execute("UPDATE big SET body = randomblob(1000000) WHERE n = 1")
             for _ in range(200):
                 app.execute("INSERT INTO small VALUES (1, randomblob(4000))")
@@ -258,7 +258,7 @@ def snapshot(args):
             new.start()
             wait("it to catch up", lambda: new.database("app")["index"] >= index)
             took = time.monotonic() - began
-            found = said(new, begun)[before:]
+            found = logged(new, begun)[before:]
             shipped = sum(map(int, found)) * 4096
             print(f"{size / 1e6:.0f} MB, a few pages differ: {took:.1f} s from its start, {shipped / 1e6:.2f} MB "
                   f"shipped, {100 * shipped / size:.2f} % of it", flush=True)

@@ -25,9 +25,9 @@ NAMES = {
 }
 
 
-def build(place: pathlib.Path) -> pathlib.Path:
+def build(root: pathlib.Path) -> pathlib.Path:
     here = pathlib.Path(__file__).resolve().parent
-    program = place / "statements"
+    program = root / "statements"
     sources = [here / "statements.c", here.parent / "judges/preload.c"]
     subprocess.run(["gcc", "-O2", "-o", program, *sources, "-lsqlite3"], check=True)
     return program
@@ -39,9 +39,9 @@ class Runner:
     def __init__(self, command: list[str], environment: dict[str, str]) -> None:
         pipe = subprocess.PIPE
         self.process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, env=environment)
-        self.answer()
+        self.read_line()
 
-    def answer(self) -> str:
+    def read_line(self) -> str:
         assert self.process.stdout
         line = self.process.stdout.readline()
         if not line:
@@ -53,7 +53,7 @@ class Runner:
         assert self.process.stdin
         self.process.stdin.write(f"{what} {count}\n")
         self.process.stdin.flush()
-        return float(self.answer())
+        return float(self.read_line())
 
     def end(self) -> None:
         self.process.communicate()
@@ -61,17 +61,17 @@ class Runner:
 
 def main(quire: pathlib.Path, rounds: int) -> None:
     with tempfile.TemporaryDirectory() as name:
-        place = pathlib.Path(name)
-        program = str(build(place))
+        root = pathlib.Path(name)
+        program = str(build(root))
         given = {key: value for key, value in os.environ.items() if not key.startswith("QUIRE_")}
         environment = given | {
-            "XDG_CACHE_HOME": str(place / "cache"),
+            "XDG_CACHE_HOME": str(root / "cache"),
             "QUIRE_HTTP_ADDR": f"{HOST}:4001",
             "QUIRE_RAFT_ADDR": f"{HOST}:4002",
         }
-        databases = place / "data/db"
+        databases = root / "data/db"
         # Without the variable, the program doesn't load the extension.
-        run = [str(quire), "run", "--data-dir", str(place / "data"), "--", "env", "-u", "QUIRE_EXTENSION", program]
+        run = [str(quire), "run", "--data-dir", str(root / "data"), "--", "env", "-u", "QUIRE_EXTENSION", program]
         supervised = Runner([*run, str(databases / "supervised.db")], environment)
         extension = {"QUIRE_EXTENSION": str(quire.with_name("libquire_vfs.so"))}
         loaded = Runner([program, f"file:{databases}/loaded.db?vfs=quire"], environment | extension)

@@ -1,7 +1,7 @@
 """What SQLite does beside plain statements, case by case: `behaviour.py plain|EXTENSION DIRECTORY OUTSIDE MODE`.
 
 Run once on plain files in WAL mode and once on replicated databases, it must print the same: one JSON object that
-maps each case to what came of it. Cases that a replicated database answers otherwise by design say so in the Rust
+maps each case to its outcome. Cases that a replicated database handles differently by design are marked in the Rust
 test that compares the two.
 """
 
@@ -37,7 +37,7 @@ def uri(name):
 
 
 def outside(name):
-    """A file that is no node's."""
+    """A file outside any node."""
     return f"file:{elsewhere}/{name}?vfs=unix"
 
 
@@ -282,7 +282,7 @@ def blobs():
 
 @case
 def temporary():
-    """Temporary tables, triggers and views, in files and in memory: nobody else sees or hears of them."""
+    """Temporary tables, triggers and views, in files and in memory: no other connection sees them."""
     db = sample("temporary")
     found = []
     for store in ("FILE", "MEMORY"):
@@ -343,7 +343,7 @@ def attached_writing():
     found = []
     db.execute("BEGIN; DELETE FROM main.t WHERE a = 1")
     found.append(error_of(db.execute, "DELETE FROM b.t WHERE a = 1"))
-    # It may go on with the one, or not at all.
+    # It may continue with the one, or not at all.
     found.append(db.in_transaction)
     db.execute("ROLLBACK")
     found.append(error_of(db.execute, "BEGIN IMMEDIATE"))

@@ -1,6 +1,6 @@
 """An app of the chaos tests: Debian's Python with its own SQLite, which loads the extension.
 
-One request per line of standard input, as JSON, and one answer per line of standard output:
+One request per line of standard input, as JSON, and one response per line of standard output:
 
   {"path": FILE, "begin": "BEGIN IMMEDIATE" | "BEGIN", "reads": LEVEL, "statements": [[SQL, VALUE...]...], "hold": MS}
   {"done": [ROWS...]} | {"refused": WHY} | {"unknown": WHY}
@@ -48,8 +48,8 @@ def run(request):
 
 for line in sys.stdin:
     request = json.loads(line)
-    answer = run(request)
+    response = run(request)
     # The database has got new files, and the error says what an app has to do.
     if "open it again" in " ".join(reasons) and request["path"] in databases:
         databases.pop(request["path"]).close()
-    os.write(1, (json.dumps(answer) + "\n").encode())
+    os.write(1, (json.dumps(response) + "\n").encode())

@@ -1,6 +1,6 @@
 """A stock app for the crash tests: Debian's Python with its own SQLite, which loads the extension.
 
-It obeys commands from standard input, one per line, and says on standard output what came of each:
+It obeys commands from standard input, one per line, and prints the outcome of each:
 
   open PATH TIMEOUT   open | closed WHY      connects; TIMEOUT is the busy timeout in seconds
   write N             try N, then a verdict  one transaction with the number N
@@ -31,7 +31,7 @@ held = None
 commands = queue.Queue()
 
 
-def say(*words):
+def emit(*words):
     line = " ".join(str(word) for word in words).replace("\n", " ") + "\n"
     os.write(1, line.encode())
 
@@ -48,15 +48,15 @@ def open_database(path, timeout):
     reasons.clear()
     try:
         db = extension.connect(path, timeout)
-        say("open")
+        emit("open")
     except sqlite3.Error as error:
-        say("closed", error, *reasons)
+        emit("closed", error, *reasons)
 
 
 def begin(n):
     global started
     started = time.monotonic()
-    say("try", n)
+    emit("try", n)
     reasons.clear()
     try:
         db.execute("BEGIN IMMEDIATE")
@@ -71,22 +71,22 @@ def begin(n):
 
 
 def commit(n):
-    say("sent", n)
+    emit("sent", n)
     outcome, why = extension.commit(db)
     verdict("ack" if outcome == "done" else outcome, n, *why)
 
 
 def verdict(word, n, *why):
-    say(word, n, f"{time.monotonic() - started:.3f}", *why)
+    emit(word, n, f"{time.monotonic() - started:.3f}", *why)
 
 
 def sql(text):
     try:
         for row in db.execute(text):
-            say("row", "|".join(str(value) for value in row))
-        say("done")
+            emit("row", "|".join(str(value) for value in row))
+        emit("done")
     except sqlite3.Error as error:
-        say("failed", error, *reasons)
+        emit("failed", error, *reasons)
 
 
 def fork():
@@ -99,9 +99,9 @@ def fork():
         except sqlite3.Error:
             pass
         os._exit(0)
-    say("child", child)
+    emit("child", child)
     os.waitpid(child, 0)
-    say("childdone")
+    emit("childdone")
 
 
 def beget():
@@ -111,11 +111,11 @@ def beget():
         os.close(1)
         time.sleep(600)
         os._exit(0)
-    say("child", child)
+    emit("child", child)
 
 
 threading.Thread(target=read_commands, daemon=True).start()
-say("ready", sqlite3.sqlite_version)
+emit("ready", sqlite3.sqlite_version)
 while True:
     word, _, rest = commands.get().partition(" ")
     if word == "open":
@@ -131,11 +131,11 @@ while True:
             else:
                 time.sleep(0.05)
             n += 1
-        say("loaded", n)
+        emit("loaded", n)
     elif word == "hold":
         held = int(rest)
         if begin(held):
-            say("held", held)
+            emit("held", held)
     elif word == "commit":
         commit(held)
     elif word == "sql":

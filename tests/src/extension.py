@@ -3,7 +3,7 @@
 import ctypes
 import sys
 
-# SQLite's error log, in which the VFS says why; it has to be set before SQLite is initialised.
+# SQLite's error log, in which the VFS logs its reasons; it has to be set before SQLite is initialised.
 reasons = []
 LOG = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_int, ctypes.c_char_p)
 
@@ -37,10 +37,10 @@ def commit(database):
         database.execute("COMMIT")
         return "done", []
     except sqlite3.Error as error:
-        said = list(reasons)
+        logged = list(reasons)
         rollback(database)
-        unknown = not said or any("outcome of transaction" in reason for reason in said)
-        return "unknown" if unknown else "refused", [str(error), *said]
+        unknown = not logged or any("outcome of transaction" in reason for reason in logged)
+        return "unknown" if unknown else "refused", [str(error), *logged]
 
 
 def rollback(database):

@@ -1,6 +1,6 @@
 """A SQLite app for the tests, driven by JSON lines: `host.py sqlite3|apsw`.
 
-It knows nothing of Quire but the extension and the connection string. Each request is answered by one line,
+It knows nothing of Quire but the extension and the connection string. Each request gets a one-line response,
 `{"rows": [...]}` or `{"error": "..."}`; what SQLite logs comes in between, as `{"log": "..."}`.
 """
 
@@ -11,7 +11,7 @@ import threading
 out = threading.Lock()
 
 
-def say(message):
+def emit(message):
     with out:
         print(json.dumps(message), flush=True)
 
@@ -19,7 +19,7 @@ def say(message):
 if sys.argv[1] == "apsw":
     import apsw
 
-    apsw.config(apsw.SQLITE_CONFIG_LOG, lambda code, text: say({"log": f"({code}) {text}"}))
+    apsw.config(apsw.SQLITE_CONFIG_LOG, lambda code, text: emit({"log": f"({code}) {text}"}))
     flags = apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE | apsw.SQLITE_OPEN_URI
 
     def connect(database):
@@ -90,7 +90,7 @@ class Background(threading.Thread):
 
 
 class Watch:
-    """Reads in a loop: counts must be of whole transactions, and never go back."""
+    """Reads in a loop: counts must be of complete transactions, and never go back."""
 
     def __init__(self, database):
         self.database, self.stop, self.reads, self.last = database, threading.Event(), 0, 0
@@ -160,6 +160,6 @@ def serve(request):
 
 for line in sys.stdin:
     try:
-        say({"rows": serve(json.loads(line))})
+        emit({"rows": serve(json.loads(line))})
     except Exception as error:
-        say({"error": f"{type(error).__name__}: {error}"})
+        emit({"error": f"{type(error).__name__}: {error}"})

@@ -1,4 +1,4 @@
-"""A small S3 server in memory. It checks signatures, lists a few objects at a time, and misbehaves as it is told.
+"""A small S3 server in memory. It checks signatures, lists a few objects at a time, and misbehaves on request.
 
 Its arguments are HOST:PORT, the key, the secret, its faults as JSON, and how many objects it lists at a time. `PUT
 /faults` changes the faults: each with how often it happens, such as 9 for every ninth time. `GET /uploads` has the
@@ -24,12 +24,12 @@ from xml.sax.saxutils import escape
 
 PAGE = int(sys.argv[5]) if len(sys.argv) > 5 else 7
 FAULTS = {
-    "refuse": "answers a request with 503 SlowDown",
+    "refuse": "responds with 503 SlowDown",
     "cut": "breaks the connection in the middle of a body that it sends",
     "drop": "breaks the connection in the middle of a body that it gets",
-    "silence": "takes a request and says nothing",
+    "silence": "takes a request and never responds",
     "forget": "forgets an upload when its second part comes",
-    "deaf": "takes a request, does it, and breaks the connection without an answer",
+    "deaf": "takes a request, does it, and breaks the connection without a response",
     "plain": "doesn't know If-None-Match",
     "pages": "refuses files with pages",
     "stall": "refuses to complete an upload in parts, and to begin another one meanwhile",
@@ -89,7 +89,7 @@ class Handler(BaseHTTPRequestHandler):
         canonical = "\n".join([self.command, url.path, "&".join(pairs), headers, found[3], payload])
         return found[4] == signature(sys.argv[3], self.headers["x-amz-date"], found[2].split("/"), canonical)
 
-    def answer(self, code: int, body: bytes = b"", **headers: str) -> None:
+    def reply(self, code: int, body: bytes = b"", **headers: str) -> None:
         self.send_response(code)
         for name, value in headers.items():
             self.send_header(name.replace("_", "-"), value)
@@ -104,7 +104,7 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(body)
 
     def refuse(self, code: int, name: str) -> None:
-        self.answer(code, f"<Error><Code>{name}</Code><Message>{name}</Message></Error>".encode())
+        self.reply(code, f"<Error><Code>{name}</Code><Message>{name}</Message></Error>".encode())
 
     def serve(self) -> None:
         size = int(self.headers.get("content-length") or 0)
@@ -131,23 +131,23 @@ class Handler(BaseHTTPRequestHandler):
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = serve
 
     def control(self, body: bytes) -> None:
-        """Tells a test what there is, and is told what to do."""
-        told = json.loads(body or "{}")
+        """Serves a test's control requests."""
+        args = json.loads(body or "{}")
         if self.command == "PUT" and self.path == "/faults":
             faults.clear()
-            faults.update(told)
+            faults.update(args)
         elif self.path == "/load":
-            for file in Path(told["directory"]).rglob("*.*"):
-                objects[f"{told['bucket']}/{file.relative_to(told['directory'])}"] = file.read_bytes()
+            for file in Path(args["directory"]).rglob("*.*"):
+                objects[f"{args['bucket']}/{file.relative_to(args['directory'])}"] = file.read_bytes()
         elif self.path == "/save":
             for key, found in list(objects.items()):
                 bucket, _, name = key.partition("/")
-                if bucket == told["bucket"]:
-                    file = Path(told["directory"], name)
+                if bucket == args["bucket"]:
+                    file = Path(args["directory"], name)
                     file.parent.mkdir(parents=True, exist_ok=True)
                     file.write_bytes(found)
-        said = {"/uploads": list(uploads), "/parts": made_of}.get(self.path, faults)
-        body = json.dumps(said).encode()
+        state = {"/uploads": list(uploads), "/parts": made_of}.get(self.path, faults)
+        body = json.dumps(state).encode()
         self.send_response(200)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
@@ -166,7 +166,7 @@ class Handler(BaseHTTPRequestHandler):
                 uploads.pop(query["uploadId"], None)
             else:
                 objects.pop(key, None)
-            return self.answer(204)
+            return self.reply(204)
         return self.read(objects.get(key))
 
     def read(self, found: bytes | None) -> None:
@@ -175,10 +175,10 @@ class Handler(BaseHTTPRequestHandler):
         wanted = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("range", ""))
         headers = {"etag": f'"{len(found)}"', "last_modified": "Thu, 01 Jan 2026 00:00:00 GMT"}
         if not wanted:
-            return self.answer(200, found, **headers)
+            return self.reply(200, found, **headers)
         first, last = int(wanted[1]), min(int(wanted[2] or len(found)), len(found) - 1)
         headers["content_range"] = f"bytes {first}-{last}/{len(found)}"
-        return self.answer(206, found[first : last + 1], **headers)
+        return self.reply(206, found[first : last + 1], **headers)
 
     def write(self, key: str, query: dict[str, str], body: bytes) -> None:
         if "uploads" in query or "partNumber" in query:
@@ -200,7 +200,7 @@ class Handler(BaseHTTPRequestHandler):
             self.close_connection = True
             return None
         text = "<CompleteMultipartUploadResult><ETag>whole</ETag></CompleteMultipartUploadResult>"
-        return self.answer(200, text.encode() if "uploadId" in query else b"", etag='"whole"')
+        return self.reply(200, text.encode() if "uploadId" in query else b"", etag='"whole"')
 
     def objection(self, key: str) -> tuple[int, str] | None:
         """Why a file can't be written."""
@@ -219,14 +219,14 @@ class Handler(BaseHTTPRequestHandler):
                 number = str(next(numbers))
                 uploads[number] = Upload(key)
             text = f"<InitiateMultipartUploadResult><UploadId>{number}</UploadId></InitiateMultipartUploadResult>"
-            return self.answer(200, text.encode())
+            return self.reply(200, text.encode())
         if query["partNumber"] == "2" and happens("forget"):
             uploads.pop(query["uploadId"], None)
         upload = uploads.get(query["uploadId"])
         if not upload:
             return self.refuse(404, "NoSuchUpload")
         upload.parts[int(query["partNumber"])] = body
-        return self.answer(200, etag='"part"')
+        return self.reply(200, etag='"part"')
 
     def list(self, bucket: str, query: dict[str, str]) -> None:
         prefix, delimiter = query.get("prefix", ""), query.get("delimiter")
@@ -252,7 +252,7 @@ class Handler(BaseHTTPRequestHandler):
                 f"<Contents><Key>{escape(name)}</Key><Size>{size}</Size><ETag>{quote(name)}</ETag>"
                 "<LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>"
             )
-        self.answer(200, f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode())
+        self.reply(200, f"<ListBucketResult>{''.join(parts)}</ListBucketResult>".encode())
 
 
 if __name__ == "__main__":

@@ -53,7 +53,7 @@ class Terminal:
 
     def interrupt(self):
         """Ctrl-C until the statement has ended: when it runs can't be seen from here. Pressed once more than needed, it
-        would end the next statement, so the answer to one is waited for."""
+        would end the next statement, so wait for the response to each."""
         self.text = ""
         deadline = time.monotonic() + OUTPUT_TIMEOUT
         while "interrupted" not in self.text:
@@ -118,7 +118,7 @@ shell.type(
     "SELECT 1 FORM terminal;" + ENTER, r'near "terminal": syntax error\n  SELECT 1 FORM terminal;\n {16}\^.*' + PROMPT
 )
 shell.type(f"SELECT 1 AS id, '{'x' * 200}' AS long;" + ENTER, r"-- row 1\n  id = 1\nlong = x+\n.*" + PROMPT)
-# What can't be undone is asked about.
+# Irreversible commands need a confirmation.
 for answer in ("no" + ENTER, INTERRUPT):
     shell.type(".remove 7" + ENTER, r"Type 7 to continue: $")
     shell.type(answer, r"nothing was changed.*" + PROMPT)
@@ -130,7 +130,7 @@ shell.type("help" + ENTER, r"See what is there.*" + PROMPT)
 shell.type(r"\d terminal" + ENTER, r"CREATE TABLE terminal\(alpha, beta\);.*" + PROMPT)
 shell.type("show tables;" + ENTER, r"afterwards.*" + PROMPT)
 shell.type(r"\copy terminal" + ENTER, r"there is no command \.\\copy; \.help lists them.*" + PROMPT)
-# A write that it ends keeps nobody waiting.
+# A write that it ends blocks no other writer.
 shell.type(".timeout 10m" + ENTER, r"\n" + PROMPT)
 shell.type(
     "INSERT INTO terminal(alpha) WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) SELECT max(n) FROM c;"

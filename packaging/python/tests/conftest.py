@@ -36,12 +36,12 @@ def free_port():
 
 
 def fetch(url):
-    """What a server on loopback answers, once it does."""
+    """The response of a server on loopback, once it is up."""
     deadline = time.monotonic() + WAIT_TIMEOUT
     while True:
         try:
-            with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as answer:
-                return answer.read().decode()
+            with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT) as response:
+                return response.read().decode()
         except urllib.error.URLError:
             if time.monotonic() > deadline:
                 raise

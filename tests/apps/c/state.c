@@ -1,7 +1,7 @@
 /* A program with a SQLite of its own, linked statically: it can load no extension.
 **
 **   state write DB WRITER COUNT   commits COUNT transactions; prints the number of each that is acknowledged
-**   state read DB                 looks twice in each transaction, until it finds a mixed state; prints how many after each 100
+**   state read DB                 reads twice in each transaction, until it finds a mixed state; prints how many after each 100
 **   state run DB SQL...           runs statements, prints their rows
 **
 ** Each transaction changes all rows of `state` to one number, and adds a row to `log`.
@@ -18,7 +18,7 @@
 
 static sqlite3 *db;
 
-/* Whoever finds the database locked, or has lost the node, tries again. */
+/* Retry if the database is locked or the node is gone. */
 static int may_try_again(int code){
   return (code&0xff)==SQLITE_BUSY || (code&0xff)==SQLITE_IOERR || (code&0xff)==SQLITE_CANTOPEN;
 }
@@ -42,7 +42,7 @@ static void must(const char *sql){
 }
 
 /* Four numbers that are one in each committed state. */
-static int look(sqlite3_int64 *out){
+static int read_state(sqlite3_int64 *out){
   sqlite3_stmt *stmt;
   int code = sqlite3_prepare_v2(db, "SELECT min(n), max(n), count(*), (SELECT count(*) FROM log) FROM state", -1, &stmt, 0);
   if( code==SQLITE_OK && (code = sqlite3_step(stmt))==SQLITE_ROW ){
@@ -57,8 +57,8 @@ static void keep_reading(void){
   for(int n=1; ; n++){
     sqlite3_int64 one[4], two[4];
     int code = run("BEGIN");
-    if( code==SQLITE_OK ) code = look(one);
-    if( code==SQLITE_OK ){ usleep(500); code = look(two); }
+    if( code==SQLITE_OK ) code = read_state(one);
+    if( code==SQLITE_OK ){ usleep(500); code = read_state(two); }
     run("COMMIT");
     if( !sqlite3_get_autocommit(db) ) run("ROLLBACK");
     /* There are no tables yet, or no node. */

@@ -1,4 +1,4 @@
-"""A site that keeps products in memory, and drops those that change, whoever changes them on whatever node.
+"""A site that keeps products in memory, and drops those that change, by any writer on any node.
 
 quire run --db shop.db --changes shop -- python3 cache.py 127.0.0.1:8000
 curl 127.0.0.1:8000/7
@@ -73,10 +73,10 @@ class Cache:
 
 
 class Site(BaseHTTPRequestHandler):
-    """Answers with a product's name."""
+    """Responds with a product's name."""
 
     def do_GET(self) -> None:
-        """Say where it comes from, too."""
+        """Report where it comes from, too."""
         name, is_cached = cache.get(int(self.path[1:]))
         self.send_response(200 if name else 404)
         self.send_header("X-Cache", "hit" if is_cached else "miss")

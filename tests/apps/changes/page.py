@@ -45,7 +45,7 @@ def orders(customer: str) -> list[str]:
 
 
 def messages(transactions: Iterable[bytes], customer: str) -> Iterator[str]:
-    """Yield what the browser is told of each transaction."""
+    """Yield the browser's event for each transaction."""
     for line in transactions:
         events = json.loads(line).get("events", ())
         is_concerned = any(concerns(event, customer) for event in events)
@@ -63,7 +63,7 @@ class Site(BaseHTTPRequestHandler):
     """Serves the page, its data and its changes."""
 
     def do_GET(self) -> None:
-        """Answer, for as long as the browser listens."""
+        """Stream events for as long as the browser listens."""
         url = urlsplit(self.path)
         # A real site takes it from the session.
         customer = parse_qs(url.query).get("customer", [""])[0]

@@ -1,7 +1,7 @@
 // What tests/apps/c/state.c does, on the drivers of Go: mattn's, which brings SQLite as C code, and modernc's, which brings it as Go.
 //
 //	go DRIVER write DB WRITER COUNT   commits COUNT transactions; prints the number of each that is acknowledged
-//	go DRIVER read DB                 looks twice in each transaction, until it finds a mixed state; prints how many after each 100
+//	go DRIVER read DB                 reads twice in each transaction, until it finds a mixed state; prints how many after each 100
 //
 // The pool of each has several connections, as the pools of servers have.
 package main
@@ -32,7 +32,7 @@ var parameters = map[string]string{
 // Four numbers that are one in each committed state.
 type state struct{ least, most, rows, log int }
 
-// Whoever finds the database locked, or has lost the node, tries again.
+// Retry if the database is locked or the node is gone.
 func mayTryAgain(err error) bool {
 	var mattn sqlite3.Error
 	var modernc *sqlite.Error
@@ -100,7 +100,7 @@ func write(db *sql.DB, writer string, count int) {
 	}
 }
 
-func look(connection *sql.Conn) (found state, err error) {
+func readState(connection *sql.Conn) (found state, err error) {
 	row := connection.QueryRowContext(context.Background(),
 		"SELECT min(n), max(n), count(*), (SELECT count(*) FROM log) FROM state")
 	err = row.Scan(&found.least, &found.most, &found.rows, &found.log)
@@ -119,11 +119,11 @@ func lookTwice(db *sql.DB) (one, two state, err error) {
 		return one, two, err
 	}
 	defer connection.ExecContext(ctx, "ROLLBACK")
-	if one, err = look(connection); err != nil {
+	if one, err = readState(connection); err != nil {
 		return one, two, err
 	}
 	time.Sleep(500 * time.Microsecond)
-	two, err = look(connection)
+	two, err = readState(connection)
 	return one, two, err
 }
 

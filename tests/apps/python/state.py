@@ -1,7 +1,7 @@
 """What tests/apps/c/state.c does, with the module sqlite3.
 
 state.py write DB WRITER COUNT   commits COUNT transactions; prints the number of each that is acknowledged
-state.py read DB                 looks twice in each transaction, until it finds a mixed state; counts by 100
+state.py read DB                 reads twice in each transaction, until it finds a mixed state; counts by 100
 """
 
 import atexit
@@ -13,7 +13,7 @@ import sys
 import time
 
 ROWS = 50
-LOOK = "SELECT min(n), max(n), count(*), (SELECT count(*) FROM log) FROM state"
+SELECT_STATE = "SELECT min(n), max(n), count(*), (SELECT count(*) FROM log) FROM state"
 
 
 def write(db: sqlite3.Connection, writer: str, count: int) -> None:
@@ -36,9 +36,9 @@ def read(db: sqlite3.Connection) -> None:
     for n in itertools.count(1):
         try:
             db.execute("BEGIN")
-            one = db.execute(LOOK).fetchone()
+            one = db.execute(SELECT_STATE).fetchone()
             time.sleep(0.0005)
-            two = db.execute(LOOK).fetchone()
+            two = db.execute(SELECT_STATE).fetchone()
             db.execute("COMMIT")
         except sqlite3.OperationalError:  # There are no tables yet, or no node.
             if db.in_transaction:
@@ -63,6 +63,6 @@ try:
         read(db)
     write(db, sys.argv[3], int(sys.argv[4]))
 except sqlite3.OperationalError as error:
-    # Whoever finds the database locked, or has lost the node, tries again.
+    # Retry if the database is locked or the node is gone.
     print(error, file=sys.stderr)
     sys.exit(75)

@@ -64,9 +64,9 @@ func expect(found, expected any) {
 	}
 }
 
-func expectError(err error, said string) {
-	if err == nil || !strings.Contains(err.Error(), said) {
-		panic(fmt.Sprintf("%v instead of %q", err, said))
+func expectError(err error, fragment string) {
+	if err == nil || !strings.Contains(err.Error(), fragment) {
+		panic(fmt.Sprintf("%v instead of %q", err, fragment))
 	}
 }
 
@@ -93,7 +93,7 @@ func check(db *gorqlite.Connection, hosts []string) {
 	expect([]int64{done.LastInsertID, done.RowsAffected}, []int64{3, 1})
 	fmt.Println("checked parameters")
 
-	// Its numbers are floats: integers beyond 53 bits have to be asked for as text, and BLOBs come as base64. The
+	// Its numbers are floats: integers beyond 53 bits have to be selected as text, and BLOBs come as base64. The
 	// parameter for one is an array of numbers; a []byte would become text.
 	text := "it's 5 o'clock? € 😀"
 	_, err = db.WriteOneParameterized(gorqlite.ParameterizedStatement{
@@ -149,7 +149,7 @@ func check(db *gorqlite.Connection, hosts []string) {
 	fmt.Println("checked errors")
 }
 
-// It asks one node after the other, and may write twice what broke off: hence OR IGNORE. An outcome that is unknown it
+// It tries one node after the other, and may write twice what broke off: hence OR IGNORE. An outcome that is unknown it
 // leaves to the app.
 func write(db *gorqlite.Connection, n int) error {
 	deadline := time.Now().Add(time.Minute)

@@ -52,7 +52,7 @@ def check():
     cursor.executemany("INSERT INTO pyrqlite_foo(id, name) VALUES(?, ?)", [(10, "new"), (1, "taken")])
     assert cursor.execute("SELECT count(*) FROM pyrqlite_foo").fetchone() == (4,)
     yield "transactions"
-    for sql, said in [
+    for sql, fragment in [
         ("INSERT INTO pyrqlite_foo(id) VALUES(1)", "UNIQUE constraint failed: pyrqlite_foo.id"),
         ("SELECT * FROM pyrqlite_none", "no such table"),
         ("nonsense", "syntax error"),
@@ -61,20 +61,20 @@ def check():
         try:
             cursor.execute(sql)
         except db.Error as why:
-            assert said in str(why), why
+            assert fragment in str(why), why
         else:
             raise AssertionError(sql)
     yield "errors"
 
 
 def write(n):
-    # A number may have been written although no answer came; then it is there already.
+    # A number may have been written although no response came; then it is there already.
     def work(host):
         cursor = connect(host).cursor()
         cursor.execute("CREATE TABLE IF NOT EXISTS pyrqlite_t (n INTEGER PRIMARY KEY)")
         cursor.execute("INSERT OR IGNORE INTO pyrqlite_t VALUES(?)", (n,))
 
-    # It knows one host, and asks that ten times; which is next, the app has to know.
+    # It knows one host, and tries that ten times; which is next, the app has to know.
     steps.anywhere(hosts, (OSError, dbapi2.Error), work)
 
 

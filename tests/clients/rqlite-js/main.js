@@ -43,7 +43,7 @@ async function* check() {
   const named = await execute([['INSERT INTO js_foo(name, age) VALUES(:name, :age)', { name: 'ann', age: 25 }]])
   assert.deepEqual([named.get(0).getLastInsertId(), named.get(0).getRowsAffected()], [3, 1])
   yield 'parameters'
-  // JavaScript's numbers hold 53 bits: larger ones have to be asked for as text.
+  // JavaScript's numbers hold 53 bits: larger ones have to be selected as text.
   const values = [2 ** 53 - 1, -1.5, "it's 5 o'clock? \u20ac \u{1f600}", [0, 128, 255], null, true]
   await execute([['INSERT INTO js_types VALUES(?, ?, ?, ?, ?, ?)', ...values]])
   const [row] = (await query('SELECT * FROM js_types')).toArray()
@@ -57,20 +57,20 @@ async function* check() {
   assert.match(String(failed.getFirstError()), /UNIQUE constraint failed: js_foo.id/)
   assert.equal((await query('SELECT count(*) AS n FROM js_foo')).get(0).get('n'), 3)
   yield 'transactions'
-  for (const [sql, said] of [
+  for (const [sql, fragment] of [
     ['INSERT INTO js_foo(id) VALUES(1)', /UNIQUE constraint failed: js_foo.id/],
     ['INSERT INTO js_none VALUES(1)', /no such table: js_none/],
     ['nonsense', /syntax error/],
     ['SAVEPOINT s', /transactions can't be begun or ended/],
   ]) {
-    await assert.rejects(execute(sql), (why) => said.test(String(why)), sql)
+    await assert.rejects(execute(sql), (why) => fragment.test(String(why)), sql)
   }
   await assert.rejects(query('DELETE FROM js_foo'), (why) => /attempt to change database/.test(String(why)))
   yield 'errors'
 }
 
 async function write(n) {
-  // It goes on to the next host by itself, and may write twice what broke off: hence OR IGNORE. An outcome that is
+  // It fails over to the next host by itself, and may write twice what broke off: hence OR IGNORE. An outcome that is
   // unknown it leaves to the app.
   const deadline = Date.now() + 60_000
   for (;;) {

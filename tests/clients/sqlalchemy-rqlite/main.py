@@ -73,14 +73,14 @@ def check():
         assert session.scalar(sa.select(sa.func.count()).select_from(Foo)) == 2
     yield "transactions"
     with engine(hosts[0]).connect() as db:
-        for sql, said in [
+        for sql, fragment in [
             ("INSERT INTO sqlalchemy_foo(name) VALUES('fiona')", "UNIQUE constraint failed: sqlalchemy_foo.name"),
             ("SELECT * FROM sqlalchemy_none", "no such table"),
         ]:
             try:
                 db.execute(sa.text(sql))
             except SQLAlchemyError as why:
-                assert said in str(why), why
+                assert fragment in str(why), why
             else:
                 raise AssertionError(sql)
     yield "errors"

@@ -74,7 +74,7 @@ static int fails(int fd, int sync) {
     if (!is_ours) return 0;
     rest(delay);
     int error = control->error;
-    /* A sync doesn't fail for want of room. */
+    /* A sync doesn't fail for lack of space. */
     if (!error || (sync && error == ENOSPC)) return 0;
     int32_t left = control->remaining;
     do {

@@ -23,7 +23,7 @@
 #include <unistd.h>
 
 struct control {
-    uint32_t lock;    /* 0: free, 1: held, 2: held, and somebody may wait for it */
+    uint32_t lock;    /* 0: free, 1: held, 2: held, and there may be waiters */
     uint32_t off;     /* the power is off */
     uint64_t end;     /* bytes in the journal */
     uint32_t fuse;    /* the power goes off at the so many-th sync or change of names from now; 0: it stays on */

@@ -14,14 +14,14 @@ module Quire
     SQLite3::ReadOnlyException
   ].freeze
 
-  # Adds Quire's reason to an error, in which SQLite says no more than "disk I/O error". The block fetches the reason.
+  # Adds Quire's reason to an error, in which SQLite reports only "disk I/O error". The block fetches the reason.
   def self.explained(error)
     why = yield.to_s
     return error if why.empty? || error.message.include?(why)
 
     error.exception("#{error.message}: #{why}")
   rescue SQLite3::Exception
-    error # The connection is closed, or can't answer.
+    error # The connection is closed, or the query failed.
   end
 
   # A statement that adds Quire's reasons to what it raises.
@@ -110,7 +110,7 @@ module Quire
     why if why.include?(name)
   end
 
-  # The connection that has loaded the extension. It answers `quire_error()`. The gem closes it in a forked process.
+  # The connection that has loaded the extension. It serves `quire_error()`. The gem closes it in a forked process.
   def self.loader
     return @loader if @loader && !@loader.closed?
 

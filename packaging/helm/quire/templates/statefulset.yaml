@@ -106,7 +106,7 @@ spec:
             periodSeconds: 2
             failureThreshold: 43200
           {{- end }}
-          # No liveness probe: a node ends by itself when it can't go on, and a restart doesn't bring back a quorum.
+          # No liveness probe: a node exits when it can't continue, and a restart doesn't bring back a quorum.
           readinessProbe: {{- toYaml .Values.readinessProbe | nindent 12 }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           securityContext: {{- toYaml .Values.securityContext | nindent 12 }}

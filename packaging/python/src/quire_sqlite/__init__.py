@@ -85,7 +85,7 @@ def _with_reason(method: Method) -> Method:
 
 
 def _add(error: sqlite3.OperationalError, reason: str) -> None:
-    """SQLite's text stays first, for those who look for it."""
+    """SQLite's text stays first, for callers that match it."""
     if " refused: " in reason:
         reason += "; repeat the transaction"
     if reason:

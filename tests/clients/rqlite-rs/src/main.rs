@@ -1,4 +1,4 @@
-//! rqlite-rs: an asynchronous client for Rust, which goes on to the next of its hosts when one can't be reached.
+//! rqlite-rs: an asynchronous client for Rust, which fails over to the next of its hosts when one can't be reached.
 
 use rqlite_rs::prelude::*;
 use rqlite_rs::response::RqliteResult;
@@ -36,7 +36,7 @@ async fn example(hosts: &[String]) -> Outcome<Vec<String>> {
 
 async fn check(client: &RqliteClient, hosts: &[String]) -> Outcome<()> {
     assert!(client.ready().await);
-    let leader = client.leader().await?.expect("somebody leads");
+    let leader = client.leader().await?.expect("a leader");
     assert_eq!(leader.api_addr, format!("http://{}", hosts[0]));
     println!("checked connect");
 
@@ -78,13 +78,13 @@ async fn check(client: &RqliteClient, hosts: &[String]) -> Outcome<()> {
     client.queue(vec!["INSERT INTO rs_foo(name) VALUES('queued')"]).await?;
     println!("checked transactions");
 
-    for (sql, said) in [
+    for (sql, fragment) in [
         ("INSERT INTO rs_foo(id) VALUES(1)", "UNIQUE constraint failed: rs_foo.id"),
         ("CREATE nonsense", "syntax error"),
         ("INSERT INTO rs_none VALUES(1)", "no such table: rs_none"),
     ] {
         let why = client.exec(sql).await.unwrap_err().to_string();
-        assert!(why.contains(said), "{sql}: {why}");
+        assert!(why.contains(fragment), "{sql}: {why}");
     }
     let why = client.fetch("SELECT * FROM rs_none").await.unwrap_err().to_string();
     assert!(why.contains("no such table: rs_none"), "{why}");

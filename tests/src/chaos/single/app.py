@@ -1,7 +1,7 @@
 """An app that can run once only: it reads its last number when it starts, counts on in memory, and writes each number down.
 
-Of each commit that succeeded, it tells a journal outside the database: NODE RUN N BEGAN ENDED, with times in nanoseconds. Over
-HTTP it says which run it is. It ends by force only.
+It logs each successful commit to a journal outside the database: NODE RUN N BEGAN ENDED, in nanoseconds. Over
+HTTP it reports which run it is. It ends by force only.
 """
 
 import os
