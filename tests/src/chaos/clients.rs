@@ -114,7 +114,7 @@ pub fn run(shared: &Shared, client: usize, via: &Via) {
         let invoked = shared.history.now();
         let outcome = match via {
             Via::Http => http_client::run(&endpoint, &request, is_interactive),
-            Via::Vfs { process, .. } => vfs(
+            Via::Vfs { process, .. } => run_on_app(
                 shared,
                 &mut app,
                 process,
