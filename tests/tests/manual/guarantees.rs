@@ -1,0 +1,32 @@
+//! `docs/guarantees.md` cites a test for each claim.
+
+use crate::markdown::Page;
+use quire_tests::package_file;
+use std::path::Path;
+
+/// The names of the `#[test]` functions below a directory.
+fn tests_in(path: &Path) -> Vec<String> {
+    if path.is_dir() {
+        return path.read_dir().unwrap().flat_map(|entry| tests_in(&entry.unwrap().path())).collect();
+    }
+    if path.extension().is_none_or(|extension| extension != "rs") {
+        return Vec::new();
+    }
+    let name = |item: &str| Some(item.split_once("fn ")?.1.split_once('(')?.0.to_owned());
+    std::fs::read_to_string(path).unwrap().split("#[test]\n").skip(1).filter_map(name).collect()
+}
+
+/// Test names are sentences in snake case. Pragmas and settings are shorter.
+fn is_test_name(span: &str) -> bool {
+    span.matches('_').count() >= 3 && span.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'))
+}
+
+#[test]
+fn every_cited_test_exists() {
+    let tests = tests_in(&package_file("tests"));
+    let mut cited = Page::read("docs/guarantees.md").spans;
+    cited.retain(|span| is_test_name(span));
+    assert!(cited.len() > 20, "too few citations were found: {cited:?}");
+    cited.retain(|name| !tests.contains(name));
+    assert!(cited.is_empty(), "docs/guarantees.md cites tests that don't exist: {cited:#?}");
+}
