@@ -50,11 +50,11 @@ pub trait NodeState {
     /// The status of its first database's change feed; null if it doesn't respond.
     fn feed(&self) -> Value;
     /// Whether it responds to status requests.
-    fn answers(&self) -> bool;
+    fn is_responding(&self) -> bool;
     /// Whether it serves its databases.
     fn is_ready(&self) -> bool;
     /// Whether it is the leader.
-    fn leads(&self) -> bool;
+    fn is_leader(&self) -> bool;
     /// Sets the further flags of its next start, with the defaults of [`TestCluster::prepare`].
     fn set_flags(&mut self, flags: &[&str]);
 }
@@ -68,7 +68,7 @@ impl NodeState for LocalNode {
         self.store()["changes"]["databases"][0].clone()
     }
 
-    fn answers(&self) -> bool {
+    fn is_responding(&self) -> bool {
         !self.store().is_null()
     }
 
@@ -76,7 +76,7 @@ impl NodeState for LocalNode {
         self.store()["ready"] == true
     }
 
-    fn leads(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.raft()["state"] == "Leader"
     }
 

@@ -115,7 +115,7 @@ pub struct App {
     stdin: Option<ChildStdin>,
     lines: Arc<Lines>,
     reader: Option<JoinHandle<()>>,
-    /// Lines that [`App::until`] has passed.
+    /// Lines that [`App::wait_for`] has passed.
     seen: usize,
 }
 
@@ -149,14 +149,14 @@ impl App {
     }
 
     /// Sends it a command.
-    pub fn tell(&mut self, command: &str) {
+    pub fn send(&mut self, command: &str) {
         // Ignore errors: a dead app is detected by its missing response.
         let _ = writeln!(self.stdin.as_mut().unwrap(), "{command}");
     }
 
     /// Waits for a line whose first word is in `words`, and returns it with its arrival time. Skips earlier lines.
     /// `None` if the app exits first.
-    pub fn hear(&mut self, words: &[&str]) -> Option<(Instant, String)> {
+    pub fn try_wait_for(&mut self, words: &[&str]) -> Option<(Instant, String)> {
         let deadline = Instant::now() + scaled_timeout();
         let mut lines = self.lines.lines.lock().unwrap();
         loop {
@@ -179,24 +179,24 @@ impl App {
         }
     }
 
-    /// As [`App::hear`], from an app that must be alive.
-    pub fn until(&mut self, words: &[&str]) -> String {
-        let output = self.hear(words);
+    /// As [`App::try_wait_for`], from an app that must be alive.
+    pub fn wait_for(&mut self, words: &[&str]) -> String {
+        let output = self.try_wait_for(words);
         output.unwrap_or_else(|| panic!("the app exited before it printed {words:?}")).1
     }
 
     /// Sends a command, and waits for a response whose first word is in `words`.
-    pub fn ask(&mut self, command: &str, words: &[&str]) -> String {
-        self.tell(command);
-        self.until(words)
+    pub fn request(&mut self, command: &str, words: &[&str]) -> String {
+        self.send(command);
+        self.wait_for(words)
     }
 
     /// Runs SQL and returns the rows, values separated by `|`.
     pub fn rows(&mut self, sql: &str) -> Result<Vec<String>, String> {
-        self.tell(&format!("sql {sql}"));
+        self.send(&format!("sql {sql}"));
         let mut rows = Vec::new();
         loop {
-            let line = self.until(&["row", "done", "failed"]);
+            let line = self.wait_for(&["row", "done", "failed"]);
             match line.split_once(' ').unwrap_or((&line, "")) {
                 ("row", row) => rows.push(row.to_owned()),
                 ("done", _) => return Ok(rows),
@@ -211,7 +211,7 @@ impl App {
     }
 
     /// As [`App::lines`], with arrival times, starting at line `from`.
-    pub fn heard(&self, from: usize) -> Vec<(Instant, String)> {
+    pub fn timed_lines(&self, from: usize) -> Vec<(Instant, String)> {
         self.lines.lines.lock().unwrap().0[from..].to_vec()
     }
 
@@ -250,7 +250,7 @@ impl App {
 
     /// Makes it close its connection and exit.
     pub fn quit(mut self) {
-        self.tell("quit");
+        self.send("quit");
         assert!(self.wait_exit().success());
     }
 
@@ -339,7 +339,7 @@ impl Fixture {
         let env = breakpoint::environment(point).unwrap();
         let env: Vec<_> = env.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         let mut app = self.app_with(node, &env, scaled_timeout().as_secs());
-        app.tell(&format!("sql {sql}"));
+        app.send(&format!("sql {sql}"));
         self.test.wait(&format!("the app to stop at {point}"), || {
             let lines = app.lines();
             let has_ended = lines.iter().any(|line| line == "done" || line.starts_with("failed "));
@@ -363,7 +363,7 @@ impl Fixture {
     /// The same for any database.
     pub fn open_file(&self, app: &mut App, file: &Path, timeout: u64) {
         let opened =
-            retry(|| match app.ask(&format!("open {} {timeout}", file.display()), &["open", "closed"]) {
+            retry(|| match app.request(&format!("open {} {timeout}", file.display()), &["open", "closed"]) {
                 line if line == "open" => Ok(()),
                 line => bail!("{line}"),
             });
@@ -396,7 +396,7 @@ impl Fixture {
 
     /// One transaction; returns its verdict.
     pub fn write(&self, app: &mut App) -> String {
-        app.ask(&format!("write {}", self.number()), &["ack", "busy", "refused", "unknown"])
+        app.request(&format!("write {}", self.number()), &["ack", "busy", "refused", "unknown"])
     }
 
     /// One transaction that must succeed.
@@ -417,7 +417,7 @@ impl Fixture {
 
     /// Starts a load.
     pub fn load(&self, app: &mut App) {
-        app.tell(&format!("load {}", self.numbers()));
+        app.send(&format!("load {}", self.numbers()));
     }
 
     /// Waits until `count` more commits are acknowledged.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// An HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct Response {
     /// Status code.
     pub status: u16,
     /// Head, in lower case.
@@ -17,7 +17,7 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl Response {
     /// The body as JSON.
     pub fn json(&self) -> Value {
         serde_json::from_str(&self.body).unwrap_or_else(|error| panic!("{error}: {self:?}"))
@@ -62,29 +62,35 @@ pub fn send(
 }
 
 /// Reads a response until the connection closes.
-pub fn read(stream: &mut TcpStream) -> io::Result<Answer> {
+pub fn read(stream: &mut TcpStream) -> io::Result<Response> {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     let (head, body) = text.split_once("\r\n\r\n").ok_or_else(|| io::Error::other("incomplete response"))?;
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
-    Ok(Answer { status, head: head.to_lowercase(), body: body.to_owned() })
+    Ok(Response { status, head: head.to_lowercase(), body: body.to_owned() })
 }
 
 /// Sends one request. Only connection failures are errors.
-pub fn request(address: &str, method: &str, path: &str, headers: &[&str], body: &[u8]) -> io::Result<Answer> {
+pub fn request(
+    address: &str,
+    method: &str,
+    path: &str,
+    headers: &[&str],
+    body: &[u8],
+) -> io::Result<Response> {
     let mut stream = connect(address, scaled_timeout())?;
     send(&mut stream, method, path, headers, body)?;
     read(&mut stream)
 }
 
 /// POST of a body.
-pub fn post(address: &str, path: &str, body: &str) -> Answer {
+pub fn post(address: &str, path: &str, body: &str) -> Response {
     request(address, "POST", path, &[], body.as_bytes()).unwrap()
 }
 
 /// Has a node checkpoint its databases and purge its log. Retries if the checkpoint times out, as on a busy machine.
-pub fn snapshot(address: &str, query: &str) -> Answer {
+pub fn snapshot(address: &str, query: &str) -> Response {
     let taken = crate::retry(|| {
         let response = post(address, &format!("/snapshot{query}"), "");
         anyhow::ensure!(!response.body.contains("can't be checkpointed now"), "{response:?}");
@@ -101,6 +107,6 @@ pub fn ok(address: &str, path: &str, body: &str) -> String {
 }
 
 /// GET.
-pub fn get(address: &str, path: &str) -> Answer {
+pub fn get(address: &str, path: &str) -> Response {
     request(address, "GET", path, &[], b"").unwrap()
 }

@@ -121,7 +121,7 @@ impl MatrixHost {
     }
 
     /// Sends it a command.
-    pub fn tell(&mut self, line: &str) {
+    pub fn send(&mut self, line: &str) {
         writeln!(self.stdin, "{line}")
             .unwrap_or_else(|error| panic!("{}: {error}: {}", self.name, self.errors()));
     }
@@ -140,7 +140,7 @@ impl Drop for MatrixHost {
 }
 
 /// Collects the programs' output until `is_enough` accepts it, and returns the lines by program.
-pub fn until(
+pub fn read_until(
     programs: &[MatrixHost],
     lines: &Receiver<Line>,
     what: &str,

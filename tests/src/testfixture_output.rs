@@ -116,7 +116,7 @@ impl Differences {
     }
 
     /// The required differences of a file that have not occurred.
-    pub fn unheard(&self, file: &str) -> Vec<&str> {
+    pub fn unseen(&self, file: &str) -> Vec<&str> {
         let expected = self.files.get(file).into_iter().flatten();
         expected.filter(|e| e.is_certain && !e.happened).map(|e| e.pattern.as_str()).collect()
     }
@@ -168,13 +168,13 @@ mod tests {
     fn listed_differences_have_a_reason_and_must_occur() {
         let mut list =
             Differences::parse("# a comment\nwal checkpoint wal-1.* ~wal-2\nwal files wal-3.*.x\n");
-        assert_eq!(list.unheard("wal"), ["wal-1.*", "wal-3.*.x"]);
+        assert_eq!(list.unseen("wal"), ["wal-1.*", "wal-3.*.x"]);
         assert_eq!(list.reason("wal", "wal-1.2#2"), Some("checkpoint"));
         assert_eq!(list.reason("wal", "wal-3.a.b.x"), Some("files"));
         assert_eq!(list.reason("wal", "wal-2.1"), None);
         assert_eq!(list.reason("wal2", "wal-1.2"), None);
-        assert_eq!(list.unheard("wal"), Vec::<&str>::new());
+        assert_eq!(list.unseen("wal"), Vec::<&str>::new());
         list.begin("wal");
-        assert_eq!(list.unheard("wal").len(), 2);
+        assert_eq!(list.unseen("wal").len(), 2);
     }
 }

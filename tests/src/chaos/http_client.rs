@@ -3,7 +3,7 @@
 use super::clients::{Endpoint, HANG_TIMEOUT, rows_of};
 use super::history::Outcome;
 use super::workload::{Level, Request};
-use crate::http::{self, Answer};
+use crate::http::{self, Response};
 use serde_json::Value;
 
 /// The `timeout` parameter of each request.
@@ -59,7 +59,7 @@ fn transaction(endpoint: &Endpoint, database: &str, body: &str) -> Result<Outcom
 }
 
 /// Sends one request. A failure to connect is a refusal; any later failure leaves the outcome unknown.
-pub(super) fn post(endpoint: &Endpoint, path: &str, body: &str) -> Result<Answer, Outcome> {
+pub(super) fn post(endpoint: &Endpoint, path: &str, body: &str) -> Result<Response, Outcome> {
     let mut stream = http::connect(&endpoint.http, HANG_TIMEOUT)
         .map_err(|error| Outcome::Refused(format!("no connection: {error}")))?;
     http::send(&mut stream, "POST", path, &[], body.as_bytes())

@@ -8,7 +8,7 @@ use super::net::{HARNESS, Network};
 use super::store::Store;
 use crate::cluster::{Members as _, NodeState as _, own_address, verify_identical};
 use crate::hosts::skip;
-use crate::http::{self, Answer};
+use crate::http::{self, Response};
 use crate::{poll, retry, scaled_timeout};
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
@@ -455,7 +455,7 @@ impl Nodes {
         path: &str,
         body: &str,
         timeout: Duration,
-    ) -> anyhow::Result<Answer> {
+    ) -> anyhow::Result<Response> {
         let mut stream = http::connect(&self.cluster.node(id)?.http, timeout)?;
         http::send(&mut stream, method, path, &[], body.as_bytes())?;
         Ok(http::read(&mut stream)?)

@@ -66,7 +66,7 @@ impl World {
                 self.cut(&[id], Some(load))?;
                 // Wait until the leader has purged the entries that this node needs next.
                 self.wait_until("the log to be purged", |world| {
-                    let leader = world.cluster.nodes.iter().find(|node| node.leads())?;
+                    let leader = world.cluster.nodes.iter().find(|node| node.is_leader())?;
                     let _ = world.request(leader.id, "POST", "/snapshot", "");
                     (leader.raft()["purged_index"].as_u64() > last).then_some(())
                 })?;

@@ -49,8 +49,8 @@ fn twelve_writers(fixture: &Fixture) {
     let all: usize = counts.iter().sum();
     assert!(counts.iter().all(|&count| count * 12 * 4 >= all), "a writer starves: {counts:?}");
     for app in &mut apps {
-        app.ask("sql SELECT 1", &["loaded"]);
-        app.until(&["done"]);
+        app.request("sql SELECT 1", &["loaded"]);
+        app.wait_for(&["done"]);
         // Refusals are tolerated: on a busy machine the leader may change, which is unrelated to fairness.
         let refused = |line: &&String| line.starts_with("refused ") || line.starts_with("busy ");
         app.lines().iter().filter(refused).for_each(|line| println!("{line}"));
@@ -85,7 +85,7 @@ fn stopped(fixture: &Fixture) {
         let mut same_node_app = fixture.app_with(node, &[], 0);
         let mut other = fixture.app(elsewhere);
         let n = fixture.number();
-        stopped_app.ask(&format!("hold {n}"), &["held"]);
+        stopped_app.request(&format!("hold {n}"), &["held"]);
         stopped_app.signal(Signal::SIGSTOP);
         fixture.must_write(&mut other);
         fixture.must_write(&mut other);
@@ -94,7 +94,7 @@ fn stopped(fixture: &Fixture) {
         assert!(verdict.starts_with("busy "), "{verdict}");
         fixture.must_write(&mut other);
         stopped_app.signal(Signal::SIGCONT);
-        let verdict = stopped_app.ask("commit", &["ack", "refused", "unknown"]);
+        let verdict = stopped_app.request("commit", &["ack", "refused", "unknown"]);
         assert!(verdict.starts_with(&format!("refused {n} ")), "{verdict}");
         assert!(verdict.contains("lease"), "the error names the cause: {verdict}");
         fixture.must_write(&mut stopped_app);
@@ -132,8 +132,8 @@ fn killed_leaders(fixture: &mut Fixture) {
     }
     fixture.wait_acks(20);
     for (_, app) in &mut apps {
-        app.ask("sql SELECT 1", &["loaded"]);
-        app.until(&["done"]);
+        app.request("sql SELECT 1", &["loaded"]);
+        app.wait_for(&["done"]);
         println!("slowest verdict: {:.1} s", app.slowest());
     }
     look_up(fixture, &apps, &mut outcomes);

@@ -133,7 +133,9 @@ fn shutdown_with_an_unavailable_archive_times_out_and_logs_it() {
     archived.test.start_node(1);
     let node = archived.test.node(1);
     // A node that is stopped before it is ready would postpone the upload again.
-    archived.test.wait("the node to be ready", || node.answers() && get(&node.http, "/readyz").status == 200);
+    archived
+        .test
+        .wait("the node to be ready", || node.is_responding() && get(&node.http, "/readyz").status == 200);
     archived.test.stop(1);
     assert_eq!(archived.restored(), 20, "{}", archived.test.node(1).log());
 }

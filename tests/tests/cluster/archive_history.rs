@@ -90,7 +90,7 @@ pub(crate) fn write(test: &TestCluster, database: &str, row: u64) -> u64 {
 fn read(test: &TestCluster, node: u64, database: &str) -> Value {
     let address = &test.node(node).http;
     test.wait("the node to be ready", || {
-        test.node(node).answers() && get(address, "/readyz?sync").status == 200
+        test.node(node).is_responding() && get(address, "/readyz?sync").status == 200
     });
     let response = post(address, &format!("/db/query?db={database}&level=none"), &json!([ROWS]).to_string());
     response.json()["results"][0]["values"][0][0].take()

@@ -5,7 +5,7 @@
 use quire_node::PERMISSIONS;
 use quire_tests::admin::quire;
 use quire_tests::cluster::{NodeState as _, TestCluster};
-use quire_tests::http::{Answer, request};
+use quire_tests::http::{Response, request};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
@@ -121,7 +121,7 @@ fn every_route_requires_its_permission() {
     test.node_mut(1).set_flags(&["--auth", file.to_str().unwrap()]);
     test.start_node(1);
     let address = test.cluster.nodes[0].http.clone();
-    let send = |method: &str, path: &str, login: Option<(&str, &str)>| -> Option<Answer> {
+    let send = |method: &str, path: &str, login: Option<(&str, &str)>| -> Option<Response> {
         let path = path.replace("{id}", "none").replace("{what}", "rollback").replace("{file}", "main.js");
         let header = login.map(|(name, password)| format!("Authorization: Basic {}", base64(name, password)));
         let headers: Vec<&str> = header.as_deref().into_iter().collect();

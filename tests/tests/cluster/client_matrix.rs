@@ -6,7 +6,7 @@
 
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::stock;
-use quire_tests::matrix::{MatrixHost, all_end_with, build_clients, until};
+use quire_tests::matrix::{MatrixHost, all_end_with, build_clients, read_until};
 use std::sync::mpsc::channel;
 use std::time::Instant;
 
@@ -48,25 +48,25 @@ fn every_client_works_and_survives_a_failover() {
             MatrixHost::start(name, command, &test.dir.path().join(format!("{name}.errors")), tx.clone())
         })
         .collect();
-    clients.iter_mut().for_each(|client| client.tell("check"));
-    let checked = until(&clients, &lines, "check", all_end_with("checked errors".into()));
+    clients.iter_mut().for_each(|client| client.send("check"));
+    let checked = read_until(&clients, &lines, "check", all_end_with("checked errors".into()));
     for (name, lines) in &checked {
         assert_eq!(lines[..], CHECKS.map(|check| format!("checked {check}")), "{name}");
     }
     println!("checked after {:.0?}", began.elapsed());
 
-    clients.iter_mut().for_each(|client| client.tell(&format!("write 1 {FIRST}")));
-    until(&clients, &lines, "write", all_end_with(format!("wrote {FIRST}")));
-    clients.iter_mut().for_each(|client| client.tell(&format!("write {} {LAST}", FIRST + 1)));
-    let before = until(&clients, &lines, "write", |found| found.values().any(|lines| lines.len() >= 5));
+    clients.iter_mut().for_each(|client| client.send(&format!("write 1 {FIRST}")));
+    read_until(&clients, &lines, "write", all_end_with(format!("wrote {FIRST}")));
+    clients.iter_mut().for_each(|client| client.send(&format!("write {} {LAST}", FIRST + 1)));
+    let before = read_until(&clients, &lines, "write", |found| found.values().any(|lines| lines.len() >= 5));
     test.kill(leader);
     let left: usize = before.values().map(|lines| (LAST - FIRST) as usize - lines.len()).sum();
-    until(&clients, &lines, "write after the leader's death", |found| {
+    read_until(&clients, &lines, "write after the leader's death", |found| {
         found.values().map(Vec::len).sum::<usize>() == left
     });
-    clients.iter_mut().for_each(|client| client.tell("read"));
+    clients.iter_mut().for_each(|client| client.send("read"));
     let sum = LAST * (LAST + 1) / 2;
-    until(&clients, &lines, "read", all_end_with(format!("read {LAST} {sum}")));
+    read_until(&clients, &lines, "read", all_end_with(format!("read {LAST} {sum}")));
 
     test.start_node(leader);
     test.wait_applied("main");

@@ -4,7 +4,7 @@
 use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::skip;
 use quire_tests::http::request;
-use quire_tests::matrix::{MatrixHost, until};
+use quire_tests::matrix::{MatrixHost, read_until};
 use quire_tests::toolchains::{Sort, need};
 use quire_tests::{programs, scaled_timeout};
 use serde_json::json;
@@ -65,7 +65,7 @@ fn the_console_works_in_a_browser() {
     let browser = [MatrixHost::start("console", command, &errors, tx)];
     // Each case gets its own timeout.
     let next =
-        || until(&browser, &lines, "continue", |found| !found["console"].is_empty())["console"].concat();
+        || read_until(&browser, &lines, "continue", |found| !found["console"].is_empty())["console"].concat();
     loop {
         let line = next();
         println!("{line}");

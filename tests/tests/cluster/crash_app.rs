@@ -53,7 +53,7 @@ fn fault_points(fixture: &Fixture, watcher: &mut App) {
                 fixture.must_write(&mut app);
             }
             let n = fixture.number();
-            app.tell(&format!("write {n}"));
+            app.send(&format!("write {n}"));
             assert!(was_killed(app.wait_exit()), "{fault}");
             {
                 let mut verdicts = fixture.verdicts();
@@ -92,7 +92,7 @@ fn random_kills(fixture: &Fixture, watcher: &mut App) {
 fn paused(fixture: &Fixture, watcher: &mut App) {
     let mut app = fixture.app(fixture.leader());
     let held = fixture.number();
-    app.ask(&format!("hold {held}"), &["held"]);
+    app.request(&format!("hold {held}"), &["held"]);
     app.signal(Signal::SIGSTOP);
     // Others time out on this database, and for this one only.
     let mut contender = fixture.app_with(fixture.leader(), &[], 1);
@@ -108,7 +108,7 @@ fn paused(fixture: &Fixture, watcher: &mut App) {
     }
     contender.quit();
     app.signal(Signal::SIGCONT);
-    let verdict = app.ask("commit", &["ack", "busy", "refused", "unknown"]);
+    let verdict = app.request("commit", &["ack", "busy", "refused", "unknown"]);
     assert!(verdict.starts_with("ack "), "{verdict}");
     assert_writable(fixture, watcher);
     app.quit();
@@ -117,7 +117,7 @@ fn paused(fixture: &Fixture, watcher: &mut App) {
 fn paused_then_killed(fixture: &Fixture, watcher: &mut App) {
     let mut app = fixture.app(fixture.leader());
     let held = fixture.number();
-    app.ask(&format!("hold {held}"), &["held"]);
+    app.request(&format!("hold {held}"), &["held"]);
     app.signal(Signal::SIGSTOP);
     app.kill();
     fixture.verdicts().refused.insert(held);
@@ -128,13 +128,13 @@ fn paused_then_killed(fixture: &Fixture, watcher: &mut App) {
 fn forks(fixture: &Fixture, watcher: &mut App) {
     let mut app = fixture.app(fixture.leader());
     fixture.must_write(&mut app);
-    app.ask("fork", &["childdone"]);
+    app.request("fork", &["childdone"]);
     fixture.must_write(&mut app);
     // The child closes a connection in the middle of a transaction that is the parent's.
     let held = fixture.number();
-    app.ask(&format!("hold {held}"), &["held"]);
-    app.ask("fork", &["childdone"]);
-    let verdict = app.ask("commit", &["ack", "busy", "refused", "unknown"]);
+    app.request(&format!("hold {held}"), &["held"]);
+    app.request("fork", &["childdone"]);
+    let verdict = app.request("commit", &["ack", "busy", "refused", "unknown"]);
     assert!(verdict.starts_with("ack "), "{verdict}");
     fixture.must_write(&mut app);
     assert_writable(fixture, watcher);
@@ -148,13 +148,13 @@ fn outlived(fixture: &Fixture, watcher: &mut App) {
         let mut app = fixture.app(fixture.leader());
         fixture.must_write(&mut app);
         let held = fixture.number();
-        app.ask(&format!("hold {held}"), &["held"]);
-        let child = app.ask("beget", &["child"]);
+        app.request(&format!("hold {held}"), &["held"]);
+        let child = app.request("beget", &["child"]);
         let child = Pid::from_raw(child.split(' ').nth(1).unwrap().parse().unwrap());
         if commits {
-            let verdict = app.ask("commit", &["ack", "busy", "refused", "unknown"]);
+            let verdict = app.request("commit", &["ack", "busy", "refused", "unknown"]);
             assert!(verdict.starts_with("ack "), "{verdict}");
-            app.ask(&format!("hold {}", fixture.number()), &["held"]);
+            app.request(&format!("hold {}", fixture.number()), &["held"]);
         } else {
             fixture.verdicts().refused.insert(held);
         }
@@ -170,7 +170,7 @@ fn outlived(fixture: &Fixture, watcher: &mut App) {
 fn closes(fixture: &Fixture, watcher: &mut App) {
     let mut app = fixture.app(fixture.leader());
     let held = fixture.number();
-    app.ask(&format!("hold {held}"), &["held"]);
+    app.request(&format!("hold {held}"), &["held"]);
     app.quit();
     fixture.verdicts().refused.insert(held);
     assert_writable(fixture, watcher);

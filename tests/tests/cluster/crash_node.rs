@@ -61,7 +61,7 @@ fn random_nodes_are_killed_under_load() {
         }
     }
     for app in &mut apps {
-        app.ask("stop", &["loaded"]);
+        app.request("stop", &["loaded"]);
     }
     println!("{} transactions", fixture.check());
     let verdicts = fixture.verdicts();
@@ -77,7 +77,7 @@ fn random_nodes_are_killed_under_load() {
 fn first_to_write<'a>(fixture: &Fixture, apps: &'a mut [(u64, App)]) -> &'a mut (u64, App) {
     let write = |(_, app): &mut (u64, App)| {
         let number = fixture.number();
-        app.tell(&format!("write {number}"));
+        app.send(&format!("write {number}"));
         number
     };
     let numbers: Vec<u64> = apps.iter_mut().map(write).collect();
@@ -106,11 +106,11 @@ fn leader_killed(fixture: &mut Fixture) {
         let began = Instant::now();
         fixture.test.kill(leader);
         let (new, first) = first_to_write(fixture, &mut others);
-        let (time, _) = first.hear(&["ack"]).unwrap();
+        let (time, _) = first.try_wait_for(&["ack"]).unwrap();
         times.push(time.duration_since(began).as_secs_f64());
         // The dead node's app doesn't hang: its COMMIT returns, and its reads still work. It then moves to the new
         // leader.
-        let line = app.ask("stop", &["loaded"]);
+        let line = app.request("stop", &["loaded"]);
         slowest = slowest.max(app.slowest());
         assert!(app.number("SELECT count(*) FROM log") > 0, "{line}");
         fixture.open(&mut app, *new, 15);
@@ -132,7 +132,7 @@ fn follower_killed(fixture: &mut Fixture) {
     fixture.wait_acks(30);
     fixture.restart(follower);
     fixture.wait_acks(10);
-    app.ask("stop", &["loaded"]);
+    app.request("stop", &["loaded"]);
     fixture.check();
 }
 
@@ -178,7 +178,7 @@ fn leader_points(fixture: &mut Fixture) {
         if point == "gate.decided" {
             // The node crashes before it responds to the app, and restarts while the app waits.
             let mut app = fixture.app(node);
-            app.tell(&format!("write {n}"));
+            app.send(&format!("write {n}"));
             fixture.test.dies(node);
             reader.number("SELECT count(*) FROM log");
             fixture.test.start_node(node);
@@ -190,7 +190,7 @@ fn leader_points(fixture: &mut Fixture) {
         } else {
             // The app dies, so the leader's applier has to publish the commit.
             let mut app = fixture.app_with(node, &[("QUIRE_FAULT", "commit.decided")], 15);
-            app.tell(&format!("write {n}"));
+            app.send(&format!("write {n}"));
             assert!(was_killed(app.wait_exit()));
             fixture.test.dies(node);
             reader.number("SELECT count(*) FROM log");
@@ -212,7 +212,7 @@ fn restarted_in_commit(fixture: &mut Fixture) {
         fixture.test.kill(leader);
         let before = reader.number("SELECT count(*) FROM log");
         fixture.test.start_node(leader);
-        app.ask("stop", &["loaded"]);
+        app.request("stop", &["loaded"]);
         println!("slowest verdict: {:.2} s", app.slowest());
         fixture.wait_ready(leader);
         assert!(reader.number("SELECT count(*) FROM log") >= before);
@@ -234,7 +234,7 @@ fn leader_paused(fixture: &mut Fixture) {
     let paused = Instant::now();
     fixture.test.node(leader).signal(Signal::SIGSTOP).unwrap();
     let (_, first) = first_to_write(fixture, &mut others);
-    first.until(&["ack"]);
+    first.wait_for(&["ack"]);
     for _ in 0..5 {
         fixture.must_write(first);
     }
@@ -243,7 +243,7 @@ fn leader_paused(fixture: &mut Fixture) {
     sleep(Duration::from_secs(5).saturating_sub(paused.elapsed()));
     fixture.test.node(leader).signal(Signal::SIGCONT).unwrap();
     fixture.must_write(first);
-    app.ask("stop", &["loaded"]);
+    app.request("stop", &["loaded"]);
     println!("slowest verdict: {:.2} s", app.slowest());
     drop(others);
     fixture.check();
@@ -280,12 +280,12 @@ fn leader_restarts_without_quorum(fixture: &mut Fixture) {
     let leader = fixture.leader();
     let mut app = fixture.app(leader);
     let n = fixture.number();
-    app.ask(&format!("hold {n}"), &["held"]);
+    app.request(&format!("hold {n}"), &["held"]);
     let followers = fixture.followers();
     for &id in &followers {
         fixture.test.kill(id);
     }
-    app.tell("commit");
+    app.send("commit");
     fixture.test.wait("the transaction to be proposed", || {
         let raft = fixture.test.node(leader).raft();
         raft["last_log_index"].as_u64() > raft["commit_index"].as_u64()

@@ -4,7 +4,7 @@
 use quire_tests::admin::quire;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, uri};
-use quire_tests::http::{Answer, ok, post};
+use quire_tests::http::{Response, ok, post};
 
 const SIZES: [u32; 3] = [512, 4096, 65536];
 /// The page size that the HTTP client requests.
@@ -33,7 +33,7 @@ fn create(test: &TestCluster, name: &str) -> u32 {
     let mut hosts: Vec<_> = SIZES.iter().map(|_| Host::start(Program::Cli, Load::Vfs)).collect();
     let path = |node: usize| test.node(1 + node as u64).database(name);
     let url = format!("/db/create?db={name}&page_size={OVER_HTTP}");
-    let (opened, created): (Vec<_>, Answer) = std::thread::scope(|scope| {
+    let (opened, created): (Vec<_>, Response) = std::thread::scope(|scope| {
         let opening: Vec<_> = hosts
             .iter_mut()
             .zip(SIZES)
@@ -82,7 +82,7 @@ fn create(test: &TestCluster, name: &str) -> u32 {
 fn a_new_database_is_known_to_every_node_at_once() {
     let test = TestCluster::start(3, &[]);
     let http = |node: usize| &test.cluster.nodes[node % 3].http;
-    let one = |response: &Answer| response.json()["results"][0]["values"][0][0].clone();
+    let one = |response: &Response| response.json()["results"][0]["values"][0][0].clone();
     let levels = ["none", "weak", "auto", "strong", "linearizable"];
     for n in 0..50 {
         let (name, level) = (format!("new{n}"), levels[n % levels.len()]);

@@ -223,12 +223,12 @@ fn times_of_failovers() {
         let leader = fixture.leader();
         let mut app = fixture.app(fixture.followers()[0]);
         fixture.load(&mut app);
-        app.until(&["ack"]);
+        app.wait_for(&["ack"]);
         let killed = Instant::now();
         fixture.test.kill(leader);
         // An acknowledgement that was in flight when the leader died doesn't count.
         let back = loop {
-            let (at, line) = app.hear(&["ack"]).unwrap();
+            let (at, line) = app.try_wait_for(&["ack"]).unwrap();
             let took = Duration::from_secs_f64(line.split(' ').nth(2).unwrap().parse().unwrap());
             if at.checked_sub(took).is_some_and(|began| began > killed)
                 || at > killed + Duration::from_millis(100)
@@ -239,7 +239,7 @@ fn times_of_failovers() {
         seconds.push((back - killed).as_secs_f64());
         app.kill();
         fixture.restart(leader);
-        fixture.test.wait("all nodes", || fixture.test.cluster.nodes.iter().all(LocalNode::answers));
+        fixture.test.wait("all nodes", || fixture.test.cluster.nodes.iter().all(LocalNode::is_responding));
     }
     show("from kill -9 to the next acknowledged commit", seconds);
     fixture.check();
@@ -282,8 +282,8 @@ fn leadership_is_stable_under_load_on_slow_disks() {
     disks.iter().for_each(|disk| disk.heal().unwrap());
     println!("  {} commits in term {before}", fixture.verdicts().acked.len());
     for app in &mut apps {
-        app.ask("sql SELECT 1", &["loaded"]);
-        app.until(&["done"]);
+        app.request("sql SELECT 1", &["loaded"]);
+        app.wait_for(&["done"]);
     }
     fixture.check();
 }

@@ -5,7 +5,7 @@
 
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::hosts::stock;
-use quire_tests::matrix::{MatrixHost, all_end_with, build_hosts, until};
+use quire_tests::matrix::{MatrixHost, all_end_with, build_hosts, read_until};
 use quire_tests::programs;
 use std::sync::mpsc::channel;
 use std::time::Instant;
@@ -35,22 +35,22 @@ fn every_host_writes_and_reads_on_every_node_across_a_failover() {
         })
         .collect();
 
-    hosts.iter_mut().for_each(|host| host.tell(&format!("write 1 {FIRST}")));
-    until(&hosts, &lines, "write", all_end_with(format!("wrote {FIRST}")));
+    hosts.iter_mut().for_each(|host| host.send(&format!("write 1 {FIRST}")));
+    read_until(&hosts, &lines, "write", all_end_with(format!("wrote {FIRST}")));
     let leader = test.leader();
-    hosts.iter_mut().for_each(|host| host.tell(&format!("write {} {LAST}", FIRST + 1)));
-    let before = until(&hosts, &lines, "write", |found| found.values().any(|lines| lines.len() >= 5));
+    hosts.iter_mut().for_each(|host| host.send(&format!("write {} {LAST}", FIRST + 1)));
+    let before = read_until(&hosts, &lines, "write", |found| found.values().any(|lines| lines.len() >= 5));
     test.kill(leader);
     let left: usize = before.values().map(|lines| (LAST - FIRST) as usize - lines.len()).sum();
-    until(&hosts, &lines, "write after the leader's death", |found| {
+    read_until(&hosts, &lines, "write after the leader's death", |found| {
         found.values().map(Vec::len).sum::<usize>() == left
     });
 
     test.start_node(leader);
     test.leader();
     test.wait("all nodes to be ready", || test.cluster.nodes.iter().all(|node| node.is_ready()));
-    hosts.iter_mut().for_each(|host| host.tell("read"));
-    let read = until(&hosts, &lines, "read", all_end_with("done".into()));
+    hosts.iter_mut().for_each(|host| host.send("read"));
+    let read = read_until(&hosts, &lines, "read", all_end_with("done".into()));
     let sum = LAST * (LAST + 1) / 2;
     let expected: Vec<_> = (0..3).map(|node| format!("node {node} {LAST} {sum}")).collect();
     for (name, lines) in &read {

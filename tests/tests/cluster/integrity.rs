@@ -76,7 +76,7 @@ impl LargeCommit {
     /// Lets the app continue; its commit must be acknowledged.
     pub(crate) fn finish(mut self) {
         self.0.signal(Signal::SIGCONT);
-        assert_eq!(self.0.until(&["done", "failed"]), "done");
+        assert_eq!(self.0.wait_for(&["done", "failed"]), "done");
         self.0.quit();
     }
 }
@@ -210,7 +210,7 @@ fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
     let (leader, followers) = (fixture.test.node(1), [2, 3].map(|id| fixture.test.node(id)));
     snapshot(&leader.http, "");
     let (mut app, number) = (fixture.app(1), fixture.number());
-    app.ask(&format!("hold {number}"), &["held"]);
+    app.request(&format!("hold {number}"), &["held"]);
 
     // Without a quorum the commit stays pending.
     for follower in followers {
@@ -218,7 +218,7 @@ fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
         fixture.test.wait("a follower to stop", || is_stopped(follower.pid().unwrap()));
     }
     let before = leader.raft()["last_log_index"].as_u64();
-    app.tell("commit");
+    app.send("commit");
     fixture.test.wait("the entry", || leader.raft()["last_log_index"].as_u64() > before);
     // A repair can't start while this path is blocked, which simulates a slow transfer of a large database.
     let obstacle = leader.database(DATABASE).with_extension("db-incoming");
@@ -231,10 +231,10 @@ fn a_pending_commit_on_a_fenced_replica_is_not_reported_as_refused() {
     followers[1].signal(Signal::SIGCONT).unwrap();
     fixture.test.wait("node 3 to lead", || {
         post(&leader.http, "/leader?wait", r#"{"id":"3"}"#);
-        followers[1].leads()
+        followers[1].is_leader()
     });
     followers[0].signal(Signal::SIGCONT).unwrap();
-    let verdict = app.until(&["ack", "refused", "unknown"]);
+    let verdict = app.wait_for(&["ack", "refused", "unknown"]);
     assert!(!verdict.starts_with("refused"), "{verdict}");
     app.quit();
     std::fs::remove_dir(&obstacle).unwrap();

@@ -43,14 +43,14 @@ fn wait_no_unfinished_parts(fixture: &Fixture) {
 
 /// Begins a large transaction, and waits until a node has some parts of it.
 fn begin_large(fixture: &Fixture, app: &mut App, batch: u64, on: u64) {
-    app.tell(&format!("sql {}", insert(batch, 300, 40_000)));
+    app.send(&format!("sql {}", insert(batch, 300, 40_000)));
     let has_some = || unfinished(fixture, on).is_some_and(|parts| parts >= 3);
     fixture.test.wait("some parts", has_some);
 }
 
 /// How a statement ended.
 fn verdict(app: &mut App) -> Result<(), String> {
-    match app.until(&["done", "failed"]) {
+    match app.wait_for(&["done", "failed"]) {
         line if line == "done" => Ok(()),
         line => Err(line),
     }
@@ -103,7 +103,7 @@ fn a_large_transaction_is_atomic_and_uses_bounded_memory() {
             seen
         });
         for batch in [1, 2] {
-            app.tell(&format!("sql {}", insert(batch, rows_each, 1_000_000)));
+            app.send(&format!("sql {}", insert(batch, rows_each, 1_000_000)));
             verdict(&mut app).unwrap();
             println!("committed after {:.1} s", began.elapsed().as_secs_f64());
         }
@@ -245,7 +245,7 @@ fn app_points(fixture: &Fixture, batch: &mut u64) {
     ] {
         *batch += 1;
         let mut app = fixture.app_with(fixture.leader(), &[("QUIRE_FAULT", point)], 15);
-        app.tell(&format!("sql {}", insert(*batch, 30, 40_000)));
+        app.send(&format!("sql {}", insert(*batch, 30, 40_000)));
         assert!(was_killed(app.wait_exit()), "{point}");
         // In one statement: the node may complete the dead app's commit at any time.
         let rows = count(&mut watcher, *batch);
@@ -382,7 +382,7 @@ fn leader_points(fixture: &mut Fixture, batch: &mut u64) {
         *batch += 1;
         let env: Vec<_> = app_fault.map(|fault| ("QUIRE_FAULT", fault)).into_iter().collect();
         let mut app = fixture.app_with(node, &env, 15);
-        app.tell(&format!("sql {}", insert(*batch, 30, 40_000)));
+        app.send(&format!("sql {}", insert(*batch, 30, 40_000)));
         fixture.test.dies(node);
         fixture.test.start_node(node);
         if app_fault.is_some() {

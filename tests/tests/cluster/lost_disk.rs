@@ -122,7 +122,7 @@ fn a_first_node_that_lost_its_disk_forms_a_separate_cluster() {
     let join = node(&fixture, 2).raft.clone();
     lose_disk(&mut fixture, 1);
     fixture.test.start_node(1);
-    fixture.test.wait("node 1 to lead its own cluster", || fixture.test.node(1).leads());
+    fixture.test.wait("node 1 to lead its own cluster", || fixture.test.node(1).is_leader());
     let own = fixture.test.node(1).raft();
     // Node 2 keeps sending to it, and so does any candidate.
     let mut app = fixture.app(2);

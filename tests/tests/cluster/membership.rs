@@ -47,7 +47,7 @@ fn a_node_without_a_cluster_does_not_block_a_join() {
     test.cluster.nodes.rotate_right(1);
     test.start_node(1);
     test.start_node(3);
-    test.wait("the isolated node", || test.node(3).answers());
+    test.wait("the isolated node", || test.node(3).is_responding());
     test.node_mut(2).set_flags(&["--join", &founder]);
     test.start_node(2);
     // Regression: a request to the isolated node timed out after 65 s.
@@ -149,7 +149,7 @@ fn a_lone_node_moves_without_a_warning() {
     test.stop(1);
     test.cluster.readdress(1).unwrap();
     test.start_node(1);
-    test.wait("the node to respond", || test.node(1).answers());
+    test.wait("the node to respond", || test.node(1).is_responding());
     let address = test.node(1).raft.clone();
     test.wait("the membership to have the new address", || {
         get(&test.node(1).http, "/nodes").body.contains(&address)
@@ -246,7 +246,7 @@ fn remove_follower(fixture: &mut Fixture) {
     let (term, noticed) =
         (node(fixture, leader).raft()["term"].clone(), node(fixture, removed_id).raft()["term"].clone());
     fixture.wait_acks(5);
-    app.ask("stop", &["loaded"]);
+    app.request("stop", &["loaded"]);
     app.quit();
     assert_eq!(node(fixture, removed_id).raft()["term"], noticed, "it doesn't stand for election");
     assert_eq!(node(fixture, leader).raft()["term"], term, "the leader's term is unchanged");
@@ -396,7 +396,7 @@ fn leadership_is_transferred_under_load() {
         assert_eq!(fixture.leader().to_string(), new.as_str().unwrap());
         let now = node(fixture, fixture.leader()).raft()["term"].as_u64().unwrap();
         assert!(now > term, "{term} {now}");
-        app.ask("stop", &["loaded"]);
+        app.request("stop", &["loaded"]);
         app.quit();
         write_some(fixture);
     }
@@ -534,7 +534,7 @@ fn three_nodes_start_a_cluster_together() {
         // Kills the bootstrapping node at two stages, and then one of the others.
         let victim = [1, 1, 3][round];
         let is_due = || match round {
-            0 => test.node(1).answers(),
+            0 => test.node(1).is_responding(),
             _ => !test.node(1).raft()["last_log_index"].is_null(),
         };
         test.wait("the time to kill the node", is_due);

@@ -26,7 +26,7 @@ fn commands_accept_names_of_members_that_are_down() {
     test.cluster.forget(2).unwrap();
     test.stop(1);
     test.start_node(1);
-    test.wait("node 1 to respond", || test.node(1).answers());
+    test.wait("node 1 to respond", || test.node(1).is_responding());
     test.make_leader(1);
     let http = &test.node(1).http;
     assert_eq!(get(http, "/nodes?timeout=100ms").json()["2"]["name"], "b");

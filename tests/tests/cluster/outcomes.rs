@@ -55,7 +55,7 @@ impl Writer {
 
     /// The transaction that was inside COMMIT at that time.
     fn inside(&self, at: Instant) -> Option<u64> {
-        let heard = self.app.heard(self.seen);
+        let heard = self.app.timed_lines(self.seen);
         let before = heard.iter().take_while(|(when, _)| *when <= at);
         let (word, n) = before.filter_map(|(_, line)| parse_line(line)).last()?;
         (word == "sent").then_some(n)
@@ -63,14 +63,14 @@ impl Writer {
 
     /// The verdict that the app reported for a transaction, if any yet.
     fn verdict(&self, n: u64) -> Option<String> {
-        let mut lines = self.app.heard(self.seen).into_iter().map(|(_, line)| line);
+        let mut lines = self.app.timed_lines(self.seen).into_iter().map(|(_, line)| line);
         lines.find(|line| parse_line(line).is_some_and(|(word, of)| of == n && VERDICTS.contains(&word)))
     }
 
     /// Looks up the transaction ids that the app has reported since the last call. A restarted node may not remember an
     /// outcome, so all nodes are queried.
     fn look_up(&mut self, nodes: &[String]) {
-        let heard = self.app.heard(self.seen);
+        let heard = self.app.timed_lines(self.seen);
         self.seen += heard.len();
         for (_, line) in heard {
             let Some((verdict @ ("refused" | "unknown"), n)) = parse_line(&line) else { continue };
@@ -132,8 +132,8 @@ fn interrupted_commits_have_their_reported_outcome() {
     }
     fixture.wait_acks(APPS as usize);
     for writer in &mut writers {
-        writer.app.ask("sql SELECT 1", &["loaded"]);
-        writer.app.until(&["done"]);
+        writer.app.request("sql SELECT 1", &["loaded"]);
+        writer.app.wait_for(&["done"]);
         println!("{}: slowest verdict {:.1} s", writer.database, writer.app.slowest());
     }
     let nodes = addresses(&fixture);

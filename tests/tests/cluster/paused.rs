@@ -44,7 +44,7 @@ fn a_paused_app_causes_a_bounded_backlog() {
     writer.rows("CREATE TABLE big(body BLOB)").unwrap();
     let mut stopped_app = fixture.app(node);
     let held = fixture.number();
-    stopped_app.ask(&format!("hold {held}"), &["held"]);
+    stopped_app.request(&format!("hold {held}"), &["held"]);
     stopped_app.signal(Signal::SIGSTOP);
 
     // The replica lags and reports why. New entries are queued for it.
@@ -78,7 +78,7 @@ fn a_paused_app_causes_a_bounded_backlog() {
     stopped_app.signal(Signal::SIGCONT);
     // The app has lost its connection, and with it the lease. It may notice only after it has sent the transaction. The
     // fenced node then can't determine the outcome.
-    let verdict = stopped_app.ask("commit", &["ack", "refused", "unknown"]);
+    let verdict = stopped_app.request("commit", &["ack", "refused", "unknown"]);
     let is_uncommitted =
         ["refused", "unknown"].iter().any(|what| verdict.starts_with(&format!("{what} {held} ")));
     assert!(is_uncommitted, "{verdict}");
@@ -102,7 +102,7 @@ fn a_large_transaction_whose_parts_were_purged_is_fetched_from_a_peer() {
     let mut writer = fixture.app(fixture.leader());
     writer.rows("CREATE TABLE big(body BLOB)").unwrap();
     let mut stopped_app = fixture.app(node);
-    stopped_app.ask(&format!("hold {}", fixture.number()), &["held"]);
+    stopped_app.request(&format!("hold {}", fixture.number()), &["held"]);
     stopped_app.signal(Signal::SIGSTOP);
     writer.rows("CREATE TABLE large AS SELECT randomblob(3000000)").unwrap();
     let large = status(&fixture, fixture.leader())["index"].as_u64();

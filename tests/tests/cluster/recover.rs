@@ -73,7 +73,7 @@ fn a_cluster_is_recovered_from_one_survivor() {
     fixture.wait_ready(survivor);
     let alone = || {
         let node = fixture.test.node(survivor);
-        node.voters() == Some(vec![survivor]) && node.leads()
+        node.voters() == Some(vec![survivor]) && node.is_leader()
     };
     fixture.test.wait("the survivor to lead alone", alone);
     fixture.test.cluster.forget(1).unwrap();

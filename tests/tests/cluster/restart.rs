@@ -175,7 +175,7 @@ fn never_older(fixture: &mut Fixture) {
         }
         reader.kill();
         if round % 2 == 1 {
-            app.ask("stop", &["loaded"]);
+            app.request("stop", &["loaded"]);
             let mut reader = fixture.app(node);
             fixture.test.wait_applied(DATABASE);
             seen = reader.number("SELECT n FROM total");
@@ -203,7 +203,7 @@ fn checkpoints(fixture: &Fixture) {
     fixture.load(&mut app);
     let moved = || (1..=3).zip(&before).all(|(id, before)| durable(fixture, id) > *before);
     fixture.test.wait("checkpoints on all nodes", moved);
-    app.ask("stop", &["loaded"]);
+    app.request("stop", &["loaded"]);
     app.quit();
     fixture.check();
 }
@@ -242,7 +242,7 @@ fn all_at_once(fixture: &mut Fixture) {
             fixture.wait_acks(5);
         }
         for app in &mut apps {
-            app.ask("stop", &["loaded"]);
+            app.request("stop", &["loaded"]);
         }
         fixture.check();
     }
@@ -266,7 +266,7 @@ fn killed_in_checkpoints(fixture: &mut Fixture) {
                 app.kill();
                 app = fixture.idle_app();
             } else {
-                app.ask("stop", &["loaded"]);
+                app.request("stop", &["loaded"]);
             }
             let new = fixture.leader();
             fixture.open(&mut app, new, 2);
@@ -274,6 +274,6 @@ fn killed_in_checkpoints(fixture: &mut Fixture) {
         }
         fixture.restart(node);
     }
-    app.ask("stop", &["loaded"]);
+    app.request("stop", &["loaded"]);
     fixture.check();
 }

@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use quire_tests::admin::{quire, quire_fails, quire_json};
 use quire_tests::cluster::{Members as _, NodeState as _, TestCluster};
 use quire_tests::feed::Lines;
-use quire_tests::http::{Answer, get, request};
+use quire_tests::http::{Response, get, request};
 use serde_json::{Value, json};
 
 const ANN: &str = "Authorization: Basic YW5uOmE=";
@@ -30,7 +30,7 @@ fn start_with_users() -> TestCluster {
     test
 }
 
-fn post_as(test: &TestCluster, user: &str, path: &str, body: &str) -> Answer {
+fn post_as(test: &TestCluster, user: &str, path: &str, body: &str) -> Response {
     request(&test.node(1).http, "POST", path, &[user], body.as_bytes()).unwrap()
 }
 
@@ -152,7 +152,7 @@ fn a_rotation_needs_all_members_and_locks_removed_ones_out() {
     test.start_node(3);
     let reaches_leader =
         |test: &TestCluster| get(&test.node(3).http, "/nodes").json()["1"]["reachable"] == true;
-    test.wait("node 3 to be back", || test.node(3).answers() && reaches_leader(&test));
+    test.wait("node 3 to be back", || test.node(3).is_responding() && reaches_leader(&test));
     quire_json(&["remove", "3", "--http-addr", &http]);
     test.wait("node 3 to be connected still", || reaches_leader(&test));
     quire_json(&["rotate-key", "--http-addr", &http]);

@@ -17,7 +17,7 @@ fn config(test: &TestCluster, words: &[&str]) {
 fn wait_setting(test: &TestCluster, key: &str, value: Option<&str>) {
     let running = || test.cluster.nodes.iter().filter(|node| node.is_running());
     let has = |node: &&quire_node::cli::local::LocalNode| {
-        node.answers() && node.store()["settings"][key].as_str() == value
+        node.is_responding() && node.store()["settings"][key].as_str() == value
     };
     test.wait(&format!("{key} to be {value:?}"), || running().all(|node| has(&node)));
 }

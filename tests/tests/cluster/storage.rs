@@ -231,7 +231,7 @@ fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
     test.node_mut(lagging).env.clear();
     test.start_node(lagging);
     // Starts the reader only now: a stock reader that has the files to itself checkpoints the WAL.
-    test.wait("the node to be up", || test.node(lagging).answers());
+    test.wait("the node to be up", || test.node(lagging).is_responding());
     let reader = Reader::start(&test.node(lagging).database(NAME));
     fill(&writer, 3);
     test.assert_identical(NAME, QUERIES);

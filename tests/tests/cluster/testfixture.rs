@@ -194,7 +194,7 @@ fn tcl_tests_give_the_same_results_as_on_plain_files() {
                 }
             }
             if !is_cut {
-                let unheard = expected.unheard(file);
+                let unheard = expected.unseen(file);
                 wrong.extend(unheard.iter().map(|case| format!("{nodes} {file}: {case} does not differ")));
             }
             target.check_and_clear(file);

@@ -102,11 +102,11 @@ fn a_stopped_app_loses_its_lease() {
         let mut stopped_app = fixture.app(node);
         let mut other = fixture.app(fixture.followers()[1]);
         let n = fixture.number();
-        stopped_app.ask(&format!("hold {n}"), &["held"]);
+        stopped_app.request(&format!("hold {n}"), &["held"]);
         stopped_app.signal(Signal::SIGSTOP);
         fixture.must_write(&mut other);
         stopped_app.signal(Signal::SIGCONT);
-        let verdict = stopped_app.ask("commit", &["ack", "refused", "unknown"]);
+        let verdict = stopped_app.request("commit", &["ack", "refused", "unknown"]);
         assert!(verdict.starts_with(&format!("refused {n} ")), "{verdict}");
         fixture.must_write(&mut stopped_app);
         [stopped_app, other].into_iter().for_each(App::quit);
@@ -133,19 +133,19 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
         let file = fixture.test.node(node).database("main");
         let mut apps = [(); 3].map(|()| fixture.idle_app());
         for app in &mut apps {
-            app.tell(&format!("open {} 15", file.display()));
+            app.send(&format!("open {} 15", file.display()));
         }
         // A linearizable read needs the node, too.
-        reader.tell("sql SELECT count(*) FROM log");
+        reader.send("sql SELECT count(*) FROM log");
         fixture.test.start_node(node);
         for mut app in apps {
-            assert_eq!(app.until(&["open", "closed"]), "open");
+            assert_eq!(app.wait_for(&["open", "closed"]), "open");
             fixture.must_write(&mut app);
             app.quit();
         }
-        let read = reader.until(&["row", "failed"]);
+        let read = reader.wait_for(&["row", "failed"]);
         assert!(read.starts_with("row "), "{read}");
-        reader.until(&["done"]);
+        reader.wait_for(&["done"]);
     }
     reader.quit();
     fixture.check();
@@ -176,7 +176,7 @@ fn per_request_connections_work_through_node_restarts() {
             for app in &mut apps {
                 scope.spawn(|| {
                     while !is_over.load(Ordering::SeqCst) {
-                        assert_eq!(app.ask(&open, &["open", "closed"]), "open");
+                        assert_eq!(app.request(&open, &["open", "closed"]), "open");
                         app.number("SELECT count(*) FROM log");
                         served.fetch_add(1, Ordering::SeqCst);
                     }

@@ -201,7 +201,7 @@ fn generate_golden_cluster() {
 
     // Apps write on both others, and a transaction of many parts is under way.
     let mut other = fixture.app_by(&released.extension, 2);
-    wide.tell(&format!("sql {}", fill(20_000, 'Z')));
+    wide.send(&format!("sql {}", fill(20_000, 'Z')));
     let has_parts = || fixture.test.node(2).database_status(WIDE.0)["unfinished_parts"].as_u64() > Some(3);
     fixture.test.wait("some parts", has_parts);
     fixture.load(&mut app);
@@ -318,7 +318,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
         }
     });
     for mut app in apps {
-        app.ask("stop", &["loaded"]);
+        app.request("stop", &["loaded"]);
         fixture.must_write(&mut app);
         app.quit();
     }
@@ -333,7 +333,7 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
         // A new database with URI parameters, and a multi-part transaction.
         let file = fixture.test.node(node).database(&format!("new-{node}"));
         let open = format!("open {}?vfs=quire&page_size=1024&reads=linearizable& 15", file.display());
-        assert_eq!(app.ask(&open, &["open", "closed"]), "open");
+        assert_eq!(app.request(&open, &["open", "closed"]), "open");
         app.rows("CREATE TABLE t(x)").unwrap();
         app.rows("INSERT INTO t SELECT randomblob(500000) FROM (VALUES (1), (2))").unwrap();
         assert_eq!(app.number("SELECT sum(length(x)) FROM t"), 1_000_000);
@@ -350,7 +350,7 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
     apps.iter_mut().for_each(|app| fixture.load(app));
     fixture.wait_acks(40);
     for mut app in apps {
-        app.ask("stop", &["loaded"]);
+        app.request("stop", &["loaded"]);
         assert!(app.verdicts("ack") > 0);
         app.quit();
     }

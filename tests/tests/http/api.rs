@@ -2,7 +2,7 @@
 
 use super::{ENDLESS, Fixture, Server, WriteLock};
 use quire_tests::hosts::stock;
-use quire_tests::http::{Answer, get, ok, post, request, snapshot};
+use quire_tests::http::{Response, get, ok, post, request, snapshot};
 use serde_json::{Value, json};
 
 single_node_tests!(
@@ -317,7 +317,7 @@ pub(super) fn backups(fixture: &Fixture) {
         assert_eq!(response.status, 200, "{query}: {response:?}");
         response
     };
-    let kind = |response: &Answer| response.header("content-type").unwrap().to_owned();
+    let kind = |response: &Response| response.header("content-type").unwrap().to_owned();
     for query in ["", "fmt=binary", "fmt=delete", "fmt=delete&vacuum", "noleader", "redirect&noleader"] {
         let response = backup(query);
         assert!(response.body.starts_with("SQLite format 3\0"), "{query}");

@@ -135,6 +135,6 @@ impl WriteLock<'_> {
 impl Drop for WriteLock<'_> {
     fn drop(&mut self) {
         let response = http::request(self.address, "POST", &format!("/tx/{}/rollback", self.id), &[], b"");
-        assert!(thread::panicking() || response.as_ref().is_ok_and(http::Answer::is_done), "{response:?}");
+        assert!(thread::panicking() || response.as_ref().is_ok_and(http::Response::is_done), "{response:?}");
     }
 }

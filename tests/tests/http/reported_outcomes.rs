@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quire_raft::rng::seed;
-use quire_tests::http::{Answer, ok, read};
+use quire_tests::http::{Response, ok, read};
 use quire_tests::{http, scaled_timeout};
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -127,7 +127,7 @@ enum Reported {
     Nothing,
 }
 
-fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Answer> {
+fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Response> {
     let at = fixture.all().nth(call.node).unwrap();
     let sql: Vec<_> = call.statements.iter().zip(first..).map(|(shape, n)| shape.sql(n)).collect();
     let body = json!(sql).to_string();
@@ -150,7 +150,7 @@ fn send(fixture: &Fixture, call: &Call, first: u64) -> Option<Answer> {
 }
 
 /// The outcome that a response reports for each statement.
-fn reported(call: &Call, response: Option<&Answer>) -> Vec<Reported> {
+fn reported(call: &Call, response: Option<&Response>) -> Vec<Reported> {
     let all = |reported| vec![reported; call.statements.len()];
     let Some(response) = response else { return all(Reported::Nothing) };
     // One error for the whole request: a busy machine was too late with the results.

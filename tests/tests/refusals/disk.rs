@@ -82,7 +82,7 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     // Another node becomes leader and accepts writes. This one reports why it refuses them.
     let moved = || matches!(test.node(2).leader(), Some(2 | 3));
     test.wait("another node to lead", moved);
-    let has_stepped_down = || !test.node(1).leads() && test.node(1).store()["disk_full"].is_string();
+    let has_stepped_down = || !test.node(1).is_leader() && test.node(1).store()["disk_full"].is_string();
     test.wait("the old leader to report its full disk", has_stepped_down);
     let mut elsewhere = Host::open(Program::Cli, &test.node(2).database("app"));
     elsewhere.sql("PRAGMA busy_timeout = 20000").unwrap();
@@ -114,7 +114,7 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
     let expected = format!("{acknowledged}|{}", acknowledged * 60000);
     assert_eq!(reader.sql(&rows).unwrap(), [expected.as_str()]);
     for node in 1..=3 {
-        assert!(test.node(node).answers(), "node {node}");
+        assert!(test.node(node).is_responding(), "node {node}");
     }
     for node in 2..=3 {
         assert_eq!(stock(&test.node(node).database("app"), &rows).unwrap(), expected, "node {node}");

@@ -219,7 +219,7 @@ fn external_changes_to_files_are_detected_and_repaired() {
             again.close();
         }
         assert_eq!(test.node(node).pid(), pid);
-        assert!(test.node(node).answers(), "node {node} is gone");
+        assert!(test.node(node).is_responding(), "node {node} is gone");
         apps.into_iter().for_each(Host::close);
     }
     println!("running: done");
@@ -249,7 +249,7 @@ fn external_changes_to_files_are_detected_and_repaired() {
         test.start_node(node);
         let address = test.node(node).http.clone();
         test.leader();
-        let is_up = || test.node(node).answers();
+        let is_up = || test.node(node).is_responding();
         test.wait("the node to be up", is_up);
         execute(&address, "witness", "UPDATE t SET a = a");
         for (name, ..) in &cases {
@@ -318,7 +318,7 @@ fn a_replaced_database_file_does_not_crash_the_node() {
     wait_intact(&test, 1, "main", "[2,500005,1]");
     execute(&address, "main", "INSERT INTO t VALUES (3, zeroblob(5))");
     assert_eq!(stock(&path, "PRAGMA integrity_check").as_deref(), Ok("ok"));
-    assert!(test.cluster.nodes[0].answers());
+    assert!(test.cluster.nodes[0].is_responding());
 }
 
 /// Regression: `: > t.db`, `rm t.db` and `rm t.db-wal` were never detected. On the leader, they made HTTP writes fail

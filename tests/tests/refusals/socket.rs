@@ -293,7 +293,7 @@ fn a_protocol_violation_affects_only_its_client() {
         names.iter().map(|name| name.to_str().unwrap()).filter(|name| !name.starts_with("app.db")).collect();
     others.sort_unstable();
     assert_eq!(others, [".boot", ".quire", "quire.sock"]);
-    assert!(test.node(1).answers());
+    assert!(test.node(1).is_responding());
     drop(host);
     test.assert_identical("app", &["SELECT count(*) FROM t"]);
 }

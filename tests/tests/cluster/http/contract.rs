@@ -4,7 +4,7 @@
 
 use nix::sys::signal::Signal::{SIGCONT, SIGSTOP};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
-use quire_tests::http::{Answer, get, ok, post};
+use quire_tests::http::{Response, get, ok, post};
 use serde_json::{Value, json};
 
 #[test]
@@ -91,7 +91,7 @@ fn without_quorum(at: &str) {
 
 /// Returns the error of a failed write. Asserts that there are `results` results, and that the last one repeats the
 /// top-level error.
-fn request_error(response: &Answer, results: usize) -> String {
+fn request_error(response: &Response, results: usize) -> String {
     assert_eq!(response.status, 200, "{response:?}");
     let value = response.json();
     let all = value["results"].as_array().unwrap();

@@ -3,7 +3,7 @@
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{DATABASE, Fixture, have_app};
-use quire_tests::http::{Answer, ok, post, request};
+use quire_tests::http::{Response, ok, post, request};
 use quire_tests::{StopOnDrop, scaled_timeout, step, was_killed};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +112,7 @@ fn queued_writes_whose_results_are_lost_are_written_once() {
 
 fn has_other_leader(cluster: &LocalCluster, old: u64) -> bool {
     let mut others = cluster.nodes.iter().filter(|node| node.id != old);
-    others.any(LocalNode::leads)
+    others.any(LocalNode::is_leader)
 }
 
 /// Writes through the followers while `end` disrupts the leader, and checks each reported outcome against the table.
@@ -191,7 +191,7 @@ enum Outcome {
     Unknown(String),
 }
 
-fn parse_outcome(response: &Answer) -> Outcome {
+fn parse_outcome(response: &Response) -> Outcome {
     if response.status != 200 {
         assert!(matches!(response.status, 408 | 503), "{response:?}");
         return Outcome::Failed;

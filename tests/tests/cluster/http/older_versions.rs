@@ -2,7 +2,7 @@
 //! format.
 
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
-use quire_tests::http::{Answer, ok, post, request};
+use quire_tests::http::{Response, ok, post, request};
 use serde_json::{Value, json};
 use std::thread;
 
@@ -78,7 +78,7 @@ fn a_forwarded_request_is_not_retried_after_an_older_leader_crashes() {
     let begun: Value = serde_json::from_str(&ok(&at, "/tx?timeout=60s&idle=60s", "")).unwrap();
     let id = begun["id"].as_str().unwrap();
     ok(&at, &format!("/tx/{id}/execute"), r#"["INSERT INTO t(name) VALUES('never')"]"#);
-    let response: Answer = thread::scope(|scope| {
+    let response: Response = thread::scope(|scope| {
         let sent =
             scope.spawn(|| post(&follower, "/db/execute", r#"["INSERT INTO t(name) VALUES('perhaps')"]"#));
         let waits = || {

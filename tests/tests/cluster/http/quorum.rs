@@ -5,13 +5,13 @@ use anyhow::ensure;
 use nix::sys::signal::Signal::{self, SIGCONT, SIGKILL, SIGSTOP};
 use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster};
 use quire_tests::crash::{Fixture, have_app};
-use quire_tests::http::{Answer, get, ok, post};
+use quire_tests::http::{Response, get, ok, post};
 use quire_tests::retry;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 /// One request to a node.
-fn get_from(test: &TestCluster, node: u64, path: &str) -> Answer {
+fn get_from(test: &TestCluster, node: u64, path: &str) -> Response {
     get(&test.node(node).http, path)
 }
 
@@ -27,7 +27,7 @@ fn reached(test: &TestCluster, node: u64) -> Vec<u64> {
 }
 
 /// Waits until a node's response satisfies a condition.
-fn wait(test: &TestCluster, node: u64, path: &str, is: impl Fn(&Answer) -> bool) {
+fn wait(test: &TestCluster, node: u64, path: &str, is: impl Fn(&Response) -> bool) {
     let waited = retry(|| {
         let response = get_from(test, node, path);
         ensure!(is(&response), "{path}: {response:?}");
@@ -36,14 +36,14 @@ fn wait(test: &TestCluster, node: u64, path: &str, is: impl Fn(&Answer) -> bool)
     waited.unwrap();
 }
 
-fn is_ready(response: &Answer) -> bool {
+fn is_ready(response: &Response) -> bool {
     let is_ready = response.status == 200;
     assert!(!is_ready || response.body.contains("[+]leader ok\n"), "{response:?}");
     is_ready
 }
 
 /// Whether the missing leader is the only failed readiness check.
-fn lacks_leader(response: &Answer) -> bool {
+fn lacks_leader(response: &Response) -> bool {
     let faults: Vec<_> = response.body.lines().filter(|line| line.starts_with("[-]")).collect();
     response.status == 503 && faults.len() == 1 && faults[0].starts_with("[-]leader ")
 }
