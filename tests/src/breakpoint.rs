@@ -5,7 +5,7 @@
 //! works with the extensions of released builds, too.
 
 use crate::programs;
-use crate::toolchains::step;
+use crate::toolchains::run_step;
 use nix::unistd::Pid;
 use std::path::PathBuf;
 use std::process::Command;
@@ -37,7 +37,7 @@ fn build() -> anyhow::Result<PathBuf> {
     let scratch = tempfile::tempdir_in(library.with_file_name(""))?;
     let (source, built) = (scratch.path().join("breakpoint.c"), scratch.path().join("breakpoint.so"));
     std::fs::write(&source, SOURCE)?;
-    step(Command::new("gcc").args(["-shared", "-fPIC", "-o"]).arg(&built).arg(&source))
+    run_step(Command::new("gcc").args(["-shared", "-fPIC", "-o"]).arg(&built).arg(&source))
         .map_err(anyhow::Error::msg)?;
     std::fs::rename(built, &library)?;
     Ok(library)

@@ -120,7 +120,7 @@ pub struct TestCluster {
 }
 
 /// A loopback address that no other test uses.
-pub fn own_address() -> IpAddr {
+pub fn unique_loopback_address() -> IpAddr {
     let random = RandomState::new().hash_one(std::process::id());
     let [a, b, c, ..] = random.to_le_bytes();
     Ipv4Addr::new(127, a | 1, b, c.clamp(1, 254)).into()
@@ -131,7 +131,8 @@ impl TestCluster {
     /// enough that a busy machine causes no election, unless `flags` has [`QUICK_ELECTIONS`] or an election timeout.
     pub fn prepare(count: u64, flags: &[&str]) -> TestCluster {
         let dir = tempfile::Builder::new().prefix("quire-test-").tempdir().unwrap();
-        let mut cluster = LocalCluster::on(own_address(), &programs().quire, dir.path(), count).unwrap();
+        let mut cluster =
+            LocalCluster::on(unique_loopback_address(), &programs().quire, dir.path(), count).unwrap();
         cluster.nodes.iter_mut().for_each(|node| node.set_flags(flags));
         // A pause of a busy machine causes no checkpoint either, unless the flags have `--checkpoint-idle-s`.
         cluster.env.push(("QUIRE_CHECKPOINT_IDLE_S".into(), "0".into()));
@@ -161,7 +162,7 @@ impl TestCluster {
     }
 
     /// Starts a node that kills itself at the fault point, if one is given.
-    pub fn start_with(&mut self, id: u64, fault: Option<&str>) {
+    pub fn start_with_fault(&mut self, id: u64, fault: Option<&str>) {
         self.node_mut(id).env = fault.map(|fault| ("QUIRE_FAULT".into(), fault.into())).into_iter().collect();
         self.start_node(id);
     }
@@ -195,7 +196,7 @@ impl TestCluster {
     }
 
     /// Waits until a node has died at its fault point.
-    pub fn dies(&mut self, id: u64) {
+    pub fn wait_killed(&mut self, id: u64) {
         let status = self.wait_exit(id);
         assert!(crate::was_killed(status), "node {id}: {status}\n{}", self.cluster.logs(20));
     }
@@ -298,7 +299,7 @@ pub fn create(cluster: &LocalCluster, name: &str, tables: &Value) -> anyhow::Res
 }
 
 /// Writes the key of another cluster.
-pub fn another_key(path: &Path) {
+pub fn write_other_key(path: &Path) {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path).unwrap();
     file.write_all(&[0x51; 32]).unwrap();
 }

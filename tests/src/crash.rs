@@ -37,7 +37,7 @@ pub const SCHEMA: &str = "CREATE TABLE log(n INTEGER, part INTEGER, body BLOB, P
 
 /// Whether this machine has what these tests need. With `CI=true` it must have.
 pub fn have_app() -> bool {
-    [Program::Python, Program::Cli].iter().all(|program| program.is_here())
+    [Program::Python, Program::Cli].iter().all(|program| program.is_available())
 }
 
 /// The outcomes that apps reported for their transactions.
@@ -328,7 +328,7 @@ impl Fixture {
     }
 
     /// The same with another build of the extension.
-    pub fn app_by(&self, extension: &Path, node: u64) -> App {
+    pub fn app_with_extension(&self, extension: &Path, node: u64) -> App {
         let mut app = App::start(extension, &self.journal, &[]);
         self.open(&mut app, node, 15);
         app
@@ -406,7 +406,7 @@ impl Fixture {
     }
 
     /// The same, but retries on a busy timeout, which a loaded machine may cause.
-    pub fn must_write_soon(&self, app: &mut App) {
+    pub fn must_write_with_retries(&self, app: &mut App) {
         let written = retry(|| match self.write(app) {
             verdict if verdict.starts_with("busy ") => bail!("{verdict}"),
             verdict => Ok(verdict),

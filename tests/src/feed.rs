@@ -143,7 +143,7 @@ impl Replica {
     }
 
     /// Compares all rows of a table with those of the cluster.
-    pub fn prove(&self, address: &str, table: &str, order: &str) -> anyhow::Result<usize> {
+    pub fn verify_table(&self, address: &str, table: &str, order: &str) -> anyhow::Result<usize> {
         let sql = format!("SELECT * FROM {table} ORDER BY {order}");
         let path = format!("/db/query?db={}&level=strong", self.name);
         let response = post(address, &path, &json!([sql]).to_string()).json();

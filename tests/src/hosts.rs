@@ -49,18 +49,18 @@ impl Program {
     }
 
     /// Whether the machine has it. Prints why not; with `CI=true` that is a failure.
-    pub fn is_here(self) -> bool {
+    pub fn is_available(self) -> bool {
         let mut probe = Command::new(self.path());
         match self {
             Program::Cli => probe.arg("-version"),
             Program::Python => probe.args(["-c", "import sqlite3; sqlite3.Connection.enable_load_extension"]),
             Program::Apsw => probe.args(["-c", "import apsw"]),
         };
-        let is_here = probe.output().is_ok_and(|output| output.status.success());
-        if !is_here {
+        let is_available = probe.output().is_ok_and(|output| output.status.success());
+        if !is_available {
             skip(&format!("{self:?}: {} can't be used", self.path().display()));
         }
-        is_here
+        is_available
     }
 }
 

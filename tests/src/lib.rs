@@ -100,9 +100,9 @@ pub fn programs() -> &'static Programs {
 
 /// A child process that is killed on drop.
 #[derive(Debug)]
-pub struct Owned(pub Child);
+pub struct KillOnDrop(pub Child);
 
-impl Drop for Owned {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();

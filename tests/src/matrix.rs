@@ -4,7 +4,7 @@
 
 use crate::hosts::Program;
 use crate::scaled_timeout;
-use crate::toolchains::{self, Sort, need, npm, step};
+use crate::toolchains::{self, ProgramGroup, npm, require, run_step};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -17,9 +17,9 @@ const SQLITE_JDBC: &str = "org.xerial:sqlite-jdbc:3.50.3.0";
 const MAVEN_DEPENDENCY: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy";
 
 /// Programs that host SQLite, and load the extension into it.
-const HOSTS: Sort = Sort("hosts");
+const HOSTS: ProgramGroup = ProgramGroup("hosts");
 /// Programs that use a client of rqlite.
-pub const CLIENTS: Sort = Sort("clients");
+pub const CLIENTS: ProgramGroup = ProgramGroup("clients");
 
 /// Builds all hosts.
 pub fn build_hosts() -> Vec<(&'static str, Command)> {
@@ -39,13 +39,13 @@ pub fn build_clients() -> Vec<(&'static str, Command)> {
 /// Where Node finds better-sqlite3, which is built for the host.
 pub fn better_sqlite3() -> Result<PathBuf, String> {
     host("node")?;
-    Ok(HOSTS.place("node").join("node_modules"))
+    Ok(HOSTS.build_dir("node").join("node_modules"))
 }
 
 fn host(name: &str) -> Result<Command, String> {
     match name {
         "shell" => {
-            need(Program::Cli.path().to_str().unwrap(), "-version")?;
+            require(Program::Cli.path().to_str().unwrap(), "-version")?;
             let mut command = Command::new("bash");
             // The distribution's `sqlite3`, whatever else there is.
             let path = std::env::var("PATH").unwrap_or_default();
@@ -55,8 +55,9 @@ fn host(name: &str) -> Result<Command, String> {
         "python" => HOSTS.python(Program::Python, name, "sqlite3"),
         "node" => {
             let package = "node_modules/better-sqlite3";
-            let mut command = HOSTS.node(name, |place| npm(&["run", "build-debug"], &place.join(package)))?;
-            let binding = HOSTS.place(name).join(package).join("build/Debug/better_sqlite3.node");
+            let mut command =
+                HOSTS.node(name, |build_dir| npm(&["run", "build-debug"], &build_dir.join(package)))?;
+            let binding = HOSTS.build_dir(name).join(package).join("build/Debug/better_sqlite3.node");
             command.env("BETTER_SQLITE3_BINDING", binding);
             Ok(command)
         }
@@ -76,19 +77,19 @@ fn client(name: &str) -> Result<Command, String> {
 }
 
 /// A Java program with sqlite-jdbc on its class path.
-pub fn with_sqlite_jdbc(sort: Sort, name: &str) -> Result<Command, String> {
-    need("java", "-version")?;
-    let place = HOSTS.place("java");
+pub fn with_sqlite_jdbc(group: ProgramGroup, name: &str) -> Result<Command, String> {
+    require("java", "-version")?;
+    let build_dir = HOSTS.build_dir("java");
     let (_, artifact) = SQLITE_JDBC.split_once(':').unwrap();
-    let jar = place.join(format!("{}.jar", artifact.replace(':', "-")));
-    let _building = toolchains::alone(&place)?;
+    let jar = build_dir.join(format!("{}.jar", artifact.replace(':', "-")));
+    let _building = toolchains::lock_build_dir(&build_dir)?;
     if !jar.exists() {
         let mut maven = Command::new("mvn");
         maven.args(["-q", "-B", MAVEN_DEPENDENCY]).arg(format!("-Dartifact={SQLITE_JDBC}"));
-        step(maven.arg(format!("-DoutputDirectory={}", place.display())))?;
+        run_step(maven.arg(format!("-DoutputDirectory={}", build_dir.display())))?;
     }
     let mut command = Command::new("java");
-    command.arg("-XX:TieredStopAtLevel=1").arg("-cp").arg(jar).arg(sort.source(name).join("Main.java"));
+    command.arg("-XX:TieredStopAtLevel=1").arg("-cp").arg(jar).arg(group.source(name).join("Main.java"));
     Ok(command)
 }
 

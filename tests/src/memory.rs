@@ -16,13 +16,13 @@ impl Peak {
     }
 
     /// The peak resident size since [`Peak::begin`].
-    pub fn most(&self) -> u64 {
+    pub fn max(&self) -> u64 {
         read(self.pid, "VmHWM")
     }
 
     /// How far the peak is above the usage at [`Peak::begin`].
     pub fn growth(&self) -> u64 {
-        self.most().saturating_sub(self.before)
+        self.max().saturating_sub(self.before)
     }
 }
 

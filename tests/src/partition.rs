@@ -11,12 +11,12 @@ use std::time::Duration;
 impl Fixture {
     /// As [`Fixture::start`], in a virtual network. If none is available, prints why, or fails with `CI=true`. The
     /// calling thread enters the network.
-    pub fn start_apart(flags: &[&str]) -> Fixture {
-        Fixture::start_far(flags, Duration::ZERO)
+    pub fn start_partitionable(flags: &[&str]) -> Fixture {
+        Fixture::start_with_latency(flags, Duration::ZERO)
     }
 
     /// The same, with this one-way latency between the nodes.
-    pub fn start_far(flags: &[&str], delay: Duration) -> Fixture {
+    pub fn start_with_latency(flags: &[&str], delay: Duration) -> Fixture {
         let mut test = TestCluster::prepare(3, flags);
         let network = match Network::start(1) {
             Ok(mut network) => {
@@ -41,7 +41,7 @@ impl Fixture {
     }
 
     /// Sets the one-way latency between the nodes.
-    pub fn spread(&self, delay: Duration) {
+    pub fn set_latency(&self, delay: Duration) {
         self.network.as_ref().expect("Fixture::can_cut").links().set_latency(&node_ids(&self.test), delay);
     }
 

@@ -1,6 +1,6 @@
 //! A webhook receiver whose responses a test controls.
 
-use crate::cluster::own_address;
+use crate::cluster::unique_loopback_address;
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -28,7 +28,7 @@ pub struct Receiver {
 impl Receiver {
     /// Starts a receiver. `status_of` maps a request's number, from 0, to its status; `None` closes the connection.
     pub fn start(status_of: impl Fn(usize) -> Option<u16> + Send + 'static) -> Receiver {
-        let listener = TcpListener::bind((own_address(), 0)).unwrap();
+        let listener = TcpListener::bind((unique_loopback_address(), 0)).unwrap();
         let url = format!("http://{}/hook", listener.local_addr().unwrap());
         let requests: Arc<Mutex<Vec<Request>>> = Arc::default();
         let all = requests.clone();

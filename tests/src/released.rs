@@ -5,7 +5,7 @@
 //! on. So only the workspace's own crates are left to compile. When the programs are there, what they were built from and
 //! with is deleted.
 
-use crate::toolchains::{cargo, step};
+use crate::toolchains::{cargo, run_step};
 use crate::{Programs, programs};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -74,7 +74,7 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
     if today.ends_with("release") {
         build.arg("--release");
     }
-    step(&mut build).unwrap_or_else(|why| panic!("the released programs don't build: {why}"));
+    run_step(&mut build).unwrap_or_else(|why| panic!("the released programs don't build: {why}"));
     for program in [&built.extension, &built.quire] {
         std::fs::rename(profile.join(program.file_name().unwrap()), program)?;
     }
@@ -92,8 +92,8 @@ fn git() -> Command {
 /// Puts the commit's files in a directory.
 fn check_out(commit: &str, directory: &Path) -> Result<(), String> {
     let archive = directory.with_extension("tar");
-    step(git().args(["archive", "--format=tar", "-o"]).arg(&archive).arg(commit))?;
-    step(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(directory))
+    run_step(git().args(["archive", "--format=tar", "-o"]).arg(&archive).arg(commit))?;
+    run_step(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(directory))
 }
 
 /// Has cargo choose the versions, features and profiles of today for the crates of a commit.

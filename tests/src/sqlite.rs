@@ -2,7 +2,7 @@
 //! registry. `tests/sqlite/fetch` downloads them; `QUIRE_SQLITE="3.45.3 3.50.4"` adds more.
 
 use crate::hosts::{Host, Load, Program, skip};
-use crate::toolchains::Sort;
+use crate::toolchains::ProgramGroup;
 use anyhow::anyhow;
 use std::path::PathBuf;
 use std::process::Command;
@@ -66,8 +66,8 @@ impl Sqlite {
 type Found = (Program, Option<(&'static str, PathBuf)>);
 
 fn fetch(wanted: &str) -> anyhow::Result<Found> {
-    let sort = Sort("sqlite");
-    let found = output_of(Command::new(sort.source("fetch")).arg(sort.place("")).arg(wanted))?;
+    let group = ProgramGroup("sqlite");
+    let found = output_of(Command::new(group.source("fetch")).arg(group.build_dir("")).arg(wanted))?;
     match found.split_once(' ') {
         Some(("sqlite3", search_path)) => {
             Ok((Program::Python, Some(("LD_LIBRARY_PATH", search_path.into()))))

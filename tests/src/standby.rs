@@ -15,7 +15,7 @@ pub struct Standby {
     /// The command.
     pub child: Child,
     /// The directory.
-    pub place: PathBuf,
+    pub dir: PathBuf,
     /// The node's file of the app's database.
     pub database: PathBuf,
 }
@@ -23,15 +23,15 @@ pub struct Standby {
 impl Standby {
     /// Starts one for an app whose database is `app.db`.
     pub fn start(node: &LocalNode, arguments: &[&str], app: &[&str]) -> Standby {
-        let place = node.dir.with_extension("app");
-        std::fs::create_dir_all(&place).unwrap();
+        let dir = node.dir.with_extension("app");
+        std::fs::create_dir_all(&dir).unwrap();
         let mut command = Command::new(&programs().quire);
         command.args(["run", "--single=counter", "--db", "app.db", "--stop-timeout", "1", "--data-dir"]);
-        command.arg(&node.dir).args(arguments).arg("--").args(app).current_dir(&place).stdin(Stdio::null());
+        command.arg(&node.dir).args(arguments).arg("--").args(app).current_dir(&dir).stdin(Stdio::null());
         command.env("XDG_CACHE_HOME", node.dir.parent().unwrap_or(Path::new("/")).join("cache"));
-        let errors = File::options().create(true).append(true).open(place.join("errors")).unwrap();
+        let errors = File::options().create(true).append(true).open(dir.join("errors")).unwrap();
         let child = command.stdout(errors.try_clone().unwrap()).stderr(errors).spawn().unwrap();
-        Standby { node: node.id, child, database: node.database("app"), place }
+        Standby { node: node.id, child, database: node.database("app"), dir }
     }
 
     /// Its process id.
@@ -41,7 +41,7 @@ impl Standby {
 
     /// What the command and its app have written to stderr.
     pub fn stderr_text(&self) -> String {
-        std::fs::read_to_string(self.place.join("errors")).unwrap()
+        std::fs::read_to_string(self.dir.join("errors")).unwrap()
     }
 
     /// The processes of its app, which the command has started.

@@ -9,25 +9,25 @@ use std::process::{Command, Stdio};
 
 /// A group of programs: `tests/GROUP/NAME`, built in `target/GROUP/NAME`.
 #[derive(Clone, Copy, Debug)]
-pub struct Sort(pub &'static str);
+pub struct ProgramGroup(pub &'static str);
 
-impl Sort {
+impl ProgramGroup {
     /// A program's source directory; the group's, if `name` is empty.
     pub fn source(self, name: &str) -> PathBuf {
         crate::package_file(self.0).join(name)
     }
 
     /// Where a program is built.
-    pub fn place(self, name: &str) -> PathBuf {
+    pub fn build_dir(self, name: &str) -> PathBuf {
         let target = programs().extension.parent().and_then(Path::parent).unwrap();
-        let place = target.join(self.0).join(name);
-        std::fs::create_dir_all(&place).unwrap();
-        place
+        let build_dir = target.join(self.0).join(name);
+        std::fs::create_dir_all(&build_dir).unwrap();
+        build_dir
     }
 
     /// A program in Python, `main.py`, that needs a module.
     pub fn python(self, program: Program, name: &str, module: &str) -> Result<Command, String> {
-        step(Command::new(program.path()).args(["-c", &format!("import {module}")]))?;
+        run_step(Command::new(program.path()).args(["-c", &format!("import {module}")]))?;
         let mut command = Command::new(program.path());
         // The group's shared modules, and the program's own.
         let paths = [self.source(""), self.source(name)].map(|path| path.display().to_string());
@@ -41,67 +41,69 @@ impl Sort {
         name: &str,
         build: impl FnOnce(&Path) -> Result<(), String>,
     ) -> Result<Command, String> {
-        need("npm", "--version")?;
-        let (source, place) = (self.source(name), self.place(name));
-        let _building = alone(&place)?;
+        require("npm", "--version")?;
+        let (source, build_dir) = (self.source(name), self.build_dir(name));
+        let _building = lock_build_dir(&build_dir)?;
         let lock =
             std::fs::read_to_string(source.join("package-lock.json")).map_err(|error| error.to_string())?;
-        let built = place.join("built");
+        let built = build_dir.join("built");
         if std::fs::read_to_string(&built).ok().as_ref() != Some(&lock) {
             for file in ["package.json", "package-lock.json"] {
-                std::fs::copy(source.join(file), place.join(file)).map_err(|error| error.to_string())?;
+                std::fs::copy(source.join(file), build_dir.join(file)).map_err(|error| error.to_string())?;
             }
-            npm(&["ci", "--ignore-scripts", "--no-audit", "--no-fund"], &place)?;
-            build(&place)?;
+            npm(&["ci", "--ignore-scripts", "--no-audit", "--no-fund"], &build_dir)?;
+            build(&build_dir)?;
             std::fs::write(&built, lock).map_err(|error| error.to_string())?;
         }
         let mut command = Command::new("node");
-        command.arg(source.join("main.js")).env("NODE_PATH", place.join("node_modules"));
+        command.arg(source.join("main.js")).env("NODE_PATH", build_dir.join("node_modules"));
         Ok(command)
     }
 
     /// A program in Go.
     pub fn go(self, name: &str, cgo: bool) -> Result<Command, String> {
-        need("go", "version")?;
-        let program = self.place(name).join(name);
+        require("go", "version")?;
+        let program = self.build_dir(name).join(name);
         let mut build = Command::new("go");
         build.args(["build", "-mod=readonly", "-o"]).arg(&program).arg(".").current_dir(self.source(name));
-        step(build.env("CGO_ENABLED", if cgo { "1" } else { "0" }).env("CGO_CFLAGS", "-O0"))?;
+        run_step(build.env("CGO_ENABLED", if cgo { "1" } else { "0" }).env("CGO_CFLAGS", "-O0"))?;
         Ok(Command::new(program))
     }
 
     /// A program in Rust, with a workspace and a lock file of its own.
     pub fn rust(self, name: &str) -> Result<Command, String> {
-        let (manifest, place) = (self.source(name).join("Cargo.toml"), self.place(name));
+        let (manifest, build_dir) = (self.source(name).join("Cargo.toml"), self.build_dir(name));
         let mut build = cargo();
         build.args(["build", "--quiet", "--locked", "--manifest-path"]).arg(manifest);
-        step(build.arg("--target-dir").arg(&place))?;
-        Ok(Command::new(place.join("debug").join(format!("quire-client-{name}"))))
+        run_step(build.arg("--target-dir").arg(&build_dir))?;
+        Ok(Command::new(build_dir.join("debug").join(format!("quire-client-{name}"))))
     }
 }
 
 /// Litestream, which restores an archive without Quire: from its own sources, once.
 pub fn litestream() -> Result<PathBuf, String> {
     const VERSION: &str = "v0.5.17";
-    need("go", "version")?;
-    let place = Sort("litestream").place(VERSION);
-    let _building = alone(&place)?;
-    let program = place.join("litestream");
+    require("go", "version")?;
+    let build_dir = ProgramGroup("litestream").build_dir(VERSION);
+    let _building = lock_build_dir(&build_dir)?;
+    let program = build_dir.join("litestream");
     if !program.exists() {
         let package = format!("github.com/benbjohnson/litestream/cmd/litestream@{VERSION}");
-        step(Command::new("go").args(["install", &package]).env("GOBIN", &place).env("CGO_ENABLED", "0"))?;
+        run_step(
+            Command::new("go").args(["install", &package]).env("GOBIN", &build_dir).env("CGO_ENABLED", "0"),
+        )?;
     }
     Ok(program)
 }
 
 /// Locks a build directory against tests in all processes, until the returned file is dropped.
-pub fn alone(place: &Path) -> Result<File, String> {
-    let turn = File::create(place.join("lock")).and_then(|file| file.lock().map(|()| file));
-    turn.map_err(|why| format!("{}: {why}", place.display()))
+pub fn lock_build_dir(build_dir: &Path) -> Result<File, String> {
+    let turn = File::create(build_dir.join("lock")).and_then(|file| file.lock().map(|()| file));
+    turn.map_err(|why| format!("{}: {why}", build_dir.display()))
 }
 
 /// Runs a build step. The error includes all of its output.
-pub fn step(command: &mut Command) -> Result<(), String> {
+pub fn run_step(command: &mut Command) -> Result<(), String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     if output.status.success() {
         return Ok(());
@@ -111,13 +113,14 @@ pub fn step(command: &mut Command) -> Result<(), String> {
 }
 
 /// Checks that a program is installed, by running it with a harmless argument.
-pub fn need(program: &str, argument: &str) -> Result<(), String> {
-    needs(program, &[argument])
+pub fn require(program: &str, argument: &str) -> Result<(), String> {
+    require_with_args(program, &[argument])
 }
 
 /// The same, with several arguments.
-pub fn needs(program: &str, arguments: &[&str]) -> Result<(), String> {
-    step(Command::new(program).args(arguments)).map_err(|why| format!("there is no usable {program}: {why}"))
+pub fn require_with_args(program: &str, arguments: &[&str]) -> Result<(), String> {
+    run_step(Command::new(program).args(arguments))
+        .map_err(|why| format!("there is no usable {program}: {why}"))
 }
 
 /// Cargo, without the package variables that a test inherits: they would cause dependencies to be rebuilt.
@@ -142,7 +145,7 @@ pub fn npm(arguments: &[&str], directory: &Path) -> Result<(), String> {
     if let Some(prefix) = headers.filter(|prefix| prefix.join("include/node/node.h").exists()) {
         npm.env("npm_config_nodedir", prefix);
     }
-    step(&mut npm)
+    run_step(&mut npm)
 }
 
 fn which(program: &str) -> Option<PathBuf> {

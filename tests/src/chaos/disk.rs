@@ -62,12 +62,12 @@ impl Disk {
     }
 
     /// Sets the wall clock's offset from the real time.
-    pub fn clock(&self, seconds: i64) -> io::Result<()> {
+    pub fn set_clock_offset(&self, seconds: i64) -> io::Result<()> {
         self.file.write_all_at(&(seconds * 1_000_000_000).to_ne_bytes(), 0)
     }
 
     /// Makes each sync and each write slower.
-    pub fn slow(&self, sync: Duration, write: Duration) -> io::Result<()> {
+    pub fn set_latency(&self, sync: Duration, write: Duration) -> io::Result<()> {
         let us = [sync, write].map(|time| (time.as_micros() as u32).to_ne_bytes());
         self.file.write_all_at(&us.concat(), 8)
     }
@@ -75,7 +75,7 @@ impl Disk {
     /// Blocks every sync until [`Disk::heal`]. With `writes`, blocks writes too, as on a frozen file system.
     pub fn hang(&self, writes: bool) -> io::Result<()> {
         let hour = Duration::from_secs(3600);
-        self.slow(hour, if writes { hour } else { Duration::ZERO })
+        self.set_latency(hour, if writes { hour } else { Duration::ZERO })
     }
 
     /// Fails the next `count` operations, or all of them.
@@ -139,7 +139,7 @@ mod tests {
         assert_eq!(disk.injected(), 3);
         disk.heal().unwrap();
         let before: i64 = run()[4].parse().unwrap();
-        disk.clock(-1_000_000).unwrap();
+        disk.set_clock_offset(-1_000_000).unwrap();
         let after: i64 = run()[4].parse().unwrap();
         assert!((after - before + 1_000_000).abs() < 1000, "{before} {after}");
     }

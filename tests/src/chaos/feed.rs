@@ -39,7 +39,7 @@ pub fn verify(nodes: &Nodes, replica: &mut Replica) -> anyhow::Result<()> {
     let last = node.database_status(MAIN)["index"].as_u64();
     retry(|| replica.follow(&node.http, &|| last))?;
     for (table, order) in TABLES {
-        replica.prove(&node.http, table, order)?;
+        replica.verify_table(&node.http, table, order)?;
     }
     println!("a replica of {MAIN} has applied {} transactions", replica.count);
     Ok(())
@@ -58,7 +58,7 @@ pub fn verify_idle(nodes: &Nodes, dir: &Path) -> anyhow::Result<()> {
         });
         if is_complete.with_context(|| format!("node {}", node.id))? {
             for table in ["commits", "payload", "filler"] {
-                replica.prove(&node.http, table, "id").with_context(|| format!("node {}", node.id))?;
+                replica.verify_table(&node.http, table, "id").with_context(|| format!("node {}", node.id))?;
             }
             complete += 1;
         }

@@ -9,7 +9,7 @@ use crate::breakpoint::is_stopped;
 use crate::cluster::NodeState as _;
 use crate::hosts::stock;
 use crate::poll;
-use crate::toolchains::step;
+use crate::toolchains::run_step;
 use anyhow::{Context as _, ensure};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
@@ -164,7 +164,7 @@ fn commit_everywhere(shared: &Shared, nodes: &Nodes) -> anyhow::Result<()> {
 /// Copies a directory with its modification times, as a backup tool does.
 fn replace_directory(from: &Path, to: &Path) -> anyhow::Result<()> {
     let staged = to.with_extension("staged");
-    step(Command::new("cp").arg("-aT").arg(from).arg(&staged)).map_err(anyhow::Error::msg)?;
+    run_step(Command::new("cp").arg("-aT").arg(from).arg(&staged)).map_err(anyhow::Error::msg)?;
     if to.exists() {
         std::fs::remove_dir_all(to)?;
     }

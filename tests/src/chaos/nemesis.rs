@@ -145,12 +145,14 @@ impl<'a> Nemesis<'a> {
                 // Of three clocks, two must be right.
                 for id in self.nodes.cluster.ids() {
                     let disk = self.nodes.disk(id);
-                    disk.map_or(Ok(()), |disk| disk.clock(if id == skewed { seconds } else { 0 }))?;
+                    disk.map_or(Ok(()), |disk| {
+                        disk.set_clock_offset(if id == skewed { seconds } else { 0 })
+                    })?;
                 }
             }
             Fault::SlowDisk(target, ms) => {
                 let time = Duration::from_millis(ms);
-                self.disk(target)?.1.slow(time, time / 10)?;
+                self.disk(target)?.1.set_latency(time, time / 10)?;
             }
             Fault::FrozenDisk(target) => self.disk(target)?.1.hang(true)?,
             Fault::Wipe(target) => return self.wipe(target),

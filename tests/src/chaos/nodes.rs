@@ -6,7 +6,7 @@ use super::disk::{self, Disk};
 use super::links::Link;
 use super::net::{HARNESS, Network};
 use super::store::Store;
-use crate::cluster::{Members as _, NodeState as _, own_address, verify_identical};
+use crate::cluster::{Members as _, NodeState as _, unique_loopback_address, verify_identical};
 use crate::hosts::skip;
 use crate::http::{self, Response};
 use crate::{poll, retry, scaled_timeout};
@@ -81,7 +81,7 @@ impl Nodes {
         };
         let program = &crate::programs().quire;
         // A namespace has its own loopback interface, so ports can't collide.
-        let ip = if network.is_some() { Ipv4Addr::LOCALHOST.into() } else { own_address() };
+        let ip = if network.is_some() { Ipv4Addr::LOCALHOST.into() } else { unique_loopback_address() };
         let cluster = LocalCluster::on(ip, program, dir, 0)?;
         let (part_kib, variant) = VARIANTS[(seed % VARIANTS.len() as u64) as usize];
         Ok(Nodes {

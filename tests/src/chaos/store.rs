@@ -2,8 +2,8 @@
 //! can be unavailable, and the server has further failure modes.
 
 use super::net::{Network, address};
-use crate::cluster::own_address;
-use crate::{Owned, http};
+use crate::cluster::unique_loopback_address;
+use crate::{KillOnDrop, http};
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use std::io::Read as _;
@@ -20,7 +20,7 @@ pub enum Store {
     /// A directory inside the run's directory.
     Directory(PathBuf),
     /// The server, and where it listens.
-    Server(String, Owned),
+    Server(String, KillOnDrop),
 }
 
 impl Store {
@@ -43,12 +43,12 @@ impl Store {
                 (at, network.add(HOST_NUMBER)?.run_inside(|| command.spawn()))
             }
             None => {
-                let at = format!("{}:{PORT}", own_address());
+                let at = format!("{}:{PORT}", unique_loopback_address());
                 command.args([&at, "key", "secret", "{}", "1000"]);
                 (at, command.spawn())
             }
         };
-        let mut server = Owned(server?);
+        let mut server = KillOnDrop(server?);
         server.0.stdout.take().context("its output")?.read_exact(&mut [0; b"ready\n".len()])?;
         Ok(Store::Server(at, server))
     }

@@ -15,7 +15,7 @@ use super::load::{DATABASES, Ledger, Lifecycle, Load, SELECT_STATE, Site, schema
 use super::loss::DataLoss;
 use super::recorder::{self, Machine};
 use crate::chaos::clients::Endpoint;
-use crate::cluster::{Members as _, create, own_address};
+use crate::cluster::{Members as _, create, unique_loopback_address};
 use crate::feed::Lines;
 use crate::hosts::{rows, stock_in};
 use crate::http::request;
@@ -146,7 +146,7 @@ impl World {
         let dir = tempfile::Builder::new().prefix("quire-powercut-").tempdir()?;
         let root = dir.path().canonicalize()?;
         let library = recorder::build(&root)?;
-        let cluster = LocalCluster::on(own_address(), &crate::programs().quire, &root, 0)?;
+        let cluster = LocalCluster::on(unique_loopback_address(), &crate::programs().quire, &root, 0)?;
         let mut world = World {
             root,
             library,

@@ -565,7 +565,7 @@ fn commit_time_advances_with_one_clock_behind_and_one_node_down() {
 
     let dir = tempfile::tempdir().unwrap();
     let control = Disk::create(dir.path().join("control")).unwrap();
-    control.clock(-7200).unwrap();
+    control.set_clock_offset(-7200).unwrap();
     test.node_mut(1).env = control.environment(&disk::build(dir.path()).unwrap(), &test.node(1).dir);
     (1..=2).for_each(|node| test.start_node(node));
     test.make_leader(1);

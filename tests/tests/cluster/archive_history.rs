@@ -156,7 +156,7 @@ fn a_new_disk_restores_the_archive_and_continues_it() {
     }
     let older = get(&address, &format!("/db/changes?from={}&to=now", last + 100));
     assert!(older.status != 200 && older.body.contains("may be lost"), "{older:?}");
-    if Program::Cli.is_here() {
+    if Program::Cli.is_available() {
         let mut app = Host::open(Program::Cli, &test.node(1).database("main"));
         app.sql(&format!("PRAGMA quire_session = {last}")).unwrap();
         assert_eq!(app.sql(ROWS).unwrap(), ["1,2,3,4"]);
@@ -206,11 +206,11 @@ fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     let clock = Disk::create(site.0.path().join("control")).unwrap();
     test.node_mut(1).env = clock.environment(&disk::build(site.0.path()).unwrap(), &test.node(1).dir);
     // Both passes are in the past.
-    clock.clock(-7200).unwrap();
+    clock.set_clock_offset(-7200).unwrap();
     test.cluster.start().unwrap();
     let first = write(&test, "main", 1);
     let set_clock = |seconds: i64| {
-        clock.clock(seconds).unwrap();
+        clock.set_clock_offset(seconds).unwrap();
         test.wait("the node to follow its clock", || {
             site.wait_recorded(&test, write(&test, "other", 0));
             site.record()["time"].as_u64() > Some(now().saturating_add_signed(1000 * seconds - 600_000))
@@ -218,7 +218,7 @@ fn a_time_made_ambiguous_by_a_clock_step_is_refused() {
     };
     set_clock(-3600);
     write(&test, "other", 0);
-    clock.clock(-7200).unwrap();
+    clock.set_clock_offset(-7200).unwrap();
     let recorded_until =
         || site.record()["uncertain"].as_array()?.iter().filter_map(|it| it["to"].as_u64()).max();
     test.wait("the step to be recorded", || recorded_until().is_some());
@@ -321,11 +321,11 @@ fn an_interrupted_restore_is_retried() {
     let mut test = site.start(&[TAKEOVER]);
     lose_disk(&mut test, 1);
     for point in ["restore.claimed", "restore.appended", "restore.recorded", "install.stored"] {
-        test.start_with(1, Some(point));
-        test.dies(1);
+        test.start_with_fault(1, Some(point));
+        test.wait_killed(1);
         assert_eq!(site.rows(&[]), "1,2", "{point}");
     }
-    test.start_with(1, None);
+    test.start_with_fault(1, None);
     assert_eq!(read(&test, 1, "main"), "1,2");
     site.wait_recorded(&test, write(&test, "main", 3));
     assert_eq!(site.rows(&[]), "1,2,3");
@@ -563,8 +563,8 @@ fn the_original_reclaims_its_archive_after_a_crashed_takeover() {
     let mut original = site.start(&[]);
     original.stop(1);
     let mut other = TestCluster::prepare(1, &["--archive", &site.path(), TAKEOVER]);
-    other.start_with(1, Some("restore.claimed"));
-    other.dies(1);
+    other.start_with_fault(1, Some("restore.claimed"));
+    other.wait_killed(1);
     site.expire_lease();
     original.start_node(1);
     site.wait_recorded(&original, write(&original, "main", 3));

@@ -31,7 +31,7 @@ fn run(extension: &str, directory: &Path, outside: &Path, mode: &str) -> (Value,
 
 #[test]
 fn sqlite_features_behave_as_on_a_plain_file() {
-    if !Program::Apsw.is_here() || !Program::Cli.is_here() {
+    if !Program::Apsw.is_available() || !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(3, &[]);
@@ -79,7 +79,7 @@ for db in first, second, first:
     db.load_extension(sys.argv[1])
     print(db.execute('SELECT typeof(quire_error())').fetchone()[0])
 ";
-    if !Program::Apsw.is_here() {
+    if !Program::Apsw.is_available() {
         return;
     }
     let mut command = Command::new(Program::Apsw.path());

@@ -94,8 +94,8 @@ fn a_feed_client_gets_every_row_across_node_crashes() {
         println!("{transactions} transactions; the client reconnected {} times", failures.len());
     });
     let address = &addresses[fixture.leader() as usize - 1];
-    assert!(replica.prove(address, "log", "n, part").unwrap() > 0);
-    assert_eq!(replica.prove(address, "total", "n").unwrap(), 1);
+    assert!(replica.verify_table(address, "log", "n, part").unwrap() > 0);
+    assert_eq!(replica.verify_table(address, "total", "n").unwrap(), 1);
     for node in &fixture.test.cluster.nodes {
         assert_eq!(node.feed()["gaps"], 0, "{}", node.feed());
     }

@@ -10,7 +10,7 @@
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{skip, uri};
 use quire_tests::programs;
-use quire_tests::toolchains::{alone, step};
+use quire_tests::toolchains::{lock_build_dir, run_step};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -45,10 +45,10 @@ pub(crate) fn source() -> Result<PathBuf, String> {
     let dir = build_dir();
     std::fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
     // Each test may be a process of its own.
-    let _fetching = alone(&dir)?;
+    let _fetching = lock_build_dir(&dir)?;
     let source = dir.join("source");
     if !source.exists() {
-        step(Command::new("bash").arg(support_dir().join("fetch.sh")).arg(&dir))?;
+        run_step(Command::new("bash").arg(support_dir().join("fetch.sh")).arg(&dir))?;
     }
     Ok(source)
 }
@@ -62,7 +62,7 @@ fn build() -> Result<TestPrograms, String> {
             .arg(&program)
             .arg(file)
             .arg(support_dir().join("preload.c"));
-        step(gcc.args(["-lsqlite3", "-lpthread"])).map(|()| program)
+        run_step(gcc.args(["-lsqlite3", "-lpthread"])).map(|()| program)
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
     let mptester = compile(with_long_timeouts(&source, &dir).map_err(|error| format!("mptest.c: {error}"))?)?;

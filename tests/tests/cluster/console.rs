@@ -5,7 +5,7 @@ use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::skip;
 use quire_tests::http::request;
 use quire_tests::matrix::{MatrixHost, read_until};
-use quire_tests::toolchains::{Sort, need};
+use quire_tests::toolchains::{ProgramGroup, require};
 use quire_tests::{programs, scaled_timeout};
 use serde_json::json;
 use std::process::Command;
@@ -15,8 +15,8 @@ const CHROMIUM: &str = "/usr/bin/chromium";
 
 /// The command that drives the browser.
 fn driver() -> Result<Command, String> {
-    need(CHROMIUM, "--version")?;
-    let mut command = Sort("").node("console", |_| Ok(()))?;
+    require(CHROMIUM, "--version")?;
+    let mut command = ProgramGroup("").node("console", |_| Ok(()))?;
     command.env("QUIRE", &programs().quire).env("CHROMIUM", CHROMIUM);
     command.env("PATIENCE", scaled_timeout().as_millis().to_string());
     Ok(command)

@@ -205,7 +205,7 @@ fn source_crashes(test: &mut TestCluster) {
     // The source crashes after this many messages, of about 80.
     let messages = 35;
     test.stop(1);
-    test.start_with(1, Some(&format!("transfer.sent:{messages}")));
+    test.start_with_fault(1, Some(&format!("transfer.sent:{messages}")));
     test.make_leader(1);
     let lagging = 3;
     let writer = create(test, "history", 20);
@@ -233,7 +233,7 @@ fn source_crashes(test: &mut TestCluster) {
     let arrived = || repairs(test, lagging, "history")["installs"].as_u64() > Some(0);
     test.wait("the state from the other node", arrived);
     let sent = repairs(test, lagging, "history")["installed_pages"].as_u64().unwrap();
-    test.start_with(1, None);
+    test.start_with_fault(1, None);
     let new = test.open(test.leader(), "history");
     new.execute("UPDATE t SET b = randomblob(900) WHERE id = 1", []).unwrap();
     test.assert_identical("history", QUERIES);

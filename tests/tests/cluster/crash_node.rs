@@ -179,7 +179,7 @@ fn leader_points(fixture: &mut Fixture) {
             // The node crashes before it responds to the app, and restarts while the app waits.
             let mut app = fixture.app(node);
             app.send(&format!("write {n}"));
-            fixture.test.dies(node);
+            fixture.test.wait_killed(node);
             reader.number("SELECT count(*) FROM log");
             fixture.test.start_node(node);
             let verdict = app.until(&VERDICTS);
@@ -192,7 +192,7 @@ fn leader_points(fixture: &mut Fixture) {
             let mut app = fixture.app_with(node, &[("QUIRE_FAULT", "commit.decided")], 15);
             app.send(&format!("write {n}"));
             assert!(was_killed(app.wait_exit()));
-            fixture.test.dies(node);
+            fixture.test.wait_killed(node);
             reader.number("SELECT count(*) FROM log");
             fixture.restart(node);
         }
@@ -218,7 +218,7 @@ fn restarted_in_commit(fixture: &mut Fixture) {
         assert!(reader.number("SELECT count(*) FROM log") >= before);
         // On the same connections, once the node leads again.
         fixture.test.make_leader(leader);
-        fixture.must_write_soon(&mut app);
+        fixture.must_write_with_retries(&mut app);
         fixture.must_write(&mut reader);
     }
     fixture.check();
@@ -248,7 +248,7 @@ fn leader_paused(fixture: &mut Fixture) {
     drop(others);
     fixture.check();
     // Whether it leads again or not.
-    fixture.must_write_soon(&mut app);
+    fixture.must_write_with_retries(&mut app);
 }
 
 fn no_quorum(fixture: &mut Fixture) {
@@ -270,7 +270,7 @@ fn no_quorum(fixture: &mut Fixture) {
     }
     fixture.check();
     fixture.test.make_leader(leader);
-    fixture.must_write_soon(&mut app);
+    fixture.must_write_with_retries(&mut app);
     app.quit();
 }
 

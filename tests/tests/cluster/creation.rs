@@ -18,7 +18,7 @@ fn page_size(host: &mut Host) -> u32 {
 /// wins on all nodes. The others get an error with its page size, unless they specified none.
 #[test]
 fn concurrent_creates_agree_on_one_page_size() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(3, &[]);
@@ -112,7 +112,7 @@ fn a_new_database_is_known_to_every_node_at_once() {
         ok(http(n), &format!("/db/create?db={name}"), "");
         let shell = quire(&["shell", "--db", &name, http(n + 1), "CREATE TABLE t(n)"]);
         assert!(shell.status.success(), "{shell:?}");
-        if Program::Cli.is_here() {
+        if Program::Cli.is_available() {
             let path = test.cluster.nodes[(n + 2) % 3].database(&format!("app{n}"));
             ok(http(n), &format!("/db/create?db=app{n}"), "");
             Host::open(Program::Cli, &path).sql("CREATE TABLE t(n)").unwrap();

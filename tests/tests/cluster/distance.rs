@@ -86,7 +86,7 @@ fn commits_and_reads_take_few_round_trips() {
     if !have_app() {
         return;
     }
-    let fixture = Fixture::start_far(&[], ONE_WAY_DELAY);
+    let fixture = Fixture::start_with_latency(&[], ONE_WAY_DELAY);
     if !fixture.can_cut() {
         return;
     }
@@ -109,7 +109,7 @@ fn default_flags_serve_nodes_that_are_far_apart() {
         return;
     }
     // The startup is part of the test: all three nodes must become voters.
-    let mut fixture = Fixture::start_far(&[QUICK_ELECTIONS], ONE_WAY_DELAY);
+    let mut fixture = Fixture::start_with_latency(&[QUICK_ELECTIONS], ONE_WAY_DELAY);
     if !fixture.can_cut() {
         return;
     }
@@ -134,7 +134,7 @@ fn default_flags_serve_nodes_that_are_far_apart() {
     fixture.check();
 
     // Too much latency for heartbeats, but not for a connection, which is needed to measure it.
-    fixture.spread(ONE_WAY_DELAY * 7 / 3);
+    fixture.set_latency(ONE_WAY_DELAY * 7 / 3);
     let is_reported = || {
         fixture.test.node(leader).store()["too_far"]
             .as_str()
@@ -187,7 +187,7 @@ fn show(what: &str, mut seconds: Vec<f64>) {
 /// How long commits and reads take over a distance.
 fn times(delay: Duration) {
     const COUNT: usize = 50;
-    let fixture = Fixture::start_far(&[QUICK_ELECTIONS], delay);
+    let fixture = Fixture::start_with_latency(&[QUICK_ELECTIONS], delay);
     assert!(fixture.can_cut(), "needs root and /dev/net/tun");
     let (leader, follower) = (fixture.leader(), fixture.followers()[0]);
     let many = |one: &mut dyn FnMut() -> f64| (0..COUNT).map(|_| one()).collect();
@@ -274,7 +274,7 @@ fn leadership_is_stable_under_load_on_slow_disks() {
     while began.elapsed() < RUN_DURATION {
         for disk in &disks {
             let sync = rng.pick(&[2, 20, 100, 400]);
-            disk.slow(Duration::from_millis(sync), Duration::from_micros(100)).unwrap();
+            disk.set_latency(Duration::from_millis(sync), Duration::from_micros(100)).unwrap();
         }
         std::thread::sleep(CHANGE_INTERVAL);
         assert_eq!((fixture.leader(), term(&fixture)), (leader, before), "after {:?}", began.elapsed());

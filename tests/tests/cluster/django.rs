@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use quire_tests::hosts::Program;
 use quire_tests::http::get;
-use quire_tests::{Owned, retry};
+use quire_tests::{KillOnDrop, retry};
 use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ const PROJECT: &str = "shop";
 struct Served {
     machine: Machine,
     /// Leads a process group.
-    process: Owned,
+    process: KillOnDrop,
 }
 
 impl Drop for Served {
@@ -47,7 +47,7 @@ impl Served {
         command.args(join).arg("--").arg(python()).args(["manage.py", "runserver", &site]);
         let log = File::create(machine.log()).unwrap();
         let child = command.process_group(0).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        Served { machine, process: Owned(child) }
+        Served { machine, process: KillOnDrop(child) }
     }
 
     /// Adds a group through the admin site once it is up, and returns all groups.
@@ -67,7 +67,7 @@ impl Served {
 
 #[test]
 fn an_unmodified_project_runs_on_three_nodes_and_survives_a_failover() {
-    if !Program::Apsw.is_here() {
+    if !Program::Apsw.is_available() {
         return;
     }
     let [one, two, three] = [1, 2, 3].map(Machine::numbered);

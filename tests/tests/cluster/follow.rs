@@ -7,7 +7,7 @@ use quire_tests::cluster::{NodeState as _, QUICK_ELECTIONS, TestCluster};
 use quire_tests::feed::Lines;
 use quire_tests::http::{get, ok, post, snapshot};
 use quire_tests::receiver::Receiver;
-use quire_tests::{Owned, programs, retry, wait};
+use quire_tests::{KillOnDrop, programs, retry, wait};
 use quire_vfs::gate::lock::GateLock;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,7 +72,7 @@ impl Shop {
                 all.lock().unwrap().push(serde_json::from_str(&line).unwrap());
             }
         });
-        Follower { child: Owned(child), lines }
+        Follower { child: KillOnDrop(child), lines }
     }
 
     /// The stored position of the only webhook, once it has started.
@@ -90,7 +90,7 @@ impl Shop {
 
 /// A command that prints changes.
 struct Follower {
-    child: Owned,
+    child: KillOnDrop,
     lines: Arc<Mutex<Vec<Value>>>,
 }
 
@@ -283,7 +283,7 @@ fn a_webhook_gets_each_change_despite_errors_and_restarts() {
 fn a_webhook_is_served_by_one_node_at_a_time() {
     let mut shop = Shop::start(3, &[QUICK_ELECTIONS]);
     let receiver = Receiver::start(|_| Some(200));
-    let mut commands: BTreeMap<u64, Owned> = BTreeMap::new();
+    let mut commands: BTreeMap<u64, KillOnDrop> = BTreeMap::new();
     for node in 1..=3 {
         let mut command = Command::new(&programs().quire);
         command
@@ -294,7 +294,7 @@ fn a_webhook_is_served_by_one_node_at_a_time() {
         command.env("QUIRE_HTTP_ADDR", shop.address(node)).stdin(Stdio::null());
         command.env("XDG_CACHE_HOME", shop.test.dir.path().join("cache"));
         let errors = File::create(shop.test.dir.path().join(format!("hook{node}"))).unwrap();
-        commands.insert(node, Owned(command.stdout(Stdio::null()).stderr(errors).spawn().unwrap()));
+        commands.insert(node, KillOnDrop(command.stdout(Stdio::null()).stderr(errors).spawn().unwrap()));
     }
     let printed =
         |node: u64| std::fs::read_to_string(shop.test.dir.path().join(format!("hook{node}"))).unwrap();

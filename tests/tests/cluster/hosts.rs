@@ -20,7 +20,7 @@ fn three_rows(n: u32) -> String {
 
 /// The host programs that are installed.
 fn programs() -> Vec<Program> {
-    Program::ALL.into_iter().filter(|program| program.is_here()).collect()
+    Program::ALL.into_iter().filter(|program| program.is_available()).collect()
 }
 
 #[test]

@@ -113,7 +113,7 @@ pub(crate) fn lead_and_write(fixture: &Fixture, node: u64) {
     fixture.test.make_leader(node);
     let mut app = fixture.app(node);
     for _ in 0..2 {
-        fixture.must_write_soon(&mut app);
+        fixture.must_write_with_retries(&mut app);
     }
     app.quit();
 }

@@ -139,7 +139,7 @@ fn a_large_transaction_is_atomic_and_uses_bounded_memory() {
 /// With tiny parts, almost every transaction is split. Covers growth by unwritten pages, shrinking, and page sizes.
 #[test]
 fn workloads_replicate_with_tiny_parts() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(3, &["--part-kib", "8", "--checkpoint-mib", "1", "--log-segment-mib", "4"]);
@@ -170,7 +170,7 @@ fn workloads_replicate_with_tiny_parts() {
 
 #[test]
 fn the_transaction_size_limit_is_enforced_and_reported() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(1, &["--part-kib", "64", "--max-transaction-mib", "1"]);
@@ -351,7 +351,7 @@ fn follower_points(fixture: &mut Fixture, batch: &mut u64) {
         *batch += 1;
         let mut app = fixture.app(fixture.leader());
         app.rows(&insert(*batch, 30, 40_000)).unwrap();
-        fixture.test.dies(node);
+        fixture.test.wait_killed(node);
         fixture.must_write(&mut app);
         app.quit();
         fixture.restart(node);
@@ -383,7 +383,7 @@ fn leader_points(fixture: &mut Fixture, batch: &mut u64) {
         let env: Vec<_> = app_fault.map(|fault| ("QUIRE_FAULT", fault)).into_iter().collect();
         let mut app = fixture.app_with(node, &env, 15);
         app.send(&format!("sql {}", insert(*batch, 30, 40_000)));
-        fixture.test.dies(node);
+        fixture.test.wait_killed(node);
         fixture.test.start_node(node);
         if app_fault.is_some() {
             assert!(was_killed(app.wait_exit()), "{fault}");

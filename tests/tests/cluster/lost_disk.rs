@@ -204,9 +204,9 @@ fn a_new_node_killed_after_admission_still_joins() {
         for id in 1..=3 {
             test.start_node(id);
         }
-        test.dies(victim);
+        test.wait_killed(victim);
         assert!(test.node(victim).dir.join("raft/log/admitted").exists());
-        test.start_with(victim, None);
+        test.start_with_fault(victim, None);
         test.wait_voters(&[1, 2, 3]);
         let mut fixture = Fixture::on(test);
         write_some(&fixture);
@@ -214,9 +214,9 @@ fn a_new_node_killed_after_admission_still_joins() {
         // The same for a node that joins an existing cluster.
         let id = fixture.test.cluster.add().unwrap();
         fixture.test.node_mut(id).set_flags(&[QUICK_ELECTIONS, "--log-segment-mib", "1"]);
-        fixture.test.start_with(id, Some(FAULT));
-        fixture.test.dies(id);
-        fixture.test.start_with(id, None);
+        fixture.test.start_with_fault(id, Some(FAULT));
+        fixture.test.wait_killed(id);
+        fixture.test.start_with_fault(id, None);
         fixture.test.wait_voters(&(1..=id).collect::<Vec<_>>());
         write_some(&fixture);
         fixture.check();

@@ -74,7 +74,7 @@ fn in_parallel(numbers: usize, each: impl Fn(usize) + Sync) {
 
 #[test]
 fn resource_use_is_bounded_with_many_databases() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let size = match is_long("QUIRE_MANY") {
@@ -269,7 +269,7 @@ fn wait_closed(test: &TestCluster, node: u64, name: &str) {
 /// the writer still has open is undone.
 #[test]
 fn external_writes_to_a_closed_database_are_adopted_or_undone() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = &start_with_few_open(3, 3);

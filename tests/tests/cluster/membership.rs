@@ -4,11 +4,13 @@
 
 use quire_node::cli::local::{LocalCluster, LocalNode};
 use quire_tests::admin::{quire, quire_fails, quire_json};
-use quire_tests::cluster::{Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster, own_address};
+use quire_tests::cluster::{
+    Members as _, NodeState as _, QUICK_ELECTIONS, TestCluster, unique_loopback_address,
+};
 use quire_tests::crash::{Fixture, have_app};
 use quire_tests::hosts::skip;
 use quire_tests::http::{get, ok, post, request};
-use quire_tests::toolchains::needs;
+use quire_tests::toolchains::require_with_args;
 use quire_tests::{MAX_SCALED_TIMEOUT, scaled_timeout, step, was_killed};
 use std::os::unix::fs::PermissionsExt;
 
@@ -576,7 +578,7 @@ fn nodes_bootstrap_and_join_through_one_dns_name() {
     let hosts = test.dir.path().join("hosts");
     let program = test.dir.path().join("quire-with-hosts");
     let bind = format!("mount --bind {} /etc/hosts", hosts.display());
-    if let Err(why) = needs("unshare", &["--mount", "true"]) {
+    if let Err(why) = require_with_args("unshare", &["--mount", "true"]) {
         return skip(&format!("no hosts file of its own: {why}"));
     }
     let text = format!("#!/bin/sh\nexec unshare --mount sh -c '{bind} && exec \"$@\"' sh {} \"$@\"\n", {
@@ -587,7 +589,7 @@ fn nodes_bootstrap_and_join_through_one_dns_name() {
     let port = test.cluster.nodes[0].raft.rsplit(':').next().unwrap().to_owned();
     let name = format!("nodes.quire.test:{port}");
     let mut names = String::new();
-    for (node, ip) in test.cluster.nodes.iter_mut().zip((0..4).map(|_| own_address())) {
+    for (node, ip) in test.cluster.nodes.iter_mut().zip((0..4).map(|_| unique_loopback_address())) {
         node.raft = format!("{ip}:{port}");
         node.program.clone_from(&program);
         node.set_flags(&[QUICK_ELECTIONS, "--join", &name]);

@@ -3,11 +3,11 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_tests::cluster::own_address;
+use quire_tests::cluster::unique_loopback_address;
 use quire_tests::hosts::{skip, stock};
 use quire_tests::http::{get, request};
 use quire_tests::toolchains::litestream;
-use quire_tests::{Owned, programs, wait};
+use quire_tests::{KillOnDrop, programs, wait};
 use serde_json::{Value, json};
 use std::io::Read as _;
 use std::net::IpAddr;
@@ -18,17 +18,17 @@ const URL: &str = "s3://bucket/site/one";
 
 /// A server that speaks S3 (`tests/src/s3.py`), a node that archives to it, and programs that know its credentials.
 struct S3 {
-    _server: Owned,
+    _server: KillOnDrop,
     ip: IpAddr,
     address: String,
     dir: tempfile::TempDir,
-    node: Option<Owned>,
+    node: Option<KillOnDrop>,
 }
 
 impl S3 {
     /// Starts the server with these faults.
     fn start(faults: &Value) -> S3 {
-        let ip = own_address();
+        let ip = unique_loopback_address();
         let address = format!("{ip}:9000");
         let script = quire_tests::package_file("src/s3.py");
         let mut command = Command::new("/usr/bin/python3");
@@ -36,7 +36,7 @@ impl S3 {
         let mut server = command.spawn().unwrap();
         let mut ready = [0; 5];
         server.stdout.as_mut().unwrap().read_exact(&mut ready).unwrap();
-        S3 { _server: Owned(server), ip, address, dir: tempfile::tempdir().unwrap(), node: None }
+        S3 { _server: KillOnDrop(server), ip, address, dir: tempfile::tempdir().unwrap(), node: None }
     }
 
     /// Sends a control request to the server.
@@ -109,7 +109,7 @@ impl S3 {
             &self.http(),
         ]);
         node.args(["--raft-addr", &format!("{}:4002", self.ip)]).args(flags).stderr(Stdio::null());
-        self.node = Some(Owned(node.spawn().unwrap()));
+        self.node = Some(KillOnDrop(node.spawn().unwrap()));
     }
 
     /// Waits until a node on an empty directory gives this reason for not starting.

@@ -119,7 +119,7 @@ fn interrupted_commits_have_their_reported_outcome() {
     // Retains the log for inspection at the end. The election timeout keeps the leader on a busy machine, but allows a
     // quick failover.
     let flags = ["--heartbeat-ms", "150", "--election-timeout-ms", "1500", "--log-retain-mib", "4096"];
-    let mut fixture = Fixture::start_apart(&flags);
+    let mut fixture = Fixture::start_partitionable(&flags);
     let mut writers: Vec<_> = (0..APPS).map(|n| Writer::start(&fixture, n)).collect();
     writers.iter_mut().for_each(|writer| fixture.load(&mut writer.app));
     let mut rng = Rng::new(seed());

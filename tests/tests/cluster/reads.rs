@@ -74,7 +74,7 @@ fn newest(host: &mut Host) -> Vec<String> {
 
 #[test]
 fn reads_honor_their_consistency_level() {
-    if !Program::Cli.is_here() || !Program::Python.is_here() {
+    if !Program::Cli.is_available() || !Program::Python.is_available() {
         return;
     }
     let test = TestCluster::start(3, &[]);
@@ -103,7 +103,7 @@ fn reads_honor_their_consistency_level() {
 /// The replica lags because the test holds its gate lock, as a paused app would.
 #[test]
 fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = &TestCluster::start(3, &[SHORT_READ_TIMEOUT]);
@@ -163,7 +163,7 @@ fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
 /// linearizable read.
 #[test]
 fn a_deposed_leader_serves_no_stale_read() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = &TestCluster::start(3, &[QUICK_ELECTIONS, "--commit-timeout-ms 60000"]);
@@ -183,7 +183,7 @@ fn a_deposed_leader_serves_no_stale_read() {
 /// Without a quorum the latest commit can't be confirmed, but local reads still work.
 #[test]
 fn only_local_reads_are_served_without_a_quorum() {
-    if !Program::Cli.is_here() || !Program::Python.is_here() {
+    if !Program::Cli.is_available() || !Program::Python.is_available() {
         return;
     }
     let test = &TestCluster::start(3, &[SHORT_READ_TIMEOUT]);

@@ -64,13 +64,13 @@ fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     let (leader, others) = test.roles();
     let victim = others[0];
     test.kill(victim);
-    test.start_with(victim, Some("checkpoint.begun"));
+    test.start_with_fault(victim, Some("checkpoint.begun"));
     write(&writer, 1100);
-    test.dies(victim);
+    test.wait_killed(victim);
     let last = test.node(leader).raft()["last_log_index"].as_u64();
     purge_past(&test, &writer, last);
     drop(writer);
-    test.start_with(victim, None);
+    test.start_with_fault(victim, None);
     wait_readable(&test, victim);
 
     // The node counts towards the quorum.
@@ -78,7 +78,7 @@ fn a_node_killed_in_a_checkpoint_catches_up_by_snapshot() {
     let next = open(&test, others[1]);
     write(&next, 1);
     drop(next);
-    test.start_with(leader, None);
+    test.start_with_fault(leader, None);
     test.assert_identical(NAME, QUERIES);
 }
 
@@ -98,10 +98,10 @@ fn a_node_killed_in_a_snapshot_install_is_readable_without_a_write() {
     test.kill(victim);
     purge_past(&test, &writer, last);
     drop(writer);
-    test.start_with(victim, Some("install.published"));
-    test.dies(victim);
+    test.start_with_fault(victim, Some("install.published"));
+    test.wait_killed(victim);
     drop(app);
-    test.start_with(victim, None);
+    test.start_with_fault(victim, None);
     wait_readable(&test, victim);
     test.assert_identical(NAME, QUERIES);
 }

@@ -4,11 +4,11 @@
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use quire_tests::cluster::own_address;
+use quire_tests::cluster::unique_loopback_address;
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::matrix::{better_sqlite3, with_sqlite_jdbc};
-use quire_tests::toolchains::{Sort, need, needs};
-use quire_tests::{Owned, programs, retry, wait};
+use quire_tests::toolchains::{ProgramGroup, require, require_with_args};
+use quire_tests::{KillOnDrop, programs, retry, wait};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Lines};
 use std::net::IpAddr;
@@ -27,7 +27,7 @@ mod supervisor;
 mod systemd;
 mod transparency;
 
-const APPS: Sort = Sort("apps");
+const APPS: ProgramGroup = ProgramGroup("apps");
 
 /// A simulated machine, with its own home directory, data directory and IP address.
 pub(crate) struct Machine {
@@ -40,12 +40,12 @@ impl Machine {
         // World-readable, so that root unpacks the hooks here, too.
         let mode = PermissionsExt::from_mode(0o755);
         let dir = tempfile::Builder::new().prefix("quire-run-").permissions(mode).tempdir().unwrap();
-        Machine { dir, ip: own_address() }
+        Machine { dir, ip: unique_loopback_address() }
     }
 
     /// One of several machines, each with its own address.
     pub(crate) fn numbered(number: u8) -> Machine {
-        let IpAddr::V4(own) = own_address() else { panic!("no IPv4") };
+        let IpAddr::V4(own) = unique_loopback_address() else { panic!("no IPv4") };
         let [a, b, c, _] = own.octets();
         Machine { ip: [a, b, c, 100 + number].into(), ..Machine::new() }
     }
@@ -112,13 +112,13 @@ impl Machine {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let first = lines.next().map(Result::unwrap);
         assert_eq!(first.as_deref(), Some("up"), "{}", std::fs::read_to_string(&errors).unwrap());
-        Running { child: Owned(child), errors, _lines: lines }
+        Running { child: KillOnDrop(child), errors, _lines: lines }
     }
 }
 
 /// A `quire run` whose app runs.
 struct Running {
-    child: Owned,
+    child: KillOnDrop,
     errors: PathBuf,
     /// Keeps the pipe open: without a reader, further output would kill the app.
     _lines: Lines<BufReader<ChildStdout>>,
@@ -171,17 +171,24 @@ fn apps() -> Vec<(&'static str, Command)> {
     };
     let apsw = Program::Apsw.path().display().to_string();
     let mut built = vec![
-        ("python", need("/usr/bin/python3", "-V").map(|()| program("/usr/bin/python3", "python/main.py"))),
-        ("apsw", needs(&apsw, &["-c", "import apsw"]).map(|()| program(&apsw, "python/with_apsw.py"))),
+        ("python", require("/usr/bin/python3", "-V").map(|()| program("/usr/bin/python3", "python/main.py"))),
+        (
+            "apsw",
+            require_with_args(&apsw, &["-c", "import apsw"]).map(|()| program(&apsw, "python/with_apsw.py")),
+        ),
         ("node", node()),
-        ("ruby", need("ruby", "-rsqlite3").map(|()| program("ruby", "ruby/main.rb"))),
-        ("perl", need("perl", "-MDBD::SQLite").map(|()| program("perl", "perl/main.pl"))),
-        ("php", need("php", "--rc=PDO").map(|()| program("php", "php/main.php"))),
+        ("ruby", require("ruby", "-rsqlite3").map(|()| program("ruby", "ruby/main.rb"))),
+        ("perl", require("perl", "-MDBD::SQLite").map(|()| program("perl", "perl/main.pl"))),
+        ("php", require("php", "--rc=PDO").map(|()| program("php", "php/main.php"))),
         ("java", with_sqlite_jdbc(APPS, "java")),
-        ("r", needs("Rscript", &["-e", "library(RSQLite)"]).map(|()| program("Rscript", "r/main.R"))),
+        (
+            "r",
+            require_with_args("Rscript", &["-e", "library(RSQLite)"])
+                .map(|()| program("Rscript", "r/main.R")),
+        ),
     ];
     // Debian's Node is older than this module.
-    if need("node", "--eval=require('node:sqlite')").is_ok() {
+    if require("node", "--eval=require('node:sqlite')").is_ok() {
         built.push(("node-sqlite", Ok(program("node", "node/builtin.mjs"))));
     }
     let found = built.into_iter().filter_map(|(name, app)| {
@@ -274,7 +281,7 @@ fn an_app_is_restarted_only_with_the_restart_flag() {
 /// The command that started the node exits and stops it. The other command starts a new node, and its app continues.
 #[test]
 fn several_apps_share_a_node() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -458,7 +465,7 @@ fn an_interrupted_import_is_completed_or_undone() {
 /// Regression: the error advised going back to the file from before the import.
 #[test]
 fn the_same_command_restores_the_database_after_a_lost_disk() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();

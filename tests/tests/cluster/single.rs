@@ -5,11 +5,11 @@ use anyhow::{bail, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_node::cli::local::LocalNode;
-use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, own_address};
+use quire_tests::cluster::{QUICK_ELECTIONS, TestCluster, unique_loopback_address};
 use quire_tests::crash::{Fixture, have_app};
 use quire_tests::hosts::stock;
 use quire_tests::standby::Standby;
-use quire_tests::toolchains::Sort;
+use quire_tests::toolchains::ProgramGroup;
 use quire_tests::{programs, retry};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
@@ -54,10 +54,10 @@ fn never_writes_on_two_nodes(python: &[&str]) {
     if !have_app() {
         return;
     }
-    let app = Sort("apps").source("python/counter.py");
+    let app = ProgramGroup("apps").source("python/counter.py");
     let app = [python, &[app.to_str().unwrap()]].concat();
     let start = |fixture: &Fixture, node| Standby::start(fixture.test.node(node), &["--restart"], &app);
-    let mut fixture = Fixture::start_apart(&[QUICK_ELECTIONS]);
+    let mut fixture = Fixture::start_partitionable(&[QUICK_ELECTIONS]);
     let mut all: Vec<Standby> = Vec::new();
     for node in 1..=3 {
         all.push(start(&fixture, node));
@@ -122,7 +122,7 @@ fn a_standby_survives_a_restart_of_its_node() {
     if !have_app() {
         return;
     }
-    let app = Sort("apps").source("python/counter.py");
+    let app = ProgramGroup("apps").source("python/counter.py");
     let app = ["/usr/bin/python3", app.to_str().unwrap()];
     let mut fixture = Fixture::start(&[QUICK_ELECTIONS]);
     let mut all: Vec<Standby> = Vec::new();
@@ -146,7 +146,7 @@ fn each_start_of_an_app_has_a_claim_of_its_own() {
     let script = "echo $QUIRE_CLAIM >>claims; test $(wc -l <claims) -gt 2 && exec sleep 600";
     let node = fixture.test.node(fixture.leader());
     let standby = Standby::start(node, &["--restart"], &["/bin/sh", "-c", script]);
-    let claims = || std::fs::read_to_string(standby.place.join("claims")).unwrap_or_default();
+    let claims = || std::fs::read_to_string(standby.dir.join("claims")).unwrap_or_default();
     fixture.test.wait("three starts", || claims().lines().count() == 3);
     let claims: Vec<u64> = claims().lines().map(|line| line.parse().unwrap()).collect();
     assert!(claims.is_sorted_by(|one, next| one < next), "{claims:?}");
@@ -194,7 +194,7 @@ fn a_crash_looping_app_fails_over_and_every_node_reports_it() {
 #[test]
 fn the_app_learns_the_address_of_a_standbys_client() {
     let test = TestCluster::start(3, &[]);
-    let ip = own_address();
+    let ip = unique_loopback_address();
     // The test plays the app.
     let app = TcpListener::bind((ip, 0)).unwrap();
     let app_addr = app.local_addr().unwrap().to_string();

@@ -59,7 +59,7 @@ fn a_leader_with_a_frozen_file_system_hands_over() {
 /// Regression: the follower's apps kept taking the lease, and held it until their commits timed out.
 #[test]
 fn a_follower_with_hanging_syncs_admits_no_writers() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (test, disk) = start(3, 2);

@@ -193,9 +193,9 @@ fn a_new_member_that_dies_in_its_first_checkpoint_serves_the_database() {
     test.wait("a purge", || snapshot(&test.node(1).http, "").status == 204);
     let new = test.cluster.add().unwrap();
     test.node_mut(new).flags = test.node(1).flags.clone();
-    test.start_with(new, Some("checkpoint.begun"));
-    test.dies(new);
-    test.start_with(new, None);
+    test.start_with_fault(new, Some("checkpoint.begun"));
+    test.wait_killed(new);
+    test.start_with_fault(new, None);
     test.wait_voters(&[1, new]);
     test.assert_identical(NAME, QUERIES);
     fill(&open(&test, new), 1);
@@ -223,8 +223,8 @@ fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
     writer.execute("DELETE FROM t WHERE id % 5 = 0", []).unwrap();
     writer.execute("UPDATE total SET n = (SELECT count(*) FROM t)", []).unwrap();
     for fault in ["transfer.staged:2", "install.prepared", "install.published", "install.stored"] {
-        test.start_with(lagging, Some(fault));
-        test.dies(lagging);
+        test.start_with_fault(lagging, Some(fault));
+        test.wait_killed(lagging);
         step(fault);
         fill(&writer, 2);
     }

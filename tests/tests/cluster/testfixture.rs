@@ -17,7 +17,7 @@ use quire_node::cli::verify::verify;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::skip;
 use quire_tests::testfixture_output::{Differences, Outcomes, compare, outcomes};
-use quire_tests::toolchains::step;
+use quire_tests::toolchains::run_step;
 use quire_tests::{http, programs, scaled_timeout};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -62,7 +62,7 @@ fn build() -> Result<PathBuf, String> {
     let ours = ["names.c", "build.sh"].map(|file| time(&support_dir().join(file)));
     if time(&program).is_none_or(|built| ours.iter().any(|changed| *changed > Some(built))) {
         let _ = fs::remove_dir_all(&directory);
-        step(Command::new("bash").arg(support_dir().join("build.sh")).arg(&source).arg(&directory))?;
+        run_step(Command::new("bash").arg(support_dir().join("build.sh")).arg(&source).arg(&directory))?;
     }
     Ok(program)
 }

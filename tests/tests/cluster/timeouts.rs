@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 /// If both the VFS and SQLite's busy handler waited, an app would wait longer than its busy timeout.
 #[test]
 fn a_busy_timeout_is_as_long_as_in_plain_sqlite() {
-    if !Program::Cli.is_here() || !Program::Python.is_here() {
+    if !Program::Cli.is_available() || !Program::Python.is_available() {
         return;
     }
     const TIMEOUT: &str = "PRAGMA busy_timeout = 2000";
@@ -54,7 +54,7 @@ fn a_busy_timeout_is_as_long_as_in_plain_sqlite() {
 /// Regression: a lease expired after a while once another writer waited, so long migrations were lost.
 #[test]
 fn a_long_transaction_commits_however_long_others_wait() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     // The writers below time out after twice as long as a stopped app may keep its lease.

@@ -166,12 +166,12 @@ fn generate_golden_cluster() {
     assert_eq!(request(&address, "DELETE", "/remove", &[], br#"{"id":"4"}"#).unwrap().status, 200);
     fixture.test.cluster.forget(4).unwrap();
 
-    let mut app = fixture.app_by(&released.extension, 1);
+    let mut app = fixture.app_with_extension(&released.extension, 1);
     (0..10).for_each(|_| fixture.must_write(&mut app));
     ok(&address, "/db/create?db=gone", "");
     ok(&address, "/db/drop?db=gone", "");
     // Compressible data, so that the tarball stays small.
-    let mut wide = fixture.app_by(&released.extension, 1);
+    let mut wide = fixture.app_with_extension(&released.extension, 1);
     fixture.open_file(&mut wide, &fixture.test.cluster.nodes[0].database(WIDE.0), 15);
     wide.rows("CREATE TABLE t(n INTEGER PRIMARY KEY, x)").unwrap();
     let fill = |bytes: u32, letter: char| {
@@ -196,11 +196,11 @@ fn generate_golden_cluster() {
             break;
         }
     }
-    fixture.test.start_with(3, Some("install.prepared:2"));
-    fixture.test.dies(3);
+    fixture.test.start_with_fault(3, Some("install.prepared:2"));
+    fixture.test.wait_killed(3);
 
     // Apps write on both others, and a transaction of many parts is under way.
-    let mut other = fixture.app_by(&released.extension, 2);
+    let mut other = fixture.app_with_extension(&released.extension, 2);
     wide.send(&format!("sql {}", fill(20_000, 'Z')));
     let has_parts = || fixture.test.node(2).database_status(WIDE.0)["unfinished_parts"].as_u64() > Some(3);
     fixture.test.wait("some parts", has_parts);
@@ -292,7 +292,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
     // Apps are upgraded when they are restarted, before their node or after it.
     let mut apps: Vec<App> = (1..=3)
         .flat_map(|node| [(node, &released.extension), (node, &programs().extension)])
-        .map(|(node, extension)| fixture.app_by(extension, node))
+        .map(|(node, extension)| fixture.app_with_extension(extension, node))
         .collect();
     apps.iter_mut().for_each(|app| fixture.load(app));
     let addresses: Vec<String> = fixture.test.cluster.nodes.iter().map(|node| node.http.clone()).collect();
@@ -328,7 +328,7 @@ fn a_released_cluster_is_upgraded_node_by_node_under_writes(released: &Programs)
 fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Programs) {
     let fixture = Fixture::start(&["--part-kib", "64"]);
     for node in [fixture.leader(), fixture.followers()[0]] {
-        let mut app = fixture.app_by(&released.extension, node);
+        let mut app = fixture.app_with_extension(&released.extension, node);
         fixture.must_write(&mut app);
         // A new database with URI parameters, and a multi-part transaction.
         let file = fixture.test.node(node).database(&format!("new-{node}"));
@@ -346,7 +346,8 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
     }
     // Two writers of both builds take turns.
     let node = fixture.followers()[0];
-    let mut apps = [&released.extension, &programs().extension].map(|build| fixture.app_by(build, node));
+    let mut apps =
+        [&released.extension, &programs().extension].map(|build| fixture.app_with_extension(build, node));
     apps.iter_mut().for_each(|app| fixture.load(app));
     fixture.wait_acks(40);
     for mut app in apps {

@@ -231,7 +231,7 @@ impl Writer {
 
 #[test]
 fn every_workload_produces_identical_replicas() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(3, &["--checkpoint-mib", "1"]);
@@ -256,7 +256,7 @@ fn every_workload_produces_identical_replicas() {
 /// Incremental writes into a value.
 fn incremental_blob_writes(test: &TestCluster, leader: u64) {
     for program in [Program::Python, Program::Apsw] {
-        if !program.is_here() {
+        if !program.is_available() {
             continue;
         }
         let name = format!("blobs-{program:?}");
@@ -276,7 +276,7 @@ fn incremental_blob_writes(test: &TestCluster, leader: u64) {
 /// Many small commits, concurrent with checkpoints.
 #[test]
 fn wals_are_checkpointed_under_many_small_commits() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     const COMMITS: u32 = 1000;

@@ -48,7 +48,7 @@ fn open(test: &TestCluster, node: u64) -> Host {
 
 #[test]
 fn after_a_conflict_a_transaction_waits_for_its_turn_before_it_reads() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let (test, leader, follower) = start();
@@ -87,7 +87,7 @@ fn after_a_conflict_a_transaction_waits_for_its_turn_before_it_reads() {
 
 #[test]
 fn concurrent_transactions_that_read_first_lose_no_update() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let (test, leader, follower) = start();

@@ -1,7 +1,7 @@
 //! A single node inside the test's process.
 
 use quire_node::cli::in_process;
-use quire_tests::cluster::own_address;
+use quire_tests::cluster::unique_loopback_address;
 use quire_tests::http::request;
 use std::net::{TcpListener, UdpSocket};
 use std::path::Path;
@@ -27,7 +27,7 @@ impl Server {
         rusqlite::Connection::open_in_memory().unwrap();
 
         let dir = tempfile::Builder::new().prefix("quire-test-").tempdir().unwrap();
-        let ip = own_address();
+        let ip = unique_loopback_address();
         let address = TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap().to_string();
         let raft = UdpSocket::bind((ip, 0)).unwrap().local_addr().unwrap().to_string();
         let data = dir.path().join("node");

@@ -9,7 +9,7 @@ use crate::markdown::Page;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use quire_tests::hosts::skip;
-use quire_tests::toolchains::needs;
+use quire_tests::toolchains::require_with_args;
 use quire_tests::{programs, wait};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -140,7 +140,7 @@ impl Drop for Tutorial {
 #[test]
 fn the_tutorial_works_as_printed() {
     for program in ["/usr/bin/python3", "/usr/bin/sqlite3", "/usr/bin/curl", "/usr/bin/pgrep"] {
-        if let Err(why) = needs(program, &["--version"]) {
+        if let Err(why) = require_with_args(program, &["--version"]) {
             return skip(&format!("getting started: {why}"));
         }
     }

@@ -2,7 +2,7 @@
 //! starts without the affected database.
 
 use anyhow::bail;
-use quire_tests::cluster::{TestCluster, another_key};
+use quire_tests::cluster::{TestCluster, write_other_key};
 use quire_tests::hosts::{Host, Program, stock};
 use quire_tests::{programs, retry};
 use std::fs::File;
@@ -81,13 +81,13 @@ fn stopped_node() -> (TestCluster, PathBuf) {
 
 #[test]
 fn a_directory_serves_one_node_of_one_cluster_at_a_time() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, dir) = stopped_node();
     let key = test.dir.path().join("cluster.key");
     let other = test.dir.path().join("other.key");
-    another_key(&other);
+    write_other_key(&other);
     let identity = dir.join("identity");
     let named = identity.to_str().unwrap();
     assert_refused(
@@ -153,7 +153,7 @@ fn the_modes_of_a_kubernetes_volume_are_accepted() {
         std::fs::create_dir(path).unwrap();
     }
     let key = secret.join("key");
-    another_key(&key);
+    write_other_key(&key);
     let mount =
         "chmod -R g+rwX node && find node secret -type d -exec chmod g+s {} + && chmod 440 secret/key";
     for _ in 0..2 {
@@ -170,7 +170,7 @@ fn the_modes_of_a_kubernetes_volume_are_accepted() {
 fn a_socket_group_gets_the_databases_and_nothing_else() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, key) = (temp.path().join("node"), temp.path().join("key"));
-    another_key(&key);
+    write_other_key(&key);
     let group = nix::unistd::Group::from_gid(nix::unistd::getegid()).unwrap();
     let Some(group) = group else { return eprintln!("skipped: this user's group has no name") };
     let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o7777;
@@ -198,7 +198,7 @@ type Corruption = fn(&mut Vec<u8>);
 
 #[test]
 fn corrupt_files_are_reported_with_path_and_offset() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, dir) = stopped_node();

@@ -39,7 +39,7 @@ impl Drop for Tmpfs {
 
 #[test]
 fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test =
@@ -137,7 +137,7 @@ fn a_leader_with_a_full_disk_hands_over_and_serves_reads() {
 /// vote. That must not block shutdown, and requests to the core must still complete.
 #[test]
 fn nodes_stop_while_a_vote_waits_for_disk_space() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::prepare(3, &[QUICK_ELECTIONS, "--log-segment-mib 1 --checkpoint-mib 1"]);
@@ -181,7 +181,7 @@ fn nodes_stop_while_a_vote_waits_for_disk_space() {
 /// The databases are on a disk of their own, and only that is full.
 #[test]
 fn a_full_database_disk_is_reported() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::prepare(1, &[]);
@@ -241,7 +241,7 @@ fn a_full_database_disk_is_reported() {
 /// source keeps committing meanwhile.
 #[test]
 fn a_transfer_waits_for_disk_space() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let flags = "--log-segment-mib 1 --log-retain-mib 0 --checkpoint-mib 1 --part-kib 256";

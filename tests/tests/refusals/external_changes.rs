@@ -167,7 +167,7 @@ fn create_all(test: &TestCluster, cases: &[(String, &'static str, FileChange)]) 
 /// Every change to every file, on a leader and on a follower, both running and stopped.
 #[test]
 fn external_changes_to_files_are_detected_and_repaired() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::start(3, &[]);
@@ -339,7 +339,7 @@ fn writes_resume_after_the_leaders_files_are_emptied_or_removed() {
         test.wait("new files", || is_replaced(&path, &old));
         wait_intact(&test, leader, "app", &format!("[{},{},0]", 5 + 3 * n, 200_003 + 3 * n));
     }
-    if Program::Cli.is_here() {
+    if Program::Cli.is_available() {
         test.assert_identical("app", &[ROWS]);
     }
 }
@@ -380,7 +380,7 @@ fn a_corrupt_database_does_not_prevent_startup() {
 /// repaired.
 #[test]
 fn a_hot_journal_does_not_keep_a_database_closed() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let mut test = TestCluster::start(3, &[]);
@@ -481,13 +481,13 @@ fn a_lone_node_reports_missing_files_and_recovers_them() {
 fn an_interrupted_file_rebuild_completes_at_the_next_start() {
     for point in ["renewal.written", "renewal.begun"] {
         let mut test = TestCluster::prepare(1, &[]);
-        test.start_with(1, Some(point));
+        test.start_with_fault(1, Some(point));
         test.leader();
         create(&test, ["app".to_owned()].into_iter());
         std::fs::remove_file(test.node(1).database("app")).unwrap();
-        test.dies(1);
+        test.wait_killed(1);
         assert!(!test.node(1).database("app").exists(), "{point}");
-        test.start_with(1, None);
+        test.start_with_fault(1, None);
         wait_intact(&test, 1, "app", "[2,200000,1]");
         execute(&test.cluster.nodes[0].http, "app", "INSERT INTO t VALUES (3, zeroblob(5))");
     }

@@ -54,7 +54,7 @@ fn welcome() -> Vec<u8> {
 
 #[test]
 fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -110,7 +110,7 @@ fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
 
 #[test]
 fn missing_permission_for_the_socket_is_reported() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(1, &[]);

@@ -49,7 +49,7 @@ fn wait_repaired(test: &TestCluster, node: u64, name: &str, why: &str, times: us
 
 #[test]
 fn writes_that_bypass_the_gate_are_detected_and_repaired() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(3, &[]);

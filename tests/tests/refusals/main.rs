@@ -15,7 +15,7 @@ mod permissions_and_paths;
 mod socket;
 
 use nix::sys::signal::Signal;
-use quire_tests::cluster::{TestCluster, another_key};
+use quire_tests::cluster::{TestCluster, write_other_key};
 use quire_tests::hosts::{Host, Load, Program, stock, uri};
 use quire_tests::{programs, retry};
 use serde_json::json;
@@ -46,7 +46,7 @@ fn write_with_retry(host: &mut Host, sql: &str) {
 
 #[test]
 fn a_dead_or_stopped_node_does_not_hang_apps() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::start(1, &["--commit-timeout-ms", "3000"]);
@@ -109,7 +109,7 @@ fn a_dead_or_stopped_node_does_not_hang_apps() {
 
 #[test]
 fn operations_that_would_break_replication_are_refused() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(1, &[]);
@@ -168,7 +168,7 @@ fn operations_that_would_break_replication_are_refused() {
         assert!(refused.contains("unable to open"), "{parameter}: {refused}");
         assert!(other.log().contains(why), "{parameter}: {}", other.log());
     }
-    if Program::Apsw.is_here() {
+    if Program::Apsw.is_available() {
         let mut deleter = Host::open(Program::Apsw, &path);
         for file in ["app.db-wal", "app.db-shm"] {
             let file = path.with_file_name(file);
@@ -232,12 +232,12 @@ fn a_duplicate_node_id_is_refused() {
 
 #[test]
 fn a_node_with_another_key_never_joins() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::start(1, &[]);
     let key = test.dir.path().join("other.key");
-    another_key(&key);
+    write_other_key(&key);
     let id = test.cluster.add().unwrap();
     let log = test.dir.path().join("stray.log");
     let node = test.node(id);

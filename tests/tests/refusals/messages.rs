@@ -111,7 +111,7 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
 /// database file".
 #[test]
 fn quire_error_explains_failures_when_the_driver_hides_the_log() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let test = TestCluster::start(1, &["--max-transaction-mib", "1"]);
@@ -171,7 +171,7 @@ assert why() == "", why()
 /// Regression: a user without access to a node's databases got only `lstat(…)`, or no message.
 #[test]
 fn missing_permission_for_the_directory_is_reported() {
-    if !Program::Cli.is_here() || !nix::unistd::geteuid().is_root() {
+    if !Program::Cli.is_available() || !nix::unistd::geteuid().is_root() {
         return;
     }
     let test = TestCluster::start(1, &[]);

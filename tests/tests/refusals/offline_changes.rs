@@ -97,7 +97,7 @@ pub(crate) fn kept(test: &TestCluster, node: u64) -> Vec<PathBuf> {
 /// Regression: one SELECT by plain `sqlite3` after a crash made the only replica unusable: "restore a backup".
 #[test]
 fn a_stock_select_after_a_crash_changes_nothing() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     for nodes in [1, 3] {
@@ -117,7 +117,7 @@ fn a_stock_select_after_a_crash_changes_nothing() {
 /// Regression: a stock program's commits between two starts were refused, undone, or silently discarded.
 #[test]
 fn offline_commits_are_adopted() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let migration = "ALTER TABLE orders ADD COLUMN paid INTEGER DEFAULT 0; CREATE INDEX by_what ON orders(what); \
@@ -150,7 +150,7 @@ fn offline_commits_are_adopted() {
 /// discarded them.
 #[test]
 fn commits_that_a_killed_program_leaves_in_the_wal_are_kept() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     for shutdown in [Shutdown::Stopped, Shutdown::Killed] {
@@ -165,7 +165,7 @@ fn commits_that_a_killed_program_leaves_in_the_wal_are_kept() {
 /// A backup that was copied over the database file while no node ran.
 #[test]
 fn a_backup_that_is_copied_over_the_file_is_adopted() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     for (nodes, shutdown) in [(1, Shutdown::Stopped), (1, Shutdown::Killed), (3, Shutdown::Stopped)] {
@@ -183,7 +183,7 @@ fn a_backup_that_is_copied_over_the_file_is_adopted() {
 /// Its page size differs, so it can't be adopted. It may be the only copy, so it must not be lost either.
 #[test]
 fn a_different_database_that_replaces_the_file_is_kept_aside() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::start(1, &[]);
@@ -212,7 +212,7 @@ fn a_different_database_that_replaces_the_file_is_kept_aside() {
 /// Starts, stops, crashes and offline operations in random order: no commit is lost or resurrected.
 #[test]
 fn random_offline_operations_lose_no_commit() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     const STEPS: u32 = 60;
@@ -323,7 +323,7 @@ fn random_offline_operations_lose_no_commit() {
 /// The two histories conflict: the cluster's state wins, and the changed file is kept aside and reported.
 #[test]
 fn an_offline_change_that_conflicts_with_the_cluster_is_kept_aside() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::start(3, &[]);

@@ -98,7 +98,7 @@ pub(crate) fn adopt(test: &TestCluster, node: u64, file: &Path) {
 /// file had all commits, and undid the others on all nodes.
 #[test]
 fn an_offline_change_does_not_undo_later_commits() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -133,7 +133,7 @@ fn an_offline_change_does_not_undo_later_commits() {
 /// Regression: the scrub had detected the corrupt page, but the next start treated it as an offline change.
 #[test]
 fn detected_corruption_is_not_committed_after_a_restart() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -172,7 +172,7 @@ fn shut_down(test: &mut TestCluster, node: u64, shutdown: Shutdown) {
 /// Regression: a new ctime counted as a write, and so did the new mtime of a copy.
 #[test]
 fn corruption_is_not_committed_after_chown_or_a_copy_of_the_directory() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -194,7 +194,7 @@ fn corruption_is_not_committed_after_chown_or_a_copy_of_the_directory() {
 /// Frames in the WAL prove a write, but not to the database file.
 #[test]
 fn a_change_in_the_wal_of_a_corrupt_file_is_kept_aside() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -211,7 +211,7 @@ fn a_change_in_the_wal_of_a_corrupt_file_is_kept_aside() {
 /// The node's records show that the WAL had the commits, but the program that wrote the file never saw them.
 #[test]
 fn a_change_after_the_wal_was_removed_does_not_undo_its_commits() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -229,7 +229,7 @@ fn a_change_after_the_wal_was_removed_does_not_undo_its_commits() {
 /// The node replaces an emptied file with an empty database. That must not be adopted as an offline change.
 #[test]
 fn the_placeholder_for_an_emptied_file_is_not_committed_after_a_restart() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -245,7 +245,7 @@ fn the_placeholder_for_an_emptied_file_is_not_committed_after_a_restart() {
 
 #[test]
 fn a_lone_node_serves_nothing_until_a_doubtful_file_is_adopted() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::start(1, &[]);
@@ -278,7 +278,7 @@ fn a_lone_node_serves_nothing_until_a_doubtful_file_is_adopted() {
 /// undo it.
 #[test]
 fn a_change_on_top_of_an_adopted_one_is_adopted_after_a_crash() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     for point in [Some("takeover.published"), None] {
@@ -286,16 +286,16 @@ fn a_change_on_top_of_an_adopted_one_is_adopted_after_a_crash() {
         let path = test.node(node).database("app");
         test.stop(node);
         stock(&path, "UPDATE flag SET x = 6").unwrap();
-        test.start_with(node, point);
+        test.start_with_fault(node, point);
         if point.is_some() {
-            test.dies(node);
+            test.wait_killed(node);
         } else {
             test.wait("the change to be adopted", || is_served(&test, node));
             test.kill(node);
         }
         let last = if point.is_some() { "5" } else { "7" };
         stock(&path, &format!("UPDATE flag SET x = {last}")).unwrap();
-        test.start_with(node, None);
+        test.start_with_fault(node, None);
         assert_everywhere(&test, node, "SELECT x FROM flag", last);
         assert!(kept(&test, node).is_empty());
     }
@@ -313,7 +313,7 @@ fn restart_without_scrub(test: &mut TestCluster, node: u64) {
 /// write built on it.
 #[test]
 fn a_migration_while_an_app_has_the_database_open_is_kept_aside() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     for nodes in [1, 3] {
@@ -370,7 +370,7 @@ fn a_stock_reader_after_a_power_cut_does_not_validate_the_wal() {
 /// Regression: during an unfinished checkpoint the file's state wasn't recorded, and the node served whatever it found.
 #[test]
 fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     for crashes in [false, true] {
@@ -382,12 +382,12 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
         restart_without_scrub(&mut test, node);
         if crashes {
             test.stop(node);
-            test.start_with(node, Some("checkpoint.begun"));
+            test.start_with_fault(node, Some("checkpoint.begun"));
             test.wait("the database to be served", || is_served(&test, node));
             execute(&test, "INSERT INTO note VALUES (1)");
             test.wait_applied("app");
             let _no_response = http::request(&test.node(node).http, "POST", "/snapshot", &[], b"");
-            test.dies(node);
+            test.wait_killed(node);
         } else {
             // Its snapshot keeps the last checkpoint from completing.
             let mut reader = Host::open(Program::Cli, &path);
@@ -397,7 +397,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
             test.stop(node);
         }
         std::fs::write(&path, &backup).unwrap();
-        test.start_with(node, None);
+        test.start_with_fault(node, None);
         test.wait("the file to be kept", || !kept(&test, node).is_empty());
         assert_everywhere(&test, node, COUNT, "1");
     }
@@ -406,7 +406,7 @@ fn a_backup_that_is_copied_over_an_unfinished_checkpoint_is_not_served() {
 /// Regression: the checkpoint at the stop stamped the file as valid, so the next start didn't read it.
 #[test]
 fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -426,7 +426,7 @@ fn a_backup_that_is_copied_over_the_file_just_before_a_stop_is_not_served() {
 /// Regression: the file was compared with the node's last checkpoint, as the records of later commits were lost.
 #[test]
 fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(1);
@@ -451,7 +451,7 @@ fn a_stock_checkpoint_after_a_power_cut_does_not_fence() {
 /// its own.
 #[test]
 fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
@@ -474,7 +474,7 @@ fn a_foreign_commit_in_the_wal_is_not_forgotten_by_a_reboot() {
 /// Regression: the node kept the change aside, but then served the older state as if nothing had happened.
 #[test]
 fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(1);
@@ -499,7 +499,7 @@ fn a_migration_after_a_reboot_while_the_database_is_open_fences_a_lone_node() {
 /// Regression: the file was compared with the hashes of the node's last checkpoint, which fenced the only replica.
 #[test]
 fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(1);
@@ -518,21 +518,21 @@ fn a_stock_checkpoint_with_an_app_attached_does_not_fence() {
 /// it.
 #[test]
 fn a_foreign_commit_is_not_mistaken_for_an_unpublished_one() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let (mut test, node) = bank(3);
     restart_without_scrub(&mut test, node);
     test.stop(node);
-    test.start_with(node, Some("gate.decided:2"));
+    test.start_with_fault(node, Some("gate.decided:2"));
     test.wait("the database to be served", || is_served(&test, node));
     let path = test.node(node).database("app");
     let [mut idle, mut writer] = [(); 2].map(|()| Host::open(Program::Cli, &path));
     idle.sql("INSERT INTO orders VALUES (1)").unwrap();
     writer.send("INSERT INTO orders VALUES (2)");
-    test.dies(node);
+    test.wait_killed(node);
     drop(writer);
     stock(&path, "UPDATE orders SET x = 77").unwrap();
-    test.start_with(node, None);
+    test.start_with_fault(node, None);
     assert_everywhere(&test, node, "SELECT sum(x) FROM orders", "3");
 }

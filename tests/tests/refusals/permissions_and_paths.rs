@@ -1,7 +1,7 @@
 //! Unusual data directories: mounted read-only for an app, owned by another user, or with a long path.
 
 use super::directories::run;
-use quire_tests::cluster::{TestCluster, another_key};
+use quire_tests::cluster::{TestCluster, write_other_key};
 use quire_tests::hosts::{Host, Program, skip, stock};
 use quire_tests::programs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
@@ -31,7 +31,7 @@ fn read_only(path: &Path, sql: &str) -> anyhow::Result<String> {
 
 #[test]
 fn an_app_reads_from_a_read_only_directory() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(1, &[]);
@@ -66,7 +66,7 @@ fn an_app_reads_from_a_read_only_directory() {
 
 #[test]
 fn a_data_directory_may_have_a_long_path() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let mut test = TestCluster::prepare(3, &[]);
@@ -94,7 +94,7 @@ fn root_leaves_nothing_in_a_service_users_directory() {
     std::fs::set_permissions(temp.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
     let (dir, key) = (temp.path().join("node"), temp.path().join("key"));
     std::fs::create_dir(&dir).unwrap();
-    another_key(&key);
+    write_other_key(&key);
     if std::fs::metadata(&dir).unwrap().uid() != 0 {
         return skip("directories of other users: the tests don't run as root");
     }

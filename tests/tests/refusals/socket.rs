@@ -91,7 +91,7 @@ fn commit(token: u64) -> Vec<u8> {
 
 #[test]
 fn a_protocol_violation_affects_only_its_client() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(1, &[]);
@@ -308,7 +308,7 @@ fn piece(piece: Piece, page: u32) -> Vec<u8> {
 
 #[test]
 fn invalid_part_sequences_are_refused() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(1, &[]);

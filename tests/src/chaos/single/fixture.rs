@@ -203,7 +203,7 @@ impl Fixture {
             Fault::Transfer => self.nodes.transfer()?,
             Fault::Clock(target, seconds) => {
                 let disk = self.nodes.disk(resolve(target)?).context("clocks can't be set here")?;
-                disk.clock(seconds)?;
+                disk.set_clock_offset(seconds)?;
             }
         }
         Ok(())

@@ -5,15 +5,15 @@ use crate::run::Machine;
 use anyhow::ensure;
 use quire_tests::hosts::stock;
 use quire_tests::http::{connect, get, ok, send};
-use quire_tests::toolchains::Sort;
-use quire_tests::{Owned, programs, retry, scaled_timeout};
+use quire_tests::toolchains::ProgramGroup;
+use quire_tests::{KillOnDrop, programs, retry, scaled_timeout};
 use serde_json::json;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::process::Command;
 
 fn source(name: &str) -> String {
-    Sort("apps").source("changes").join(name).display().to_string()
+    ProgramGroup("apps").source("changes").join(name).display().to_string()
 }
 
 /// The examples call `quire` by its name.
@@ -26,7 +26,7 @@ fn with_path(mut command: Command) -> Command {
 /// A web app under `quire run` on its own machine, with a database created by the given SQL.
 struct Site {
     machine: Machine,
-    _process: Owned,
+    _process: KillOnDrop,
 }
 
 impl Site {
@@ -39,7 +39,7 @@ impl Site {
         let mut command = with_path(machine.quire(&dir, &run));
         let log = File::create(machine.log()).unwrap();
         let child = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        let site = Site { machine, _process: Owned(child) };
+        let site = Site { machine, _process: KillOnDrop(child) };
         let is_up = || -> anyhow::Result<()> {
             let log = std::fs::read_to_string(site.machine.log())?;
             ensure!(connect(&site.machine.site(), scaled_timeout()).is_ok(), "{log}");
@@ -113,7 +113,7 @@ fn a_search_index_stays_in_sync() {
     let start = || {
         let mut command = with_path(Command::new("/usr/bin/python3"));
         command.arg(source("search.py")).arg(&index).env("QUIRE_HTTP_ADDR", shop.address(1));
-        Owned(command.spawn().unwrap())
+        KillOnDrop(command.spawn().unwrap())
     };
     let await_found = |word: &str, title: &str| {
         let sql = format!("SELECT group_concat(title) FROM article WHERE article MATCH '{word}'");

@@ -100,7 +100,7 @@ fn queued_writes_whose_results_are_lost_are_written_once() {
     queue("", 200);
     queue("", 200);
     app.rows("ROLLBACK").unwrap();
-    fixture.test.dies(leader);
+    fixture.test.wait_killed(leader);
     queue("&wait&timeout=120s", 1);
     let count = post(
         &address,

@@ -68,8 +68,8 @@ fn readers_of_long_values_use_bounded_memory() {
             });
         }
     });
-    println!("four readers: {} MiB, {} more", peak.most() >> 10, peak.growth() >> 10);
-    assert!(peak.most() < MAX_MEMORY_KIB, "the node took {} KiB", peak.most());
+    println!("four readers: {} MiB, {} more", peak.max() >> 10, peak.growth() >> 10);
+    assert!(peak.max() < MAX_MEMORY_KIB, "the node took {} KiB", peak.max());
 
     // A single statement can't exceed the budget either.
     let columns = ["x || ''"; 8].join(", ");

@@ -114,7 +114,7 @@ fn a_follower_with_paused_peers_is_not_ready() {
 
 /// Three nodes whose links can be cut, if this machine can do that.
 fn partitionable_cluster() -> Option<Fixture> {
-    have_app().then(|| Fixture::start_apart(&[QUICK_ELECTIONS])).filter(Fixture::can_cut)
+    have_app().then(|| Fixture::start_partitionable(&[QUICK_ELECTIONS])).filter(Fixture::can_cut)
 }
 
 #[test]

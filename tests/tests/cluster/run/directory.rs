@@ -6,7 +6,7 @@ use quire_tests::admin::quire_json;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::stock;
 use quire_tests::http::{ok, post};
-use quire_tests::{Owned, programs, retry};
+use quire_tests::{KillOnDrop, programs, retry};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -108,7 +108,7 @@ fn other_machines_follow_renames_and_deletions_and_no_content_is_lost() {
     );
     // Meanwhile the app is stopped on machine 3 and running on machine 2.
     machines.run(3, "true");
-    let _running = Owned(machines.command(2, "exec sleep 600").spawn().unwrap());
+    let _running = KillOnDrop(machines.command(2, "exec sleep 600").spawn().unwrap());
     machines.0.wait("the links", || machines.links(2) == "a.db b.db c.db d.db sub/e.db");
     create(&machines.data(1).join("scratch/restored.db"), 7);
     let script = "
@@ -150,7 +150,7 @@ fn a_file_that_replaces_a_database_overwrites_no_commit_of_another_machine() {
     machines.run(1, "sql a.db 'CREATE TABLE t(a)'");
     let writes = "until [ -e ../stop ]; do sql a.db 'INSERT INTO t VALUES (1)' && echo ok; done";
     let writer = machines.command(2, writes).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-    let mut writer = Owned(writer);
+    let mut writer = KillOnDrop(writer);
     let mut lines = BufReader::new(writer.0.stdout.take().unwrap()).lines();
     lines.next().unwrap().unwrap();
     machines.run(1, "mkdir scratch; for n in 1 2 3 4 5; do sql scratch/new 'CREATE TABLE t(a)'; mv scratch/new a.db; done");

@@ -2,13 +2,13 @@
 
 use super::{APPS, Machine, printed, refused};
 use quire_tests::hosts::{Program, skip, stock};
-use quire_tests::toolchains::need;
+use quire_tests::toolchains::require;
 use std::process::Command;
 
 /// PHP-FPM workers may have no access to the hook's files or environment. The hook finishes before PHP runs a page.
 #[test]
 fn php_pages_need_no_access_to_the_hook() {
-    if let Err(why) = need("php", "--rc=PDO") {
+    if let Err(why) = require("php", "--rc=PDO") {
         return skip(&why);
     }
     let machine = Machine::new();
@@ -66,7 +66,7 @@ fn a_failing_hook_does_not_affect_the_program() {
         ),
     ];
     for (program, needed, flag, script) in programs {
-        if let Err(why) = need(program, needed) {
+        if let Err(why) = require(program, needed) {
             skip(&why);
             continue;
         }
@@ -86,7 +86,7 @@ fn a_failing_hook_does_not_affect_the_program() {
 /// then.
 #[test]
 fn an_asynchronous_driver_loads_the_extension_before_the_app_continues() {
-    if let Err(why) = need("node", "--version") {
+    if let Err(why) = require("node", "--version") {
         return skip(&why);
     }
     let machine = Machine::new();
@@ -111,7 +111,7 @@ fn an_asynchronous_driver_loads_the_extension_before_the_app_continues() {
 /// Regression: after a leader was lost, apps reported "disk I/O error" without the cause.
 #[test]
 fn the_cause_of_a_sqlite_error_is_logged_to_stderr() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();

@@ -3,7 +3,7 @@
 use super::{APPS, Machine};
 use nix::sys::signal::Signal;
 use quire_tests::hosts::{Program, stock};
-use quire_tests::{Owned, wait};
+use quire_tests::{KillOnDrop, wait};
 use std::fs::File;
 use std::path::Path;
 use std::process::Command;
@@ -18,7 +18,7 @@ fn is_running(pid: &Path) -> bool {
 /// server's writes failed.
 #[test]
 fn the_node_keeps_running_for_a_daemonized_server() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -71,7 +71,7 @@ fn orphans_of_a_stopped_or_failed_app_are_terminated() {
 /// For example, an app that was started by an already running PM2 daemon.
 #[test]
 fn a_process_that_loses_its_node_is_reported() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -79,7 +79,7 @@ fn a_process_that_loses_its_node_is_reported() {
     let mut app = Command::new("/usr/bin/python3");
     machine.run(&dir, &["--db", "app.db"], app.arg(APPS.source("python/main.py")));
     let database = File::open(dir.join("app.db")).unwrap();
-    let other = Owned(Command::new("sleep").arg("600").stdin(database).spawn().unwrap());
+    let other = KillOnDrop(Command::new("sleep").arg("600").stdin(database).spawn().unwrap());
     let output = machine.quire(&dir, &["run", "--", "true"]).output().unwrap();
     let printed = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && printed.contains(&format!("(process {})", other.0.id())), "{printed}");

@@ -5,7 +5,7 @@ use nix::sys::signal::Signal;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Program, stock};
 use quire_tests::http::get;
-use quire_tests::{Owned, wait};
+use quire_tests::{KillOnDrop, wait};
 use std::fs::File;
 use std::process::Command;
 
@@ -24,7 +24,7 @@ print(db.execute('SELECT count(*) FROM visit').fetchone()[0])
 
 #[test]
 fn an_app_finds_no_database_until_it_has_created_one() {
-    if !Program::Python.is_here() || !Program::Cli.is_here() {
+    if !Program::Python.is_available() || !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -51,7 +51,7 @@ fn an_app_finds_no_database_until_it_has_created_one() {
 /// the next start imports.
 #[test]
 fn a_database_created_without_the_extension_is_reported_and_imported() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -75,7 +75,7 @@ fn a_database_created_without_the_extension_is_reported_and_imported() {
 /// Apps restore a database by renaming a file to its path. Regression: their later writes weren't replicated.
 #[test]
 fn a_replaced_database_is_reported_and_usable() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -117,7 +117,7 @@ fn a_replaced_database_is_reported_and_usable() {
 /// with "Error code 5130".
 #[test]
 fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let [one, two] = [1, 2].map(Machine::numbered);
@@ -135,7 +135,7 @@ fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
     let undo = |machine: &Machine| {
         let mut command = machine.quire(&machine.app_dir("app"), &["run", "--undo", "--db", "app.db"]);
         let errors = File::create(machine.log()).unwrap();
-        Owned(command.stderr(errors).spawn().unwrap())
+        KillOnDrop(command.stderr(errors).spawn().unwrap())
     };
     let mut undone = undo(&one);
     let text = |machine: &Machine| std::fs::read_to_string(machine.log()).unwrap();
@@ -154,7 +154,7 @@ fn undo_waits_for_a_quorum_and_restores_an_ordinary_file() {
 /// Regression: after an import, the content was only in the WAL. Fossil rejected the file, and `cp` copied no tables.
 #[test]
 fn the_file_has_the_content_after_an_import_and_when_idle() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let test = TestCluster::start(3, &["--checkpoint-idle-s", "1"]);

@@ -3,7 +3,7 @@
 use super::{Machine, printed};
 use nix::sys::signal::Signal;
 use quire_tests::hosts::Program;
-use quire_tests::{Owned, retry, wait};
+use quire_tests::{KillOnDrop, retry, wait};
 use serde_json::Value;
 use std::fs::File;
 use std::path::Path;
@@ -90,7 +90,7 @@ fn two_voters_get_a_warning_on_both_machines() {
 /// Regression: an app's other databases were lost at a failover, without any warning.
 #[test]
 fn unreplicated_databases_and_files_are_listed_once() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -114,7 +114,7 @@ while True:
     let arguments = ["run", "--db", "app.db", "--ignore", "*.log", "--", "/usr/bin/python3", "app.py"];
     let mut command = machine.quire(&dir, &arguments);
     let errors = dir.join("errors");
-    let mut child = Owned(command.stderr(File::create(&errors).unwrap()).spawn().unwrap());
+    let mut child = KillOnDrop(command.stderr(File::create(&errors).unwrap()).spawn().unwrap());
     let (status, _) = status_when(&machine, |status| {
         status["apps"][0]["unreplicated"][0]["databases"].as_array().is_some_and(|all| all.len() == 2)
             && status["apps"][0]["unreplicated"][0]["files"][0].is_string()

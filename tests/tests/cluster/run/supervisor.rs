@@ -8,8 +8,8 @@ use quire_node::cli::local::LocalNode;
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Program, skip, stock};
 use quire_tests::http::ok;
-use quire_tests::toolchains::{alone, need, step};
-use quire_tests::{Owned, programs, was_killed};
+use quire_tests::toolchains::{lock_build_dir, require, run_step};
+use quire_tests::{KillOnDrop, programs, was_killed};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{MetadataExt, chown};
@@ -37,10 +37,10 @@ fn amalgamation() -> Option<PathBuf> {
 
 /// `tests/apps/c/state.c`, linked with a SQLite of its own and without the loader that would find an extension.
 pub(crate) fn static_program() -> Result<PathBuf, String> {
-    need("gcc", "--version")?;
+    require("gcc", "--version")?;
     let source = amalgamation().ok_or("no source of SQLite among cargo's crates")?;
-    let dir = APPS.place("c");
-    let _building = alone(&dir)?;
+    let dir = APPS.build_dir("c");
+    let _building = lock_build_dir(&dir)?;
     let (library, program) = (dir.join("sqlite3.o"), dir.join("state"));
     let gcc = || {
         let mut gcc = Command::new("gcc");
@@ -49,11 +49,11 @@ pub(crate) fn static_program() -> Result<PathBuf, String> {
     };
     if !library.exists() {
         let new = dir.join("new.o");
-        step(gcc().args(["-c", "-o"]).arg(&new).arg(source.join("sqlite3.c")))?;
+        run_step(gcc().args(["-c", "-o"]).arg(&new).arg(source.join("sqlite3.c")))?;
         std::fs::rename(new, &library).map_err(|error| error.to_string())?;
     }
     let new = dir.join("new");
-    step(
+    run_step(
         gcc()
             .args(["-static", "-o"])
             .arg(&new)
@@ -80,12 +80,12 @@ struct App {
 /// All apps that this machine can build or run.
 fn apps() -> Vec<App> {
     let go = |driver: &str| {
-        let _building = alone(&APPS.place("go"))?;
+        let _building = lock_build_dir(&APPS.build_dir("go"))?;
         let program = APPS.go("go", true)?.get_program().to_string_lossy().into_owned();
         Ok(vec![program, driver.to_owned()])
     };
     let python = |options: &[&str]| {
-        need("/usr/bin/python3", "-V")?;
+        require("/usr/bin/python3", "-V")?;
         let script = APPS.source("python/state.py").display().to_string();
         Ok(options.iter().map(|option| (*option).to_owned()).chain([script]).collect())
     };
@@ -128,14 +128,14 @@ fn start(
     name: &str,
     arguments: &[&str],
     environment: &[(&str, &str)],
-) -> (Owned, PathBuf) {
+) -> (KillOnDrop, PathBuf) {
     let dir = node.dir.with_extension("app");
     std::fs::create_dir_all(&dir).unwrap();
     let log = dir.join(name);
     let open = |log: &Path| File::options().create(true).append(true).open(log).unwrap();
     let mut command = run(node, &dir, app, arguments);
     command.stdout(open(&log)).stderr(open(&log.with_extension("errors"))).envs(environment.iter().copied());
-    (Owned(command.spawn().unwrap()), log)
+    (KillOnDrop(command.spawn().unwrap()), log)
 }
 
 /// The number on the last complete line of a file.
@@ -426,7 +426,7 @@ input()
 /// A commit waits for a lost quorum, and doesn't block the program's other system calls.
 #[test]
 fn a_program_reads_and_opens_files_while_it_commits() {
-    if need("/usr/bin/python3", "-V").is_err() {
+    if require("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
     let mut test = TestCluster::start(3, &[]);
@@ -436,7 +436,7 @@ fn a_program_reads_and_opens_files_while_it_commits() {
     let command = ["env", "/usr/bin/python3", "-I", "-c", COMMITS_AND_READS].map(str::to_owned);
     let app = App { name: "python", command: command.to_vec(), has_extension: false, flags: Vec::new() };
     let mut command = run(test.node(leader), &dir, &app, &[]);
-    let mut program = Owned(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut program = KillOnDrop(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(program.0.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "writes");
     for follower in followers {
@@ -463,7 +463,7 @@ print(os.path.getsize(os.path.realpath('app.db') + '-wal') >> 23)
 /// single connection it waited, but the WAL still grew.
 #[test]
 fn a_program_without_a_busy_timeout_waits_for_a_checkpoint() {
-    if need("/usr/bin/python3", "-V").is_err() {
+    if require("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
     for connections in ["1", "2"] {
@@ -513,7 +513,7 @@ assert connect().execute('SELECT count(*) FROM t').fetchone()[0] == acked.value 
 /// An open that the supervisor can't serve must fail: writes that bypass it wouldn't be replicated.
 #[test]
 fn no_write_bypasses_the_node_when_descriptors_run_out() {
-    if need("/usr/bin/python3", "-V").is_err() {
+    if require("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
     let machine = Machine::new();
@@ -531,7 +531,7 @@ fn no_write_bypasses_the_node_when_descriptors_run_out() {
 /// A shell script that starts other programs, as container entry points do.
 #[test]
 fn children_of_a_script_write_as_an_unprivileged_user() {
-    if !Program::Cli.is_here() || !Program::Python.is_here() {
+    if !Program::Cli.is_available() || !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -563,7 +563,7 @@ fn children_of_a_script_write_as_an_unprivileged_user() {
 /// replicated.
 #[test]
 fn an_ordinary_file_that_replaces_the_link_is_not_opened() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -579,7 +579,7 @@ fn an_ordinary_file_that_replaces_the_link_is_not_opened() {
 /// `/dev` contains regular files, too, not only devices.
 #[test]
 fn a_database_in_shared_memory_is_replicated() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -626,7 +626,7 @@ print(db.execute('SELECT count(*) FROM mine').fetchone()[0])
 /// copy anything. One replica then diverged.
 #[test]
 fn no_way_of_copying_a_file_changes_the_database() {
-    if need("/usr/bin/python3", "-V").is_err() {
+    if require("/usr/bin/python3", "-V").is_err() {
         return skip("there is no Python");
     }
     for (name, options) in [("supervised", &["-I", "-c"][..]), ("extension", &["-c"])] {
@@ -645,7 +645,7 @@ fn no_way_of_copying_a_file_changes_the_database() {
 /// Some apps begin with a copy of a template, or copy a backup over their database.
 #[test]
 fn copying_over_the_database_is_refused_with_a_hint() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -664,7 +664,7 @@ fn copying_over_the_database_is_refused_with_a_hint() {
 /// extension instead.
 #[test]
 fn an_already_supervised_program_is_reported() {
-    if !Program::Cli.is_here() {
+    if !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();

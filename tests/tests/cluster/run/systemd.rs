@@ -4,8 +4,8 @@ use super::{APPS, Machine, refused};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use quire_tests::hosts::{Program, skip, stock};
-use quire_tests::toolchains::needs;
-use quire_tests::{Owned, scaled_timeout};
+use quire_tests::toolchains::require_with_args;
+use quire_tests::{KillOnDrop, scaled_timeout};
 use std::io::Read;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Command, Stdio};
@@ -26,7 +26,7 @@ print(os.read(reader, 1))
 /// Only the main process of a service may report readiness.
 #[test]
 fn readiness_notifications_are_forwarded_to_systemd() {
-    if let Err(why) = needs("/usr/bin/python3", &["-c", "import socket; socket.send_fds"]) {
+    if let Err(why) = require_with_args("/usr/bin/python3", &["-c", "import socket; socket.send_fds"]) {
         return skip(&why);
     }
     let machine = Machine::new();
@@ -35,7 +35,7 @@ fn readiness_notifications_are_forwarded_to_systemd() {
     manager.set_read_timeout(Some(scaled_timeout())).unwrap();
     let mut command = machine.quire(&dir, &["run", "--", "/usr/bin/python3", "-c", READY]);
     let mut app =
-        Owned(command.env("NOTIFY_SOCKET", dir.join("notify")).stdout(Stdio::piped()).spawn().unwrap());
+        KillOnDrop(command.env("NOTIFY_SOCKET", dir.join("notify")).stdout(Stdio::piped()).spawn().unwrap());
     let mut message = [0; 100];
     let len = manager.recv(&mut message).unwrap();
     assert_eq!(String::from_utf8_lossy(&message[..len]), "READY=1\nSTATUS=up");
@@ -79,7 +79,7 @@ fn an_app_gets_the_sockets_that_systemd_listens_on() {
 /// writes failed.
 #[test]
 fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
-    if !Program::Python.is_here() {
+    if !Program::Python.is_available() {
         return;
     }
     let machine = Machine::new();
@@ -103,7 +103,7 @@ fn the_node_outlives_the_app_when_all_processes_get_sigterm() {
 /// restarting.
 #[test]
 fn missing_permission_for_another_users_node_is_reported() {
-    if !nix::unistd::geteuid().is_root() || !Program::Cli.is_here() {
+    if !nix::unistd::geteuid().is_root() || !Program::Cli.is_available() {
         return;
     }
     let machine = Machine::new();

@@ -5,7 +5,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use quire_tests::cluster::TestCluster;
 use quire_tests::http::ok;
-use quire_tests::{Owned, programs, wait};
+use quire_tests::{KillOnDrop, programs, wait};
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::process::{ChildStdout, Command, Stdio};
 
@@ -34,7 +34,7 @@ fn run(shell: &str, script: &str) -> String {
 /// A supervised script on a node that outlives it.
 struct Script {
     test: TestCluster,
-    command: Owned,
+    command: KillOnDrop,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
@@ -50,7 +50,7 @@ impl Script {
             .env("XDG_CACHE_HOME", test.dir.path().join("cache"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let mut command = Owned(command.spawn().unwrap());
+        let mut command = KillOnDrop(command.spawn().unwrap());
         let lines = BufReader::new(command.0.stdout.take().unwrap()).lines();
         Script { test, command, lines }
     }
