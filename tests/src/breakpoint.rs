@@ -37,8 +37,7 @@ fn build() -> anyhow::Result<PathBuf> {
     let scratch = tempfile::tempdir_in(library.with_file_name(""))?;
     let (source, built) = (scratch.path().join("breakpoint.c"), scratch.path().join("breakpoint.so"));
     std::fs::write(&source, SOURCE)?;
-    run_step(Command::new("gcc").args(["-shared", "-fPIC", "-o"]).arg(&built).arg(&source))
-        .map_err(anyhow::Error::msg)?;
+    run_step(Command::new("gcc").args(["-shared", "-fPIC", "-o"]).arg(&built).arg(&source))?;
     std::fs::rename(built, &library)?;
     Ok(library)
 }

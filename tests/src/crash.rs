@@ -10,7 +10,7 @@
 use crate::breakpoint;
 use crate::chaos::net::Network;
 use crate::cluster::{NodeState as _, TestCluster, verify_identical};
-use crate::hosts::{self, Program, rows};
+use crate::hosts::{self, Program, SqlError, rows};
 use crate::{programs, retry, scaled_timeout};
 use anyhow::{Context as _, bail};
 use nix::sys::signal::{Signal, kill};
@@ -192,7 +192,7 @@ impl App {
     }
 
     /// Runs SQL and returns the rows, values separated by `|`.
-    pub fn rows(&mut self, sql: &str) -> Result<Vec<String>, String> {
+    pub fn rows(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
         self.send(&format!("sql {sql}"));
         let mut rows = Vec::new();
         loop {
@@ -200,7 +200,7 @@ impl App {
             match line.split_once(' ').unwrap_or((&line, "")) {
                 ("row", row) => rows.push(row.to_owned()),
                 ("done", _) => return Ok(rows),
-                (_, why) => return Err(why.to_owned()),
+                (_, why) => return Err(SqlError(why.to_owned())),
             }
         }
     }

@@ -7,7 +7,9 @@
 
 use crate::{programs, scaled_timeout};
 use serde_json::{Value, json};
+use std::fmt;
 use std::io::{BufRead, BufReader, Write};
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
@@ -33,6 +35,26 @@ pub enum Load {
     /// The extension as the default VFS.
     Default,
 }
+
+/// An error that a host reported. It dereferences to the message, which tests match.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SqlError(pub String);
+
+impl Deref for SqlError {
+    type Target = str;
+
+    fn deref(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Display for SqlError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for SqlError {}
 
 impl Program {
     /// All of them.
@@ -83,12 +105,12 @@ pub fn rows(database: &Path, sql: &str) -> Vec<String> {
 }
 
 /// Runs one line of SQL in stock `sqlite3`, without the extension. Returns its stdout, or its stderr as the error.
-pub fn stock(database: &Path, sql: &str) -> Result<String, String> {
+pub fn stock(database: &Path, sql: &str) -> Result<String, SqlError> {
     stock_in(&[], database, sql)
 }
 
 /// The same in this environment.
-pub fn stock_in(environment: &[(String, String)], database: &Path, sql: &str) -> Result<String, String> {
+pub fn stock_in(environment: &[(String, String)], database: &Path, sql: &str) -> Result<String, SqlError> {
     sqlite3(environment, &[], database, sql)
 }
 
@@ -97,14 +119,14 @@ fn sqlite3(
     flags: &[&str],
     database: &Path,
     sql: &str,
-) -> Result<String, String> {
+) -> Result<String, SqlError> {
     let mut command = Command::new(Program::Cli.path());
     command.envs(environment.iter().cloned());
     command.args(["-batch", "-bail"]).args(flags).arg(database).arg(sql);
     let output = command.stdin(Stdio::null()).output();
-    let output = output.map_err(|error| error.to_string())?;
+    let output = output.map_err(|error| SqlError(error.to_string()))?;
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).trim_end().to_owned();
-    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    if output.status.success() { Ok(text(output.stdout)) } else { Err(SqlError(text(output.stderr))) }
 }
 
 /// Debian's Python with a script of this directory, for which `extension.py` loads an extension into SQLite.
@@ -179,7 +201,7 @@ impl Host {
     }
 
     /// Opens a database, replacing the open one.
-    pub fn connect(&mut self, database: &str) -> Result<(), String> {
+    pub fn connect(&mut self, database: &str) -> Result<(), SqlError> {
         match self.program {
             Program::Cli => self.run_line(&format!(".open '{database}'")),
             _ => self.request(json!({ "open": database })),
@@ -188,7 +210,7 @@ impl Host {
     }
 
     /// Runs statements, up to the first that fails, and returns the rows as `sqlite3` prints them.
-    pub fn sql(&mut self, sql: &str) -> Result<Vec<String>, String> {
+    pub fn sql(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
         self.send(sql);
         self.receive()
     }
@@ -203,7 +225,7 @@ impl Host {
     }
 
     /// Waits for the result of [`Host::send`].
-    pub fn receive(&mut self) -> Result<Vec<String>, String> {
+    pub fn receive(&mut self) -> Result<Vec<String>, SqlError> {
         let mut rows = Vec::new();
         let mut error = None;
         let mark = format!("--- {}", self.marks);
@@ -217,7 +239,9 @@ impl Host {
                 match line {
                     line if line == mark => return error.map_or(Ok(rows), Err),
                     line if is_log => self.record_log(line),
-                    line if line.contains("rror") && line.contains(": ") => error = error.or(Some(line)),
+                    line if line.contains("rror") && line.contains(": ") => {
+                        error = error.or(Some(SqlError(line)))
+                    }
                     line => rows.push(line),
                 }
                 continue;
@@ -226,7 +250,7 @@ impl Host {
             if let Some(line) = response["log"].as_str() {
                 self.record_log(line.to_owned());
             } else if let Some(why) = response["error"].as_str() {
-                return Err(why.to_owned());
+                return Err(SqlError(why.to_owned()));
             } else {
                 let text = |row: &Value| row.as_str().unwrap().to_owned();
                 return Ok(response["rows"].as_array().unwrap().iter().map(text).collect());
@@ -235,7 +259,7 @@ impl Host {
     }
 
     /// A request that only the Python hosts know; see `host.py`.
-    pub fn request(&mut self, request: Value) -> Result<Vec<String>, String> {
+    pub fn request(&mut self, request: Value) -> Result<Vec<String>, SqlError> {
         self.post(request);
         self.receive()
     }
@@ -269,7 +293,7 @@ impl Host {
         self.program
     }
 
-    fn run_line(&mut self, line: &str) -> Result<Vec<String>, String> {
+    fn run_line(&mut self, line: &str) -> Result<Vec<String>, SqlError> {
         self.write_line(line);
         self.receive()
     }

@@ -37,12 +37,12 @@ pub fn build_clients() -> Vec<(&'static str, Command)> {
 }
 
 /// Where Node finds better-sqlite3, which is built for the host.
-pub fn better_sqlite3() -> Result<PathBuf, String> {
+pub fn better_sqlite3() -> anyhow::Result<PathBuf> {
     host("node")?;
     Ok(HOSTS.build_dir("node").join("node_modules"))
 }
 
-fn host(name: &str) -> Result<Command, String> {
+fn host(name: &str) -> anyhow::Result<Command> {
     match name {
         "shell" => {
             require(Program::Cli.path().to_str().unwrap(), "-version")?;
@@ -67,7 +67,7 @@ fn host(name: &str) -> Result<Command, String> {
     }
 }
 
-fn client(name: &str) -> Result<Command, String> {
+fn client(name: &str) -> anyhow::Result<Command> {
     match name {
         "rqlite-js" => CLIENTS.node(name, |_| Ok(())),
         "gorqlite" => CLIENTS.go(name, false),
@@ -77,7 +77,7 @@ fn client(name: &str) -> Result<Command, String> {
 }
 
 /// A Java program with sqlite-jdbc on its class path.
-pub fn with_sqlite_jdbc(group: ProgramGroup, name: &str) -> Result<Command, String> {
+pub fn with_sqlite_jdbc(group: ProgramGroup, name: &str) -> anyhow::Result<Command> {
     require("java", "-version")?;
     let build_dir = HOSTS.build_dir("java");
     let (_, artifact) = SQLITE_JDBC.split_once(':').unwrap();

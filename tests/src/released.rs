@@ -90,7 +90,7 @@ fn git() -> Command {
 }
 
 /// Puts the commit's files in a directory.
-fn check_out(commit: &str, directory: &Path) -> Result<(), String> {
+fn check_out(commit: &str, directory: &Path) -> anyhow::Result<()> {
     let archive = directory.with_extension("tar");
     run_step(git().args(["archive", "--format=tar", "-o"]).arg(&archive).arg(commit))?;
     run_step(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(directory))

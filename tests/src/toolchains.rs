@@ -3,6 +3,7 @@
 
 use crate::hosts::{Program, skip};
 use crate::programs;
+use anyhow::anyhow;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -26,7 +27,7 @@ impl ProgramGroup {
     }
 
     /// A program in Python, `main.py`, that needs a module.
-    pub fn python(self, program: Program, name: &str, module: &str) -> Result<Command, String> {
+    pub fn python(self, program: Program, name: &str, module: &str) -> anyhow::Result<Command> {
         run_step(Command::new(program.path()).args(["-c", &format!("import {module}")]))?;
         let mut command = Command::new(program.path());
         // The group's shared modules, and the program's own.
@@ -39,21 +40,20 @@ impl ProgramGroup {
     pub fn node(
         self,
         name: &str,
-        build: impl FnOnce(&Path) -> Result<(), String>,
-    ) -> Result<Command, String> {
+        build: impl FnOnce(&Path) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Command> {
         require("npm", "--version")?;
         let (source, build_dir) = (self.source(name), self.build_dir(name));
         let _building = lock_build_dir(&build_dir)?;
-        let lock =
-            std::fs::read_to_string(source.join("package-lock.json")).map_err(|error| error.to_string())?;
+        let lock = std::fs::read_to_string(source.join("package-lock.json"))?;
         let built = build_dir.join("built");
         if std::fs::read_to_string(&built).ok().as_ref() != Some(&lock) {
             for file in ["package.json", "package-lock.json"] {
-                std::fs::copy(source.join(file), build_dir.join(file)).map_err(|error| error.to_string())?;
+                std::fs::copy(source.join(file), build_dir.join(file))?;
             }
             npm(&["ci", "--ignore-scripts", "--no-audit", "--no-fund"], &build_dir)?;
             build(&build_dir)?;
-            std::fs::write(&built, lock).map_err(|error| error.to_string())?;
+            std::fs::write(&built, lock)?;
         }
         let mut command = Command::new("node");
         command.arg(source.join("main.js")).env("NODE_PATH", build_dir.join("node_modules"));
@@ -61,7 +61,7 @@ impl ProgramGroup {
     }
 
     /// A program in Go.
-    pub fn go(self, name: &str, cgo: bool) -> Result<Command, String> {
+    pub fn go(self, name: &str, cgo: bool) -> anyhow::Result<Command> {
         require("go", "version")?;
         let program = self.build_dir(name).join(name);
         let mut build = Command::new("go");
@@ -71,7 +71,7 @@ impl ProgramGroup {
     }
 
     /// A program in Rust, with a workspace and a lock file of its own.
-    pub fn rust(self, name: &str) -> Result<Command, String> {
+    pub fn rust(self, name: &str) -> anyhow::Result<Command> {
         let (manifest, build_dir) = (self.source(name).join("Cargo.toml"), self.build_dir(name));
         let mut build = cargo();
         build.args(["build", "--quiet", "--locked", "--manifest-path"]).arg(manifest);
@@ -81,7 +81,7 @@ impl ProgramGroup {
 }
 
 /// Litestream, which restores an archive without Quire: from its own sources, once.
-pub fn litestream() -> Result<PathBuf, String> {
+pub fn litestream() -> anyhow::Result<PathBuf> {
     const VERSION: &str = "v0.5.17";
     require("go", "version")?;
     let build_dir = ProgramGroup("litestream").build_dir(VERSION);
@@ -97,30 +97,30 @@ pub fn litestream() -> Result<PathBuf, String> {
 }
 
 /// Locks a build directory against tests in all processes, until the returned file is dropped.
-pub fn lock_build_dir(build_dir: &Path) -> Result<File, String> {
+pub fn lock_build_dir(build_dir: &Path) -> anyhow::Result<File> {
     let turn = File::create(build_dir.join("lock")).and_then(|file| file.lock().map(|()| file));
-    turn.map_err(|why| format!("{}: {why}", build_dir.display()))
+    turn.map_err(|why| anyhow!("{}: {why}", build_dir.display()))
 }
 
 /// Runs a build step. The error includes all of its output.
-pub fn run_step(command: &mut Command) -> Result<(), String> {
-    let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
+pub fn run_step(command: &mut Command) -> anyhow::Result<()> {
+    let output = command.stdin(Stdio::null()).output().map_err(|error| anyhow!("{command:?}: {error}"))?;
     if output.status.success() {
         return Ok(());
     }
     let printed = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-    Err(format!("{command:?}: {}\n{}", output.status, printed.join("\n")))
+    Err(anyhow!("{command:?}: {}\n{}", output.status, printed.join("\n")))
 }
 
 /// Checks that a program is installed, by running it with a harmless argument.
-pub fn require(program: &str, argument: &str) -> Result<(), String> {
+pub fn require(program: &str, argument: &str) -> anyhow::Result<()> {
     require_with_args(program, &[argument])
 }
 
 /// The same, with several arguments.
-pub fn require_with_args(program: &str, arguments: &[&str]) -> Result<(), String> {
+pub fn require_with_args(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     run_step(Command::new(program).args(arguments))
-        .map_err(|why| format!("there is no usable {program}: {why}"))
+        .map_err(|why| anyhow!("there is no usable {program}: {why}"))
 }
 
 /// Cargo, without the package variables that a test inherits: they would cause dependencies to be rebuilt.
@@ -137,7 +137,7 @@ pub(crate) fn cargo() -> Command {
 }
 
 /// Runs npm.
-pub fn npm(arguments: &[&str], directory: &Path) -> Result<(), String> {
+pub fn npm(arguments: &[&str], directory: &Path) -> anyhow::Result<()> {
     let mut npm = Command::new("npm");
     npm.args(arguments).current_dir(directory).env("npm_config_jobs", "max");
     // The headers that came with this Node; without them they are downloaded.
@@ -158,7 +158,7 @@ fn which(program: &str) -> Option<PathBuf> {
 /// Builds programs at the same time, all that this machine has the tools for.
 pub fn build_all(
     names: &[&'static str],
-    build: fn(&str) -> Result<Command, String>,
+    build: fn(&str) -> anyhow::Result<Command>,
 ) -> Vec<(&'static str, Command)> {
     programs();
     let building: Vec<_> =

@@ -101,7 +101,7 @@ impl OfflineChange {
         idle::commit(shared, nodes)?;
         let text = format!("offline change {pick}");
         let update = format!("UPDATE filler SET body = '{text}' WHERE id = {}", pick % FILLERS + 1);
-        stock(&file, &update).map_err(anyhow::Error::msg)?;
+        stock(&file, &update)?;
         Ok(OfflineChange { id, text, kept: kept_aside(&file) })
     }
 
@@ -164,7 +164,7 @@ fn commit_everywhere(shared: &Shared, nodes: &Nodes) -> anyhow::Result<()> {
 /// Copies a directory with its modification times, as a backup tool does.
 fn replace_directory(from: &Path, to: &Path) -> anyhow::Result<()> {
     let staged = to.with_extension("staged");
-    run_step(Command::new("cp").arg("-aT").arg(from).arg(&staged)).map_err(anyhow::Error::msg)?;
+    run_step(Command::new("cp").arg("-aT").arg(from).arg(&staged))?;
     if to.exists() {
         std::fs::remove_dir_all(to)?;
     }

@@ -41,9 +41,9 @@ pub(crate) fn build_dir() -> PathBuf {
 }
 
 /// SQLite's source tree, fetched once.
-pub(crate) fn source() -> Result<PathBuf, String> {
+pub(crate) fn source() -> anyhow::Result<PathBuf> {
     let dir = build_dir();
-    std::fs::create_dir_all(&dir).map_err(|error| error.to_string())?;
+    std::fs::create_dir_all(&dir)?;
     // Each test may be a process of its own.
     let _fetching = lock_build_dir(&dir)?;
     let source = dir.join("source");
@@ -53,7 +53,7 @@ pub(crate) fn source() -> Result<PathBuf, String> {
     Ok(source)
 }
 
-fn build() -> Result<TestPrograms, String> {
+fn build() -> anyhow::Result<TestPrograms> {
     let (dir, source) = (build_dir(), source()?);
     let compile = |file: PathBuf| {
         let program = dir.join(file.file_stem().unwrap());
@@ -65,7 +65,8 @@ fn build() -> Result<TestPrograms, String> {
         run_step(gcc.args(["-lsqlite3", "-lpthread"])).map(|()| program)
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
-    let mptester = compile(with_long_timeouts(&source, &dir).map_err(|error| format!("mptest.c: {error}"))?)?;
+    let mptester =
+        compile(with_long_timeouts(&source, &dir).map_err(|error| anyhow::anyhow!("mptest.c: {error}"))?)?;
     Ok(TestPrograms { speedtest, mptester, scripts: source.join("mptest") })
 }
 

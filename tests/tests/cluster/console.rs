@@ -14,7 +14,7 @@ use std::sync::mpsc::channel;
 const CHROMIUM: &str = "/usr/bin/chromium";
 
 /// The command that drives the browser.
-fn driver() -> Result<Command, String> {
+fn driver() -> anyhow::Result<Command> {
     require(CHROMIUM, "--version")?;
     let mut command = ProgramGroup("").node("console", |_| Ok(()))?;
     command.env("QUIRE", &programs().quire).env("CHROMIUM", CHROMIUM);

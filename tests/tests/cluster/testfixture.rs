@@ -54,7 +54,7 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(90);
 const MAX_RUN_DURATION: Duration = Duration::from_secs(120);
 
 /// Builds `testfixture`, unless it is there.
-fn build() -> Result<PathBuf, String> {
+fn build() -> anyhow::Result<PathBuf> {
     let source = source()?;
     let directory = build_dir().join("fixture");
     let program = directory.join("testfixture");

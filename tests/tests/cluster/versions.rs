@@ -6,7 +6,7 @@
 
 use quire_raft::rng::{self, Rng};
 use quire_tests::cluster::TestCluster;
-use quire_tests::hosts::{Host, Load, stock, uri};
+use quire_tests::hosts::{Host, Load, SqlError, stock, uri};
 use quire_tests::is_long;
 use quire_tests::sqlite::Sqlite;
 use std::path::{Path, PathBuf};
@@ -226,7 +226,7 @@ impl Pair {
     }
 
     /// Runs a statement on both, and asserts that the results match.
-    fn both(&mut self, sql: &str) -> Result<Vec<String>, String> {
+    fn both(&mut self, sql: &str) -> Result<Vec<String>, SqlError> {
         self.quire.send(sql);
         let expected = self.plain.sql(sql);
         let found = self.quire.receive();

@@ -40,8 +40,7 @@ fn assert_open_fails(path: &Path, named: &str) {
 
 /// Retries a write until it succeeds.
 fn write_with_retry(host: &mut Host, sql: &str) {
-    retry(|| host.sql(sql).map_err(anyhow::Error::msg))
-        .unwrap_or_else(|why| panic!("{sql}: {why}\n{}", host.log()));
+    retry(|| Ok(host.sql(sql)?)).unwrap_or_else(|why| panic!("{sql}: {why}\n{}", host.log()));
 }
 
 #[test]

@@ -118,7 +118,7 @@ fn a_search_index_stays_in_sync() {
     let await_found = |word: &str, title: &str| {
         let sql = format!("SELECT group_concat(title) FROM article WHERE article MATCH '{word}'");
         let is_found = || -> anyhow::Result<()> {
-            let found = stock(&index, &sql).unwrap_or_else(|why| why);
+            let found = stock(&index, &sql).unwrap_or_else(|why| why.0);
             ensure!(found == title, "{word}: {found}");
             Ok(())
         };

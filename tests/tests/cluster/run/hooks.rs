@@ -9,7 +9,7 @@ use std::process::Command;
 #[test]
 fn php_pages_need_no_access_to_the_hook() {
     if let Err(why) = require("php", "--rc=PDO") {
-        return skip(&why);
+        return skip(&why.to_string());
     }
     let machine = Machine::new();
     let dir = machine.app_dir("site");
@@ -67,7 +67,7 @@ fn a_failing_hook_does_not_affect_the_program() {
     ];
     for (program, needed, flag, script) in programs {
         if let Err(why) = require(program, needed) {
-            skip(&why);
+            skip(&why.to_string());
             continue;
         }
         let mut command = Command::new(program);
@@ -87,7 +87,7 @@ fn a_failing_hook_does_not_affect_the_program() {
 #[test]
 fn an_asynchronous_driver_loads_the_extension_before_the_app_continues() {
     if let Err(why) = require("node", "--version") {
-        return skip(&why);
+        return skip(&why.to_string());
     }
     let machine = Machine::new();
     let package = machine.app_dir("app/node_modules/sqlite3");

@@ -36,9 +36,9 @@ fn amalgamation() -> Option<PathBuf> {
 }
 
 /// `tests/apps/c/state.c`, linked with a SQLite of its own and without the loader that would find an extension.
-pub(crate) fn static_program() -> Result<PathBuf, String> {
+pub(crate) fn static_program() -> anyhow::Result<PathBuf> {
     require("gcc", "--version")?;
-    let source = amalgamation().ok_or("no source of SQLite among cargo's crates")?;
+    let source = amalgamation().ok_or_else(|| anyhow::anyhow!("no source of SQLite among cargo's crates"))?;
     let dir = APPS.build_dir("c");
     let _building = lock_build_dir(&dir)?;
     let (library, program) = (dir.join("sqlite3.o"), dir.join("state"));
@@ -50,7 +50,7 @@ pub(crate) fn static_program() -> Result<PathBuf, String> {
     if !library.exists() {
         let new = dir.join("new.o");
         run_step(gcc().args(["-c", "-o"]).arg(&new).arg(source.join("sqlite3.c")))?;
-        std::fs::rename(new, &library).map_err(|error| error.to_string())?;
+        std::fs::rename(new, &library)?;
     }
     let new = dir.join("new");
     run_step(
@@ -61,7 +61,7 @@ pub(crate) fn static_program() -> Result<PathBuf, String> {
             .arg(&library)
             .args(["-lpthread", "-lm"]),
     )?;
-    std::fs::rename(new, &program).map_err(|error| error.to_string())?;
+    std::fs::rename(new, &program)?;
     Ok(program)
 }
 
@@ -97,7 +97,7 @@ fn apps() -> Vec<App> {
         ("python", python(&["env", "/usr/bin/python3", "-I"])),
         ("extension", python(&["/usr/bin/python3"])),
     ];
-    let found = all.into_iter().filter_map(|(name, command): (_, Result<_, String>)| match command {
+    let found = all.into_iter().filter_map(|(name, command): (_, anyhow::Result<_>)| match command {
         Ok(command) => Some(App { name, command, has_extension: name == "extension", flags: Vec::new() }),
         Err(why) => {
             skip(&format!("{name}: {why}"));

@@ -27,7 +27,7 @@ print(os.read(reader, 1))
 #[test]
 fn readiness_notifications_are_forwarded_to_systemd() {
     if let Err(why) = require_with_args("/usr/bin/python3", &["-c", "import socket; socket.send_fds"]) {
-        return skip(&why);
+        return skip(&why.to_string());
     }
     let machine = Machine::new();
     let dir = machine.app_dir("app");
