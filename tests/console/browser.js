@@ -10,7 +10,7 @@ const axe = require('axe-core');
 
 const [first, , , guarded] = process.argv.slice(2);
 /** What a case waits for happens within so many milliseconds. `console.rs` sets them by the load of the machine. */
-const TIMEOUT = Number(process.env.PATIENCE ?? 120_000);
+const TIMEOUT = Number(process.env.TIMEOUT_MS ?? 120_000);
 /** A person holds a button down so long, in milliseconds: the page may draw meanwhile. */
 const HUMAN = { delay: 50 };
 const directory = mkdtempSync(join(tmpdir(), 'quire-console-'));

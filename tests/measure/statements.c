@@ -1,5 +1,5 @@
 /* Times statements, for supervised.py: each line "select 5000" of its input has it run so many, and print the microseconds of one.
-** Linked with tests/judges/preload.c, it loads the extension if QUIRE_EXTENSION names it. */
+** Linked with tests/conformance/preload.c, it loads the extension if QUIRE_EXTENSION names it. */
 #include <sqlite3.h>
 #include <stdio.h>
 #include <stdlib.h>

@@ -28,7 +28,7 @@ NAMES = {
 def build(root: pathlib.Path) -> pathlib.Path:
     here = pathlib.Path(__file__).resolve().parent
     program = root / "statements"
-    sources = [here / "statements.c", here.parent / "judges/preload.c"]
+    sources = [here / "statements.c", here.parent / "conformance/preload.c"]
     subprocess.run(["gcc", "-O2", "-o", program, *sources, "-lsqlite3"], check=True)
     return program
 

@@ -1,6 +1,6 @@
 //! Parses the output of SQLite's `testfixture`, and compares its results through Quire with those on plain files.
 //!
-//! `tests/judges/differences.txt` has every difference with its reason, a line for a file of tests and a reason:
+//! `tests/conformance/differences.txt` has every difference with its reason, a line for a file of tests and a reason:
 //! `FILE REASON CASE…`. In a case's name `*` stands for anything. Each must happen in that file; `~` before it says that
 //! it is optional, as it depends on counts or timing. The head of the list explains the reasons.
 

@@ -18,7 +18,7 @@ fn driver() -> anyhow::Result<Command> {
     require(CHROMIUM, "--version")?;
     let mut command = ProgramGroup("").node("console", |_| Ok(()))?;
     command.env("QUIRE", &programs().quire).env("CHROMIUM", CHROMIUM);
-    command.env("PATIENCE", scaled_timeout().as_millis().to_string());
+    command.env("TIMEOUT_MS", scaled_timeout().as_millis().to_string());
     Ok(command)
 }
 
