@@ -4,12 +4,12 @@
 //! their own (`QUIRE_GOLDEN=write cargo test golden` writes files that are missing, and none that is there), and what becomes of
 //! the old ones stands in docs/formats/README.md.
 
-use std::path::Path;
-
 /// What the golden file has, which must be these bytes.
 pub(crate) fn golden(name: &str, bytes: &[u8]) -> Vec<u8> {
-    // Tests run in their package.
-    let path = Path::new("../tests/golden").join(name);
+    // Tests run in their package, at some depth below the repository's root.
+    let package = std::env::current_dir().unwrap();
+    let mut candidates = package.ancestors().map(|directory| directory.join("tests/golden"));
+    let path = candidates.find(|directory| directory.is_dir()).unwrap().join(name);
     if !path.exists() && std::env::var_os("QUIRE_GOLDEN").is_some_and(|what| what == "write") {
         std::fs::write(&path, bytes).unwrap();
     }

@@ -5,16 +5,16 @@ use super::cleanup::CleanupGuard;
 use super::client::{Client, list, text};
 use super::run::paths::replicated;
 use super::{database, progress, time};
-use crate::archive::ArchiveError;
-use crate::archive::history::locate::ArchivedState;
-use crate::archive::history::point_in_time::{PointInTime, now, rfc3339};
-use crate::archive::history::restore::{RestoreProgress, Restored, restore as restore_to};
-use crate::archive::history::summary::{existed, summary, wait_timeout};
-use crate::archive::store::Archive;
-use crate::config::args::{ClientArgs, RestoreArgs};
-use crate::config::shared::archive_url;
+use crate::args::{ClientArgs, RestoreArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use indicatif::ProgressBar;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::history::locate::ArchivedState;
+use quire_node_archive::history::point_in_time::{PointInTime, now, rfc3339};
+use quire_node_archive::history::restore::{RestoreProgress, Restored, restore as restore_to};
+use quire_node_archive::history::summary::{existed, summary, wait_timeout};
+use quire_node_archive::store::Archive;
+use quire_node_archive::url::archive_url;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -27,13 +27,15 @@ const MAX_ARCHIVE_LAG_MS: u64 = 3_700_000;
 /// How often the archive is checked for a recent point in time.
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl RestoreProgress for ProgressBar {
+struct RestoreBar<'a>(&'a ProgressBar);
+
+impl RestoreProgress for RestoreBar<'_> {
     fn begin(&self, bytes: u64) {
-        self.set_length(bytes);
+        self.0.set_length(bytes);
     }
 
     fn advance(&self, bytes: u64) {
-        self.inc(bytes);
+        self.0.inc(bytes);
     }
 }
 
@@ -215,7 +217,7 @@ impl ArchiveSource {
     /// The database that is named, or the default among those that the archive has.
     fn choose(&self, given: Option<&str>, mut all: Vec<String>) -> anyhow::Result<String> {
         if let Some(name) = given {
-            crate::core::name::check(name)?;
+            quire_node_util::name::check(name)?;
             return Ok(name.to_owned());
         }
         if all.len() > 1 {
@@ -248,7 +250,7 @@ impl ArchiveSource {
         let bar = progress::bytes(name, Some(0));
         let began = Instant::now();
         let restored = loop {
-            match runtime.block_on(restore_to(&archive.of(name), *point, file, &bar)) {
+            match runtime.block_on(restore_to(&archive.of(name), *point, file, &RestoreBar(&bar))) {
                 // A running node regularly updates the archive's record.
                 Err(ArchiveError::NotYetArchived(why))
                     if runtime

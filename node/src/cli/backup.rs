@@ -5,10 +5,10 @@ use super::cleanup::CleanupGuard;
 use super::client::{Client, text};
 use super::run::paths::{AppPath, follow};
 use super::{confirm, database, progress, time};
-use crate::config::args::{BackupArgs, BackupFormat, ConfirmArgs};
-use crate::core::files::{remove_if_there, sync_dir};
-use crate::db::replace::{open_partial, partial, replace};
+use crate::args::{BackupArgs, BackupFormat, ConfirmArgs};
 use anyhow::{Context as _, anyhow, bail, ensure};
+use quire_node_util::files::{remove_if_there, sync_dir};
+use quire_node_util::replace::{open_partial, partial, replace};
 use serde_json::{Value, json};
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
@@ -33,7 +33,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         (_, Some(dir)) => {
             let names = database::names(&databases(&client)?);
             // The names become local paths, so they are checked whatever the node sent.
-            names.iter().try_for_each(|name| crate::core::name::check(name))?;
+            names.iter().try_for_each(|name| quire_node_util::name::check(name))?;
             std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
             names.into_iter().map(|name| (name.clone(), dir.join(file_name(args, &name)))).collect()
         }

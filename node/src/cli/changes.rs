@@ -12,7 +12,7 @@ mod webhook;
 use super::CLOSED_OUTPUT;
 use super::backup::{escape, tables};
 use super::client::Client;
-use crate::config::args::ChangesArgs;
+use crate::args::ChangesArgs;
 use anyhow::{Context as _, bail};
 use lines::{LineHead, Lines, TakeLine};
 use live::Live;
@@ -31,7 +31,7 @@ const MAX_QUEUED_LINES: usize = 32;
 
 /// Prints or sends changes as they happen.
 pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
-    crate::core::name::check(&args.name)?;
+    quire_node_util::name::check(&args.name)?;
     match args.to.as_deref() {
         Some(to) if to.contains("://") && !args.key.is_empty() => {
             bail!("--key chooses among past changes: leave it out, or give a moment with --to")

@@ -1,7 +1,7 @@
 //! Removes incomplete files when Ctrl-C or another signal ends a command.
 
-use crate::core::lock::lock;
 use nix::sys::signal::{SigSet, Signal};
+use quire_node_util::lock::lock;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 

@@ -1,9 +1,9 @@
 //! The commands' client for a node's HTTP API.
 
-use crate::api::server::certificates;
-use crate::config::args::ClientArgs;
-use crate::sql::json::base64;
+use crate::args::ClientArgs;
 use anyhow::{Context as _, anyhow, bail};
+use quire_node_server::api::server::certificates;
+use quire_node_server::sql::json::base64;
 use serde_json::Value;
 use std::io::{ErrorKind, Read};
 use std::sync::Arc;

@@ -3,12 +3,12 @@
 //! needs a flag.
 
 use super::named_directory;
-use crate::config::Config;
-use crate::config::args::NodeArgs;
-use crate::config::invitation::Invitation;
-use crate::core::files::replace_file;
-use crate::node::identity::Identity;
 use anyhow::{Context as _, anyhow, bail};
+use quire_node_engine::config::Config;
+use quire_node_engine::config::args::NodeArgs;
+use quire_node_engine::config::invitation::Invitation;
+use quire_node_engine::node::identity::Identity;
+use quire_node_util::files::replace_file;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::os::unix::fs::MetadataExt;
@@ -60,7 +60,7 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
     let mut args = match &args.config {
         None => args,
         Some(path) => {
-            let text = crate::core::text::read(path).with_context(|| path.display().to_string())?;
+            let text = quire_node_util::text::read(path).with_context(|| path.display().to_string())?;
             let file: NodeArgs = toml::from_str(&text).with_context(|| path.display().to_string())?;
             args.or(file)
         }

@@ -2,7 +2,7 @@
 //! standard input or error is not a terminal: scripts are never asked.
 
 use super::shell::visible;
-use crate::config::args::ConfirmArgs;
+use crate::args::ConfirmArgs;
 use anyhow::ensure;
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices as Key, tcgetattr, tcsetattr};
 use std::io::{self, BufRead as _, IsTerminal as _, stderr, stdin};

@@ -3,7 +3,7 @@
 use super::backup::databases;
 use super::client::{Client, StatusError, list, text};
 use super::display::line;
-use crate::config::args::{ClientArgs, ConfirmArgs};
+use crate::args::{ClientArgs, ConfirmArgs};
 use anyhow::{anyhow, bail, ensure};
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<Str
         Some(name) => name.to_owned(),
         None => default_of(&names(&visible_databases(client)?))?,
     };
-    crate::core::name::check(&name)?;
+    quire_node_util::name::check(&name)?;
     Ok(name)
 }
 

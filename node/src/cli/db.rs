@@ -2,7 +2,7 @@
 
 use super::client::{Client, print, text};
 use super::{backup, confirm, database, diff, import, revert};
-use crate::config::args::Db;
+use crate::args::Db;
 use anyhow::bail;
 use serde_json::json;
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
     match what {
         Db::Create { database, page_size, client: args } => {
             let name = database.name();
-            crate::core::name::check(name)?;
+            quire_node_util::name::check(name)?;
             let size = page_size.map(|size| format!("&page_size={size}")).unwrap_or_default();
             let created =
                 Client::with(args)?.post_json(&format!("/db/create?db={name}{size}"), &json!({}))?;
@@ -20,7 +20,7 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
         }
         Db::Drop { database, force, confirm, client: args } => {
             let name = database.name();
-            crate::core::name::check(name)?;
+            quire_node_util::name::check(name)?;
             let client = Client::with(args)?;
             let found = backup::databases(&client)?.into_iter().find(|db| db["name"] == name);
             let Some(found) = found else { bail!("there is no database {name}: `quire db list` lists them") };

@@ -7,7 +7,7 @@ use super::local::{LocalCluster, LocalNode, find_extension, scaled_timeout};
 use super::progress::style;
 use super::say;
 use super::verify;
-use crate::config::args::DemoArgs;
+use crate::args::DemoArgs;
 use anyhow::{Context as _, bail, ensure};
 use indicatif::{MultiProgress, ProgressBar};
 use rusqlite::{Connection, OpenFlags};

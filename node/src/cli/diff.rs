@@ -6,7 +6,7 @@ use super::client::{Client, LOAD_TIMEOUT, list, text};
 use super::display::{count, line};
 use super::progress::spinner;
 use super::{database, time};
-use crate::config::args::DiffArgs;
+use crate::args::DiffArgs;
 use anyhow::{Context as _, ensure};
 use indicatif::HumanCount;
 use serde::Deserialize;

@@ -2,7 +2,7 @@
 //! or add syntax to a command.
 
 use super::shell::visible;
-use crate::config::args::ClientArgs;
+use crate::args::ClientArgs;
 use indicatif::HumanCount;
 use std::fmt;
 

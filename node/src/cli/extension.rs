@@ -5,10 +5,10 @@
 //! loaded, and a corrupt or truncated file is found and written again.
 
 use super::{libc, named_directory};
-use crate::config::args::{ExtensionArgs, Libc};
-use crate::core::text::hex;
+use crate::args::{ExtensionArgs, Libc};
 use anyhow::{Context as _, bail};
 use nix::unistd::{User, geteuid};
+use quire_node_util::text::hex;
 use ring::digest::{SHA256, digest};
 use std::fs::{DirBuilder, Permissions};
 use std::io::Write as _;

@@ -2,7 +2,7 @@
 //! Quire but the extension and the connection string. It runs the SQL lines of its standard input and prints
 //! rows as `sqlite3` does.
 
-use crate::config::args::HostArgs;
+use crate::args::HostArgs;
 use anyhow::Context as _;
 use quire_vfs::shim::extension::sqlite3_quirevfs_init;
 use rusqlite::auto_extension::{cancel_auto_extension, register_auto_extension};

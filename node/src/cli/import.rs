@@ -5,15 +5,15 @@ use super::client::Client;
 use super::display::{count, line};
 use super::shell::import;
 use super::{backup, confirm, database, progress, restore, shell};
-use crate::backup::import::{
-    Commas, ImportColumn, ImportOptions, Plan, encoding, looks_like_rows, separator,
-};
-use crate::backup::input::Input;
-use crate::config::args::ImportArgs;
-use crate::sql::keywords::quoted;
+use crate::args::ImportArgs;
 use anyhow::{Context as _, anyhow, bail};
 use encoding_rs::Encoding;
 use indicatif::ProgressBar;
+use quire_node_server::backup::import::{
+    Commas, ImportColumn, ImportOptions, Plan, encoding, looks_like_rows, separator,
+};
+use quire_node_server::backup::input::Input;
+use quire_node_server::sql::keywords::quoted;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;

@@ -4,10 +4,10 @@
 //! registers the VFS `quire`, so the process must not load the extension, whose VFS has the same name.
 
 use super::configure::configure;
-use crate::config::args::{Cli, CliCommand};
-use crate::start::{self, Http};
+use crate::args::{Cli, CliCommand};
 use anyhow::{bail, ensure};
 use clap::Parser as _;
+use quire_node_server::start::{self, Http};
 use tokio::runtime::Builder;
 
 /// Runs a node with the flags of `quire node` on this thread until `shutdown` completes. Its HTTP threads and

@@ -1,10 +1,10 @@
 //! `quire inspect`: prints the content of a node's files, without a running node.
 
-use crate::config::args::Inspect;
-use crate::core::command;
-use crate::db::storage::side_file::SideFile;
-use crate::db::storage::stamp::FileMark;
+use crate::args::Inspect;
 use anyhow::{Context as _, bail};
+use quire_node_core::command;
+use quire_node_engine::db::storage::side_file::SideFile;
+use quire_node_engine::db::storage::stamp::FileMark;
 use quire_raft::inspect as raft;
 use quire_vfs::format::database::MAGIC;
 use quire_vfs::format::wal::Scan;

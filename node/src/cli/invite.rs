@@ -2,12 +2,12 @@
 
 use super::client::{Client, list};
 use super::display::quoted;
-use crate::config::args::InviteArgs;
-use crate::config::invitation::Invitation;
-use crate::core::files;
-use crate::core::text::hex;
-use crate::node::key::{self, KEY_FILE};
+use crate::args::InviteArgs;
 use anyhow::{Context as _, bail, ensure};
+use quire_node_engine::config::invitation::Invitation;
+use quire_node_engine::node::key::{self, KEY_FILE};
+use quire_node_util::files;
+use quire_node_util::text::hex;
 use quire_raft::ClusterKey;
 use serde_json::Value;
 use std::net::{SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};

@@ -1,6 +1,6 @@
 //! Which C library programs use: their ELF headers name its loader.
 
-use crate::config::args::Libc;
+use crate::args::Libc;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;

@@ -3,10 +3,10 @@
 use super::client::Client;
 use super::extension::{self, NAME};
 use super::libc;
-use crate::db::repair::offline::IS_COMPARED;
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use quire_node_engine::db::repair::offline::IS_COMPARED;
 use quire_raft::ClusterKey;
 use serde_json::Value;
 use std::fs::File;

@@ -4,8 +4,8 @@
 //! stalled disk. A caller waits briefly for its line, so that it is out before a crash. While the thread is behind,
 //! nobody waits, and lines beyond a bound are dropped and counted.
 
-use crate::core::lock::lock;
 use anyhow::anyhow;
+use quire_node_util::lock::lock;
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! `quire completions` and `quire man`: generated from the definitions of the commands.
 
-use crate::config::args::Cli;
+use crate::args::Cli;
 use anyhow::Context as _;
 use clap::Command;
 use clap_complete::Shell;

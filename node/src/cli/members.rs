@@ -2,7 +2,7 @@
 
 use super::client::{Client, members, print, text};
 use super::confirm;
-use crate::config::args::{ClientArgs, LeaderArgs, RemoveArgs};
+use crate::args::{ClientArgs, LeaderArgs, RemoveArgs};
 use serde_json::json;
 use std::process::ExitCode;
 

@@ -42,7 +42,7 @@ pub(crate) mod tx;
 mod undo;
 pub mod verify;
 
-use crate::config::args::{ChangesArgs, Cli, CliCommand};
+use crate::args::{ChangesArgs, Cli, CliCommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 

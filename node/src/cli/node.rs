@@ -2,15 +2,15 @@
 
 use super::configure::{configure, save_address};
 use super::run::systemd;
-use crate::api::auth::Auth;
-use crate::api::server::Tls;
-use crate::config::args::NodeArgs;
-use crate::node::{Node, leader};
-use crate::sql::THREAD as HTTP_THREAD;
-use crate::start::{self, Http, NodeError};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::Signal;
 use nix::unistd::getppid;
+use quire_node_engine::config::args::NodeArgs;
+use quire_node_engine::node::{Node, leader};
+use quire_node_server::api::auth::Auth;
+use quire_node_server::api::server::Tls;
+use quire_node_server::sql::THREAD as HTTP_THREAD;
+use quire_node_server::start::{self, Http, NodeError};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! `quire passwd`: a hash of a password for the file of `--auth`.
 
-use crate::api::auth;
 use anyhow::{Context as _, ensure};
+use quire_node_server::api::auth;
 use std::io::{BufRead, IsTerminal, stdin};
 use std::process::ExitCode;
 

@@ -1,8 +1,8 @@
 //! `quire recover`: makes a stopped survivor the only voter of its cluster.
 
 use super::confirm;
-use crate::config::args::{ConfirmArgs, RecoverArgs};
-use crate::recover::Survivor;
+use crate::args::{ConfirmArgs, RecoverArgs};
+use quire_node_server::recover::Survivor;
 use quire_raft::recover::RecoveryPlan;
 use serde_json::{Value, json};
 use std::process::ExitCode;

@@ -3,9 +3,9 @@
 
 use super::client::{Client, LOAD_TIMEOUT, text};
 use super::{confirm, database, progress};
-use crate::backup::input::Input;
-use crate::config::args::{ConfirmArgs, RestoreArgs};
+use crate::args::{ConfirmArgs, RestoreArgs};
 use anyhow::{Context as _, bail, ensure};
+use quire_node_server::backup::input::Input;
 use quire_vfs::format::database::MAGIC;
 use rusqlite::backup::Backup;
 use rusqlite::{Connection, OpenFlags};
@@ -117,7 +117,7 @@ fn files(dir: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = name.strip_suffix(".gz").unwrap_or(name);
         let Some(name) = name.strip_suffix(".db").or_else(|| name.strip_suffix(".sql")) else { continue };
-        crate::core::name::check(name).with_context(|| path.display().to_string())?;
+        quire_node_util::name::check(name).with_context(|| path.display().to_string())?;
         if let Some((other, _)) = found.iter().find(|(_, taken)| taken == name) {
             bail!("{} and {} are both of {name}; keep one", other.display(), path.display());
         }
@@ -134,7 +134,7 @@ pub(super) fn load(
     name: &str,
     replace: bool,
 ) -> anyhow::Result<Value> {
-    crate::core::name::check(name)?;
+    quire_node_util::name::check(name)?;
     let size = source.file.metadata()?.len();
     ensure!(size > 0, "{} is empty", source.name);
     let bar = progress::bytes(name, Some(size));
@@ -238,6 +238,6 @@ impl StableFile {
 
 /// The WAL beside a file, if it has one with content.
 fn wal_of(path: &Path) -> Option<PathBuf> {
-    let wal = crate::core::files::beside(path, "-wal");
+    let wal = quire_node_util::files::beside(path, "-wal");
     wal.metadata().is_ok_and(|metadata| metadata.len() > 0).then_some(wal)
 }

@@ -7,7 +7,7 @@ use super::display::{Hint, count, line};
 use super::progress::spinner;
 use super::undo::explain_refusal;
 use super::{confirm, database, time};
-use crate::config::args::{ForkArgs, RevertArgs};
+use crate::args::{ForkArgs, RevertArgs};
 use anyhow::ensure;
 use serde_json::Value;
 use std::process::ExitCode;
@@ -98,7 +98,7 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
 /// Creates a database from a past state of another one.
 pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     let (source, new) = args.names();
-    crate::core::name::check(new)?;
+    quire_node_util::name::check(new)?;
     let at = time::resolve("--at", &args.at)?;
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, source)?;

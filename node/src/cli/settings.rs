@@ -2,8 +2,9 @@
 
 use super::client::{Client, list, text};
 use super::shell::visible;
-use crate::config::args::ConfigAction;
-use crate::config::shared::{archive_url, check_key};
+use crate::args::ConfigAction;
+use quire_node_archive::url::archive_url;
+use quire_node_engine::config::shared::check_key;
 use serde_json::json;
 use std::process::ExitCode;
 

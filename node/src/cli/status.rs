@@ -3,10 +3,10 @@
 mod apps;
 
 use super::client::{Client, list, text};
-use crate::config::args::ClientArgs;
-use crate::core::apps::{AppState, AppStatus};
-use crate::core::clock;
-use crate::db::write::LongWriter;
+use crate::args::ClientArgs;
+use quire_node_core::apps::{AppState, AppStatus};
+use quire_node_engine::db::write::LongWriter;
+use quire_node_engine::runtime::clock;
 use serde::Deserialize as _;
 use serde_json::Value;
 use std::collections::BTreeMap;

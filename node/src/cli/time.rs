@@ -1,10 +1,10 @@
 //! Times as a user types and reads them. Only the client knows the user's zone, so it resolves local times, and
 //! nodes get absolute ones.
 
-use crate::archive::history::point_in_time::{PointInTime, calendar_time, split_zone, zone_offset};
 use anyhow::{Context as _, anyhow, bail};
 use chrono::{DateTime, Days, FixedOffset, Local, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone, Utc};
 use nix::libc;
+use quire_node_archive::history::point_in_time::{PointInTime, calendar_time, split_zone, zone_offset};
 use std::ffi::CStr;
 
 /// Converts the value of a flag to a form that nodes of all versions accept. Says on standard error how a time

@@ -1,7 +1,7 @@
 //! `quire tx`: finds the outcome of a transaction whose COMMIT got no answer.
 
 use super::client::{Client, list, text};
-use crate::config::args::TxArgs;
+use crate::args::TxArgs;
 use anyhow::bail;
 use quire_vfs::format::transaction::TxnId;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ pub fn run(args: &TxArgs) -> anyhow::Result<ExitCode> {
     }
     let db = args.db.as_ref().map_or(String::new(), |db| format!("&db={db}"));
     if let Some(db) = &args.db {
-        crate::core::name::check(db).map_err(|why| anyhow::anyhow!("--db {db}: {why}"))?;
+        quire_node_util::name::check(db).map_err(|why| anyhow::anyhow!("--db {db}: {why}"))?;
     }
     let base = args.base.map_or(String::new(), |base| format!("&base={base}"));
     let found = Client::with(&args.client)?.get(&format!("/outcome?id={}{db}{base}", args.id))?;

@@ -5,7 +5,7 @@ use super::diff::{self, PREVIEW_ROWS};
 use super::display::{Hint, count, line};
 use super::progress::spinner;
 use super::{confirm, database, time};
-use crate::config::args::UndoArgs;
+use crate::args::UndoArgs;
 use anyhow::{anyhow, ensure};
 use serde_json::Value;
 use std::process::ExitCode;

@@ -1,9 +1,9 @@
 //! `quire verify`: asks every node for its checksums at one entry of the log, and compares them.
 
 use super::client::{Client, list, text};
-use crate::config::args::VerifyArgs;
-use crate::db::repair::offline::IS_COMPARED;
+use crate::args::VerifyArgs;
 use anyhow::{Context as _, bail};
+use quire_node_engine::db::repair::offline::IS_COMPARED;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

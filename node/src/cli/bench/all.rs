@@ -2,7 +2,7 @@
 
 use super::postgres::Postgres;
 use super::{commits, http, large, reads, recovery, say_unless, writers};
-use crate::config::args::{
+use crate::args::{
     BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs,
     BenchWritersArgs,
 };

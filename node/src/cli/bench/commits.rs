@@ -8,9 +8,9 @@ use super::trace::{self, TracedStep};
 use super::{
     CREATE, Round, Testbed, WARM_UP, calls, commit, commits, median_of, plain, say, say_unless, sorted,
 };
-use crate::config::args::BenchArgs;
-use crate::core::allocator::COUNT_VARIABLE;
+use crate::args::BenchArgs;
 use anyhow::Context as _;
+use quire_node_util::allocator::COUNT_VARIABLE;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use std::array::from_fn;

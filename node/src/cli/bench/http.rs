@@ -9,7 +9,7 @@ use super::client::{authorization, unauthorized_message};
 use super::postgres::Postgres;
 use super::stream::{ServerAddress, Stream};
 use super::{Round, Testbed, WARM_UP, directory, median_of, plain, say_unless};
-use crate::config::args::BenchHttpArgs;
+use crate::args::BenchHttpArgs;
 use anyhow::{Context as _, bail, ensure};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rusqlite::Connection;

@@ -4,8 +4,8 @@
 //! measurement waits until they are done.
 
 use super::{CREATE, Testbed, median_of, plain, say_unless};
+use crate::args::BenchLargeArgs;
 use crate::cli::local::{LocalNode, scaled_timeout};
-use crate::config::args::BenchLargeArgs;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use std::time::Instant;

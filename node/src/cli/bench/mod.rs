@@ -18,7 +18,7 @@ mod writers;
 
 use super::local::{LocalCluster, find_extension};
 use super::{client, host, say};
-use crate::config::args::{BenchArgs, BenchWhat};
+use crate::args::{BenchArgs, BenchWhat};
 use nix::sys::signal::Signal;
 use rusqlite::Connection;
 use std::path::{Path, PathBuf};

@@ -2,7 +2,7 @@
 //! the write-ahead log, then all in the file: a page in the log takes longer to find.
 
 use super::{CREATE, Round, Testbed, WARM_UP, median_of, plain, say};
-use crate::config::args::BenchReadsArgs;
+use crate::args::BenchReadsArgs;
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
 use serde_json::{Value, json};

@@ -1,8 +1,8 @@
 //! How long an app's commits stop when the leader is killed, and how soon the restarted node is up to date.
 
 use super::{Testbed, median_of, millis, say_unless, sorted};
+use crate::args::BenchRecoveryArgs;
 use crate::cli::local::scaled_timeout;
-use crate::config::args::BenchRecoveryArgs;
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
 use serde_json::{Value, json};

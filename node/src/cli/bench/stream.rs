@@ -1,8 +1,8 @@
 //! The transport of `quire bench http`: TCP, or TLS over it. A read leaves nothing buffered, so `poll(2)` on the
 //! socket is enough to wait for more.
 
-use crate::api::server::certificates;
 use anyhow::{Context as _, bail};
+use quire_node_server::api::server::certificates;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -9,7 +9,7 @@
 //! Compare figures of one run only.
 
 use super::{CREATE, Round, Testbed, WARM_UP, commit, commits, median_of, millis, say_unless};
-use crate::config::args::BenchWritersArgs;
+use crate::args::BenchWritersArgs;
 use anyhow::{Context as _, anyhow};
 use rusqlite::Connection;
 use serde::Serialize;

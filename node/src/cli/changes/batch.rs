@@ -2,7 +2,7 @@
 //! between two events; all its parts but the last have `"more":true`.
 
 use super::lines::LineHead;
-use crate::feed::event::begin_line;
+use quire_node_server::feed::event::begin_line;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::collections::VecDeque;

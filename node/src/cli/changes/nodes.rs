@@ -3,9 +3,9 @@
 //! The command reads `/nodes` once a minute to learn of new members. It connects to them by the scheme of the
 //! first node only, so that it never sends a password for HTTPS in the clear.
 
+use crate::args::ClientArgs;
 use crate::cli::client::{Client, check, describe_error, error_message, unauthorized_message};
 use crate::cli::shell::visible;
-use crate::config::args::ClientArgs;
 use serde_json::Value;
 use std::thread::sleep;
 use std::time::{Duration, Instant};

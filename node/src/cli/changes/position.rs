@@ -11,9 +11,9 @@
 //! command stored last: of two commands with the same target, the second one fails.
 
 use super::nodes::{FeedError, FeedNodes};
-use crate::config::args::ChangesArgs;
-use crate::core::text::hex;
+use crate::args::ChangesArgs;
 use anyhow::{bail, ensure};
+use quire_node_util::text::hex;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use url::Url;

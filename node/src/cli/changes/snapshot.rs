@@ -5,16 +5,16 @@
 
 use super::lines::{LineHead, TakeLine};
 use super::nodes::{FeedError, FeedNodes, check_response};
-use crate::archive::history::point_in_time;
+use crate::args::ChangesArgs;
 use crate::cli::client::Client;
-use crate::config::args::ChangesArgs;
-use crate::core::rows::{self, Comparison, Pages, Pair, Parents, ScanControl, Side, Table};
-use crate::db::schema::tables;
-use crate::feed::event;
-use crate::feed::values::ValueFormat;
-use crate::sql::json::Json;
 use anyhow::Context as _;
 use bytes::Bytes;
+use quire_node_archive::history::point_in_time;
+use quire_node_rowdiff::schema::tables;
+use quire_node_rowdiff::{self as rowdiff, Comparison, Pages, Pair, Parents, ScanControl, Side, Table};
+use quire_node_server::feed::event;
+use quire_node_server::feed::values::ValueFormat;
+use quire_node_server::sql::json::Json;
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
@@ -39,10 +39,10 @@ impl Pages for Snapshot {
         self.pages
     }
 
-    fn read(&self, page: u32) -> Result<Bytes, rows::RowsError> {
+    fn read(&self, page: u32) -> Result<Bytes, rowdiff::RowsError> {
         let mut bytes = vec![0; self.page_size];
         let at = u64::from(page - 1) * self.page_size as u64;
-        self.file.read_exact_at(&mut bytes, at).map_err(|why| rows::RowsError::Read(why.to_string()))?;
+        self.file.read_exact_at(&mut bytes, at).map_err(|why| rowdiff::RowsError::Read(why.to_string()))?;
         Ok(bytes.into())
     }
 }
@@ -113,7 +113,7 @@ impl Snapshot {
         name: &str,
         selected: &[String],
         lines: &mut Lines<'_>,
-    ) -> Result<(), rows::RowsError> {
+    ) -> Result<(), rowdiff::RowsError> {
         let side = Side::new(self)?;
         // All rows are compared with the empty state.
         let empty = Snapshot { file: self.file.try_clone()?, index: 0, page_size: 0, pages: 0 };

@@ -28,15 +28,15 @@ use super::procfs;
 use super::source::{
     ImportSource, ORIGINAL_SUFFIX, are_same, check_unused, has_content, journal, page_size, set_journal,
 };
-use crate::backup::load::{self, LoadError};
-use crate::backup::stop::Stop;
-use crate::core::files::{beside, remove_if_there, sync_dir};
-use crate::core::name;
-use crate::db::repair::offline::IS_COMPARED;
-use crate::db::sql;
-use crate::db::storage::creation;
-use crate::db::storage::side_file::side_path;
 use anyhow::{Context as _, bail};
+use quire_node_engine::db::repair::offline::IS_COMPARED;
+use quire_node_engine::db::sql;
+use quire_node_engine::db::storage::creation;
+use quire_node_engine::db::storage::side_file::side_path;
+use quire_node_server::backup::load::{self, LoadError};
+use quire_node_server::backup::stop::Stop;
+use quire_node_util::files::{beside, remove_if_there, sync_dir};
+use quire_node_util::name;
 use quire_vfs::format::PageSize;
 use quire_vfs::gate::client::{ClientError, SocketGate, claim};
 use quire_vfs::gate::proto::{Hello, RefusalCode};
@@ -114,7 +114,7 @@ impl Databases {
             at: None,
         };
         let gate = open_gate(&request, std::process::id(), self.claim)?;
-        let uri = format!("file:{}?reads={reads}", sql::uri_path(database));
+        let uri = format!("file:{}?reads={reads}", quire_node_util::files::uri_path(database));
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_URI;
         Ok(sql::open(Path::new(&uri), flags, gate)?)
     }

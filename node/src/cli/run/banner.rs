@@ -1,8 +1,8 @@
 //! The three lines that `quire run` prints at its start, and the warning about two voters.
 
 use super::paths;
-use crate::config::args::RunArgs;
-use crate::core::apps::{NodeSummary, printable};
+use crate::args::RunArgs;
+use quire_node_core::apps::{NodeSummary, printable};
 use std::path::Path;
 
 const TWO_VOTERS: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \

@@ -85,7 +85,7 @@ impl Catalog {
             let is_below = path.file_name().is_some()
                 && path.components().all(|part| matches!(part, Component::Normal(_)));
             ensure!(is_below, "the catalog has the path {path:?}, which is not below the directory");
-            crate::core::name::check(&name)?;
+            quire_node_util::name::check(&name)?;
             Ok((path, name))
         };
         rows.map(check).collect()

@@ -1,13 +1,13 @@
 //! Explains why an unsupervised app can't write: it opens a database with a SQLite that lacks the extension.
 //!
 //! Such a SQLite is refused by the node's locks, or by the guard of a database that doesn't exist yet
-//! ([`crate::db::storage::creation::guard`]), and neither can report it. So inotify reports when a database is opened, and
+//! ([`quire_node_engine::db::storage::creation::guard`]), and neither can report it. So inotify reports when a database is opened, and
 //! the app's processes are inspected then. The extension leaves a mark in its process for each database that it
 //! opens.
 
 use super::procfs;
-use crate::db::storage::side_file::side_path;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
+use quire_node_engine::db::storage::side_file::side_path;
 use quire_vfs::gate::lock::{gate_path, is_marked_in};
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, RawFd};

@@ -6,7 +6,7 @@ mod hop;
 mod http;
 
 use super::report::Summaries;
-use crate::config::args::ClientAddress;
+use crate::args::ClientAddress;
 use anyhow::{Context as _, bail};
 use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
 use std::io;

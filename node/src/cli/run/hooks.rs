@@ -1,14 +1,14 @@
 //! Makes an app's runtime load the extension, each by its own documented mechanism. `node/hooks` has a file for
 //! each runtime, which this program embeds. Programs that no hook reaches, as they bundle their own SQLite, get a
-//! supervisor ([`crate::supervisor`]).
+//! supervisor ([`quire_node_supervisor`]).
 
 use super::super::extension::{self, make_readable, put};
 use super::super::libc;
-use crate::config::args::Libc;
-use crate::supervisor;
+use crate::args::Libc;
 use anyhow::{Context as _, anyhow, bail};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
+use quire_node_supervisor as supervisor;
 use quire_vfs::shim::report;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;

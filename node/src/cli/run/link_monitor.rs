@@ -5,7 +5,7 @@
 use super::super::display::quoted;
 use super::paths::{AppPath, follow};
 use super::procfs::users;
-use crate::db::storage::side_file::side_path;
+use quire_node_engine::db::storage::side_file::side_path;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::task::spawn_blocking;

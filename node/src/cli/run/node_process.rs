@@ -8,13 +8,13 @@
 //! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for it.
 
 use super::systemd;
-use crate::config::Config;
-use crate::node::access::Access;
-use crate::start;
 use anyhow::{Context as _, anyhow, bail};
 use nix::fcntl::Flock;
 use nix::sys::signal::kill;
 use nix::unistd::{Gid, Group, Pid, Uid, User, geteuid};
+use quire_node_engine::config::Config;
+use quire_node_engine::node::access::Access;
+use quire_node_server::start;
 use quire_vfs::gate::address::SocketPath;
 use quire_vfs::shim::vfs::SOCKET;
 use std::ffi::OsString;

@@ -8,12 +8,12 @@
 //!
 //! A record is a link because a node refuses to start if its directory has files of another user, but ignores links.
 
-use crate::core::files::beside;
-use crate::core::name;
-use crate::core::text::hex;
 use anyhow::{Context as _, bail};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use quire_node_util::files::beside;
+use quire_node_util::name;
+use quire_node_util::text::hex;
 use quire_vfs::gate::MARKER;
 use ring::digest::{SHA256, digest};
 use std::fs::File;

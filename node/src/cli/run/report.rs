@@ -1,9 +1,9 @@
-//! Keeps the node informed of the app, and this command of the node ([`crate::core::apps`]). The app never depends on
+//! Keeps the node informed of the app, and this command of the node ([`quire_node_core::apps`]). The app never depends on
 //! it: the node may be restarting, or of a version that refuses reports.
 
 use super::banner::Banner;
 use super::channel::GateChannel;
-use crate::core::apps::{NodeSummary, RunReport};
+use quire_node_core::apps::{NodeSummary, RunReport};
 use quire_vfs::gate::proto::{Request, Response};
 use std::path::PathBuf;
 use std::time::Duration;

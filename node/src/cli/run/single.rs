@@ -1,7 +1,7 @@
 //! `quire run --single`: the app runs on one node of the cluster at a time. The commands on the other nodes
 //! stand by. When the node fails or the command ends, one of them starts the app.
 //!
-//! The leader decides which command runs it ([`crate::core::claim`]). A command that loses its claim stops its app,
+//! The leader decides which command runs it ([`quire_node_core::claim`]). A command that loses its claim stops its app,
 //! which by then can't write any more, and stands by again. So does one whose app fails: at once, or with
 //! `--restart` when the app is crash-looping. It requests the claim again after a backoff, during which another
 //! node can take over.
@@ -13,9 +13,9 @@ use super::node_process::NodeProcess;
 use super::report::Summaries;
 use super::signals::Signals;
 use super::systemd;
-use crate::config::Config;
-use crate::config::args::RunArgs;
+use crate::args::RunArgs;
 use anyhow::Context as _;
+use quire_node_engine::config::Config;
 use quire_vfs::gate::proto::ClaimState;
 use quire_vfs::shim::vfs::SOCKET;
 use std::path::PathBuf;

@@ -1,9 +1,9 @@
 //! An app's database file while it is imported, and the queries that an import needs.
 
 use super::procfs;
-use crate::core::files::beside;
-use crate::core::header::Locked;
 use anyhow::{Context as _, anyhow, bail};
+use quire_node_util::files::beside;
+use quire_node_util::header::Locked;
 use quire_vfs::format::PageSize;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use std::fs::Metadata;

@@ -3,8 +3,8 @@
 //! BLOBs come as arrays of numbers (`blob_array`), so that they can be told from texts. Numbers keep the text that the
 //! server wrote: nothing is lost by reading them, and `9e999`, SQLite's infinity, is no error.
 
-use crate::core::text;
-use crate::sql::json::base64;
+use quire_node_server::sql::json::base64;
+use quire_node_util::text;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Cell {
@@ -50,7 +50,7 @@ impl Cell {
             Cell::Text(text) => {
                 let mut sql = Vec::new();
                 // Writing to a vector can't fail.
-                let _ = crate::backup::dump::text(text.as_bytes(), &mut sql);
+                let _ = quire_node_server::backup::dump::text(text.as_bytes(), &mut sql);
                 String::from_utf8_lossy(&sql).into_owned()
             }
             other => other.text(""),

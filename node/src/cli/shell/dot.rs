@@ -4,7 +4,7 @@ use super::error::ShellError;
 use super::mode::Mode;
 use super::session::LEVELS;
 use super::{Flow, Shell, dot_cluster, dot_files, dot_import, dot_schema};
-use crate::sql::params::Params;
+use quire_node_server::sql::params::Params;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Category {

@@ -5,8 +5,8 @@ use super::error::ShellError;
 use super::import;
 use super::mode::{DEFAULT_SEPARATOR, Mode, Style};
 use super::{Shell, visible};
-use crate::backup::import::{ImportOptions, Plan, encoding, separator};
-use crate::backup::input::Input;
+use quire_node_server::backup::import::{ImportOptions, Plan, encoding, separator};
+use quire_node_server::backup::input::Input;
 use std::path::Path;
 
 pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {

@@ -1,8 +1,8 @@
 //! Lines become statements and dot commands. A statement ends where SQLite's `sqlite3_complete` says, on whichever line; a
 //! dot command is a line that begins with a dot where no statement is open.
 
-use crate::backup::script::MAX_STATEMENT;
-use crate::sql::splitter::Splitter;
+use quire_node_server::backup::script::MAX_STATEMENT;
+use quire_node_server::sql::splitter::Splitter;
 use std::io::{self, BufRead, ErrorKind, Read};
 
 /// A statement or a dot command.

@@ -2,8 +2,8 @@
 //! on. A thread waits for the signal, which is blocked everywhere else; at the prompt, Ctrl-C is a key like others.
 
 use crate::cli::client::Client;
-use crate::core::lock::lock;
 use nix::sys::signal::{SigSet, Signal};
+use quire_node_util::lock::lock;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 

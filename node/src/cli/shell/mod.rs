@@ -30,7 +30,7 @@ mod table;
 use super::CLOSED_OUTPUT;
 use super::client::{self, Client};
 use super::{passwd, time};
-use crate::config::args::{ClientArgs, ShellArgs};
+use crate::args::{ClientArgs, ShellArgs};
 use anyhow::{Context as _, bail, ensure};
 use complete::Names;
 use editor::Editor;
@@ -115,7 +115,7 @@ fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
     // A host of that name wins, as it always has.
     let is_database = |word: &str| {
         let is_name =
-            crate::core::name::check(word).is_ok() && !word.contains('.') && word.parse::<u64>().is_err();
+            quire_node_util::name::check(word).is_ok() && !word.contains('.') && word.parse::<u64>().is_err();
         is_name && args.db.is_none() && (word, 0).to_socket_addrs().is_err()
     };
     let (database, sql) = (args.db.as_deref(), args.sql.iter().collect());
@@ -200,7 +200,7 @@ impl Shell {
         is_interactive: bool,
         interrupt: std::sync::Arc<Interrupt>,
     ) -> anyhow::Result<Shell> {
-        database.map(crate::core::name::check).transpose()?;
+        database.map(quire_node_util::name::check).transpose()?;
         let mut addresses = address.split(',').map(str::trim).filter(|address| !address.is_empty());
         let first = addresses.next().context("no address is given")?;
         let client_args = ClientArgs {

@@ -4,8 +4,8 @@ use super::cell::{Cell, hex, quote_json};
 use super::output::ShellOutput;
 use super::reply::Rows;
 use super::table::TextTable;
-use crate::sql::keywords::quoted;
-use crate::sql::request::blob_literal;
+use quire_node_server::sql::keywords::quoted;
+use quire_node_server::sql::request::blob_literal;
 use std::io;
 use unicode_width::UnicodeWidthStr;
 

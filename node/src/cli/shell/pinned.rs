@@ -1,7 +1,7 @@
 //! The past state that a shell reads. It stays the same for the whole session: "ten minutes ago" counts from
 //! the start of the shell.
 
-use crate::archive::history::point_in_time::PointInTime;
+use quire_node_archive::history::point_in_time::PointInTime;
 use std::time::Instant;
 
 #[derive(Debug)]

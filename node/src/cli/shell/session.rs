@@ -120,7 +120,7 @@ impl ShellSession {
 
     /// Switches to another database.
     pub(super) fn switch(&mut self, name: &str) -> Result<(), ShellError> {
-        crate::core::name::check(name).map_err(|why| ShellError::message(why.to_string()))?;
+        quire_node_util::name::check(name).map_err(|why| ShellError::message(why.to_string()))?;
         self.check_no_transaction(".db")?;
         self.check_quire_server(".db")?;
         (self.database, self.is_chosen) = (name.to_owned(), true);
@@ -501,5 +501,5 @@ fn adapt_advice(error: String) -> String {
 
 /// Whether the transaction still runs a statement, and accepts others after that.
 fn is_busy(why: &str) -> bool {
-    why == crate::sql::interactive::EndError::Busy.to_string()
+    why == quire_node_server::sql::interactive::EndError::Busy.to_string()
 }

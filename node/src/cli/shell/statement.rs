@@ -1,8 +1,8 @@
 //! Classifies a statement for the shell: whether it begins or ends a transaction, whether it can be repeated,
 //! whether it changes the schema. SQLite decides everything else.
 
-use crate::sql::guard::is_setting;
-use crate::sql::words::{Word, words};
+use quire_node_server::sql::guard::is_setting;
+use quire_node_server::sql::words::{Word, words};
 
 /// The byte-order mark that a file may begin with.
 const BOM: char = '\u{feff}';

@@ -1,7 +1,7 @@
 //! The apps in `quire status`.
 
-use crate::core::apps::{AppState, AppStatus, OnNode, printable};
-use crate::core::clock;
+use quire_node_core::apps::{AppState, AppStatus, OnNode, printable};
+use quire_node_engine::runtime::clock;
 
 /// The table of apps, with their last exits and unreplicated paths. Empty if there are no apps.
 pub(super) fn lines(apps: &[AppStatus]) -> Vec<String> {

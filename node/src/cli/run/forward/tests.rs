@@ -1,5 +1,5 @@
 use super::*;
-use crate::core::apps::NodeSummary;
+use quire_node_core::apps::NodeSummary;
 use tokio::net::TcpSocket;
 
 /// The clients' address, which differs from that of the commands.

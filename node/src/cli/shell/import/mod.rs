@@ -6,7 +6,7 @@ mod tests;
 use super::cell::Cell;
 use super::error::ShellError;
 use super::session::ShellSession;
-use crate::backup::import::{ImportColumn, ImportError, ImportTarget, Plan};
+use quire_node_server::backup::import::{ImportColumn, ImportError, ImportTarget, Plan};
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -1,13 +1,13 @@
-use crate::backup::import::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
-use crate::backup::input::Input;
 use crate::cli::shell::input::{InputBuffer, read_line};
 use crate::cli::shell::mode::{Mode, Printer, Style};
 use crate::cli::shell::output::ShellOutput;
 use crate::cli::shell::reply;
-use crate::sql::json::Json;
-use crate::sql::request::{Param, parse_json};
 use base64::Engine as _;
 use proptest::prelude::*;
+use quire_node_server::backup::import::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
+use quire_node_server::backup::input::Input;
+use quire_node_server::sql::json::Json;
+use quire_node_server::sql::request::{Param, parse_json};
 use rusqlite::Connection;
 use rusqlite::types::{Value as Stored, ValueRef};
 use serde_json::{Value, json};

@@ -1,0 +1,93 @@
+//! Surveys a whole archive: its size, its oldest state, whether all uploaded files still exist, and which
+//! ones to merge or remove.
+
+use super::retention::{Retention, needs_snapshot};
+use crate::format::chain::{ArchiveFiles, File};
+use crate::history::locate::next_state;
+use crate::history::summary::find_gaps;
+use crate::store::Archive;
+use crate::{ArchiveError, compaction};
+use std::collections::{BTreeMap, VecDeque};
+
+#[derive(Debug, Default)]
+pub struct Survey {
+    pub size: u64,
+    /// The oldest restorable time, in milliseconds since 1970.
+    pub oldest: Option<u64>,
+    /// One for each requested database.
+    pub databases: BTreeMap<String, DatabaseSurvey>,
+    /// Databases that need compaction.
+    pub to_compact: VecDeque<String>,
+    /// Other databases that have files but no tombstone.
+    pub unknown: Vec<String>,
+    /// The newest file of each requested database that has a later one than expected.
+    pub ahead: Vec<(String, File)>,
+}
+
+/// The result for one database.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DatabaseSurvey {
+    /// Whether the last uploaded transaction can be restored.
+    pub is_restorable: bool,
+    /// Whether LTX files alone restore it.
+    pub has_ltx: bool,
+    /// The number of gaps between its states.
+    pub holes: usize,
+    /// Whether it needs a new snapshot.
+    pub needs_snapshot: bool,
+    /// The entry of its newest snapshot.
+    pub base: u64,
+}
+
+impl DatabaseSurvey {
+    fn of(files: &ArchiveFiles, last: u64, limit: Option<&Retention>) -> DatabaseSurvey {
+        DatabaseSurvey {
+            is_restorable: files.newest() >= Some(last),
+            has_ltx: files.newest_ltx() >= Some(last),
+            holes: find_gaps(files, last).len(),
+            needs_snapshot: needs_snapshot(files, limit),
+            base: files.ltx.iter().rfind(|file| file.is_initial()).map_or(0, |file| file.max),
+        }
+    }
+}
+
+/// Lists all files. `expected` has the last uploaded entry of each database.
+pub async fn survey(
+    archive: &Archive,
+    expected: &BTreeMap<String, u64>,
+    limit: Option<&Retention>,
+) -> Result<Survey, ArchiveError> {
+    let mut found = Survey::default();
+    found.databases.extend(expected.keys().map(|name| (name.clone(), DatabaseSurvey::default())));
+    let mut first = None::<(u64, String, ArchiveFiles)>;
+    let (mut to_compact, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
+    let take = |name: String, files: ArchiveFiles| {
+        if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
+            *found = DatabaseSurvey::of(&files, last, limit);
+            ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));
+        } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_tombstone()) {
+            unknown.push(name.clone());
+        }
+        if compaction::is_due(&files, limit) {
+            to_compact.push_back(name.clone());
+        }
+        let begin = files.all().filter(|file| file.is_initial()).map(|file| file.max).min();
+        if let Some(begin) = begin
+            && first.as_ref().is_none_or(|(other, ..)| begin < *other)
+        {
+            first = Some((begin, name, files));
+        }
+    };
+    found.size = archive.list_all(take).await?;
+    (found.to_compact, found.unknown, found.ahead) = (to_compact, unknown, ahead);
+    // The directory's disk may have been unmounted or mounted during the listing.
+    for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_restorable) {
+        archive.manifest().await?.ok_or(ArchiveError::ManifestMissing)?;
+        let files = archive.of(name).list().await?;
+        *found = DatabaseSurvey::of(&files, expected.get(name).copied().unwrap_or_default(), limit);
+    }
+    if let Some((_, name, files)) = first {
+        found.oldest = next_state(&archive.of(&name), &files, 0).await?.map(|(_, time)| time);
+    }
+    Ok(found)
+}

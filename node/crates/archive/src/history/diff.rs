@@ -1,0 +1,328 @@
+//! Compares two states of a database: rows, and the SQL of tables, indexes, views and triggers.
+//!
+//! It reads only the pages that may differ, and their ancestors. [`Diff::differences`] compares rows as multisets
+//! of values, ignoring rowids. [`Diff::changes`] pairs the old and new version of each row by its key.
+
+use super::view::HistoricalView;
+use crate::ArchiveError;
+use bytes::Bytes;
+use quire_node_rowdiff::schema;
+use quire_node_rowdiff::{
+    self as rowdiff, Change, Comparison, Object, Pages, Pair, Parents, Row, ScanControl, Side, Table,
+    TablesAt,
+};
+use quire_vfs::format::PageNo;
+use rusqlite::Connection;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+/// Memory limit for a table's differing rows; the rest of the table isn't read.
+const MAX_BUFFERED_BYTES: usize = 64 << 20;
+
+/// Fails, with the reason, if the work was cancelled.
+pub type CancelCheck<'a> = &'a dyn Fn() -> Result<(), String>;
+
+/// A historical view whose reads fail once the request is cancelled.
+pub(super) struct CancellableView<'a> {
+    pub(super) view: &'a HistoricalView,
+    pub(super) check_cancelled: CancelCheck<'a>,
+}
+
+impl Pages for CancellableView<'_> {
+    fn count(&self) -> u32 {
+        self.view.pages()
+    }
+
+    fn read(&self, page: u32) -> Result<Bytes, rowdiff::RowsError> {
+        (self.check_cancelled)().map_err(rowdiff::RowsError::Read)?;
+        self.view.image(PageNo(page)).map_err(|error| rowdiff::RowsError::Read(error.to_string()))
+    }
+}
+
+/// Two states, the earlier one first, and the pages in which they may differ.
+pub struct Diff {
+    states: [Arc<HistoricalView>; 2],
+    changed: Vec<u32>,
+    is_backwards: bool,
+}
+
+/// Receives a table whose SQL differs, or one of its changed rows.
+pub(crate) type TakeDifference<'a> =
+    &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<ScanControl, rowdiff::RowsError>;
+
+/// The schemas and pages of the two states.
+struct ComparedStates<'s> {
+    was: &'s [Object],
+    is: &'s [Object],
+    tables: &'s [Arc<Table>],
+    new_tables: &'s [Arc<Table>],
+    comparison: Comparison<'s>,
+    parents: Parents,
+}
+
+impl Diff {
+    /// Finds the pages that may differ.
+    pub async fn new(from: Arc<HistoricalView>, to: Arc<HistoricalView>) -> Result<Diff, ArchiveError> {
+        let is_backwards = from.index > to.index;
+        let states = if is_backwards { [to, from] } else { [from, to] };
+        let changed = states[1].changed_since(&states[0]).await?;
+        Ok(Diff { states, changed, is_backwards })
+    }
+
+    /// The `from` state, which may be the later one.
+    pub fn from(&self) -> &Arc<HistoricalView> {
+        &self.states[usize::from(self.is_backwards)]
+    }
+
+    /// The `to` state.
+    pub fn to(&self) -> &Arc<HistoricalView> {
+        &self.states[usize::from(!self.is_backwards)]
+    }
+
+    /// Reads both schemas, and prepares the comparison for `work`.
+    fn compare<T>(
+        &self,
+        check_cancelled: CancelCheck<'_>,
+        work: impl FnOnce(ComparedStates<'_>) -> Result<T, rowdiff::RowsError>,
+    ) -> Result<T, rowdiff::RowsError> {
+        let [old, new] = self.states.each_ref().map(|view| CancellableView { view, check_cancelled });
+        let (old, new) = (Side::new(&old)?, Side::new(&new)?);
+        let (was, is) = (old.schema()?, new.schema()?);
+        let tables = schema::tables(&was)?;
+        let new_tables = if was == is { tables.clone() } else { schema::tables(&is)? };
+        let is_comparable = self.states[0].page_size() == self.states[1].page_size();
+        let (mut parents, comparison);
+        if is_comparable {
+            parents = Parents::build(&old, &tables)?;
+            let state = TablesAt { side: &old, tables: &tables };
+            comparison = Comparison::new(state, &new, &self.changed, &mut parents)?;
+        } else {
+            parents = Parents::default();
+            comparison = Comparison::of_all(&old, &new);
+        }
+        work(ComparedStates {
+            was: &was,
+            is: &is,
+            tables: &tables,
+            new_tables: &new_tables,
+            comparison,
+            parents,
+        })
+    }
+
+    /// Passes to `take` the tables whose SQL differs, and the changed rows, paired by primary key. `take` can skip
+    /// the rest of a table. Rows of dropped tables are omitted. Returns the indexes, views and triggers whose SQL
+    /// differs, as JSON: `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
+    pub fn changes(
+        &self,
+        check_cancelled: CancelCheck<'_>,
+        take: TakeDifference<'_>,
+    ) -> Result<Vec<Value>, rowdiff::RowsError> {
+        self.compare(check_cancelled, |mut both| {
+            for pair in both.comparison.pairs(both.tables, both.new_tables)? {
+                let oriented = match self.is_backwards {
+                    true => pair.reversed(),
+                    false => pair.clone(),
+                };
+                let [old, new] = [&pair.old, &pair.new].map(|table| table.as_ref().map(|table| &table.sql));
+                if old != new && take(&oriented, None)? == ScanControl::Stop {
+                    continue;
+                }
+                both.comparison.rows(&pair, &mut both.parents, |change| {
+                    let change = if self.is_backwards { invert(change) } else { change };
+                    take(&oriented, Some(&change))
+                })?;
+            }
+            let others = objects(both.was, both.is).into_iter().filter(|((_, kind, _), _)| *kind != "table");
+            Ok(others.filter_map(|(object, sql)| self.altered(object, sql)).collect())
+        })
+    }
+
+    /// The first of these names that no table has in either state. Blocks.
+    pub fn missing_table(
+        &self,
+        names: &[String],
+        check_cancelled: CancelCheck<'_>,
+    ) -> Result<Option<String>, rowdiff::RowsError> {
+        let mut missing = names.to_vec();
+        for view in &self.states {
+            if !missing.is_empty() {
+                let tables =
+                    schema::tables(&Side::new(&CancellableView { view, check_cancelled })?.schema()?)?;
+                missing.retain(|name| !tables.iter().any(|table| table.name.eq_ignore_ascii_case(name)));
+            }
+        }
+        Ok(missing.into_iter().next())
+    }
+
+    /// Describes a schema object if its SQL differs.
+    fn altered(&self, (_, kind, name): Key<'_>, (was, is): Sql<'_>) -> Option<Value> {
+        let (was, is) = if self.is_backwards { (is, was) } else { (was, is) };
+        (was != is).then(|| json!({ kind: name, "was": was, "is": is }))
+    }
+
+    /// The differences as JSON: `{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}` with the values as
+    /// SQL has them and one row more than `limit` if there are more, or `"more": true` if they are too large;
+    /// and `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
+    pub fn differences(
+        &self,
+        limit: usize,
+        check_cancelled: CancelCheck<'_>,
+    ) -> Result<Vec<Value>, rowdiff::RowsError> {
+        self.compare(check_cancelled, |both| self.listed(both, limit))
+    }
+
+    fn listed(&self, both: ComparedStates<'_>, limit: usize) -> Result<Vec<Value>, rowdiff::RowsError> {
+        let ComparedStates { was, is, tables, new_tables, comparison, mut parents } = both;
+        let of = |tables: &[Arc<Table>], name: &str| tables.iter().find(|table| table.name == name).cloned();
+        let formatter = Connection::open_in_memory()?;
+        let mut all = Vec::new();
+        for (object, sql) in objects(was, is) {
+            let (_, kind, name) = object;
+            let altered = self.altered(object, sql);
+            let is_altered = altered.is_some();
+            all.extend(altered);
+            let pair = comparison.pair(of(tables, name), of(new_tables, name))?;
+            let (true, Some(old), Some(new)) = (kind == "table", &pair.old, &pair.new) else { continue };
+            let mut found = RowDifferences {
+                limit,
+                is_keyless: !is_altered && new.alias.is_none(),
+                ..RowDifferences::default()
+            };
+            let mut take =
+                |change: Change| Ok(found.take(if self.is_backwards { invert(change) } else { change }));
+            if is_altered {
+                comparison.rows(&pair, &mut parents, &mut take)?;
+            } else {
+                comparison.stored(&pair, &mut parents, &mut take)?;
+            }
+            let is_truncated = found.size > MAX_BUFFERED_BYTES;
+            let [removed, added] = found.finish();
+            let (from, to) = if self.is_backwards { (new, old) } else { (old, new) };
+            let removed = removed.iter().map(|row| ("-", from, row));
+            let rows = removed.chain(added.iter().map(|row| ("+", to, row))).take(limit + 1);
+            let rows: Vec<Value> = rows
+                .map(|(mark, table, row)| line(&formatter, mark, table, row))
+                .collect::<Result<_, _>>()?;
+            if !rows.is_empty() {
+                let mut found = json!({ "table": name, "rows": rows });
+                if is_truncated {
+                    found["more"] = json!(true);
+                }
+                all.push(found);
+            }
+        }
+        Ok(all)
+    }
+}
+
+/// The inverse change.
+fn invert(change: Change) -> Change {
+    Change { before: change.after, after: change.before }
+}
+
+/// Kind and name, tables first.
+type Key<'a> = (bool, &'a str, &'a str);
+/// The SQL on both sides.
+type Sql<'a> = (Option<&'a str>, Option<&'a str>);
+
+/// The objects of both schemas.
+fn objects<'a>(was: &'a [Object], is: &'a [Object]) -> BTreeMap<Key<'a>, Sql<'a>> {
+    let mut all = BTreeMap::<Key<'a>, Sql<'a>>::new();
+    let own = |object: &&Object| !object.name.starts_with("sqlite_");
+    let key = |object: &'a Object| (object.kind != "table", object.kind.as_str(), object.name.as_str());
+    for object in was.iter().filter(own) {
+        all.entry(key(object)).or_default().0 = object.sql.as_deref();
+    }
+    for object in is.iter().filter(own) {
+        all.entry(key(object)).or_default().1 = object.sql.as_deref();
+    }
+    all
+}
+
+/// Rows of a table that are only on one side.
+#[derive(Default)]
+struct RowDifferences {
+    limit: usize,
+    /// Equal rows may have different rowids on the two sides.
+    is_keyless: bool,
+    removed: Vec<Row>,
+    added: Vec<Row>,
+    /// By row values: the order of first appearance, and the surplus on the new side.
+    open: HashMap<Row, (u64, i64)>,
+    number: u64,
+    size: usize,
+}
+
+impl RowDifferences {
+    fn take(&mut self, change: Change) -> ScanControl {
+        // Equal rows can have different bytes.
+        if change.before == change.after {
+            return ScanControl::Continue;
+        }
+        if !self.is_keyless {
+            // Deleted rows are shown first.
+            let after = change.after.filter(|_| self.added.len() <= self.limit);
+            self.size += change.before.iter().chain(&after).map(Row::size).sum::<usize>();
+            self.removed.extend(change.before);
+            self.added.extend(after);
+            return if self.removed.len() > self.limit || self.size > MAX_BUFFERED_BYTES {
+                ScanControl::Stop
+            } else {
+                ScanControl::Continue
+            };
+        }
+        for (row, more) in [(change.before, -1), (change.after, 1)] {
+            let Some(row) = row else { continue };
+            let row = Row { rowid: 0, ..row };
+            let size = row.size();
+            self.number += 1;
+            match self.open.get_mut(&row) {
+                Some((_, count)) if *count == -more => {
+                    self.open.remove(&row);
+                    self.size -= size;
+                }
+                Some((_, count)) => *count += more,
+                None => {
+                    self.open.insert(row, (self.number, more));
+                    self.size += size;
+                }
+            }
+        }
+        if self.size > MAX_BUFFERED_BYTES { ScanControl::Stop } else { ScanControl::Continue }
+    }
+
+    /// The removed and the added rows.
+    fn finish(self) -> [Vec<Row>; 2] {
+        let (mut removed, mut added) = (self.removed, self.added);
+        let mut open: Vec<_> = self.open.into_iter().collect();
+        open.sort_by_key(|(_, (number, _))| *number);
+        for (row, (_, more)) in open {
+            let side = if more < 0 { &mut removed } else { &mut added };
+            let count = usize::try_from(more.unsigned_abs()).unwrap_or(usize::MAX);
+            side.extend(std::iter::repeat_n(row, count.min(self.limit + 1)));
+        }
+        [removed, added]
+    }
+}
+
+/// Formats a row as SQL.
+fn line(formatter: &Connection, mark: &str, table: &Table, row: &Row) -> Result<Value, rowdiff::RowsError> {
+    let mut line = vec![json!(mark)];
+    for column in table.declared() {
+        if !table.columns[column].is_generated {
+            line.push(json!(quoted(formatter, &row.values[column])?));
+        }
+    }
+    Ok(Value::Array(line))
+}
+
+/// Formats a value as SQL.
+pub(super) fn quoted(formatter: &Connection, value: &rowdiff::Value) -> Result<String, rowdiff::RowsError> {
+    let value = schema::value_ref(value);
+    let text = formatter.prepare_cached("SELECT quote(?)")?.query_row([value], |row| {
+        Ok(String::from_utf8_lossy(row.get_ref(0)?.as_bytes().unwrap_or_default()).into_owned())
+    })?;
+    Ok(text)
+}

@@ -1,0 +1,110 @@
+//! The archive: every transaction of every database, in an object store or a directory.
+//!
+//! ```text
+//! ROOT/quire.json                     the manifest: the owning cluster, and the entry up to which it is complete
+//! ROOT/NAME/ltx/LEVEL/MIN-MAX.ltx     pages changed by entries MIN to MAX, as of MAX; level 9: a full snapshot
+//! ROOT/NAME/journal/MIN-MAX.zst       the same transactions one by one
+//! ```
+//!
+//! The LTX files are compatible with Litestream, so its `restore` can read the archive; transaction ids are log
+//! indexes. The journals add what LTX lacks: the state after each transaction, with its time and the database
+//! checksum. docs/formats/archive.md specifies the format.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `format` | LTX files, journals, and how they chain |
+//! | `store` | the object store or directory, the manifest, and file names |
+//! | `compaction` | merges files, and removes expired ones |
+//! | `history` | restore, historical views, diffs and row changes |
+//! | `url` | how users name an archive |
+//!
+//! Nothing here needs a running node; the uploader is in `quire-node-server`.
+
+pub mod compaction;
+pub mod format;
+pub mod history;
+pub mod store;
+#[cfg(test)]
+mod tests;
+pub mod url;
+
+use std::path::PathBuf;
+use tokio::task::JoinError;
+
+/// The manifest's file name.
+const MANIFEST: &str = "quire.json";
+
+/// An archive operation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiveError {
+    #[error("{url}: {reason}")]
+    Url { url: String, reason: String },
+    /// The store rejected the request, or is unreachable.
+    #[error("{}", with_causes(.0))]
+    Store(object_store::Error),
+    #[error("{path} is corrupt: {reason}")]
+    Corrupt { path: String, reason: String },
+    /// The archive doesn't have the requested state.
+    #[error("{0}")]
+    Missing(String),
+    /// Files that precede the requested state are missing.
+    #[error("{0}")]
+    Gap(String),
+    /// The state isn't completely archived yet.
+    #[error("{0}")]
+    NotYetArchived(String),
+    #[error(
+        "quire.json is missing: if the archive's disk is unmounted, mount it; otherwise a new archive will be started shortly"
+    )]
+    ManifestMissing,
+    #[error("quire.json was changed by another writer; reloading it")]
+    ManifestChanged,
+    #[error("the archive has no snapshot of database {0}")]
+    Empty(String),
+    #[error("{}: {error}", path.display())]
+    Io { path: PathBuf, error: std::io::Error },
+    #[error("there is no directory {}: mount its disk, or correct the archive's URL", .0.display())]
+    DirectoryMissing(PathBuf),
+    /// The archive's history has diverged from the cluster's.
+    #[error("{0}")]
+    Diverged(String),
+    /// A local failure, such as an unreadable database or log, or a timeout.
+    #[error("{0}")]
+    Node(String),
+}
+
+/// Formats a store error with the causes that its own text omits, such as a refused connection.
+fn with_causes(error: &object_store::Error) -> String {
+    let (mut text, mut cause) = (error.to_string(), std::error::Error::source(error));
+    while let Some(error) = cause {
+        let message = error.to_string();
+        if !text.contains(&message) {
+            text = format!("{text}: {message}");
+        }
+        cause = error.source();
+    }
+    text
+}
+
+impl From<object_store::Error> for ArchiveError {
+    fn from(error: object_store::Error) -> ArchiveError {
+        ArchiveError::Store(error)
+    }
+}
+
+impl From<JoinError> for ArchiveError {
+    fn from(error: JoinError) -> ArchiveError {
+        ArchiveError::Node(error.to_string())
+    }
+}
+
+impl ArchiveError {
+    /// Whether the requested state is permanently missing.
+    pub fn is_absent(&self) -> bool {
+        matches!(self, ArchiveError::Missing(_) | ArchiveError::Gap(_) | ArchiveError::Empty(_))
+    }
+}
+
+pub(crate) fn corrupt(path: &impl std::fmt::Display, reason: impl std::fmt::Display) -> ArchiveError {
+    ArchiveError::Corrupt { path: path.to_string(), reason: reason.to_string() }
+}

@@ -1,0 +1,552 @@
+//! The object store or directory that holds an archive, its manifest, and the names of its files.
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `client`, `listing` | the clients of object stores, and resumable listings |
+//! | `multipart`, `open_uploads`, `retry` | uploads to an object store, their cleanup, and retries |
+//! | `directory` | durable writes to a directory |
+//! | `download`, `reader` | resumable downloads, and decoding them as they arrive |
+
+mod client;
+mod directory;
+pub(super) mod download;
+mod listing;
+mod multipart;
+mod open_uploads;
+pub(super) mod reader;
+mod retry;
+
+use super::format::chain::{ArchiveFiles, File, JOURNAL};
+use super::format::journal::JournalEncoder;
+use super::history::point_in_time::rfc3339;
+use super::{ArchiveError, MANIFEST, corrupt};
+use crate::url::{URL_HELP, archive_url, url_problem};
+use bytes::Bytes;
+use chrono::DateTime;
+use client::{Dialect, StoreClient};
+use directory::{Directory, DirectoryUpload};
+use download::{Download, MAX_ATTEMPTS, RETRY_BACKOFF, RangeRequest};
+use listing::{Listing, is_transient};
+use multipart::{StoreUpload, UploadClient};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{
+    AttributeValue, Attributes, Error, GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _,
+    ObjectStoreScheme, PutMode,
+};
+use open_uploads::{OpenUpload, OpenUploads};
+use quire_node_core::settings::Epoch;
+use quire_node_core::uncertain::UncertainPeriod;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+use url::Url;
+
+/// Timeout of a small request that a client waits for.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
+/// The directory of markers for running multipart uploads, in a node's data directory.
+const OPEN_UPLOADS_DIR: &str = "uploads";
+/// The manifest's version: without epochs, and with them.
+pub(crate) const VERSION: u32 = 1;
+const VERSION_WITH_EPOCHS: u32 = 2;
+/// The manifest is rewritten this often even without commits, to advance the time up to which the archive is
+/// complete, and to renew its writer's lease.
+pub const MANIFEST_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug)]
+pub struct Archive {
+    store: Arc<dyn ObjectStore>,
+    backend: Backend,
+    root: Path,
+    dialect: Dialect,
+}
+
+/// Where an archive's files are written.
+#[derive(Clone, Debug)]
+enum Backend {
+    Store(UploadClient),
+    /// The directory that `root` is below.
+    Directory(Arc<Directory>),
+}
+
+/// The content of `quire.json`. Its field names are part of the format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveManifest {
+    pub version: u32,
+    pub cluster: String,
+    /// Everything up to this entry is archived; `term` is that entry's term.
+    pub index: u64,
+    pub term: u64,
+    /// What is archived of each database, by its id.
+    pub databases: BTreeMap<u64, Archived>,
+    /// Everything that was committed before this time is archived, in milliseconds since 1970. Earlier
+    /// versions lack this field.
+    #[serde(default)]
+    pub time: Option<u64>,
+    /// Databases whose current state isn't archived yet, by id.
+    #[serde(default)]
+    pub open: BTreeMap<u64, String>,
+    /// The size of all files, and the oldest restorable time, in milliseconds since 1970.
+    #[serde(default)]
+    pub size: u64,
+    #[serde(default)]
+    pub oldest: Option<u64>,
+    /// How often the leader uploads, in milliseconds.
+    #[serde(default)]
+    pub interval: u64,
+    /// The epochs of its history, oldest first. Empty in version 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub epochs: Vec<Epoch>,
+    /// `None` in version 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writer: Option<ArchiveWriter>,
+    /// Set once the cluster has left it: the URL of the next archive, or "" if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub successor: Option<String>,
+    /// Oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uncertain: Vec<UncertainPeriod>,
+}
+
+/// The process that last wrote the manifest.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveWriter {
+    pub node: u64,
+    pub host: String,
+    /// Equal only for processes that can't run at the same time.
+    pub instance: String,
+    /// The number of voters in its cluster.
+    pub voters: usize,
+    /// When it wrote the manifest, in milliseconds since 1970.
+    pub time: u64,
+    /// Whether it was stopping then.
+    pub stopped: bool,
+}
+
+impl std::fmt::Display for ArchiveWriter {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "node {} on {}", self.node, self.host.escape_debug())
+    }
+}
+
+/// The archived part of a database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Archived {
+    pub name: String,
+    /// The last entry that has changed it.
+    pub last: u64,
+}
+
+impl ArchiveManifest {
+    /// Sets the history and the writer. A cluster without epochs may have members that read only version 1.
+    pub fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
+        self.version = if epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
+        self.writer = (!epochs.is_empty()).then_some(writer);
+        (self.epochs, self.successor) = (epochs, None);
+    }
+
+    /// A copy without the timestamps that every write updates.
+    pub fn without_times(&self) -> ArchiveManifest {
+        let writer = self.writer.clone().map(|writer| ArchiveWriter { time: 0, ..writer });
+        ArchiveManifest { time: None, writer, ..self.clone() }
+    }
+
+    /// A running writer rewrites the manifest well within this time.
+    pub(crate) fn lease(&self) -> Duration {
+        2 * (MANIFEST_REFRESH_INTERVAL + Duration::from_millis(self.interval))
+    }
+
+    /// When its writer's lease expires, in milliseconds since 1970.
+    pub fn lease_end(&self) -> u64 {
+        let written = self.writer.as_ref().map(|writer| writer.time).or(self.time);
+        written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
+    }
+
+    /// The last archived entry of the newest database with this name; `u64::MAX` if its current state isn't
+    /// archived yet.
+    pub(crate) fn last_of(&self, database: &str) -> u64 {
+        let of_name = self.databases.values().filter(|archived| archived.name == database);
+        let is_open = self.open.values().any(|name| name == database);
+        if is_open { u64::MAX } else { of_name.map(|archived| archived.last).max().unwrap_or_default() }
+    }
+}
+
+impl Archive {
+    /// Opens the archive at a URL: `/DIR`, `file:///DIR`, `s3://BUCKET/PREFIX`, `gs://…`, `az://…`. With
+    /// `may_create`, a missing directory is created.
+    pub fn open(text: &str, may_create: bool) -> Result<Archive, ArchiveError> {
+        let text = &archive_url(text);
+        let invalid = |reason: String| ArchiveError::Url { url: text.to_owned(), reason };
+        let url = Url::parse(text).map_err(|error| invalid(url_problem(error)))?;
+        // The client of the stores uses the process's default provider, which may exist already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| invalid(URL_HELP.to_owned()))?;
+        let failed = |error: object_store::Error| invalid(error.to_string());
+        if scheme == ObjectStoreScheme::Local {
+            let path = url.to_file_path().map_err(|()| invalid(URL_HELP.to_owned()))?;
+            let found = if may_create { std::fs::create_dir_all(&path) } else { path.metadata().map(drop) };
+            found.map_err(|error| match error.kind() {
+                ErrorKind::NotFound => ArchiveError::DirectoryMissing(path.clone()),
+                _ => ArchiveError::Io { path: path.clone(), error },
+            })?;
+            let store = LocalFileSystem::new_with_prefix(&path).map_err(failed)?.with_automatic_cleanup(true);
+            let (store, backend) = (Arc::new(store), Backend::Directory(Arc::new(Directory::new(path))));
+            return Ok(Archive { store, backend, root: Path::default(), dialect: Dialect::File });
+        }
+        let client = StoreClient::open(&scheme, text).map_err(failed)?;
+        Ok(Archive::new(text, client.ok_or_else(|| invalid(URL_HELP.to_owned()))?, root))
+    }
+
+    fn new(url: &str, client: StoreClient, root: Path) -> Archive {
+        let backend = Backend::Store(UploadClient::new(url, &client));
+        Archive { store: client.store, backend, root, dialect: client.dialect }
+    }
+
+    #[cfg(test)]
+    pub(crate) fn in_memory() -> Archive {
+        Archive::new("", StoreClient::in_memory(), Path::from("a/b"))
+    }
+
+    /// Configures it for an uploading node, which retries for longer and tracks its multipart uploads.
+    pub fn for_node(mut self, data_dir: &std::path::Path) -> Archive {
+        if let Backend::Store(uploads) = &mut self.backend {
+            uploads.unfinished = Some(OpenUploads::new(data_dir.join(OPEN_UPLOADS_DIR)));
+        }
+        self
+    }
+
+    /// The files of a database.
+    pub fn of(&self, database: &str) -> Folder {
+        Folder { archive: self.clone(), database: database.to_owned() }
+    }
+
+    /// Whether it is in a directory of this machine.
+    pub fn is_directory(&self) -> bool {
+        matches!(self.backend, Backend::Directory(_))
+    }
+
+    /// The folder of a level; with `is_foreign_layout`, under the name that the other kind of store uses.
+    fn folder(&self, database: &str, level: u8, is_foreign_layout: bool) -> Path {
+        let folder = self.root.clone().join(database);
+        match level {
+            JOURNAL => folder.join("journal"),
+            level if (self.dialect == Dialect::S3) != is_foreign_layout => {
+                folder.join(format!("{level:04x}"))
+            }
+            level => folder.join("ltx").join(level.to_string()),
+        }
+    }
+
+    fn path(&self, database: &str, file: &File) -> Path {
+        let extension = if file.level == JOURNAL { "zst" } else { "ltx" };
+        let folder = self.folder(database, file.level, file.is_foreign_layout);
+        folder.join(format!("{:016x}-{:016x}.{extension}", file.min, file.max))
+    }
+
+    /// Parses a file's name, and returns its database; `None` if the file isn't an archive's.
+    fn file_of(&self, object: &ObjectMeta) -> Option<(String, File)> {
+        let mut parts = object.location.prefix_match(&self.root)?;
+        let database = parts.next()?.as_ref().to_owned();
+        let folders: Vec<_> = parts.map(|part| part.as_ref().to_owned()).collect();
+        let (name, folders) = folders.split_last()?;
+        let (level, is_foreign_layout) = match folders {
+            [folder] if folder == "journal" => (JOURNAL, false),
+            [folder] if folder.len() == 4 => {
+                (u8::from_str_radix(folder, 16).ok()?, self.dialect != Dialect::S3)
+            }
+            [ltx, folder] if ltx == "ltx" => (folder.parse().ok()?, self.dialect == Dialect::S3),
+            _ => return None,
+        };
+        let (min, max) = name.split_once('.')?.0.split_once('-')?;
+        let number = |text| u64::from_str_radix(text, 16).ok();
+        let changed = object.last_modified.timestamp_millis().max(0) as u64;
+        let file = File {
+            is_foreign_layout,
+            changed,
+            size: object.size,
+            ..File::new(level, number(min)?, number(max)?)
+        };
+        (self.path(&database, &file) == object.location).then_some((database, file))
+    }
+
+    /// Sends a small request. A node retries it with backoff for minutes; an interactive command only a few times.
+    async fn request<T, F>(&self, request: impl Fn() -> F) -> Result<T, ArchiveError>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        match &self.backend {
+            Backend::Store(uploads) if uploads.unfinished.is_some() => {
+                Ok(uploads.retrier.retry(0, request).await?)
+            }
+            _ => {
+                let mut attempts = 0;
+                loop {
+                    match with_timeout(request()).await {
+                        Err(why) if is_transient(&why) && attempts < MAX_ATTEMPTS => {
+                            attempts += 1;
+                            sleep(RETRY_BACKOFF * attempts).await;
+                        }
+                        result => return result,
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits until the error of the requests being retried changes, and returns the new one.
+    pub async fn next_error(&self) -> Option<String> {
+        let Backend::Store(uploads) = &self.backend else { return std::future::pending().await };
+        uploads.retrier.changed().await;
+        uploads.retrier.last_error()
+    }
+
+    /// Removes temporary files that killed nodes left in a directory. [`abort_unfinished`] does that for an object
+    /// store.
+    pub async fn remove_abandoned(&self) {
+        if let Backend::Directory(directory) = &self.backend {
+            directory.remove_abandoned().await;
+        }
+    }
+
+    /// Passes each database's files to `take`, and returns the size of all files.
+    pub async fn list_all(&self, mut take: impl FnMut(String, ArchiveFiles)) -> Result<u64, ArchiveError> {
+        let (mut size, mut current) = (0, None::<(String, ArchiveFiles)>);
+        let mut found = Listing::new(self.store.clone(), self.prefix().cloned());
+        while let Some(object) = found.next().await? {
+            size += object.size;
+            let Some((database, file)) = self.file_of(&object) else { continue };
+            if current.as_ref().is_none_or(|(name, _)| *name != database)
+                && let Some((name, files)) = current.replace((database, ArchiveFiles::default()))
+            {
+                take(name, files.sorted());
+            }
+            current.iter_mut().for_each(|(_, files)| files.extend([file]));
+        }
+        if let Some((name, files)) = current {
+            take(name, files.sorted());
+        }
+        Ok(size)
+    }
+
+    /// The prefix of all file names.
+    fn prefix(&self) -> Option<&Path> {
+        (!self.root.as_ref().is_empty()).then_some(&self.root)
+    }
+
+    pub(crate) async fn databases(&self) -> Result<Vec<String>, ArchiveError> {
+        let listed = self.request(|| self.store.list_with_delimiter(self.prefix())).await?;
+        let names = listed.common_prefixes.iter().filter_map(|path| path.filename());
+        let mut names: Vec<_> =
+            names.filter(|name| quire_node_util::name::check(name).is_ok()).map(str::to_owned).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    fn manifest_path(&self) -> Path {
+        self.root.clone().join(MANIFEST)
+    }
+
+    /// Reads the manifest; `None` for a new archive.
+    pub async fn manifest(&self) -> Result<Option<ArchiveManifest>, ArchiveError> {
+        let path = self.manifest_path();
+        let bytes = match self.request(async || self.store.get(&path).await?.bytes().await).await {
+            Ok(bytes) => bytes,
+            Err(ArchiveError::Store(Error::NotFound { .. })) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let manifest: ArchiveManifest =
+            serde_json::from_slice(&bytes).map_err(|error| corrupt(&path, error.to_string()))?;
+        if ![VERSION, VERSION_WITH_EPOCHS].contains(&manifest.version) {
+            let reason =
+                format!("it has version {}, and this build reads {VERSION_WITH_EPOCHS}", manifest.version);
+            return Err(corrupt(&path, reason));
+        }
+        Ok(Some(manifest))
+    }
+
+    /// Writes the manifest. With `is_new`, it fails if another cluster has created one.
+    pub async fn write_manifest(&self, manifest: &ArchiveManifest, is_new: bool) -> Result<(), ArchiveError> {
+        let text =
+            serde_json::to_vec_pretty(manifest).map_err(|error| ArchiveError::Node(error.to_string()))?;
+        let text = Bytes::from(text);
+        match &self.backend {
+            Backend::Store(_) if is_new => self.create_manifest(manifest, text).await,
+            Backend::Store(_) => self.put_manifest(text).await,
+            Backend::Directory(directory) => {
+                if !is_new {
+                    directory.check_mounted().await?;
+                }
+                let mode = if is_new { PutMode::Create } else { PutMode::Overwrite };
+                with_timeout(self.store.put_opts(&self.manifest_path(), text.into(), mode.into())).await?;
+                let file = directory.path().join(MANIFEST);
+                let synced = directory.sync(file.clone()).await;
+                synced.map_err(|error| ArchiveError::Io { path: file, error })
+            }
+        }
+    }
+
+    async fn put_manifest(&self, text: Bytes) -> Result<(), ArchiveError> {
+        let path = self.manifest_path();
+        self.request(|| self.store.put(&path, text.clone().into())).await.map(drop)
+    }
+
+    /// Creates the manifest of a new archive in an object store.
+    async fn create_manifest(&self, manifest: &ArchiveManifest, text: Bytes) -> Result<(), ArchiveError> {
+        let path = self.manifest_path();
+        match with_timeout(self.store.put_opts(&path, text.clone().into(), PutMode::Create.into())).await {
+            Err(ArchiveError::Store(Error::Generic { .. } | Error::NotImplemented { .. })) => {}
+            done => return done.map(drop),
+        }
+        // Not every store supports conditional creation. So the manifest is read before and after the write, and
+        // checked at every later read.
+        if self.manifest().await?.is_some_and(|found| found != *manifest) {
+            return Err(ArchiveError::ManifestChanged);
+        }
+        self.put_manifest(text).await?;
+        match self.manifest().await?.as_ref() == Some(manifest) {
+            true => Ok(()),
+            false => Err(ArchiveError::ManifestChanged),
+        }
+    }
+}
+
+/// The files of a database in an archive.
+#[derive(Clone, Debug)]
+pub struct Folder {
+    pub archive: Archive,
+    pub database: String,
+}
+
+impl Folder {
+    fn path(&self, file: &File) -> Path {
+        self.archive.path(&self.database, file)
+    }
+
+    pub async fn list(&self) -> Result<ArchiveFiles, ArchiveError> {
+        let (archive, mut files) = (&self.archive, ArchiveFiles::default());
+        let mut found =
+            Listing::new(archive.store.clone(), Some(archive.root.clone().join(self.database.as_str())));
+        while let Some(object) = found.next().await? {
+            files.extend(archive.file_of(&object).map(|(_, file)| file));
+        }
+        Ok(files.sorted())
+    }
+
+    /// Starts a resumable download of a file.
+    pub(super) async fn download(&self, file: &File) -> Result<Download, ArchiveError> {
+        let (store, path) = (self.archive.store.clone(), self.path(file));
+        let response = with_timeout(store.get(&path)).await?;
+        let (name, size) = (path.to_string(), response.meta.size);
+        let request_range: RangeRequest = Box::new(move |from| {
+            let (store, path) = (store.clone(), path.clone());
+            Box::pin(async move {
+                let rest = GetOptions { range: Some((from..size).into()), ..GetOptions::default() };
+                Ok(with_timeout(store.get_opts(&path, rest)).await?.into_stream())
+            })
+        });
+        Ok(Download::new(name, size, response.into_stream(), request_range))
+    }
+
+    pub(crate) async fn range(&self, file: &File, range: Range<u64>) -> Result<Bytes, ArchiveError> {
+        let path = self.path(file);
+        self.archive.request(|| self.archive.store.get_range(&path, range.clone())).await
+    }
+
+    /// A file's name for errors.
+    pub(crate) fn name(&self, file: &File) -> String {
+        self.path(file).to_string()
+    }
+
+    /// Starts a file, which becomes visible once it is finished. `file.size` is its expected size.
+    pub fn create(&self, file: File, time: u64) -> Upload {
+        let path = self.path(&file);
+        match &self.archive.backend {
+            Backend::Directory(directory) => Upload::Directory(DirectoryUpload::new(
+                self.archive.store.clone(),
+                directory.clone(),
+                path,
+                time,
+            )),
+            Backend::Store(uploads) => {
+                let time = AttributeValue::from(rfc3339(time));
+                let attributes = Attributes::from_iter([(self.archive.dialect.timestamp_attribute(), time)]);
+                Upload::Store(uploads.send(path, attributes, file.size))
+            }
+        }
+    }
+
+    /// Records that a database was dropped, by an empty journal that ends with the dropping entry. Otherwise
+    /// missing files would look the same as a dropped database.
+    pub async fn upload_tombstone(&self, (min, max): (u64, u64), time: u64) -> Result<(), ArchiveError> {
+        let journal = JournalEncoder::new().and_then(JournalEncoder::finish);
+        let journal = journal.map_err(|error| ArchiveError::Node(error.to_string()))?;
+        self.create(File::new(JOURNAL, min, max), time).finish(journal).await
+    }
+
+    /// A file's timestamp, or its upload time if that is later, in milliseconds since 1970.
+    pub(crate) async fn time(&self, file: &File) -> Result<u64, ArchiveError> {
+        let head = GetOptions { head: true, ..GetOptions::default() };
+        let path = self.path(file);
+        let found = self.archive.request(|| self.archive.store.get_opts(&path, head.clone())).await?;
+        let given = found.attributes.get(&self.archive.dialect.timestamp_attribute());
+        let given = given.and_then(|time| DateTime::parse_from_rfc3339(time.as_ref()).ok());
+        let times =
+            [Some(found.meta.last_modified.timestamp_millis()), given.map(|time| time.timestamp_millis())];
+        Ok(times.into_iter().flatten().max().unwrap_or_default().max(0) as u64)
+    }
+
+    pub(crate) async fn remove(&self, file: &File) -> Result<(), ArchiveError> {
+        let path = self.path(file);
+        match self.archive.request(|| self.archive.store.delete(&path)).await {
+            Ok(()) | Err(ArchiveError::Store(object_store::Error::NotFound { .. })) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Aborts the multipart uploads that this node has abandoned. Returns whether others are still running.
+pub async fn abort_unfinished(data_dir: &std::path::Path) -> bool {
+    let abort = async |begun: OpenUpload| match Archive::open(&begun.archive, false)?.backend {
+        Backend::Store(uploads) => uploads.abort(&Path::from(begun.path), &begun.upload).await,
+        Backend::Directory(_) => Ok(()),
+    };
+    OpenUploads::new(data_dir.join(OPEN_UPLOADS_DIR)).abort(abort).await
+}
+
+/// Sends a request with [`REQUEST_TIMEOUT`].
+pub(super) async fn with_timeout<T>(
+    request: impl Future<Output = object_store::Result<T>>,
+) -> Result<T, ArchiveError> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+        Ok(done) => Ok(done?),
+        Err(_) => Err(ArchiveError::Node(format!("the store has not responded within {REQUEST_TIMEOUT:?}"))),
+    }
+}
+
+/// A file that is being written to the archive.
+pub enum Upload {
+    Store(StoreUpload),
+    Directory(DirectoryUpload),
+}
+
+impl Upload {
+    pub async fn put(&mut self, bytes: Vec<u8>) -> Result<(), ArchiveError> {
+        match self {
+            _ if bytes.is_empty() => Ok(()),
+            Upload::Store(upload) => upload.put(&bytes).await,
+            Upload::Directory(upload) => upload.put(bytes).await,
+        }
+    }
+
+    pub async fn finish(mut self, last: Vec<u8>) -> Result<(), ArchiveError> {
+        self.put(last).await?;
+        match self {
+            Upload::Store(upload) => upload.finish().await,
+            Upload::Directory(upload) => upload.finish().await,
+        }
+    }
+}

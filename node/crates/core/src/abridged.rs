@@ -1,0 +1,118 @@
+//! Abridges a command: names pages that the other node has in another database instead of sending them.
+//!
+//! | part | |
+//! |---|---|
+//! | u64 | id of the other database |
+//! | runs | each u32 first page, u32 number of pages; or u32 0, u32 length, and as many bytes of the command |
+
+use super::command::DbId;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quire_vfs::format::PageNo;
+use std::sync::Arc;
+
+pub trait PageSource {
+    fn page_size(&self) -> usize;
+    /// Reads pages that follow each other. False if that fails.
+    fn read(&self, first: PageNo, out: &mut [u8]) -> bool;
+}
+
+/// Abridges a command that ends with the images of these pages: marks those that the other database has, and
+/// leaves them out.
+pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_size: usize) -> Bytes {
+    let (head, images) = command.split_at(command.len() - pages.len() * page_size);
+    let mut out = BytesMut::with_capacity(head.len() + 64);
+    out.put_u64_le(database.0);
+    let contain = |out: &mut BytesMut, bytes: &[u8]| {
+        out.put_u32_le(0);
+        out.put_u32_le(bytes.len() as u32);
+        out.put_slice(bytes);
+    };
+    contain(&mut out, head);
+    let goes_on = |(a, has_a): &(PageNo, bool), (b, has_b): &(PageNo, bool)| {
+        has_a == has_b && (!has_a || a.0 + 1 == b.0)
+    };
+    let mut rest = images;
+    for run in pages.chunk_by(goes_on) {
+        let (images, after) = rest.split_at(run.len() * page_size);
+        rest = after;
+        match run[0] {
+            (first, true) => {
+                out.put_u32_le(first.0);
+                out.put_u32_le(run.len() as u32);
+            }
+            (_, false) => contain(&mut out, images),
+        }
+    }
+    out.freeze()
+}
+
+/// Restores the command, of at most `max` bytes, with the pages that `open` finds. `None`: a page is missing,
+/// or the bytes are malformed.
+pub fn complete<P: PageSource>(
+    mut abridged: Bytes,
+    max: usize,
+    open: impl FnOnce(DbId) -> Option<Arc<P>>,
+) -> Option<Bytes> {
+    let pages = open(DbId(abridged.try_get_u64_le().ok()?))?;
+    let mut out = BytesMut::new();
+    while abridged.has_remaining() {
+        let (first, count) = (abridged.try_get_u32_le().ok()?, abridged.try_get_u32_le().ok()? as usize);
+        let len = if first == 0 { count } else { count.checked_mul(pages.page_size())? };
+        if len > max - out.len() {
+            return None;
+        }
+        if first == 0 {
+            let bytes = abridged.get(..len)?;
+            out.put_slice(bytes);
+            abridged.advance(len);
+            continue;
+        }
+        let start = out.len();
+        out.resize(start + len, 0);
+        if !pages.read(PageNo(first), &mut out[start..]) {
+            return None;
+        }
+    }
+    Some(out.freeze())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const SIZE: usize = 16;
+
+    /// Each page is filled with its number.
+    struct Numbers;
+
+    impl PageSource for Numbers {
+        fn page_size(&self) -> usize {
+            SIZE
+        }
+
+        fn read(&self, first: PageNo, out: &mut [u8]) -> bool {
+            (first.0..).zip(out.chunks_mut(SIZE)).for_each(|(page, image)| image.fill(page as u8));
+            first.0 < 200
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn what_is_abridged_is_completed(
+            head in proptest::collection::vec(any::<u8>(), 0..50),
+            pages in proptest::collection::btree_map(1u32..200, any::<bool>(), 0..60),
+        ) {
+            let pages: Vec<_> = pages.into_iter().map(|(page, has)| (PageNo(page), has)).collect();
+            let image = |&(page, has): &(PageNo, bool)| vec![if has { page.0 as u8 } else { 255 }; SIZE];
+            let command = [head, pages.iter().flat_map(image).collect()].concat();
+            let abridged = abridge(DbId(7), &command, &pages, SIZE);
+            let open = |id| (id == DbId(7)).then(|| Arc::new(Numbers));
+            prop_assert_eq!(complete(abridged.clone(), command.len(), open).unwrap(), command.clone());
+            if let Some(less) = command.len().checked_sub(1) {
+                prop_assert_eq!(complete(abridged.clone(), less, open), None);
+            }
+            prop_assert_eq!(complete(abridged, command.len(), |_| None::<Arc<Numbers>>), None);
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! What `quire run` and its node report to each other, and the state of the cluster's apps that follows from it.
+//!
+//! Each `quire run` owns its [`RunReport`], and sends it to its node over the gate. The node keeps it for as long as
+//! the connection lasts, and includes it in its report to other nodes. Nothing is in the log or on the leader, so a
+//! leader change loses nothing, and a restarted node has the reports again within a second.
+//!
+//! All types are JSON on the wire. Unknown keys are ignored and missing ones have defaults, so versions can differ.
+//! Times are milliseconds since 1970, and are only compared with times of the same machine.
+
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// So many failures within [`FAILURE_WINDOW`] are a crash loop.
+pub const CRASH_LOOP_FAILURES: usize = 3;
+pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
+/// A crash loop is over once the app has run this long.
+const STABLE_UPTIME: Duration = Duration::from_secs(60);
+/// Exits that are kept per command, and shown per app.
+const MAX_EXITS: usize = 5;
+
+/// The state of one `quire run`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunReport {
+    pub app: String,
+    /// Whether the app runs on one node at a time.
+    pub single: bool,
+    /// When the app was started, if it is running.
+    pub since: Option<u64>,
+    /// Newest first.
+    pub exits: Vec<ExitRecord>,
+    pub unreplicated: Unreplicated,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExitRecord {
+    pub time: u64,
+    pub uptime_ms: u64,
+    /// False if Quire ended the app, as it had lost its claim.
+    pub failed: bool,
+    pub reason: String,
+}
+
+/// Paths that an app has changed, and that exist on its machine only.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Unreplicated {
+    pub databases: Vec<String>,
+    /// A path that ends in `/` stands for files below it.
+    pub files: Vec<String>,
+    /// Whether there are more than these.
+    pub truncated: bool,
+}
+
+/// A claim as its node sees it. This covers commands and nodes of earlier versions, which send no report.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClaimReport {
+    pub app: String,
+    /// The node that has the claim instead, according to the leader's last answer.
+    pub holder: Option<u64>,
+    /// Since when this claim is held.
+    pub since: Option<u64>,
+}
+
+/// The apps of one node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeApps {
+    /// The node's clock.
+    pub time: u64,
+    pub runs: Vec<RunReport>,
+    pub claims: Vec<ClaimReport>,
+}
+
+/// A node's answer to a [`RunReport`].
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeSummary {
+    /// The console's URL.
+    pub console: String,
+    /// Whether HTTP requires a user.
+    pub auth: bool,
+    /// Includes this node if it is waiting for its vote.
+    pub voters: usize,
+    pub replicas: usize,
+    pub archive: bool,
+    pub archive_fails: bool,
+    /// Secrets that authenticate connections forwarded between machines. The first signs; all are accepted.
+    pub forwarding_keys: Vec<String>,
+}
+
+/// An app in the cluster. One without `--single` is listed once per command.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AppStatus {
+    pub name: String,
+    pub(crate) single: bool,
+    pub state: AppState,
+    /// Where it runs.
+    pub node: Option<String>,
+    pub since: Option<u64>,
+    /// The other nodes with a command for it.
+    pub standby: Vec<String>,
+    /// Newest first.
+    pub exits: Vec<OnNode<ExitRecord>>,
+    pub unreplicated: Vec<OnNode<Unreplicated>>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum AppState {
+    Running,
+    CrashLooping,
+    #[default]
+    #[serde(other)]
+    Down,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OnNode<T> {
+    pub node: String,
+    #[serde(flatten)]
+    pub item: T,
+}
+
+impl RunReport {
+    pub fn record_exit(&mut self, exit: ExitRecord) {
+        self.exits.insert(0, exit);
+        self.exits.truncate(MAX_EXITS);
+    }
+
+    /// Failures within [`FAILURE_WINDOW`].
+    pub fn recent_failures(&self, now: u64) -> usize {
+        self.exits.iter().filter(|exit| exit.failed && elapsed(exit.time, now) < FAILURE_WINDOW).count()
+    }
+}
+
+fn elapsed(since: u64, now: u64) -> Duration {
+    Duration::from_millis(now.saturating_sub(since))
+}
+
+/// A command with its node's id and clock.
+type Run<'a> = (u64, u64, &'a RunReport);
+
+/// The cluster's apps by name, from the nodes that have reported theirs.
+pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
+    let runs = || nodes.iter().flat_map(|(id, node)| node.runs.iter().map(|run| (*id, node.time, run)));
+    let claims = || nodes.iter().flat_map(|(id, node)| node.claims.iter().map(|claim| (*id, claim)));
+    let singles = runs().filter(|(.., run)| run.single).map(|(.., run)| &run.app);
+    let singles: BTreeSet<&String> = singles.chain(claims().map(|(_, claim)| &claim.app)).collect();
+    let single = |name: &String| {
+        let runs: Vec<Run<'_>> = runs().filter(|(.., run)| run.single && run.app == *name).collect();
+        let claims = || claims().filter(|(_, claim)| claim.app == *name);
+        // A command's own report is more exact: it also holds the claim between two starts of the app.
+        let own = claims().filter(|(id, _)| runs.iter().all(|(other, ..)| other != id));
+        let own = own.filter_map(|(id, claim)| Some((id, Some(claim.since?))));
+        let silent = claims().filter_map(|(_, claim)| claim.holder).filter(|id| !nodes.contains_key(id));
+        let holder = own.chain(silent.map(|id| (id, None))).next();
+        let mut status = status(name, &runs, holder);
+        let ids: BTreeSet<u64> = runs.iter().map(|(id, ..)| *id).chain(claims().map(|(id, _)| id)).collect();
+        let ids = ids.iter().map(u64::to_string);
+        status.standby = ids.filter(|id| status.node.as_ref() != Some(id)).collect();
+        AppStatus { single: true, ..status }
+    };
+    // A command that is about to start its app, or to end with it, is not an outage.
+    let others = runs().filter(|(.., run)| !run.single && (run.since.is_some() || !run.exits.is_empty()));
+    let others = others.map(|run| status(&run.2.app, &[run], None));
+    let mut all: Vec<AppStatus> = singles.into_iter().map(single).chain(others).collect();
+    all.sort_by(|one, other| one.name.cmp(&other.name));
+    all
+}
+
+/// `holder` is where the app runs, and since when, if none of these commands runs it.
+fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> AppStatus {
+    let active = runs.iter().filter(|(.., run)| run.since.is_some()).max_by_key(|(.., run)| run.since);
+    let location = active.map(|(id, _, run)| (*id, run.since)).or(holder);
+    let failures: usize = runs.iter().map(|(_, now, run)| run.recent_failures(*now)).sum();
+    // An app that has moved to a machine where it hasn't failed has recovered.
+    let has_recovered = active.map_or(holder.is_some(), |(_, now, run)| {
+        run.recent_failures(*now) == 0 || run.since.is_some_and(|since| elapsed(since, *now) >= STABLE_UPTIME)
+    });
+    let state = match location {
+        _ if failures >= CRASH_LOOP_FAILURES && !has_recovered => AppState::CrashLooping,
+        Some(_) => AppState::Running,
+        None => AppState::Down,
+    };
+    let mut exits = Vec::new();
+    let mut unreplicated = Vec::new();
+    for (id, _, run) in runs {
+        exits.extend(run.exits.iter().map(|exit| OnNode { node: id.to_string(), item: exit.clone() }));
+        if run.unreplicated != Unreplicated::default() {
+            unreplicated.push(OnNode { node: id.to_string(), item: run.unreplicated.clone() });
+        }
+    }
+    exits.sort_by_key(|exit| std::cmp::Reverse(exit.item.time));
+    exits.truncate(MAX_EXITS);
+    AppStatus {
+        name: name.to_owned(),
+        state,
+        node: location.map(|(id, _)| id.to_string()),
+        since: location.and_then(|(_, since)| since),
+        exits,
+        unreplicated,
+        ..AppStatus::default()
+    }
+}
+
+/// Escapes control characters, so that a name can't add lines or send commands to a terminal.
+pub fn printable(text: &str) -> String {
+    let escape = |c: char| match c {
+        // The ranges change the direction of text, or break lines.
+        '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => c.escape_unicode().to_string(),
+        _ if c.is_control() => c.escape_debug().to_string(),
+        _ => c.to_string(),
+    };
+    text.chars().map(escape).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: u64 = 1_000_000;
+
+    /// A node with one command. Times are seconds ago.
+    fn node(started: Option<u64>, failures: &[u64]) -> NodeApps {
+        let exit = |ago: &u64| ExitRecord { time: NOW - ago * 1000, failed: true, ..ExitRecord::default() };
+        let run = RunReport {
+            app: "shop".into(),
+            single: true,
+            since: started.map(|ago| NOW - ago * 1000),
+            exits: failures.iter().map(exit).collect(),
+            ..RunReport::default()
+        };
+        NodeApps { time: NOW, runs: vec![run], claims: Vec::new() }
+    }
+
+    fn app<const N: usize>(nodes: [NodeApps; N]) -> AppStatus {
+        let [app] = statuses(&(1..).zip(nodes).collect()).try_into().unwrap();
+        app
+    }
+
+    #[test]
+    fn an_app_is_crash_looping_until_it_has_moved_or_stays_up() {
+        assert_eq!(app([node(None, &[])]).state, AppState::Down);
+        assert_eq!(app([node(Some(1), &[2, 3])]).state, AppState::Running);
+        assert_eq!(app([node(Some(1), &[2, 3, 4])]).state, AppState::CrashLooping);
+        assert_eq!(app([node(None, &[2, 3, 4])]).state, AppState::CrashLooping);
+        assert_eq!(app([node(Some(60), &[62, 63, 64])]).state, AppState::Running);
+        assert_eq!(app([node(Some(1), &[2, 3, 300])]).state, AppState::Running);
+        assert_eq!(app([node(Some(1), &[4]), node(None, &[2, 6])]).state, AppState::CrashLooping);
+        let moved = app([node(None, &[2, 3, 4]), node(Some(1), &[])]);
+        assert_eq!((moved.state, moved.node.as_deref()), (AppState::Running, Some("2")));
+        assert_eq!((moved.standby, moved.exits.len()), (vec!["1".to_owned()], 3));
+    }
+
+    #[test]
+    fn claims_locate_an_app_whose_command_or_node_is_older() {
+        let claims = |holder, since| vec![ClaimReport { app: "shop".into(), holder: Some(holder), since }];
+        let old_command = app([NodeApps { claims: claims(1, Some(7)), ..NodeApps::default() }]);
+        assert_eq!((old_command.state, old_command.since), (AppState::Running, Some(7)));
+        let old_node = app([NodeApps { claims: claims(2, None), ..node(None, &[]) }]);
+        assert_eq!((old_node.state, old_node.node.as_deref()), (AppState::Running, Some("2")));
+        let backoff = app([NodeApps { claims: claims(1, Some(7)), ..node(None, &[1]) }]);
+        assert_eq!(backoff.state, AppState::Down);
+    }
+
+    #[test]
+    fn names_stay_text() {
+        assert_eq!(printable("a\n\x1b[2J\u{202e}ü's"), "a\\n\\u{1b}[2J\\u{202e}ü's");
+    }
+}

@@ -1,0 +1,420 @@
+//! What Quire puts into the Raft log: the byte layout of a command. Little-endian.
+//!
+//! ```text
+//! transaction                                   create database
+//!   0  u8   kind, 1                               0  u8      kind, 2
+//!   1  u8   version, 1                            1  u8      version, 1
+//!   2  u48  time                                  2  u16     length of the name
+//!   8  u64  database id                           4  u32     page size
+//!  16  u64  base                                  8  name, UTF-8
+//!  24  u64  term of the lease
+//!  32  u64  database checksum after it          barrier, 3, and verification, 4
+//!  40  u64  id of the originating node            0  u8      kind
+//!  48  the transaction, or the last part         1  u8      version, 1
+//!      of one (its own layout)                    2  u8      flags: 1 = files, 2 = scrub (verification only)
+//!                                                 3  5 × 0
+//!                                                 8  u64     nonce
+//! part of a large transaction                   void a large transaction
+//!   0  u8   kind, 5                               0  u8      kind, 6
+//!   …  as a transaction; 0 for the checksum       1  u8      version, 1
+//!  48  a part                                     2  6 × 0
+//!                                                 8  u64     database id
+//!                                                16  [u8;16] transaction id
+//! drop a database                               change a setting
+//!   0  u8   kind, 7                               0  u8      kind, 8
+//!   1  u8   version, 1                            1  u8      version, 1
+//!   2  6 × 0                                      2  JSON without spaces (`settings.rs`)
+//!   8  u64  database id
+//! ```
+//!
+//! A database's id is the index of the entry that created it. The 48 bytes of a transaction or part take the
+//! place of the 48 in the gate's message, so that no page is copied between socket and log. `core::run`
+//! decides which parts count.
+//!
+//! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions write 0
+//! there, and don't read it.
+
+use super::settings::SettingChange;
+use bytes::{Bytes, BytesMut};
+use quire_vfs::format::checksum::DbChecksum;
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::format::{FormatError, PageSize};
+use quire_vfs::gate::proto::COMMIT_PREFIX;
+
+const VERSION: u8 = 1;
+/// Bytes before the transaction.
+pub(crate) const TRANSACTION_PREFIX: usize = COMMIT_PREFIX;
+const _: () = assert!(TRANSACTION_PREFIX == 48);
+
+/// Offset of a transaction's time.
+const TIME: std::ops::Range<usize> = 2..8;
+
+/// Identifies a database for the lifetime of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DbId(pub u64);
+
+impl std::fmt::Display for DbId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.0)
+    }
+}
+
+/// A database, as it was created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Described {
+    pub id: DbId,
+    pub name: String,
+    pub page_size: PageSize,
+}
+
+/// The fixed part of the entry of a transaction, or of a part of one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TransactionHead {
+    pub database: DbId,
+    /// The entry on which the transaction was written.
+    pub base: u64,
+    pub lease_term: u64,
+    /// The database's checksum after it; 0 for a part, which changes nothing by itself.
+    pub checksum: DbChecksum,
+    /// The node whose app has written it.
+    pub origin: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// A transaction, or the last part of a large one; `body` is one that [`Transaction::decode`] accepts.
+    Transaction {
+        head: TransactionHead,
+        body: Bytes,
+    },
+    /// A part of a large transaction; `body` likewise.
+    Part {
+        head: TransactionHead,
+        body: Bytes,
+    },
+    /// A large transaction has ended without a commit: its app is gone, or has given up.
+    Void {
+        database: DbId,
+        transaction: TxnId,
+    },
+    /// Creates a database, unless one has that name.
+    CreateDatabase {
+        /// Its name, valid by [`quire_node_util::name`].
+        name: String,
+        page_size: PageSize,
+    },
+    DropDatabase {
+        database: DbId,
+    },
+    Configure(SettingChange),
+    /// Changes nothing. When it is applied, so is everything before it.
+    Barrier {
+        /// Distinguishes barriers.
+        nonce: u64,
+    },
+    /// Every node records the checksum of each database at this entry.
+    Verify {
+        /// Whether to checkpoint and hash the files, too.
+        files: bool,
+        /// Whether to read all pages, too, and compare them with their hashes.
+        scrub: bool,
+        /// Distinguishes verifications.
+        nonce: u64,
+    },
+}
+
+impl TransactionHead {
+    /// Makes a gate's Commit or Part message into an entry, in place.
+    pub fn write_over(&self, message: &mut BytesMut) {
+        // The transaction itself says whether it is a part.
+        let kind = if message.get(TRANSACTION_PREFIX + 1) == Some(&1) { 5 } else { 1 };
+        self.write_as(kind, message);
+    }
+
+    fn write_as(&self, kind: u8, message: &mut BytesMut) {
+        message[..8].copy_from_slice(&[kind, VERSION, 0, 0, 0, 0, 0, 0]);
+        let words = [self.database.0, self.base, self.lease_term, self.checksum.0, self.origin];
+        for (chunk, word) in message[8..TRANSACTION_PREFIX].chunks_exact_mut(8).zip(words) {
+            chunk.copy_from_slice(&word.to_le_bytes());
+        }
+    }
+}
+
+impl Command {
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        match self {
+            Command::Transaction { head, body } | Command::Part { head, body } => {
+                out.resize(TRANSACTION_PREFIX, 0);
+                out.extend_from_slice(body);
+                head.write_over(&mut out);
+            }
+            Command::Void { database, transaction } => {
+                out.extend_from_slice(&[6, VERSION, 0, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&database.0.to_le_bytes());
+                out.extend_from_slice(&transaction.0);
+            }
+            Command::CreateDatabase { name, page_size } => {
+                out.extend_from_slice(&[2, VERSION]);
+                out.extend_from_slice(&(name.len() as u16).to_le_bytes());
+                out.extend_from_slice(&page_size.get().to_le_bytes());
+                out.extend_from_slice(name.as_bytes());
+            }
+            Command::DropDatabase { database } => {
+                out.extend_from_slice(&[7, VERSION, 0, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&database.0.to_le_bytes());
+            }
+            Command::Configure(change) => {
+                out.extend_from_slice(&[8, VERSION]);
+                out.extend_from_slice(&serde_json::to_vec(change).unwrap_or_default());
+            }
+            Command::Barrier { nonce } => {
+                out.extend_from_slice(&[3, VERSION, 0, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&nonce.to_le_bytes());
+            }
+            Command::Verify { files, scrub, nonce } => {
+                let flags = u8::from(*files) | u8::from(*scrub) << 1;
+                out.extend_from_slice(&[4, VERSION, flags, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&nonce.to_le_bytes());
+            }
+        }
+        out.freeze()
+    }
+
+    /// Decodes a command, without copying its pages.
+    pub fn decode(bytes: &Bytes) -> Result<Command, FormatError> {
+        let err =
+            |offset: usize, reason: String| FormatError { what: "command", offset: offset as u64, reason };
+        let short = |expected: usize| err(bytes.len(), format!("{} bytes, expected {expected}", bytes.len()));
+        let exactly = |len: usize| if bytes.len() == len { Ok(()) } else { Err(short(len)) };
+        let [kind, version, ..] = bytes[..] else { return Err(short(2)) };
+        if version != VERSION {
+            return Err(err(1, format!("version {version}, this build reads {VERSION}")));
+        }
+        let word = |at: usize| -> Result<u64, FormatError> {
+            let chunk = bytes.get(at..at + 8).and_then(|b| b.first_chunk::<8>());
+            chunk.map(|b| u64::from_le_bytes(*b)).ok_or_else(|| short(at + 8))
+        };
+        match kind {
+            1 | 5 => {
+                if bytes.len() < TRANSACTION_PREFIX {
+                    return Err(short(TRANSACTION_PREFIX));
+                }
+                let body = bytes.slice(TRANSACTION_PREFIX..);
+                let piece = Transaction::decode(&body)?.piece();
+                if matches!(piece, Piece::Part { .. }) != (kind == 5) {
+                    return Err(err(TRANSACTION_PREFIX + 1, format!("kind {kind} can't carry {piece:?}")));
+                }
+                let head = TransactionHead {
+                    database: DbId(word(8)?),
+                    base: word(16)?,
+                    lease_term: word(24)?,
+                    checksum: DbChecksum(word(32)?),
+                    origin: word(40)?,
+                };
+                match kind {
+                    1 => Ok(Command::Transaction { head, body }),
+                    _ if head.checksum.0 != 0 => Err(err(32, "reserved bytes are not zero".into())),
+                    _ => Ok(Command::Part { head, body }),
+                }
+            }
+            2 => {
+                let head = word(0)?.to_le_bytes();
+                let name_len = usize::from(u16::from_le_bytes([head[2], head[3]]));
+                let size = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
+                let page_size =
+                    PageSize::new(size).ok_or_else(|| err(4, format!("{size} is no page size")))?;
+                exactly(8 + name_len)?;
+                let name =
+                    std::str::from_utf8(&bytes[8..]).map_err(|_| err(8, "name is not UTF-8".into()))?;
+                quire_node_util::name::check(name).map_err(|why| err(8, why.to_string()))?;
+                Ok(Command::CreateDatabase { name: name.to_owned(), page_size })
+            }
+            3 | 4 => {
+                exactly(16)?;
+                let nonce = word(8)?;
+                let (files, scrub) = (bytes[2] & 1 != 0, bytes[2] & 2 != 0);
+                Ok(if kind == 3 {
+                    Command::Barrier { nonce }
+                } else {
+                    Command::Verify { files, scrub, nonce }
+                })
+            }
+            6 => {
+                exactly(32)?;
+                let mut transaction = TxnId::default();
+                transaction.0.copy_from_slice(&bytes[16..]);
+                Ok(Command::Void { database: DbId(word(8)?), transaction })
+            }
+            7 => {
+                exactly(16)?;
+                Ok(Command::DropDatabase { database: DbId(word(8)?) })
+            }
+            8 => {
+                let change = serde_json::from_slice(&bytes[2..]).map_err(|why| err(2, why.to_string()))?;
+                let command = Command::Configure(change);
+                if command.encode() == bytes {
+                    Ok(command)
+                } else {
+                    Err(err(2, "the JSON is not canonical".into()))
+                }
+            }
+            _ => Err(err(0, format!("unknown kind {kind}"))),
+        }
+    }
+}
+
+/// Adds the time to a transaction's entry before it is proposed. This copies the pages only if there is
+/// another reference to the bytes.
+pub fn date(command: Bytes, millis: u64) -> Bytes {
+    if command.len() < TRANSACTION_PREFIX || command[0] != 1 {
+        return command;
+    }
+    let mut command = command.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
+    command[TIME].copy_from_slice(&millis.to_le_bytes()[..TIME.len()]);
+    command.freeze()
+}
+
+/// When the leader proposed a transaction, in milliseconds since 1970; `None` if its version didn't record
+/// that.
+pub fn date_of(command: &[u8]) -> Option<u64> {
+    let (&kind, time) = (command.first()?, command.get(TIME)?);
+    let mut millis = [0; 8];
+    millis[..TIME.len()].copy_from_slice(time);
+    Some(u64::from_le_bytes(millis)).filter(|&millis| kind == 1 && millis > 0)
+}
+
+/// Describes a command by its first bytes, for people who inspect a log.
+pub fn describe(head: &[u8]) -> Option<String> {
+    let word = |at: usize| head.get(at..).and_then(|b| b.first_chunk::<8>()).map(|b| u64::from_le_bytes(*b));
+    let half = |at: usize| head.get(at..).and_then(|b| b.first_chunk::<4>()).map(|b| u32::from_le_bytes(*b));
+    let id = |at: usize| {
+        head.get(at..).and_then(|b| b.first_chunk::<16>()).map(|b| TxnId(*b)).map(|id| id.to_string())
+    };
+    // The transaction's own layout begins behind the fixed part.
+    const AT: usize = TRANSACTION_PREFIX;
+    match *head.first()? {
+        kind @ (1 | 5) => {
+            let (database, base, pages) = (word(8)?, word(16)?, half(AT + 12)?);
+            let (flag, count, id) = (*head.get(AT + 1)?, half(AT + 20)?, id(AT + 24)?);
+            let what = match (kind, flag) {
+                (5, _) => format!("part {count} of transaction {id}"),
+                (_, 2) => {
+                    format!("last part of transaction {id}, after {count} parts of {} pages", half(AT + 40)?)
+                }
+                _ => format!("transaction {id}"),
+            };
+            Some(format!("{what}: {pages} pages, database {database} on {base}"))
+        }
+        2 => Some("create database".into()),
+        3 => Some("barrier".into()),
+        4 => Some("verify".into()),
+        8 => Some("change a setting".into()),
+        7 => Some(format!("drop database {}", word(8)?)),
+        6 => Some(format!("void transaction {}, database {}", id(16)?, word(8)?)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use quire_vfs::format::PageNo;
+    use quire_vfs::format::transaction::{Before, encode_piece};
+
+    fn body(piece: Piece) -> Bytes {
+        let size = PageSize::new(512).unwrap();
+        let mut out = vec![];
+        encode_piece(&mut out, piece, TxnId([7; 16]), size, 5, &[PageNo(1), PageNo(2)], 0);
+        out.extend_from_slice(&[9; 1024]);
+        out.into()
+    }
+
+    fn command() -> impl Strategy<Value = Command> {
+        prop_oneof![
+            any::<(u64, u64, u64, u64, u64, bool)>().prop_map(|(db, base, lease_term, sum, origin, last)| {
+                let checksum = DbChecksum(sum);
+                let head = TransactionHead { database: DbId(db), base, lease_term, checksum, origin };
+                let before = Before { parts: 1, pages: 3, fills: 2 };
+                let body = body(if last { Piece::Last(before) } else { Piece::Whole });
+                Command::Transaction { head, body }
+            }),
+            any::<(u64, u64, u64, u64, u32)>().prop_map(|(db, base, lease_term, origin, sequence)| {
+                let checksum = DbChecksum(0);
+                let head = TransactionHead { database: DbId(db), base, lease_term, checksum, origin };
+                Command::Part { head, body: body(Piece::Part { sequence }) }
+            }),
+            any::<(u64, [u8; 16])>()
+                .prop_map(|(db, id)| Command::Void { database: DbId(db), transaction: TxnId(id) }),
+            "[a-z][a-z0-9_]{0,20}"
+                .prop_map(|name| Command::CreateDatabase { name, page_size: PageSize::DEFAULT }),
+            any::<u64>().prop_map(|id| Command::DropDatabase { database: DbId(id) }),
+            any::<(String, Option<String>)>()
+                .prop_map(|(key, value)| Command::Configure(SettingChange::Set { key, value })),
+            any::<u64>().prop_map(|nonce| Command::Barrier { nonce }),
+            any::<(bool, bool, u64)>().prop_map(|(files, scrub, nonce)| Command::Verify {
+                files,
+                scrub,
+                nonce
+            }),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn round_trip_and_cuts(command in command(), cut in any::<proptest::sample::Index>()) {
+            let bytes = command.encode();
+            prop_assert_eq!(Command::decode(&bytes).unwrap(), command);
+            prop_assert!(Command::decode(&bytes.slice(..cut.index(bytes.len()))).is_err());
+        }
+
+        #[test]
+        fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..9) {
+            let mut bytes = bytes;
+            bytes.splice(0..0, [kind, 1]);
+            let _ = Command::decode(&Bytes::from(bytes));
+        }
+    }
+
+    #[test]
+    fn a_transaction_has_its_time_beside_what_earlier_versions_read() {
+        let checksum = DbChecksum(5);
+        let head = TransactionHead { database: DbId(4), base: 9, lease_term: 1, checksum, origin: 1 };
+        let command = Command::Transaction { head, body: body(Piece::Whole) };
+        let (bytes, time) = (command.encode(), 1_777_630_830_123);
+        assert_eq!(date_of(&bytes), None);
+        for others in [None, Some(bytes.clone())] {
+            let dated = date(bytes.clone(), time);
+            assert_eq!((date_of(&dated), Command::decode(&dated).unwrap()), (Some(time), command.clone()));
+            assert!(others.is_none_or(|others| date_of(&others).is_none()));
+        }
+        let barrier = Command::Barrier { nonce: 7 }.encode();
+        assert_eq!((date(barrier.clone(), time), date_of(&barrier)), (barrier, None));
+    }
+
+    #[test]
+    fn commands_are_described_from_their_first_bytes() {
+        let checksum = DbChecksum(0);
+        let head = TransactionHead { database: DbId(4), base: 9, lease_term: 1, checksum, origin: 1 };
+        let part = Command::Part { head, body: body(Piece::Part { sequence: 3 }) }.encode();
+        let id = TxnId([7; 16]);
+        let said = describe(&part[..128]).unwrap();
+        assert_eq!(said, format!("part 3 of transaction {id}: 2 pages, database 4 on 9"));
+        let void = Command::Void { database: DbId(4), transaction: id }.encode();
+        assert_eq!(describe(&void).unwrap(), format!("void transaction {id}, database 4"));
+        assert_eq!(describe(&part[..60]), None);
+    }
+
+    #[test]
+    fn parts_and_transactions_are_not_interchangeable() {
+        for (piece, wrong) in [(Piece::Whole, 5), (Piece::Part { sequence: 0 }, 1)] {
+            let mut bytes = BytesMut::zeroed(TRANSACTION_PREFIX);
+            let checksum = DbChecksum(0);
+            let head = TransactionHead { database: DbId(1), base: 2, lease_term: 3, checksum, origin: 5 };
+            head.write_as(wrong, &mut bytes);
+            bytes.extend_from_slice(&body(piece));
+            assert!(Command::decode(&bytes.freeze()).is_err(), "{piece:?} as kind {wrong}");
+        }
+    }
+}

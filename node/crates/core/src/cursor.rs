@@ -1,0 +1,147 @@
+//! Follows one database through the log for a reader that lags behind it: the archive, or the change feed. The
+//! cursor gets each entry's decision ([`crate::heads`]), collects the parts of large transactions, and
+//! reports a gap if a commit doesn't continue what the reader has.
+
+use crate::command::TransactionHead;
+use crate::head::Decision;
+use quire_raft::LogPosition;
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+
+/// A reader's position in a database.
+#[derive(Debug)]
+pub struct Cursor {
+    /// The last commit that the reader has.
+    last: u64,
+    unfinished: Option<PartEntries>,
+}
+
+/// The entries of a large transaction so far.
+#[derive(Debug)]
+struct PartEntries {
+    id: TxnId,
+    term: u64,
+    entries: Vec<u64>,
+}
+
+/// The effect of an entry on its database.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Effect {
+    Nothing,
+    /// It changes the database, together with the parts in these entries.
+    Change(Vec<u64>),
+    /// The reader lacks its base, or some of its parts.
+    Gap,
+}
+
+impl Cursor {
+    pub fn new(last: u64) -> Cursor {
+        Cursor { last, unfinished: None }
+    }
+
+    /// The first entry of an unfinished large transaction, which will be needed again.
+    pub fn needs(&self) -> Option<u64> {
+        self.unfinished.as_ref()?.entries.first().copied()
+    }
+
+    /// Discards an unfinished large transaction of an earlier term.
+    pub fn new_term(&mut self, term: u64) {
+        self.unfinished.take_if(|parts| parts.term < term);
+    }
+
+    /// Discards a large transaction that was aborted.
+    pub fn void(&mut self, id: TxnId) {
+        self.unfinished.take_if(|parts| parts.id == id);
+    }
+
+    pub fn part(&mut self, decision: Decision, at: LogPosition, txn: &Transaction<'_>) {
+        let id = txn.id();
+        if decision != Decision::Accepted || at.index <= self.last {
+            self.void(id);
+        } else if txn.piece() == (Piece::Part { sequence: 0 }) {
+            self.unfinished = Some(PartEntries { id, term: at.term, entries: vec![at.index] });
+        } else if let Some(parts) = self.unfinished.as_mut().filter(|parts| parts.id == id) {
+            parts.entries.push(at.index);
+        }
+    }
+
+    pub fn transaction(
+        &mut self,
+        decision: Decision,
+        at: LogPosition,
+        head: &TransactionHead,
+        txn: &Transaction<'_>,
+    ) -> Effect {
+        let is_void = match decision {
+            Decision::Accepted => false,
+            Decision::Rejected(_) => true,
+            // Entries from before an upgrade have no decision. They count as accepted if they continue the chain;
+            // the parts of large ones are unknown.
+            Decision::Unknown => head.lease_term != at.term || head.base < self.last,
+        };
+        if is_void || at.index <= self.last {
+            return Effect::Nothing;
+        }
+        let parts = self.unfinished.take().filter(|parts| parts.id == txn.id());
+        let parts = parts.map(|parts| parts.entries).unwrap_or_default();
+        if head.base != self.last || parts.len() != txn.before().parts as usize {
+            return Effect::Gap;
+        }
+        self.last = at.index;
+        Effect::Change(parts)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::DbId;
+    use crate::head::Rejection;
+    use quire_vfs::format::checksum::DbChecksum;
+    use quire_vfs::format::transaction::{Before, encode_piece};
+    use quire_vfs::format::{PageNo, PageSize};
+
+    const LAST: Piece = Piece::Last(Before { parts: 2, pages: 2, fills: 0 });
+
+    fn take(cursor: &mut Cursor, decision: Decision, index: u64, base: u64, piece: Piece) -> Effect {
+        let mut body = Vec::new();
+        encode_piece(&mut body, piece, TxnId([1; 16]), PageSize::new(512).unwrap(), 9, &[PageNo(9)], 0);
+        body.extend([0; 512]);
+        let (at, txn) = (LogPosition { term: 1, leader: 1, index }, Transaction::decode(&body).unwrap());
+        if matches!(piece, Piece::Part { .. }) {
+            cursor.part(decision, at, &txn);
+            return Effect::Nothing;
+        }
+        let head =
+            TransactionHead { database: DbId(1), base, lease_term: 1, checksum: DbChecksum(0), origin: 1 };
+        cursor.transaction(decision, at, &head, &txn)
+    }
+
+    #[test]
+    fn a_reader_that_begins_amid_a_large_transaction_has_a_gap() {
+        for (first, effect) in [(0, Effect::Change(vec![6, 7])), (1, Effect::Gap), (2, Effect::Gap)] {
+            let mut cursor = Cursor::new(5);
+            for sequence in first..2 {
+                take(&mut cursor, Decision::Accepted, 6 + u64::from(sequence), 5, Piece::Part { sequence });
+            }
+            assert_eq!(cursor.needs(), (first == 0).then_some(6));
+            assert_eq!(take(&mut cursor, Decision::Accepted, 8, 5, LAST), effect);
+            assert_eq!(cursor.needs(), None);
+        }
+    }
+
+    #[test]
+    fn a_reader_follows_the_decision_and_not_its_own_position() {
+        let rejected = Decision::Rejected(Rejection::Conflict);
+        assert_eq!(take(&mut Cursor::new(5), rejected, 8, 5, Piece::Whole), Effect::Nothing);
+        assert_eq!(take(&mut Cursor::new(5), Decision::Accepted, 8, 4, Piece::Whole), Effect::Gap);
+        assert_eq!(take(&mut Cursor::new(8), Decision::Accepted, 8, 5, Piece::Whole), Effect::Nothing);
+    }
+
+    #[test]
+    fn an_entry_without_a_decision_has_to_fit_the_chain() {
+        let unknown = |base, piece| take(&mut Cursor::new(5), Decision::Unknown, 8, base, piece);
+        assert_eq!(unknown(5, Piece::Whole), Effect::Change(Vec::new()));
+        assert_eq!(unknown(4, Piece::Whole), Effect::Nothing);
+        assert_eq!((unknown(6, Piece::Whole), unknown(5, LAST)), (Effect::Gap, Effect::Gap));
+    }
+}

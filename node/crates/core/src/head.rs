@@ -1,0 +1,236 @@
+//! The head of a database: its last entry, its checksum there, and its open run. It is replicated state, a
+//! function of the log alone, and the only place where the commit rule ([`super::rule`]) and the rule of runs
+//! ([`super::run`]) are applied. A node's files are a cache of it, and never affect a decision.
+//!
+//! Manifests before version 4 have no heads. A node that starts from one seeds each head from its own replica,
+//! which may be stale. [`HeadSource`] tracks how far such a head can be trusted:
+//!
+//! ```text
+//!            the members' replicas agree              a transaction commits
+//! Replica ───────────────────────────────► Quorum ─────────────────────────► Log
+//!   │  ▲                                      │                               ▲
+//!   │  └────── an entry contradicts it ───────┘                               │
+//!   └──────────────── another node's lease commits a transaction ─────────────┘
+//! ```
+
+use super::rule::{self, Candidate, Verdict};
+use super::run::{LastPart, Part, Runs};
+use quire_vfs::format::checksum::DbChecksum;
+
+/// What a transaction's entry, or a part's, does to its database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// The transaction is committed; the part belongs to the open run.
+    Accepted,
+    /// It has no effect, on any node.
+    Rejected(Rejection),
+    /// This node can't tell, as it had no reliable head at that entry. Its replica skips the entry.
+    Unknown,
+}
+
+/// Why an entry has no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    #[error("another transaction came first")]
+    Conflict,
+    #[error("the leader changed after it was written")]
+    LateTerm,
+    #[error("the parts before it are void, or it does not continue them")]
+    BrokenRun,
+}
+
+/// Where a head comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HeadSource {
+    /// This node's replica. It backs no lease, fresh read or repair.
+    Replica,
+    /// The members' replicas, which were compared while nobody wrote.
+    Quorum,
+    /// The log.
+    Log,
+}
+
+/// A database, as the log has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Head {
+    /// The last entry that changed it: at first, the one that created it.
+    pub last: u64,
+    /// Its checksum at `last`. Only a head that comes from a replica lacks it.
+    pub checksum: Option<DbChecksum>,
+    pub runs: Runs,
+    pub(crate) source: HeadSource,
+    /// The last entry of a state that other members have overruled. A replica in that state may have commits
+    /// that no other one has, so it is saved before its repair.
+    pub overruled: Option<u64>,
+}
+
+impl Head {
+    /// The head of a database that the entry `index` creates.
+    pub fn created(index: u64, checksum: DbChecksum) -> Head {
+        Head { checksum: Some(checksum), source: HeadSource::Log, ..Head::seeded(index) }
+    }
+
+    /// The head of a database of which only this node's replica is known.
+    pub fn seeded(last: u64) -> Head {
+        Head { last, checksum: None, runs: Runs::default(), source: HeadSource::Replica, overruled: None }
+    }
+
+    pub fn is_verified(&self) -> bool {
+        self.source != HeadSource::Replica
+    }
+
+    /// Decides the next entry: a transaction that leads to `checksum`, or the `last` part of one. `is_own`
+    /// says that this node appended it, so that it says nothing about the other members' heads.
+    pub(crate) fn transaction(
+        &mut self,
+        entry: &Candidate,
+        last: Option<&LastPart>,
+        checksum: DbChecksum,
+        is_own: bool,
+    ) -> Decision {
+        if entry.index == self.last {
+            // The replica that this head was seeded from is ahead of the log.
+            self.checksum = Some(checksum);
+            return Decision::Accepted;
+        }
+        if let Err(decision) = self.admit(entry) {
+            return decision;
+        }
+        if last.is_some_and(|last| !self.runs.is_complete(entry, last)) {
+            return self.reject(Rejection::BrokenRun);
+        }
+        (self.last, self.checksum) = (entry.index, Some(checksum));
+        self.runs.moved_to(entry.index);
+        if self.is_verified() || !is_own {
+            self.source = HeadSource::Log;
+        }
+        Decision::Accepted
+    }
+
+    /// Decides the next entry, a part of a large transaction.
+    pub(crate) fn part(&mut self, entry: &Candidate, part: &Part) -> Decision {
+        match self.admit(entry) {
+            Err(decision) => decision,
+            Ok(()) if self.runs.part(entry, part) => Decision::Accepted,
+            Ok(()) => self.reject(Rejection::BrokenRun),
+        }
+    }
+
+    /// Takes the state that the members' replicas agree on.
+    pub(crate) fn agree(&mut self, last: u64, checksum: DbChecksum) {
+        if last != self.last || self.checksum.is_some_and(|known| known != checksum) {
+            self.overrule(last);
+        }
+        (self.checksum, self.source) = (Some(checksum), HeadSource::Quorum);
+    }
+
+    /// Applies the commit rule.
+    fn admit(&mut self, entry: &Candidate) -> Result<(), Decision> {
+        match rule::validate(self.last, entry) {
+            Verdict::Apply => Ok(()),
+            Verdict::Known => Err(Decision::Unknown),
+            Verdict::LateTerm => Err(Decision::Rejected(Rejection::LateTerm)),
+            Verdict::Conflict => Err(self.reject(Rejection::Conflict)),
+            // A leader grants leases on committed entries only, so the seed was stale, or the leader is of a
+            // version without heads. The other members follow it either way.
+            Verdict::Missing => {
+                self.overrule(entry.base);
+                Ok(())
+            }
+        }
+    }
+
+    /// Rejects an entry that doesn't fit this head. Unless the head comes from the log, the head may be what
+    /// is wrong.
+    fn reject(&mut self, why: Rejection) -> Decision {
+        if self.source == HeadSource::Log {
+            return Decision::Rejected(why);
+        }
+        self.source = HeadSource::Replica;
+        Decision::Unknown
+    }
+
+    fn overrule(&mut self, last: u64) {
+        *self = Head { overruled: Some(self.last), ..Head::seeded(last) };
+    }
+}
+
+/// Why a database with an unverified head serves no fresh read, grants no lease, and isn't repaired.
+pub const UNVERIFIED: &str =
+    "is being compared with the other nodes' replicas after an upgrade; a majority of them has to answer";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quire_vfs::format::PageNo;
+    use quire_vfs::format::transaction::{Before, TxnId};
+
+    const SUM: DbChecksum = DbChecksum(7);
+
+    fn entry(index: u64, base: u64) -> Candidate {
+        Candidate { index, term: 1, base, lease_term: 1 }
+    }
+
+    fn orphan() -> LastPart {
+        let before = Before { parts: 2, pages: 4, fills: 0 };
+        LastPart { id: TxnId([1; 16]), before, db_size: 9, first: PageNo(9) }
+    }
+
+    #[test]
+    fn a_head_from_the_log_decides_every_entry() {
+        let mut head = Head::created(4, DbChecksum(1));
+        assert_eq!(head.transaction(&entry(5, 4), None, SUM, true), Decision::Accepted);
+        let after = head;
+        assert_eq!((after.last, after.checksum, after.source), (5, Some(SUM), HeadSource::Log));
+        for (entry, last, why) in [
+            (entry(6, 4), None, Rejection::Conflict),
+            (Candidate { term: 2, ..entry(7, 5) }, None, Rejection::LateTerm),
+            (entry(8, 5), Some(orphan()), Rejection::BrokenRun),
+        ] {
+            assert_eq!(
+                head.transaction(&entry, last.as_ref(), DbChecksum(9), false),
+                Decision::Rejected(why)
+            );
+            assert_eq!(head, after);
+        }
+    }
+
+    #[test]
+    fn a_seeded_head_rejects_nothing_that_depends_on_the_seed() {
+        for (entry, last) in [(entry(9, 3), None), (entry(9, 5), Some(orphan())), (entry(4, 3), None)] {
+            let mut head = Head::seeded(5);
+            assert_eq!(head.transaction(&entry, last.as_ref(), SUM, false), Decision::Unknown);
+            assert_eq!(head, Head::seeded(5));
+        }
+    }
+
+    #[test]
+    fn only_a_commit_under_another_nodes_lease_verifies_a_seed() {
+        let mut head = Head::seeded(5);
+        assert_eq!(head.transaction(&entry(6, 5), None, SUM, true), Decision::Accepted);
+        assert!(!head.is_verified());
+        assert_eq!(head.transaction(&entry(7, 6), None, SUM, false), Decision::Accepted);
+        assert_eq!((head.source, head.overruled), (HeadSource::Log, None));
+    }
+
+    #[test]
+    fn a_stale_seed_is_overruled_by_the_log_or_by_the_members() {
+        let mut head = Head::seeded(5);
+        assert_eq!(head.transaction(&entry(9, 7), None, SUM, false), Decision::Accepted);
+        assert_eq!((head.last, head.source, head.overruled), (9, HeadSource::Log, Some(5)));
+
+        let mut head = Head::seeded(5);
+        head.agree(7, SUM);
+        assert_eq!((head.last, head.source, head.overruled), (7, HeadSource::Quorum, Some(5)));
+    }
+
+    /// The replicas can agree amid a large transaction whose first parts came before the seed.
+    #[test]
+    fn an_entry_that_contradicts_an_agreed_head_has_it_verified_again() {
+        let mut head = Head::seeded(5);
+        head.agree(5, SUM);
+        assert_eq!((head.is_verified(), head.overruled), (true, None));
+        assert_eq!(head.transaction(&entry(9, 5), Some(&orphan()), SUM, false), Decision::Unknown);
+        assert!(!head.is_verified());
+    }
+}

@@ -1,0 +1,295 @@
+//! Decides each entry of the log once, by its database's [`Head`]. Workers, leases, outcomes, the archive and the
+//! change feed all get that decision.
+//!
+//! The manifest stores the heads as of the last decided entry, which is at or after the manifest's own position.
+//! So after a restart or a snapshot the heads are ahead of the log for a while. The entries in between are
+//! *replayed*: they get their recorded decisions, and don't move a head.
+//!
+//! To report outcomes, each database also remembers the transactions that this process has read last.
+
+use super::command::{DbId, TransactionHead};
+use super::head::{Decision, Head};
+use super::head_table::HeadTable;
+use super::rule::Candidate;
+use super::run::{LastPart, Part, Run};
+use quire_raft::{LogPosition, NodeId};
+use quire_vfs::format::checksum::DbChecksum;
+use quire_vfs::format::transaction::{Transaction, TxnId};
+use std::collections::{BTreeMap, VecDeque};
+
+/// How many transactions of a database are remembered.
+pub(crate) const MAX_RECENT: usize = 4096;
+
+/// What the log shows about a transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    Committed(u64),
+    /// It is in the log, at this index, and has no effect.
+    Refused(u64),
+    /// The log doesn't have it from this index on. Earlier entries are unknown; without an index, all are.
+    Absent(Option<u64>),
+}
+
+/// A head, and an entry up to which it is the database's head.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeadAt {
+    pub head: Head,
+    pub(crate) index: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Decided {
+    index: u64,
+    id: TxnId,
+    checksum: DbChecksum,
+    decision: Decision,
+}
+
+/// The transactions of one database that this process remembers.
+#[derive(Debug, Default)]
+struct Recent {
+    /// All of them from the entry `since` on, oldest first.
+    decided: VecDeque<Decided>,
+    since: Option<u64>,
+    /// All commits after this entry are remembered.
+    reach: u64,
+    /// The last entry that was a transaction or a part.
+    written: u64,
+}
+
+impl Recent {
+    fn truncate(&mut self, most: usize) {
+        while self.decided.len() > most
+            && let Some(oldest) = self.decided.pop_front()
+        {
+            self.since = Some(oldest.index + 1);
+            if oldest.decision == Decision::Accepted {
+                self.reach = self.reach.max(oldest.index);
+            }
+        }
+    }
+}
+
+/// The heads of a node's databases.
+#[derive(Debug, Default)]
+pub struct Heads {
+    node: NodeId,
+    table: HeadTable,
+    /// Entries up to this one are replayed.
+    restored: u64,
+    /// The last entry that was dispatched.
+    dispatched: u64,
+    recent: BTreeMap<DbId, Recent>,
+}
+
+impl Heads {
+    /// Continues from a table; the log continues after the entry `dispatched`.
+    pub fn new(node: NodeId, table: HeadTable, dispatched: u64) -> Heads {
+        let recent = |head: &Head| Recent { reach: head.last.min(dispatched), ..Recent::default() };
+        let recent = table.heads.iter().map(|(id, head)| (*id, recent(head))).collect();
+        Heads { node, restored: table.decided, table, dispatched, recent }
+    }
+
+    pub fn table(&self) -> &HeadTable {
+        &self.table
+    }
+
+    /// The last entry that was dispatched.
+    pub fn dispatched_index(&self) -> u64 {
+        self.dispatched
+    }
+
+    /// Whether the table was made from another log than the one with this entry. That happens if `quire
+    /// recover` gives up entries that a snapshot's table has decided.
+    pub fn is_contradicted_by(&self, at: LogPosition) -> bool {
+        at.index <= self.restored && at.term > self.table.term
+    }
+
+    /// Notes that the log has come to an entry.
+    pub fn advance(&mut self, at: LogPosition) {
+        self.dispatched = self.dispatched.max(at.index);
+        if at.index > self.table.decided {
+            self.new_term(at.term);
+            self.table.decided = at.index;
+        }
+    }
+
+    /// Notes that the next entry is of this term.
+    pub fn new_term(&mut self, term: u64) {
+        if term > self.table.term {
+            self.table.term = term;
+            self.table.heads.values_mut().for_each(|head| head.runs.new_term(term));
+        }
+    }
+
+    /// Takes the entry that creates a database with this checksum.
+    pub fn create(&mut self, at: LogPosition, checksum: DbChecksum) {
+        self.advance(at);
+        if at.index > self.restored {
+            self.table.heads.insert(DbId(at.index), Head::created(at.index, checksum));
+            self.recent.insert(DbId(at.index), Recent { reach: at.index, ..Recent::default() });
+        }
+    }
+
+    /// Takes an entry that drops a database.
+    pub fn remove(&mut self, id: DbId) {
+        self.table.heads.remove(&id);
+        self.recent.remove(&id);
+    }
+
+    /// Decides a transaction, or a part of one.
+    pub fn decide(&mut self, at: LogPosition, head: &TransactionHead, txn: &Transaction<'_>) -> Decision {
+        self.advance(at);
+        let (entry, part) = (Candidate::new(at, head), Part::of(txn));
+        let before = self.get(head.database);
+        let decision = match (self.table.heads.get_mut(&head.database), &part) {
+            _ if at.index <= self.restored => self.table.decision(at.index),
+            (None, _) => Decision::Unknown,
+            (Some(known), Some(part)) => known.part(&entry, part),
+            (Some(known), None) => {
+                known.transaction(&entry, LastPart::of(txn).as_ref(), head.checksum, at.leader == self.node)
+            }
+        };
+        if decision != Decision::Accepted && at.index > self.restored {
+            self.table.exceptions.insert(at.index, decision);
+        }
+        let last = self.get(head.database).map(|after| after.last);
+        let Some(recent) = self.recent.get_mut(&head.database) else { return decision };
+        recent.written = at.index;
+        if last == Some(head.base) && before.is_some_and(|before| before.last < head.base) {
+            // The entry has moved a stale seed past commits that this node never saw.
+            recent.reach = head.base;
+        }
+        if part.is_some() {
+            return decision;
+        }
+        if decision == Decision::Accepted {
+            let has_gap = before.is_none_or(|before| !before.is_verified() || before.last < head.base);
+            recent.reach = if has_gap { head.base } else { recent.reach.min(head.base) };
+        }
+        recent.truncate(MAX_RECENT - 1);
+        recent.since = recent.since.or(Some(at.index));
+        recent.decided.push_back(Decided {
+            index: at.index,
+            id: txn.id(),
+            checksum: head.checksum,
+            decision,
+        });
+        decision
+    }
+
+    /// Takes an entry that ends a large transaction without a commit.
+    pub fn void(&mut self, at: LogPosition, database: DbId, id: TxnId) {
+        self.advance(at);
+        if let Some(head) = self.table.heads.get_mut(&database).filter(|_| at.index > self.restored) {
+            head.runs.void(id);
+        }
+    }
+
+    /// A database's newest head, which is ahead of the log during a replay.
+    pub fn get(&self, id: DbId) -> Option<Head> {
+        self.table.heads.get(&id).copied()
+    }
+
+    /// A database's head as of the last entry that was dispatched; `None` until a replay has reached its last commit.
+    pub fn current(&self, id: DbId) -> Option<HeadAt> {
+        self.get(id)
+            .filter(|head| head.last <= self.dispatched)
+            .map(|head| HeadAt { head, index: self.dispatched })
+    }
+
+    /// Whether a database had this checksum after the commit at `index`, as far as that is remembered.
+    pub fn had_state(&self, id: DbId, index: u64, checksum: DbChecksum) -> bool {
+        let is_it =
+            |it: &Decided| (it.index, it.checksum, it.decision) == (index, checksum, Decision::Accepted);
+        self.get(id).is_some_and(|head| (head.last, head.checksum) == (index, Some(checksum)))
+            || self.recent.get(&id).is_some_and(|recent| recent.decided.iter().rev().any(is_it))
+    }
+
+    /// The large transactions that are neither committed nor void.
+    pub fn open_runs(&self) -> Vec<(DbId, Run)> {
+        self.table.heads.iter().filter_map(|(id, head)| Some((*id, *head.runs.open()?))).collect()
+    }
+
+    /// The databases whose heads only this node's replicas vouch for.
+    pub fn unverified(&self) -> Vec<DbId> {
+        self.table.heads.iter().filter(|(_, head)| !head.is_verified()).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether an entry after `index` was a transaction of this database, or a part of one.
+    pub fn is_written_after(&self, id: DbId, index: u64) -> bool {
+        self.recent.get(&id).is_some_and(|recent| recent.written > index)
+    }
+
+    /// Verifies a head by the state that the members' replicas had from the entry `since` on. False: an entry
+    /// after that may have changed the database, or the log hasn't come to that state yet.
+    pub fn agree(&mut self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
+        let is_written = self.is_written_after(id, since);
+        let Some((head, recent)) = self.table.heads.get_mut(&id).zip(self.recent.get_mut(&id)) else {
+            return false;
+        };
+        if head.is_verified() || is_written || self.dispatched < last.max(self.restored) {
+            return false;
+        }
+        if head.last != last {
+            recent.reach = last;
+        }
+        head.agree(last, checksum);
+        true
+    }
+
+    /// Forgets the decisions on entries up to `purged`, which the log no longer has.
+    pub fn forget(&mut self, purged: u64) {
+        self.table.since = self.table.since.max(purged);
+        self.table.exceptions = self.table.exceptions.split_off(&(self.table.since + 1));
+    }
+
+    /// Forgets all but the newest `most` transactions of a database.
+    pub fn shrink(&mut self, id: DbId, most: usize) {
+        if let Some(recent) = self.recent.get_mut(&id) {
+            recent.truncate(most);
+            recent.decided.shrink_to_fit();
+        }
+    }
+
+    /// Whether a committed transaction on the entry `base` would be remembered.
+    pub fn reaches(&self, id: DbId, base: u64) -> bool {
+        // An earlier base belongs to a dropped database of the same name.
+        base >= id.0
+            && self.get(id).is_some_and(|head| head.is_verified())
+            && self.recent.get(&id).is_some_and(|recent| {
+                base >= recent.reach || recent.since.is_some_and(|since| since <= base.saturating_add(1))
+            })
+    }
+
+    /// The outcome of a transaction. `None`: this node doesn't know whether it counts.
+    pub fn fate(&self, database: DbId, id: TxnId) -> Option<Fate> {
+        let recent = self.recent.get(&database)?;
+        let mut fate = Some(Fate::Absent(recent.since));
+        for decided in recent.decided.iter().filter(|decided| decided.id == id) {
+            match decided.decision {
+                Decision::Accepted => return Some(Fate::Committed(decided.index)),
+                Decision::Rejected(_) => fate = fate.and(Some(Fate::Refused(decided.index))),
+                Decision::Unknown => fate = None,
+            }
+        }
+        fate
+    }
+}
+
+#[cfg(test)]
+mod tests;
+
+impl HeadAt {
+    /// How a replica in this state differs from the head, if it does. A replica that a snapshot has brought
+    /// ahead of the log is compared later.
+    pub fn difference(&self, last: u64, checksum: Option<DbChecksum>) -> Option<String> {
+        let HeadAt { head, index } = self;
+        if last != head.last {
+            let why = format!("its last entry is {last} here, but {} in the log", head.last);
+            return (last <= *index).then_some(why);
+        }
+        let (found, expected) = checksum.zip(head.checksum).filter(|(found, expected)| found != expected)?;
+        Some(format!("after entry {last} its checksum is {found} here, but {expected} in the log"))
+    }
+}

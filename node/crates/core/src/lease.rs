@@ -1,0 +1,765 @@
+//! The lease table of one database, on the leader. It lets one writer at a time write in the whole cluster,
+//! first come, first served.
+//!
+//! Leases only make writers queue instead of collide. Correctness rests on the commit rule alone
+//! ([`super::rule`]), so a lease that outlives its leader, or that two writers have, does no harm.
+//!
+//! - Each lease has a token that no term uses twice, and is for one transaction.
+//! - The table grants only while it is *open*: this node leads, and no proposal of the database is in flight.
+//!   A lease names its *head*, the database's last entry at that time. Its writer begins once its node has
+//!   that entry.
+//! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader
+//!   asks the holder's node whether it does ([`LeaseTable::suspect`]). It loses the lease after a while
+//!   without a successful liveness probe, as when its app is stopped; sooner if its node is dead. Where a limit is set
+//!   ([`LeaseTimeouts::progress`]), only progress counts. If it still sends its transaction, the token is refused.
+//! - SQLite asks in short attempts with pauses. A writer whose attempt has ended has a *reservation*: if it
+//!   returns soon, it gets its old place in the queue.
+//! - A writer that waited has an old snapshot, if others have written meanwhile. It returns the lease unused,
+//!   pauses, and tries again, and the same could happen again. So it *lingers*: nobody else gets the lease
+//!   until it is back. SQLite's pauses grow with each attempt, and so does the time that the table waits.
+//! - The table can grant a writer its next lease before it asks, if no other writer has the lease or waits.
+//! - Messages may be lost, duplicated or reordered. A session has at most one place, and a new *ticket* for each attempt.
+//!   The same ticket again gets the same lease again; another ticket from the holder says that its lease has ended.
+
+use quire_vfs::format::transaction::TxnId;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// A connection to a gate; unique on its node across restarts.
+pub type SessionId = u64;
+
+/// How long the table waits for a writer whose snapshot was old, by the number of failed attempts: SQLite's
+/// pauses (`sqliteDefaultBusyCallback`), and some time to return.
+const LINGER_MS: [u64; 13] = [10, 12, 15, 20, 25, 30, 35, 35, 35, 60, 60, 110, 150];
+
+fn linger(attempts: u32) -> Duration {
+    let ms = LINGER_MS.get(attempts as usize).or(LINGER_MS.last());
+    Duration::from_millis(ms.copied().unwrap_or_default())
+}
+
+/// How long a writer that gets BUSY keeps its reservation: longer than the pauses of SQLite's busy handler, also on
+/// a busy machine. Otherwise the writers that were just served would always return first.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of writers of one node that may wait, and that may have a reservation.
+pub(crate) const MAX_WAITING_PER_NODE: usize = 1024;
+/// Maximum number of writers of all nodes that may wait, and that may have a reservation.
+pub(crate) const MAX_WAITING: usize = 4096;
+/// Maximum number of transactions that are barred under one lease; one more ends the lease.
+const MAX_BARRED: usize = 64;
+
+/// The leader doesn't ask about a holder that has made progress within this time.
+pub const SLOW_WRITER_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// How long a writer may keep others waiting.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaseTimeouts {
+    /// Timeout without a successful liveness probe.
+    pub silence: Duration,
+    /// Timeout without progress in its transaction, alive or not; none by default.
+    pub progress: Option<Duration>,
+}
+
+impl Default for LeaseTimeouts {
+    fn default() -> LeaseTimeouts {
+        LeaseTimeouts { silence: Duration::from_secs(10), progress: None }
+    }
+}
+
+/// A node's reply to a liveness probe of the lease's holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ProbeReply {
+    /// The app's process; 0 if the node doesn't know it.
+    pub pid: u32,
+    /// Whether it has the lease, and isn't stopped.
+    pub is_alive: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Who {
+    pub node: u64,
+    pub session: SessionId,
+}
+
+/// The right to write, as granted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lease {
+    /// Its fence.
+    pub token: u64,
+    pub term: u64,
+    /// The database's last entry when it was granted.
+    pub head: u64,
+}
+
+/// The condition under which the table may grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GrantCondition {
+    /// The term in which this node leads.
+    pub term: u64,
+    /// The database's last entry.
+    pub head: u64,
+}
+
+/// A message to a writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Grant {
+        who: Who,
+        ticket: u64,
+        lease: Lease,
+    },
+    /// Its attempt is over.
+    Expire(Who),
+    /// It has lost the lease: it is stopped, cut off, or was too slow.
+    GaveWay(Who),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Waiter {
+    who: Who,
+    ticket: u64,
+    deadline: Instant,
+    /// Its place in the queue.
+    place: u64,
+    attempts: u32,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Holder {
+    who: Who,
+    ticket: u64,
+    lease: Lease,
+    place: u64,
+    attempts: u32,
+    /// When it got the lease.
+    since: Instant,
+    /// When its transaction last made progress.
+    progress: Instant,
+    /// When its node last confirmed that it is alive, or was first asked; `None` if it was never asked.
+    alive_at: Option<Instant>,
+}
+
+/// A place that is kept for a writer.
+#[derive(Clone, Copy, Debug)]
+struct Reservation {
+    who: Who,
+    place: u64,
+    attempts: u32,
+    until: Instant,
+}
+
+/// The queue before one database.
+#[derive(Debug, Default)]
+pub struct LeaseTable {
+    next_token: u64,
+    next_place: u64,
+    timeouts: LeaseTimeouts,
+    holder: Option<Holder>,
+    /// Transactions that the holder may not send any more.
+    barred: Vec<TxnId>,
+    /// By their places.
+    waiters: VecDeque<Waiter>,
+    reservations: VecDeque<Reservation>,
+    /// The lingering writer that others wait for.
+    linger: Option<Reservation>,
+}
+
+impl LeaseTable {
+    /// An empty table whose tokens begin after `first_token`.
+    pub fn new(first_token: u64, timeouts: LeaseTimeouts) -> LeaseTable {
+        LeaseTable { next_token: first_token, timeouts, ..LeaseTable::default() }
+    }
+
+    pub fn holder(&self) -> Option<(Who, Lease)> {
+        self.holder.map(|holder| (holder.who, holder.lease))
+    }
+
+    /// Since when the holder has the lease.
+    pub fn held_since(&self) -> Option<Instant> {
+        self.holder.map(|holder| holder.since)
+    }
+
+    /// The holder and its token, if its node has to be asked whether it is alive, as others wait.
+    pub fn suspect(&mut self, now: Instant) -> Option<(Who, u64)> {
+        let is_waited_for = !self.waiters.is_empty();
+        let holder = self.holder.as_mut().filter(|holder| {
+            let is_slow = now.saturating_duration_since(holder.progress) >= SLOW_WRITER_THRESHOLD;
+            holder.alive_at.is_some() || is_waited_for && is_slow
+        })?;
+        holder.alive_at.get_or_insert(now);
+        Some((holder.who, holder.lease.token))
+    }
+
+    /// Notes that the holder's node has confirmed that it is alive.
+    pub fn record_alive(&mut self, token: u64, now: Instant) {
+        if let Some(holder) = self.holder.as_mut().filter(|holder| holder.lease.token == token) {
+            holder.alive_at = Some(now);
+        }
+    }
+
+    pub fn waiting(&self) -> usize {
+        self.waiters.len()
+    }
+
+    /// Queues a session that wants to write, until `deadline`. `attempts` counts its failed attempts, also at
+    /// other leaders. Returns the lease if the session has it already; fails if too many wait.
+    pub fn request(
+        &mut self,
+        who: Who,
+        (ticket, attempts): (u64, u32),
+        head: u64,
+        deadline: Instant,
+        now: Instant,
+    ) -> Result<Option<Lease>, &'static str> {
+        if let Some(holder) = self.holder.filter(|holder| holder.who == who) {
+            if holder.ticket == ticket {
+                return Ok(Some(holder.lease));
+            }
+            // Its release was lost, or is late.
+            let linger = holder.lease.head == head;
+            self.release(holder.lease.token, linger, now);
+        }
+        if let Some(waiter) = self.waiters.iter_mut().find(|waiter| waiter.who == who) {
+            (waiter.ticket, waiter.deadline) = (ticket, deadline);
+            return Ok(None);
+        }
+        let here = self.waiters.iter().filter(|waiter| waiter.who.node == who.node).count();
+        if here >= MAX_WAITING_PER_NODE {
+            return Err("too many writers of this node wait for it");
+        }
+        if self.waiters.len() >= MAX_WAITING {
+            return Err("too many writers wait for it");
+        }
+        let reservation = self
+            .reservations
+            .iter()
+            .position(|reservation| reservation.who == who)
+            .and_then(|n| self.reservations.remove(n));
+        let reservation = self
+            .linger
+            .filter(|reservation| reservation.who == who)
+            .or(reservation.filter(|reservation| reservation.until > now));
+        let (place, attempts) = match reservation {
+            Some(reservation) => (reservation.place, reservation.attempts.max(attempts)),
+            None => {
+                self.next_place += 1;
+                (self.next_place, attempts)
+            }
+        };
+        let at = self.waiters.partition_point(|waiter| waiter.place < place);
+        self.waiters.insert(at, Waiter { who, ticket, deadline, place, attempts });
+        Ok(None)
+    }
+
+    /// Keeps the reservation of a writer whose attempt has failed.
+    fn keep(&mut self, reservation: Reservation) {
+        if self.reservations.len() == MAX_WAITING {
+            self.reservations.pop_front();
+        }
+        self.reservations.push_back(reservation);
+    }
+
+    /// Takes a lease back; with `lingers`, because its writer's snapshot was old. False if it isn't the
+    /// current lease.
+    pub fn release(&mut self, token: u64, lingers: bool, now: Instant) -> bool {
+        match self.holder {
+            Some(Holder { who, lease, place, attempts, .. }) if lease.token == token => {
+                self.holder = None;
+                let until = now + linger(attempts);
+                self.linger = lingers.then_some(Reservation { who, place, attempts: attempts + 1, until });
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Bars a transaction: its app is about to be told that it isn't in the log, so it must not get there
+    /// later. A transaction is sent under one lease only, which was granted before anybody could ask for its
+    /// id.
+    pub fn bar(&mut self, id: TxnId) {
+        if self.barred.contains(&id) {
+            return;
+        }
+        if self.barred.len() == MAX_BARRED {
+            self.holder = None;
+        } else if self.holder.is_some() {
+            self.barred.push(id);
+        }
+    }
+
+    /// Whether the holder may not send this transaction any more.
+    pub fn is_barred(&self, id: TxnId) -> bool {
+        self.barred.contains(&id)
+    }
+
+    /// How long the table waits for a lingering writer, if there is one.
+    pub fn lingers_until(&self) -> Option<Instant> {
+        self.linger.map(|reservation| reservation.until)
+    }
+
+    /// Notes that the holder has made progress.
+    pub fn progress(&mut self, token: u64, now: Instant) {
+        if let Some(holder) = self.holder.as_mut().filter(|holder| holder.lease.token == token) {
+            holder.progress = now;
+        }
+    }
+
+    /// Forgets all writers for whom this is true, with their leases and places. Returns those that were
+    /// waiting.
+    pub fn forget(&mut self, gone: impl Fn(Who) -> bool) -> Vec<Who> {
+        self.holder = self.holder.filter(|holder| !gone(holder.who));
+        self.linger = self.linger.filter(|reservation| !gone(reservation.who));
+        self.reservations.retain(|reservation| !gone(reservation.who));
+        let waited = self.waiters.iter().map(|waiter| waiter.who).filter(|who| gone(*who)).collect();
+        self.waiters.retain(|waiter| !gone(waiter.who));
+        waited
+    }
+
+    /// Empties the table, as this node no longer leads. Returns the waiting writers. The current lease is
+    /// void, as its term has ended.
+    pub fn close(&mut self) -> Vec<Who> {
+        self.forget(|_| true)
+    }
+
+    /// Returns the messages that are due. `open` says whether the table may grant; `alive`, whether the node
+    /// of a holder that was last active at that time is up.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        open: Option<GrantCondition>,
+        alive: impl Fn(u64, Instant) -> bool,
+    ) -> Vec<Action> {
+        self.reservations.retain(|reservation| reservation.until > now);
+        if let Some(reservation) = self.linger.take_if(|reservation| reservation.until <= now) {
+            // A lingering writer that is late, or that waits again already.
+            if self.waiters.iter().all(|waiter| waiter.who != reservation.who) {
+                self.keep(Reservation { until: now + RESERVATION_TIMEOUT, ..reservation });
+            }
+        }
+        // First the grant: on a busy machine, a writer's time may be over before the table is asked at all.
+        let mut actions = open.map_or_else(Vec::new, |open| self.pass_on(now, open, alive));
+        let over: Vec<_> = self.waiters.iter().filter(|waiter| waiter.deadline <= now).copied().collect();
+        for Waiter { who, place, attempts, .. } in over {
+            actions.push(Action::Expire(who));
+            self.keep(Reservation { who, place, attempts: attempts + 1, until: now + RESERVATION_TIMEOUT });
+        }
+        self.waiters.retain(|waiter| waiter.deadline > now);
+        actions
+    }
+
+    /// Grants the lease to the next writer, if it is free or its holder has to give way.
+    fn pass_on(
+        &mut self,
+        now: Instant,
+        open: GrantCondition,
+        alive: impl Fn(u64, Instant) -> bool,
+    ) -> Vec<Action> {
+        let mut actions = Vec::new();
+        // Leases of earlier terms are void.
+        self.holder = self.holder.filter(|holder| holder.lease.term == open.term);
+        if let Some(holder) = self.holder
+            && !self.waiters.is_empty()
+            && (self.is_overdue(&holder, now) || !alive(holder.who.node, holder.progress))
+        {
+            self.holder = None;
+            actions.push(Action::GaveWay(holder.who));
+        }
+        if self.holder.is_some() {
+            return actions;
+        }
+        let next = match self.linger {
+            Some(first) => self.waiters.iter().position(|waiter| waiter.who == first.who),
+            None => (!self.waiters.is_empty()).then_some(0),
+        };
+        if let Some(waiter) = next.and_then(|n| self.waiters.remove(n)) {
+            let lease = self.grant(waiter, open, now);
+            actions.push(Action::Grant { who: waiter.who, ticket: waiter.ticket, lease });
+        }
+        actions
+    }
+
+    pub fn set_timeouts(&mut self, timeouts: LeaseTimeouts) {
+        self.timeouts = timeouts;
+    }
+
+    /// Whether a holder has kept others waiting for too long.
+    fn is_overdue(&self, holder: &Holder, now: Instant) -> bool {
+        let (since, most) = match (self.timeouts.progress, holder.alive_at) {
+            (Some(most), _) => (holder.progress, most),
+            (None, Some(alive_at)) => (alive_at.max(holder.progress), self.timeouts.silence),
+            (None, None) => return false,
+        };
+        now.saturating_duration_since(since) >= most
+    }
+
+    fn grant(&mut self, waiter: Waiter, open: GrantCondition, now: Instant) -> Lease {
+        let Waiter { who, ticket, place, attempts, .. } = waiter;
+        self.next_token += 1;
+        self.linger = None;
+        self.barred.clear();
+        let lease = Lease { token: self.next_token, term: open.term, head: open.head };
+        self.holder =
+            Some(Holder { who, ticket, lease, place, attempts, since: now, progress: now, alive_at: None });
+        lease
+    }
+
+    /// Grants the lease to a writer that will ask for it soon, unless another writer has it or waits.
+    pub fn grant_ahead(
+        &mut self,
+        who: Who,
+        ticket: u64,
+        open: GrantCondition,
+        now: Instant,
+    ) -> Option<Lease> {
+        let is_free = self.holder.is_none() && self.waiters.is_empty() && self.linger.is_none();
+        is_free.then(|| {
+            self.next_place += 1;
+            let (deadline, place, attempts) = (now, self.next_place, 0);
+            self.grant(Waiter { who, ticket, deadline, place, attempts }, open, now)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::{BTreeMap, BTreeSet};
+
+    const MS: Duration = Duration::from_millis(1);
+    const TIMEOUT: Duration = Duration::from_millis(400);
+
+    fn who(node: u64, session: u64) -> Who {
+        Who { node, session }
+    }
+
+    fn open(term: u64, head: u64) -> Option<GrantCondition> {
+        Some(GrantCondition { term, head })
+    }
+
+    fn granted(actions: &[Action]) -> Option<(Who, Lease)> {
+        actions.iter().find_map(|action| match action {
+            Action::Grant { who, lease, .. } => Some((*who, *lease)),
+            _ => None,
+        })
+    }
+
+    /// With a limit on progress.
+    fn table() -> (LeaseTable, Instant) {
+        (
+            LeaseTable::new(100, LeaseTimeouts { progress: Some(TIMEOUT), ..LeaseTimeouts::default() }),
+            Instant::now(),
+        )
+    }
+
+    fn up(_: u64, _: Instant) -> bool {
+        true
+    }
+
+    #[test]
+    fn first_come_first_served_across_nodes() {
+        let (mut t, now) = table();
+        for (n, w) in [who(1, 1), who(2, 1), who(1, 2)].into_iter().enumerate() {
+            assert_eq!(t.request(w, (n as u64, 0), 7, now + 50 * MS, now), Ok(None));
+        }
+        assert!(t.poll(now, None, up).is_empty(), "closed");
+        let (first, lease) = granted(&t.poll(now, open(4, 7), up)).unwrap();
+        assert_eq!((first, lease), (who(1, 1), Lease { token: 101, term: 4, head: 7 }));
+        assert!(t.poll(now, open(4, 7), up).is_empty(), "one at a time");
+        assert!(!t.release(99, false, now), "an old token releases nothing");
+        assert!(t.release(101, false, now));
+        let (second, lease) = granted(&t.poll(now, open(4, 9), up)).unwrap();
+        assert_eq!((second, lease), (who(2, 1), Lease { token: 102, term: 4, head: 9 }));
+        assert_eq!(t.poll(now + 50 * MS, open(4, 9), up), [Action::Expire(who(1, 2))]);
+        assert!(t.forget(|w| w.node == 2).is_empty());
+        assert_eq!(t.holder(), None);
+    }
+
+    /// The node did not run for as long as a writer would wait. The writer got BUSY, although the lease was free.
+    #[test]
+    fn a_free_lease_is_granted_however_late_the_table_is_asked() {
+        let (mut t, now) = table();
+        for session in [1, 2] {
+            assert_eq!(t.request(who(1, session), (0, 0), 7, now + 20 * MS, now), Ok(None));
+        }
+        let actions = t.poll(now + 30 * MS, open(4, 7), up);
+        assert!(matches!(actions[..], [Action::Grant { who: first, .. }, _] if first == who(1, 1)));
+        assert_eq!(actions[1], Action::Expire(who(1, 2)));
+    }
+
+    #[test]
+    fn a_transaction_that_was_said_not_to_be_in_the_log_is_not_sent_later() {
+        let (mut t, now) = table();
+        let id = |n: usize| TxnId([n as u8; 16]);
+        t.bar(id(1));
+        assert!(!t.is_barred(id(1)), "no lease, so nothing to bar");
+        t.request(who(1, 1), (1, 0), 7, now + 50 * MS, now).unwrap();
+        let (_, lease) = granted(&t.poll(now, open(4, 7), up)).unwrap();
+        t.bar(id(1));
+        t.bar(id(1));
+        assert!(t.is_barred(id(1)) && !t.is_barred(id(2)), "its holder may send any other");
+        assert_eq!(t.holder(), Some((who(1, 1), lease)));
+        // It is not forgotten before its lease ends, however many are asked for.
+        (2..=MAX_BARRED).for_each(|n| t.bar(id(n)));
+        assert_eq!(t.holder(), Some((who(1, 1), lease)));
+        t.bar(id(MAX_BARRED + 1));
+        assert_eq!(t.holder(), None);
+        t.request(who(2, 1), (1, 0), 7, now + 50 * MS, now).unwrap();
+        assert!(granted(&t.poll(now, open(4, 7), up)).is_some());
+        assert!(!t.is_barred(id(2)), "the next lease is another's");
+    }
+
+    #[test]
+    fn a_lease_is_granted_ahead_where_nobody_else_wants_it() {
+        let (mut t, now) = table();
+        let open = open(1, 3).unwrap();
+        let lease = t.grant_ahead(who(2, 1), 5, open, now).unwrap();
+        assert_eq!(t.holder(), Some((who(2, 1), lease)));
+        // Its request, if it was sent before the lease had come, is answered by it.
+        assert_eq!(t.request(who(2, 1), (5, 0), 3, now + MS, now), Ok(Some(lease)));
+        assert_eq!(t.grant_ahead(who(3, 1), 1, open, now), None, "it has a holder");
+        t.release(lease.token, true, now);
+        assert_eq!(t.grant_ahead(who(3, 1), 1, open, now), None, "its holder is waited for");
+        t.forget(|who| who.node == 2);
+        t.request(who(1, 1), (1, 0), 3, now + MS, now).unwrap();
+        assert_eq!(t.grant_ahead(who(3, 1), 1, open, now), None, "another waits");
+    }
+
+    #[test]
+    fn a_lingering_writer_goes_first_but_not_for_long() {
+        let (mut t, now) = table();
+        t.request(who(1, 1), (1, 0), 0, now + 100 * MS, now).unwrap();
+        t.request(who(2, 2), (1, 0), 0, now + 100 * MS, now).unwrap();
+        let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
+        assert!(t.release(lease.token, true, now));
+        assert!(t.poll(now, open(1, 0), up).is_empty(), "waits for the first");
+        t.request(who(1, 1), (2, 0), 0, now + 100 * MS, now).unwrap();
+        let (again, lease) = granted(&t.poll(now + MS, open(1, 0), up)).unwrap();
+        assert_eq!(again, who(1, 1));
+        assert!(t.release(lease.token, true, now));
+        assert_eq!(granted(&t.poll(now + linger(1), open(1, 0), up)).unwrap().0, who(2, 2));
+    }
+
+    /// Two that write without a pause, and one that was busy so often that SQLite makes it pause for 100 ms: it always
+    /// comes back to an old snapshot, until it is waited for.
+    #[test]
+    fn who_pauses_long_is_waited_for_in_the_end() {
+        let (mut t, mut now) = table();
+        let (mut head, mut ticket) = (1, 0);
+        let slow = who(3, 1);
+        let (mut back, mut snapshot, mut tries) = (now, None, 0);
+        for step in 0..2000 {
+            now += MS;
+            for n in [1, 2] {
+                ticket += 1;
+                if t.holder().is_none_or(|(holder, _)| holder.node != n) {
+                    t.request(who(n, 1), (ticket, 0), head, now + 100 * MS, now).unwrap();
+                }
+            }
+            if now >= back && snapshot.is_none() {
+                (ticket, snapshot) = (ticket + 1, Some(head));
+                t.request(slow, (ticket, 0), head, now + 100 * MS, now).unwrap();
+            }
+            if step % 5 == 0
+                && let Some((holder, lease)) = t.holder()
+            {
+                head += u64::from(holder != slow);
+                t.release(lease.token, false, now);
+            }
+            for action in t.poll(now, open(1, head), up) {
+                match action {
+                    Action::Grant { who, lease, .. } if who == slow => {
+                        if snapshot == Some(head) {
+                            assert!(tries < 20, "{tries}");
+                            return;
+                        }
+                        t.release(lease.token, true, now);
+                        (back, snapshot, tries) = (now + 100 * MS, None, tries + 1);
+                    }
+                    Action::Expire(who) if who == slow => {
+                        (back, snapshot, tries) = (now + 100 * MS, None, tries + 1);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        panic!("it starves");
+    }
+
+    #[test]
+    fn a_holder_yields_only_to_waiters_and_not_while_it_progresses() {
+        let (mut t, now) = table();
+        t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
+        let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
+        assert!(t.poll(now + 10 * TIMEOUT, open(1, 0), up).is_empty(), "nobody waits");
+        t.request(who(2, 1), (1, 0), 0, now + 100 * TIMEOUT, now).unwrap();
+        t.progress(lease.token, now + 10 * TIMEOUT);
+        assert!(t.poll(now + 10 * TIMEOUT + MS, open(1, 0), up).is_empty(), "it goes on");
+        assert!(t.poll(now + 20 * TIMEOUT, None, up).is_empty(), "its commit is in flight");
+        let actions = t.poll(now + 20 * TIMEOUT, open(1, 0), up);
+        assert_eq!(actions[0], Action::GaveWay(who(1, 1)));
+        let (next, second) = granted(&actions).unwrap();
+        assert!(next == who(2, 1) && second.token != lease.token);
+        assert!(!t.release(lease.token, false, now), "the old token means nothing any more");
+        // A dead node's lease ends at once.
+        t.request(who(3, 1), (1, 0), 0, now + 100 * TIMEOUT, now).unwrap();
+        let dead = |node: u64, _: Instant| node != 2;
+        assert_eq!(granted(&t.poll(now + 20 * TIMEOUT, open(1, 0), dead)).unwrap().0, who(3, 1));
+    }
+
+    #[test]
+    fn a_live_holder_keeps_its_lease() {
+        let timeouts = LeaseTimeouts::default();
+        let silence = timeouts.silence;
+        let (mut t, mut now) = (LeaseTable::new(100, timeouts), Instant::now());
+        t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
+        let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
+        now += 100 * silence;
+        assert_eq!(t.suspect(now), None, "nobody waits");
+        t.request(who(2, 1), (1, 0), 0, now + 100 * silence, now).unwrap();
+        assert!(t.poll(now, open(1, 0), up).is_empty(), "nobody has asked after it");
+        for _ in 0..30 {
+            assert_eq!(t.suspect(now), Some((who(1, 1), lease.token)));
+            now += silence - MS;
+            assert!(t.poll(now, open(1, 0), up).is_empty(), "it lives");
+            t.record_alive(lease.token, now);
+            t.record_alive(lease.token + 1, now + 100 * silence);
+        }
+        // Now it is stopped. That others pause doesn't matter.
+        t.forget(|who| who.node == 2);
+        assert_eq!(t.suspect(now + silence), Some((who(1, 1), lease.token)), "it is still asked after");
+        assert!(t.poll(now + silence, open(1, 0), up).is_empty(), "nobody waits");
+        t.request(who(2, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
+        let actions = t.poll(now + silence, open(1, 0), up);
+        assert_eq!(actions[0], Action::GaveWay(who(1, 1)));
+        assert_eq!(granted(&actions).unwrap().0, who(2, 1));
+        // The next one has just begun.
+        t.request(who(1, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
+        assert_eq!(t.suspect(now + silence), None);
+    }
+
+    #[test]
+    fn the_progress_timeout_applies_to_a_live_holder() {
+        let (mut t, now) = table();
+        t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
+        let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
+        t.request(who(2, 1), (1, 0), 0, now + 100 * TIMEOUT, now).unwrap();
+        t.record_alive(lease.token, now + TIMEOUT);
+        assert_eq!(t.poll(now + TIMEOUT, open(1, 0), up)[0], Action::GaveWay(who(1, 1)));
+    }
+
+    #[test]
+    fn who_comes_back_soon_stands_where_it_stood() {
+        let (mut t, now) = table();
+        for n in 1..=3 {
+            t.request(who(n, 1), (1, 0), 0, now + 10 * MS * n as u32, now).unwrap();
+        }
+        let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
+        assert_eq!(t.poll(now + 25 * MS, open(1, 0), up), [Action::Expire(who(2, 1))]);
+        t.request(who(2, 1), (2, 0), 0, now + 100 * MS, now + 60 * MS).unwrap();
+        assert_eq!(t.waiting(), 2);
+        t.release(lease.token, false, now);
+        assert_eq!(granted(&t.poll(now + 29 * MS, open(1, 0), up)).unwrap().0, who(2, 1));
+    }
+
+    #[test]
+    fn doubled_and_overtaken_messages() {
+        let (mut t, now) = table();
+        t.request(who(1, 1), (1, 0), 5, now + 100 * MS, now).unwrap();
+        let (_, lease) = granted(&t.poll(now, open(1, 5), up)).unwrap();
+        assert_eq!(
+            t.request(who(1, 1), (1, 0), 5, now + 100 * MS, now),
+            Ok(Some(lease)),
+            "the answer was lost"
+        );
+        t.request(who(2, 1), (1, 0), 5, now + 100 * MS, now).unwrap();
+        // The next attempt comes before the release of the last.
+        assert_eq!(t.request(who(1, 1), (2, 0), 6, now + 100 * MS, now), Ok(None));
+        assert_eq!(granted(&t.poll(now, open(1, 6), up)).unwrap().0, who(2, 1));
+        assert!(!t.release(lease.token, false, now));
+        assert!(t.holder().is_some_and(|(holder, _)| holder == who(2, 1)));
+    }
+
+    #[test]
+    fn queues_are_bounded() {
+        let (mut t, now) = table();
+        for session in 0..MAX_WAITING_PER_NODE as u64 {
+            t.request(who(1, session), (1, 0), 0, now + MS, now).unwrap();
+        }
+        assert!(t.request(who(1, 1 << 40), (1, 0), 0, now + MS, now).is_err());
+        assert_eq!(t.request(who(1, 5), (2, 0), 0, now + MS, now), Ok(None), "has its place already");
+        assert_eq!(t.request(who(2, 1), (1, 0), 0, now + MS, now), Ok(None));
+        t.poll(now + MS, None, up);
+        assert!(t.reservations.len() <= MAX_WAITING && t.waiting() == 0);
+    }
+
+    proptest! {
+        /// Whatever comes in whatever order: one holder, no token twice, nobody forgotten, and a holder loses its
+        /// lease only by what it did itself, by death, or by time.
+        #[test]
+        fn one_holder_no_token_twice_nobody_forgotten(
+            events in proptest::collection::vec((0u8..8, 1u64..4, 1u64..4, any::<bool>()), 0..300),
+            limited in any::<bool>(),
+        ) {
+            let mut now = Instant::now();
+            let progress = if limited { Some(30 * MS) } else { None };
+            let mut t = LeaseTable::new(0, LeaseTimeouts { silence: 30 * MS, progress });
+            let mut tokens = BTreeSet::new();
+            let mut waiting = BTreeMap::new();
+            let (mut ticket, mut head, mut moved) = (0, 0, now);
+            for (event, node, session, flag) in events {
+                now += MS;
+                let w = who(node, session);
+                match event {
+                    0 | 1 => {
+                        ticket += u64::from(flag);
+                        let before = t.holder();
+                        match t.request(w, (ticket, 0), head, now + 20 * MS, now).unwrap() {
+                            Some(lease) => prop_assert_eq!(before, Some((w, lease))),
+                            None => { waiting.insert(w, ticket); }
+                        }
+                        prop_assert!(t.holder().is_none_or(|(holder, _)| holder != w) || before.is_some());
+                    }
+                    2 => if let Some((_, lease)) = t.holder() {
+                        prop_assert!(!t.release(lease.token + 1, flag, now));
+                        prop_assert!(t.release(lease.token, flag, now));
+                    },
+                    3 => for gone in t.forget(|other| other == w) { waiting.remove(&gone); },
+                    4 => if let Some((_, lease)) = t.holder() {
+                        if limited || flag { t.progress(lease.token, now) } else { t.record_alive(lease.token, now) }
+                        moved = now;
+                    },
+                    5 if flag && session == 1 => for gone in t.close() { prop_assert!(waiting.remove(&gone).is_some()); },
+                    5 => head += 1,
+                    _ => {
+                        let mut before = t.holder();
+                        let others = waiting.len();
+                        for action in t.poll(now, flag.then_some(GrantCondition { term: 1, head }), |n, _| n != 3 || session != 3) {
+                            match action {
+                                Action::Grant { who, ticket, lease } => {
+                                    prop_assert!(before.is_none() && tokens.insert(lease.token));
+                                    prop_assert_eq!(waiting.remove(&who), Some(ticket));
+                                    prop_assert_eq!(lease.head, head);
+                                    moved = now;
+                                }
+                                Action::Expire(who) => prop_assert!(waiting.remove(&who).is_some()),
+                                Action::GaveWay(who) => {
+                                    let dead = who.node == 3 && session == 3;
+                                    prop_assert!(others > 0 && (dead || now - moved >= 30 * MS));
+                                    prop_assert_eq!(before.take().map(|(holder, _)| holder), Some(who));
+                                }
+                            }
+                        }
+                    }
+                }
+                prop_assert_eq!(t.waiting(), waiting.len());
+                let places: Vec<_> = t.waiters.iter().map(|waiter| waiter.place).collect();
+                prop_assert!(places.is_sorted());
+            }
+            for action in t.poll(now + Duration::from_secs(1), None, up) {
+                let Action::Expire(who) = action else { panic!("granted while closed") };
+                prop_assert!(waiting.remove(&who).is_some());
+            }
+            prop_assert!(waiting.is_empty());
+        }
+    }
+}

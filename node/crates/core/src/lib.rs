@@ -1,0 +1,29 @@
+//! The node's decisions, as sans-io state machines: they take events and the time, and return actions.
+//!
+//! | module | the question it answers |
+//! |---|---|
+//! | [`lease`] | who may write a database next |
+//! | [`claim`] | which node runs an app that runs on one at a time |
+//! | [`apps`] | where apps run, and whether they are healthy |
+//! | [`head`] | what the log says of a database, and what the next entry does to it |
+//! | [`heads`], [`head_table`] | the same for all databases, decided once; as manifests store it |
+//! | [`rule`] | which committed entries change a database (the commit rule) |
+//! | [`run`] | which runs of entries make a large transaction |
+//! | [`recovery`] | what a restarted node makes of the files that it finds |
+//! | [`command`], [`settings`] | what log entries contain; the cluster's settings and epochs |
+//! | [`cursor`] | which commits a reader that lags behind the log has to process |
+
+pub mod abridged;
+pub mod apps;
+pub mod claim;
+pub mod command;
+pub mod cursor;
+pub mod head;
+pub mod head_table;
+pub mod heads;
+pub mod lease;
+pub mod recovery;
+pub mod rule;
+pub mod run;
+pub mod settings;
+pub mod uncertain;

@@ -1,0 +1,127 @@
+//! The commit rule. Every transaction names its *base*, the last entry that was applied to its database when
+//! it was written, and the term of the lease under which it was written. It changes the database if and only
+//! if that base is still the last entry, and the leader of that term appended it. Every node validates the same
+//! entries in the same order, and reaches the same result.
+//!
+//! The term makes outcomes definite: once an entry of a later term has committed before it, a transaction can't take
+//! effect any more, even if a node still sends it.
+
+use super::command::TransactionHead;
+use quire_raft::LogPosition;
+
+/// The fields of an entry that the rule needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Candidate {
+    pub index: u64,
+    /// The term in which it was appended.
+    pub term: u64,
+    /// The base that it names.
+    pub base: u64,
+    /// The term of the lease that it names.
+    pub lease_term: u64,
+}
+
+impl Candidate {
+    pub(crate) fn new(at: LogPosition, head: &TransactionHead) -> Candidate {
+        Candidate { index: at.index, term: at.term, base: head.base, lease_term: head.lease_term }
+    }
+}
+
+/// The rule's answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// It changes the database.
+    Apply,
+    /// It was written on another state of the database.
+    Conflict,
+    /// It was written on a later entry. A base is always committed, so `last` is stale.
+    Missing,
+    /// It was appended by the leader of another term than its lease's.
+    LateTerm,
+    /// The database contains it already.
+    Known,
+}
+
+/// Validates the next entry in log order. `last` is the index of the last entry that changed the database: at first, of the
+/// one that created it.
+pub(crate) fn validate(last: u64, entry: &Candidate) -> Verdict {
+    if entry.index <= last {
+        Verdict::Known
+    } else if entry.term != entry.lease_term && enabled().term {
+        Verdict::LateTerm
+    } else if entry.base > last && enabled().base {
+        Verdict::Missing
+    } else if entry.base != last && enabled().base {
+        Verdict::Conflict
+    } else {
+        Verdict::Apply
+    }
+}
+
+/// Which halves of the rule are checked. Only the simulation turns one off, to prove that it notices the consequences.
+#[derive(Clone, Copy, Debug)]
+pub struct Checks {
+    /// The entry's base must be the last entry.
+    pub base: bool,
+    /// The entry must be of its lease's term.
+    pub term: bool,
+}
+
+const ALL_CHECKS: Checks = Checks { base: true, term: true };
+
+#[cfg(feature = "simulation")]
+thread_local! {
+    /// The checks of the simulation that runs on this thread.
+    pub static SIMULATED_CHECKS: std::cell::Cell<Checks> = const { std::cell::Cell::new(ALL_CHECKS) };
+}
+
+fn enabled() -> Checks {
+    #[cfg(feature = "simulation")]
+    return SIMULATED_CHECKS.get();
+    #[cfg(not(feature = "simulation"))]
+    ALL_CHECKS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        /// However proposals interleave, a node that starts from any of its durable states and reads the
+        /// rest of the log again ends where one that never stopped ends.
+        #[test]
+        fn replay_from_anywhere_ends_in_the_same_state(
+            entries in proptest::collection::vec((0u64..12, 0u64..3, 0u64..3), 0..40),
+            from in any::<proptest::sample::Index>(),
+        ) {
+            let log: Vec<_> = entries.iter().enumerate().map(|(i, &(back, term, lease_term))| {
+                let index = i as u64 + 1;
+                Candidate { index, term, base: index.saturating_sub(1 + back % 3), lease_term }
+            }).collect();
+            let run = |mut last: u64, log: &[Candidate]| {
+                let mut states = vec![last];
+                for entry in log {
+                    if validate(last, entry) == Verdict::Apply { last = entry.index; }
+                    states.push(last);
+                }
+                states
+            };
+            let states = run(0, &log);
+            let start = from.index(states.len());
+            // A durable state may be behind the entries that are read again, not only exactly before them.
+            let again = run(states[start], &log);
+            prop_assert_eq!(again.last(), states.last());
+        }
+    }
+
+    #[test]
+    fn the_rule_case_by_case() {
+        let entry = Candidate { index: 9, term: 3, base: 7, lease_term: 3 };
+        assert_eq!(validate(7, &entry), Verdict::Apply);
+        assert_eq!(validate(7, &Candidate { base: 6, ..entry }), Verdict::Conflict);
+        assert_eq!(validate(7, &Candidate { base: 8, ..entry }), Verdict::Missing);
+        assert_eq!(validate(7, &Candidate { term: 4, ..entry }), Verdict::LateTerm);
+        assert_eq!(validate(7, &Candidate { index: 7, ..entry }), Verdict::Known);
+    }
+}

@@ -1,0 +1,389 @@
+//! Runs: large transactions that take several entries. Parts with the sequences 0, 1, 2 … are closed by a
+//! last part, an ordinary transaction's entry that says which parts must have come before it. Only that entry
+//! changes the database.
+//!
+//! A database has at most one run open. It counts only if it is unbroken:
+//!
+//! - every part has the run's id, base, lease term and database size, and the sequence that is next;
+//! - every part was appended in the term of its lease, while its base was the database's last entry (the commit rule,
+//!   [`super::rule`], asked for each part as for a transaction);
+//! - pages ascend from part to part, so that each occurs once.
+//!
+//! An open run is *void* as soon as one of its own parts breaks that, another transaction is applied, another run
+//! begins, an entry of a new term has committed, or it is declared void. A last part whose run is void or incomplete is
+//! skipped, everywhere: its transaction is definitely refused. Parts that belong to no open run are skipped, too.
+//!
+//! The open run is part of the database's head ([`super::head`]), so every node reaches the same results, whichever
+//! parts its replica has.
+
+use super::rule::Candidate;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId};
+
+/// The fields of a part that the rule needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub id: TxnId,
+    pub sequence: u32,
+    /// Size of the database after the transaction, in pages.
+    pub db_size: u32,
+    /// Number of its pages, fills included.
+    pub pages: u32,
+    /// How many of them are fills.
+    pub fills: u32,
+    pub first: PageNo,
+    pub last: PageNo,
+}
+
+impl Part {
+    /// The same for an entry with these pages; `None` if it isn't a part.
+    pub(crate) fn of(txn: &Transaction<'_>) -> Option<Part> {
+        let Piece::Part { sequence } = txn.piece() else { return None };
+        let (first, last) = txn.bounds();
+        let (pages, fills) = (txn.page_count() as u32, txn.fill_count());
+        Some(Part { id: txn.id(), sequence, db_size: txn.db_size(), pages, fills, first, last })
+    }
+}
+
+/// The fields of a last part that the rule needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LastPart {
+    pub(crate) id: TxnId,
+    /// The parts that must have come before it.
+    pub(crate) before: Before,
+    /// Size of the database after the transaction, in pages.
+    pub(crate) db_size: u32,
+    /// Its own first page.
+    pub(crate) first: PageNo,
+}
+
+impl LastPart {
+    /// The same for a transaction; `None` if it has only one piece.
+    pub fn of(txn: &Transaction<'_>) -> Option<LastPart> {
+        let Piece::Last(before) = txn.piece() else { return None };
+        Some(LastPart { id: txn.id(), before, db_size: txn.db_size(), first: txn.bounds().0 })
+    }
+}
+
+/// The parts of a large transaction so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Run {
+    pub id: TxnId,
+    pub(crate) base: u64,
+    /// The term of its lease.
+    pub(crate) term: u64,
+    /// Size of the database after the transaction, in pages.
+    pub(crate) db_size: u32,
+    /// The last page of its newest part.
+    pub(crate) last: PageNo,
+    /// The number of parts and pages, including the newest part.
+    pub before: Before,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Runs {
+    open: Option<Run>,
+}
+
+impl From<Option<Run>> for Runs {
+    fn from(open: Option<Run>) -> Runs {
+        Runs { open }
+    }
+}
+
+impl Run {
+    /// Whether pages from `first` on can follow in this entry.
+    fn is_continued_by(&self, entry: &Candidate, db_size: u32, first: PageNo) -> bool {
+        (self.base, self.term, self.db_size) == (entry.base, entry.lease_term, db_size) && self.last < first
+    }
+}
+
+impl Runs {
+    pub fn open(&self) -> Option<&Run> {
+        self.open.as_ref()
+    }
+
+    /// Takes the next part in log order, which the commit rule has accepted. True if it begins a run or
+    /// continues the open one.
+    pub(crate) fn part(&mut self, entry: &Candidate, part: &Part) -> bool {
+        let &Part { id, sequence, db_size, pages, fills, first, last } = part;
+        if sequence == 0 {
+            let before = Before { parts: 1, pages, fills };
+            self.open = Some(Run { id, base: entry.base, term: entry.lease_term, db_size, last, before });
+            return true;
+        }
+        let Some(run) = self.open.as_mut().filter(|run| run.id == id) else { return false };
+        if sequence != run.before.parts || !run.is_continued_by(entry, db_size, first) {
+            self.open = None;
+            return false;
+        }
+        // No overflow: pages ascend and are all within the database's size.
+        run.before.parts += 1;
+        run.before.pages += pages;
+        run.before.fills += fills;
+        run.last = last;
+        true
+    }
+
+    /// Whether all parts before a last part are there. The commit rule has already accepted it.
+    pub fn is_complete(&self, entry: &Candidate, last: &LastPart) -> bool {
+        self.open.is_some_and(|run| {
+            (run.id, run.before) == (last.id, last.before)
+                && run.is_continued_by(entry, last.db_size, last.first)
+        })
+    }
+
+    /// Notes that a transaction was applied, so that the database's last entry is `last`. A run on another
+    /// base is void then.
+    pub(crate) fn moved_to(&mut self, last: u64) {
+        self.open = self.open.filter(|run| run.base == last);
+    }
+
+    /// Notes that an entry of this term has committed.
+    pub(crate) fn new_term(&mut self, term: u64) {
+        self.open = self.open.filter(|run| run.term >= term);
+    }
+
+    /// Notes that a large transaction has ended without a commit.
+    pub(crate) fn void(&mut self, id: TxnId) {
+        self.open = self.open.filter(|run| run.id != id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::rule::{Verdict, validate};
+    use super::*;
+    use proptest::prelude::*;
+
+    #[derive(Clone, Copy, Debug)]
+    enum Entry {
+        Part { part: Part, base: u64, lease_term: u64 },
+        Last { last: LastPart, base: u64, lease_term: u64 },
+        Whole { base: u64, lease_term: u64 },
+        Void(TxnId),
+        Other,
+    }
+
+    /// A database as it takes entries.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    struct Db {
+        last: u64,
+        runs: Runs,
+        term: u64,
+        /// Index and id of the last large transaction that was applied.
+        large: Option<(u64, TxnId)>,
+    }
+
+    impl Db {
+        fn new(last: u64) -> Db {
+            Db { last, runs: Runs::default(), term: 0, large: None }
+        }
+
+        fn take(&mut self, index: u64, term: u64, entry: &Entry) {
+            if term > self.term {
+                self.term = term;
+                self.runs.new_term(term);
+            }
+            match entry {
+                Entry::Part { part, base, lease_term } => {
+                    let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
+                    if validate(self.last, &candidate) == Verdict::Apply {
+                        self.runs.part(&candidate, part);
+                    }
+                }
+                Entry::Last { last, base, lease_term } => {
+                    let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
+                    if validate(self.last, &candidate) == Verdict::Apply
+                        && self.runs.is_complete(&candidate, last)
+                    {
+                        self.last = index;
+                        self.runs.moved_to(index);
+                        self.large = Some((index, last.id));
+                    }
+                }
+                Entry::Whole { base, lease_term } => {
+                    let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
+                    if validate(self.last, &candidate) == Verdict::Apply {
+                        self.last = index;
+                        self.runs.moved_to(index);
+                    }
+                }
+                Entry::Void(id) => self.runs.void(*id),
+                Entry::Other => {}
+            }
+        }
+    }
+
+    fn id(n: u8) -> TxnId {
+        TxnId([n; 16])
+    }
+
+    /// A log as writers make it, with accidents: what (0 to 9), whose, and how wrong. Most entries continue what
+    /// the log's own state suggests, so that runs do get long and complete.
+    fn log(steps: &[(u8, u8, u8)]) -> (Vec<(u64, Entry)>, Vec<Db>) {
+        let mut db = Db::new(0);
+        let (mut entries, mut states, mut term) = (vec![], vec![db], 1);
+        for (n, &(what, who, wrong)) in steps.iter().enumerate() {
+            let index = n as u64 + 1;
+            let slip = |this: u8| u64::from(wrong == this);
+            let base = db.last.saturating_sub(slip(1));
+            let lease_term = term - slip(2).min(term);
+            let run = db.runs.open().copied().filter(|_| wrong != 3);
+            let before = run.map_or(Before::default(), |run| run.before);
+            let first = PageNo(run.map_or(1, |run| run.last.0 + 1) - slip(4) as u32);
+            let db_size = 1000 + slip(5) as u32;
+            let id = match run {
+                Some(run) if wrong != 6 => run.id,
+                _ => id(who),
+            };
+            let entry = match what {
+                0..=4 => {
+                    let (sequence, last) = (before.parts + slip(7) as u32, PageNo(first.0 + 3));
+                    let part = Part { id, sequence, db_size, pages: 2, fills: u32::from(who), first, last };
+                    Entry::Part { part, base, lease_term }
+                }
+                5 | 6 => Entry::Last { last: LastPart { id, before, db_size, first }, base, lease_term },
+                7 => Entry::Whole { base, lease_term },
+                8 => Entry::Void(id),
+                _ => {
+                    term += 1;
+                    Entry::Other
+                }
+            };
+            db.take(index, term, &entry);
+            entries.push((term, entry));
+            states.push(db);
+        }
+        (entries, states)
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2000))]
+
+        /// A node that starts from the database as it was at any time, and reads the log again from any place
+        /// up to there that is not behind the first part of a run that was open, ends where one that never
+        /// stopped ends.
+        #[test]
+        fn replay_from_anywhere_ends_in_the_same_state(
+            steps in proptest::collection::vec((0u8..10, 0u8..3, 0u8..24), 0..60),
+            at in any::<proptest::sample::Index>(),
+            from in any::<proptest::sample::Index>(),
+        ) {
+            let (entries, states) = log(&steps);
+            let at = at.index(states.len());
+            // Entries up to the run's base at the latest are durable where a run is open.
+            let bound = if states[at].runs.open().is_some() { states[at].last as usize } else { at };
+            let from = from.index(bound + 1);
+            let mut again = Db { large: states[at].large, ..Db::new(states[at].last) };
+            for (n, (term, entry)) in entries.iter().enumerate().skip(from) {
+                again.take(n as u64 + 1, *term, entry);
+            }
+            let never_stopped = states.last().unwrap();
+            again.term = never_stopped.term; // Without entries there is no term to be seen.
+            prop_assert_eq!(&again, never_stopped);
+        }
+
+        /// What is applied is whole: exactly the parts that its last part names, in order, of one lease, on one
+        /// base, with nothing applied and no new term in between.
+        #[test]
+        fn only_unbroken_runs_are_applied(
+            steps in proptest::collection::vec((0u8..10, 0u8..3, 0u8..40), 0..60),
+        ) {
+            let (entries, states) = log(&steps);
+            for (n, (term, entry)) in entries.iter().enumerate() {
+                let Entry::Last { last, base, lease_term } = entry else { continue };
+                if states[n + 1].large == states[n].large { continue; }
+                prop_assert!(last.before.parts > 0 && term == lease_term);
+                let mut wanted = last.before.parts;
+                let mut pages = last.before.pages;
+                let mut next = last.first;
+                for (back, (term, entry)) in entries[..n].iter().enumerate().rev() {
+                    if wanted == 0 { break; }
+                    prop_assert!(back as u64 >= *base, "reaches back beyond its base");
+                    let Entry::Part { part, base: its_base, lease_term: its_term } = entry else { continue };
+                    // A part that the commit rule skipped is nothing, whatever it says.
+                    if part.id != last.id || its_base != base || term != its_term { continue; }
+                    if part.sequence + 1 != wanted { continue; }
+                    prop_assert!(part.last < next);
+                    prop_assert_eq!((*its_term, part.db_size), (*lease_term, last.db_size));
+                    wanted -= 1;
+                    pages -= part.pages;
+                    next = part.first;
+                }
+                prop_assert_eq!((wanted, pages), (0, 0));
+            }
+        }
+    }
+
+    /// The generator above does make runs that count.
+    #[test]
+    fn logs_have_large_transactions() {
+        let (_, states) =
+            log(&[(0, 1, 20), (1, 2, 20), (8, 0, 6), (2, 0, 20), (5, 1, 20), (0, 1, 20), (9, 1, 20)]);
+        let last = states.last().unwrap();
+        assert_eq!((last.large, last.last, last.runs.open()), (Some((5, id(1))), 5, None));
+        assert_eq!(states[6].runs.open().map(|run| run.before.parts), Some(1));
+    }
+
+    fn part(id: TxnId, sequence: u32, first: u32) -> Part {
+        Part { id, sequence, db_size: 100, pages: 2, fills: 1, first: PageNo(first), last: PageNo(first + 4) }
+    }
+
+    #[test]
+    fn a_run_case_by_case() {
+        let entry = Candidate { index: 12, term: 3, base: 7, lease_term: 3 };
+        let mut runs = Runs::default();
+        assert!(!runs.part(&entry, &part(id(1), 1, 5)));
+        assert!(runs.part(&entry, &part(id(1), 0, 5)));
+        assert!(runs.part(&entry, &part(id(1), 1, 10)));
+        // What belongs to nobody harms nobody.
+        assert!(!runs.part(&entry, &part(id(2), 4, 50)));
+        runs.void(id(2));
+        runs.new_term(3);
+        runs.moved_to(7);
+        let last = LastPart {
+            id: id(1),
+            before: Before { parts: 2, pages: 4, fills: 2 },
+            db_size: 100,
+            first: PageNo(15),
+        };
+        assert!(runs.is_complete(&entry, &last));
+        for wrong in [
+            LastPart { id: id(2), ..last },
+            LastPart { before: Before { parts: 1, ..last.before }, ..last },
+            LastPart { before: Before { pages: 5, ..last.before }, ..last },
+            LastPart { before: Before { fills: 0, ..last.before }, ..last },
+            LastPart { db_size: 99, ..last },
+            LastPart { first: PageNo(14), ..last },
+        ] {
+            assert!(!runs.is_complete(&entry, &wrong), "{wrong:?}");
+        }
+        assert!(!runs.is_complete(&Candidate { lease_term: 4, term: 4, ..entry }, &last));
+
+        for end in [
+            |runs: &mut Runs| runs.moved_to(8),
+            |runs: &mut Runs| runs.new_term(4),
+            |runs: &mut Runs| runs.void(id(1)),
+        ] {
+            let mut runs = runs;
+            end(&mut runs);
+            assert_eq!(runs.open(), None);
+            assert!(!runs.is_complete(&entry, &last));
+        }
+        for broken in [
+            (entry, part(id(1), 1, 10)),
+            (entry, part(id(1), 3, 15)),
+            (entry, part(id(1), 2, 14)),
+            (Candidate { base: 6, ..entry }, part(id(1), 2, 15)),
+            (Candidate { lease_term: 2, ..entry }, part(id(1), 2, 15)),
+            (entry, Part { db_size: 99, ..part(id(1), 2, 15) }),
+        ] {
+            let mut runs = runs;
+            assert!(!runs.part(&broken.0, &broken.1), "{broken:?}");
+            assert_eq!(runs.open(), None, "{broken:?}");
+        }
+        assert!(runs.part(&entry, &part(id(2), 0, 1)), "another takes its place");
+        assert!(!runs.is_complete(&entry, &last));
+    }
+}

@@ -1,0 +1,272 @@
+//! Keeps a node's own entry in the membership up to date.
+//!
+//! A node *announces* itself to the leader as long as the membership has other addresses for it than its
+//! configuration, or lists it without the vote that it wants. It may know no leader, and the leader may not
+//! know its address. So it asks every node that it knows, which also tells them its address.
+//!
+//! If the leader has moved, too, neither can reach the other. So a leader probes for silent members at its own
+//! `--join` addresses.
+//!
+//! A node also announces itself when it has heard from no leader for a while. That is how it learns that it was removed:
+//! Raft sends nothing to a former member, not even that.
+//!
+//! A member doesn't move while it answers at its old address. The node that claims so is a duplicate, such as a cloned
+//! VM, and stops: two processes with one id could both be elected in a term.
+
+use super::client::{ATTEMPT_TIMEOUT, ask_address};
+use super::message::{PeerRequest, PeerResponse};
+use super::serve::serve;
+use super::{membership, parting};
+use crate::node::Node;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use quire_raft::{NodeId, Peer, RaftStatus, ServerState};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::{debug, error, info, warn};
+
+/// A node that has heard from no leader for this multiple of the usual timeout asks whether it still is a
+/// member.
+const SILENCE_FACTOR: u32 = 2;
+/// The longest backoff between announcements.
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+/// Minimum interval between log lines about the same fact.
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The reason for an announcement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Concern {
+    /// The membership has this node at other addresses.
+    Address,
+    /// The membership has this node without the vote that it wants.
+    Vote,
+    /// This node has heard from no leader for a while.
+    Silence,
+}
+
+/// `known` are this node's addresses in the membership, if it is listed, and `votes` says whether it has a
+/// vote there.
+fn concern(known: Option<&Peer>, votes: bool, me: &Peer, wants_vote: bool, silent: bool) -> Option<Concern> {
+    match known {
+        Some(known) if known != me => Some(Concern::Address),
+        Some(_) if wants_vote && !votes => Some(Concern::Vote),
+        // A node that its own log doesn't list as a member is still catching up, or has lost its leader, too.
+        _ => silent.then_some(Concern::Silence),
+    }
+}
+
+/// The result of an announcement.
+enum Answer {
+    Heard,
+    NotMember(String),
+    /// The member with this node's id runs at this address.
+    Duplicate(String),
+    Not(String),
+}
+
+/// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
+pub async fn keep(node: Arc<Node>) -> Result<(), String> {
+    // Without a leader nobody else would notify a duplicate, and it might be elected.
+    node.raft().stand_for_election(false);
+    if let Some(address) = membership::original(&node, node.id(), &node.peer).await {
+        return Err(duplicate(&node, &address));
+    }
+    node.raft().stand_for_election(true);
+    let config = node.config();
+    let mut has_lent = parting::has_lent(&node);
+    let wants_vote = wants_vote(&node);
+    let tick = config.election_timeout.min(Duration::from_secs(1));
+    let mut heard = Instant::now();
+    let mut next = Instant::now();
+    let mut pause = tick;
+    let mut complaint = None::<Instant>;
+    let mut seen = (0, None);
+    let mut probed_at = None::<Instant>;
+    loop {
+        let status = node.raft_status();
+        // A stopping node has lent its vote, and must not ask for it back now.
+        if status.running.is_err() || node.is_stopping() {
+            return Ok(());
+        }
+        if status.state == ServerState::Leader {
+            heard = Instant::now();
+        } else if let Some(at) =
+            node.raft().leader_heard().await.and_then(|ago| Instant::now().checked_sub(ago))
+        {
+            heard = heard.max(at);
+        }
+        let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
+        let misses_somebody = status.state == ServerState::Leader && status.peers.keys().any(misses);
+        if misses_somebody && probed_at.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
+            // If both have moved, a member can't announce itself here. It may be at one of the `--join` addresses.
+            let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
+            let seeds = config.join.iter().filter(|address| !is_known(address));
+            join_all(seeds.map(|address| meet(&node, address))).await;
+            probed_at = Some(Instant::now());
+        }
+        let silent = heard.elapsed() >= status.liveness_timeout * SILENCE_FACTOR;
+        if !silent && node.leadership().removed().is_some() {
+            info!("a leader sends to this node again: it is a member after all");
+            node.leadership().set_removed(None);
+            node.raft().stand_for_election(true);
+        }
+        if seen != (status.term, status.leader) {
+            // A new leader may succeed where the last one could not.
+            seen = (status.term, status.leader);
+            (next, pause) = (Instant::now(), tick);
+        }
+        let (known, votes) = (status.peers.get(&status.node_id), status.voters.contains(&status.node_id));
+        if has_lent && votes {
+            parting::has_back(&node);
+            has_lent = false;
+        }
+        // The only voter will elect itself shortly, and then announce to itself.
+        let will_lead = status.state != ServerState::Leader && status.voters.iter().eq([&status.node_id]);
+        match concern(known, votes, &node.peer, wants_vote, silent) {
+            None => {
+                (next, pause) = (Instant::now(), tick);
+                if complaint.take().is_some() {
+                    info!("this node's membership is up to date again");
+                }
+            }
+            Some(_) if will_lead || Instant::now() < next => {}
+            Some(concern) => {
+                match announce(&node, &status, wants_vote).await {
+                    Answer::Heard => debug!(?concern, "announced"),
+                    Answer::NotMember(by) => removed(&node, &by),
+                    Answer::Duplicate(address) => return Err(duplicate(&node, &address)),
+                    Answer::Not(why) if concern == Concern::Silence => {
+                        debug!("no member knows a leader: {why}")
+                    }
+                    Answer::Not(why) => {
+                        if complaint.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                            complaint = Some(Instant::now());
+                            warn!(?concern, "can't update this node's membership yet; retrying: {why}");
+                        }
+                    }
+                }
+                next = Instant::now() + pause;
+                pause = (2 * pause).min(MAX_BACKOFF);
+            }
+        }
+        tokio::time::sleep(tick).await;
+    }
+}
+
+/// Whether this node asks for a vote if it has none.
+pub(crate) fn wants_vote(node: &Node) -> bool {
+    let config = node.config();
+    !config.non_voter && (parting::has_lent(node) || !config.join.is_empty())
+}
+
+/// Announces this node to the leader. Until that is found, it asks every node that may lead.
+async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Answer {
+    let me = &node.peer;
+    let committed = node.raft().committed_position().map(|p| (p.term, p.leader, p.index));
+    let request = PeerRequest::Announce {
+        node_id: node.id(),
+        raft_addr: me.raft_addr.clone(),
+        http_addr: me.http_addr.clone(),
+        voter,
+        committed,
+    };
+    if status.state == ServerState::Leader {
+        return match serve(node, request).await {
+            PeerResponse::Index(_) => Answer::Heard,
+            PeerResponse::Duplicate(member) => Answer::Duplicate(member),
+            other => Answer::Not(format!("{other:?}")),
+        };
+    }
+    // Asks all at once, as some may not answer.
+    let mut asked = BTreeSet::from([me.raft_addr.clone()]);
+    let known = status.peers.values().map(|peer| &peer.raft_addr).chain(&node.config().join).cloned();
+    let known: Vec<String> = known.filter(|address| asked.insert(address.clone())).collect();
+    let request = &request;
+    let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
+    let ask = |address: String| async move {
+        if !is_known(&address) {
+            meet(node, &address).await;
+        }
+        let answer = ask_address(node, &address, request, ATTEMPT_TIMEOUT).await;
+        (address, answer.map_err(|error| error.to_string()))
+    };
+    let mut answers: FuturesUnordered<_> = known.into_iter().map(ask).collect();
+    let mut why = "no other member is known".to_owned();
+    while let Some((address, answer)) = answers.next().await {
+        match answer {
+            Ok(PeerResponse::Index(_)) => return Answer::Heard,
+            Ok(PeerResponse::NotMember) => return Answer::NotMember(address),
+            Ok(PeerResponse::Duplicate(member)) => return Answer::Duplicate(member),
+            Ok(PeerResponse::NotLeader(leader)) => {
+                why = format!("{address} does not lead");
+                answers.extend(leader.filter(|leader| asked.insert(leader.clone())).map(ask));
+            }
+            Ok(PeerResponse::Refused(reason) | PeerResponse::Unavailable(reason)) => {
+                why = format!("{address}: {reason}");
+            }
+            Ok(PeerResponse::Hello { .. } | PeerResponse::Report(_) | PeerResponse::Claim { .. }) => {
+                why = format!("{address}: malformed answer");
+            }
+            Err(reason) => why = reason,
+        }
+    }
+    Answer::Not(why)
+}
+
+/// Asks the node at an address for its id. Connections to a member that has moved use that address from now
+/// on.
+async fn meet(node: &Arc<Node>, address: &str) {
+    let hello = ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await;
+    if let Ok(PeerResponse::Hello { node_id, raft_addr, .. }) = hello {
+        node.raft().peer_moved(node_id, &raft_addr);
+    }
+}
+
+/// Keeps a duplicate of a running member from acting for it while it stops, and returns the reason.
+fn duplicate(node: &Node, address: &str) -> String {
+    let why = format!(
+        "node {} is already running at {address}, and this data directory is a copy of its own. To add a node, start \
+         it with an empty data directory; to move one, stop it first",
+        node.id()
+    );
+    node.raft().stand_for_election(false);
+    node.leadership().set_removed(Some(why.clone()));
+    why
+}
+
+fn removed(node: &Arc<Node>, by: &str) {
+    if node.leadership().removed().is_some() {
+        return;
+    }
+    let why = format!(
+        "node {} was removed from its cluster; stop it. It can't come back under this id: let the machine join \
+         under a new one, with an empty data directory",
+        node.id()
+    );
+    error!(leader = by, "{why}");
+    node.raft().stand_for_election(false);
+    node.leadership().set_removed(Some(why));
+    node.registry().open_databases().iter().for_each(|database| database.poll_writers());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_node_is_concerned_about() {
+        let peer = |n: u64| Peer { raft_addr: format!("h:{n}"), http_addr: format!("h:1{n}") };
+        let known = peer(2);
+        let of = |votes, me: u64, wants, silent| concern(Some(&known), votes, &peer(me), wants, silent);
+        assert_eq!(of(true, 2, true, false), None);
+        assert_eq!(of(true, 2, true, true), Some(Concern::Silence));
+        assert_eq!(of(true, 3, true, false), Some(Concern::Address));
+        assert_eq!(of(false, 2, true, false), Some(Concern::Vote));
+        assert_eq!(of(false, 2, false, false), None);
+        assert_eq!(concern(None, false, &peer(2), true, false), None, "it catches up");
+        assert_eq!(concern(None, false, &peer(2), true, true), Some(Concern::Silence));
+    }
+}

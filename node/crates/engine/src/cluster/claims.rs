@@ -1,0 +1,273 @@
+//! Gets and keeps the right to run an app that runs on one node at a time. The leader gives out these claims
+//! ([`quire_node_core::claim`]).
+
+use super::client::{ATTEMPT_TIMEOUT, attempt};
+use super::message::{PeerRequest, PeerResponse};
+use super::serve::nonce;
+use crate::node::Node;
+use quire_node_core::claim::{ClaimAnswer, EXPIRY, Renewal};
+use quire_node_core::command::Command;
+use quire_node_core::lease::{SessionId, Who};
+use quire_raft::NodeId;
+use quire_vfs::gate::proto::ClaimState;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, info};
+
+/// Interval between renewals.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for one attempt to renew a claim. The leader may be far away, and has to hear from a quorum.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between attempts of a standby node.
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval between attempts of a node that holds the claim.
+const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay after a failed attempt.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// A node gives up a claim that it couldn't renew for this long, which is before the leader does.
+const LOCAL_EXPIRY: Duration = EXPIRY.saturating_sub(Duration::from_secs(1));
+/// How often an app's start waits for databases that lag. Another app may keep one from catching up, and must
+/// not delay this start forever.
+const MAX_CATCH_UP_WAITS: u32 = 5;
+/// Timeout for the last holder's proposals to reach Raft.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The refusal for a connection that the leader doesn't let write.
+pub(crate) const NOT_HERE: &str = "the leader doesn't know this app as the one that runs; try again";
+
+/// Whether a connection may write, as far as this node decides as the leader: it needs no claim, or has a
+/// valid one.
+pub(crate) fn allows(node: &Node, claim: Option<u64>) -> bool {
+    let Some(number) = claim else { return true };
+    // If another node leads by now, leases of this one are void.
+    node.leadership().leading().is_ok_and(|term| node.claims.table(term).allows(term, number))
+}
+
+/// On the leader: gives a node a claim, or renews it.
+pub(super) async fn serve(
+    node: &Arc<Node>,
+    who: Who,
+    app: &str,
+    address: &str,
+    number: Option<u64>,
+) -> Result<PeerResponse, PeerResponse> {
+    // A leader that doesn't know yet that it was deposed must not renew claims.
+    if number.is_some() {
+        node.raft().read_barrier(RENEW_TIMEOUT).await?;
+    }
+    let term = node.leadership().leading()?;
+    let claim = |number| PeerResponse::Claim { number, node_id: None, address: String::new() };
+    let now = crate::runtime::clock::now();
+    if let Some(number) = number {
+        let renewal = node.claims.table(term).renew(app, who, number, address, now);
+        let Renewal::Held { evicted } = renewal else { return Ok(claim(None)) };
+        if let Some(other) = evicted {
+            end_leases(node, other).await;
+        }
+        return Ok(claim(Some(number)));
+    }
+    let answer = node.claims.table(term).ask(app, who, address, now);
+    let before = match answer {
+        ClaimAnswer::Held(number) => return Ok(claim(Some(number))),
+        ClaimAnswer::Taken { node, address } => {
+            return Ok(PeerResponse::Claim { number: None, node_id: Some(node), address });
+        }
+        ClaimAnswer::Early => return Ok(claim(None)),
+        ClaimAnswer::Reserved { before } => before,
+    };
+    if let Some(before) = before {
+        end_leases(node, before).await;
+    }
+    // The last holder's transactions are in the log before this entry.
+    let number = match node.raft().propose(Command::Barrier { nonce: nonce() }.encode()).await {
+        Ok(position) if position.term == term => position.index,
+        Ok(_) => return Err(PeerResponse::Unavailable("the leader has changed meanwhile".into())),
+        Err(error) => return Err(PeerResponse::Unavailable(error.to_string())),
+    };
+    if !node.claims.table(term).take(app, who, number, crate::runtime::clock::now()) {
+        return Err(PeerResponse::Unavailable("it was asked for twice".into()));
+    }
+    info!(app, node = who.node, "runs there from now on");
+    Ok(claim(Some(number)))
+}
+
+/// On the leader: stops transactions that apps of this node have begun. Those that Raft has when this returns
+/// may still commit; apps can repeat the others.
+async fn end_leases(node: &Arc<Node>, other: NodeId) {
+    for database in node.registry().open_databases() {
+        if let Some(sent) = database.write_path(|path| path.revoke_lease(other)) {
+            let _ = timeout(DRAIN_TIMEOUT, sent).await;
+        }
+    }
+}
+
+/// The address at which other nodes reach an app. If the app listens on all addresses, that is its node's.
+fn reachable(address: String, node: &str) -> String {
+    match (address.parse::<SocketAddr>(), node.rsplit_once(':')) {
+        (Ok(everywhere), Some((host, _))) if everywhere.ip().is_unspecified() => {
+            format!("{host}:{}", everywhere.port())
+        }
+        _ => address,
+    }
+}
+
+/// A node's request to run an app, withdrawn when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    node: Arc<Node>,
+    session: SessionId,
+    app: String,
+    address: String,
+    state: watch::Sender<ClaimState>,
+    number: Option<u64>,
+}
+
+impl Claim {
+    /// For a session of this node's gate. `address` is where the app is reached while it runs here.
+    pub(crate) fn new(node: Arc<Node>, session: SessionId, app: String, address: String) -> Claim {
+        let address = reachable(address, &node.peer.raft_addr);
+        let state = watch::Sender::new(ClaimState::StandsBy { node: None, address: String::new() });
+        node.apps.update_claim(session, |report| report.app.clone_from(&app));
+        Claim { node, session, app, address, state, number: None }
+    }
+
+    /// How it stands.
+    pub(crate) fn state(&self) -> watch::Receiver<ClaimState> {
+        self.state.subscribe()
+    }
+
+    fn set(&self, state: ClaimState) {
+        self.state.send_if_modified(|last| {
+            let is_new = *last != state;
+            *last = state;
+            is_new
+        });
+    }
+
+    /// Asks for the claim until the node has it, then keeps it, and returns when it is lost.
+    pub(crate) async fn keep(&mut self) {
+        let mut status = self.node.consensus().watch();
+        let mut renewed = Instant::now();
+        let mut behind = 0;
+        loop {
+            let asked = Instant::now();
+            let leader = {
+                let status = status.borrow_and_update();
+                (status.term, status.leader)
+            };
+            let request = PeerRequest::Claim {
+                node_id: self.node.id(),
+                session: self.session,
+                app: self.app.clone(),
+                address: self.address.clone(),
+                number: self.number,
+            };
+            // Gives the claim up in time, even without an answer.
+            let left = LOCAL_EXPIRY.saturating_sub(renewed.elapsed());
+            let limit = if self.number.is_some() { left.min(RENEW_TIMEOUT) } else { ATTEMPT_TIMEOUT };
+            let answer = attempt(&self.node, &request, limit, limit).await;
+            let holder = match answer {
+                PeerResponse::Claim { node_id, .. } => node_id,
+                _ => None,
+            };
+            self.node.apps.update_claim(self.session, |report| report.holder = holder);
+            let pause = match answer {
+                PeerResponse::Claim { number: Some(number), .. } => {
+                    renewed = asked;
+                    if self.number.replace(number) != Some(number) {
+                        self.node.claims.hold(number);
+                    }
+                    if matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
+                        // The app starts once this node has everything that was written before.
+                        if timeout(RENEW_INTERVAL, self.node.wait_dispatched(number)).await.is_err() {
+                            continue;
+                        }
+                        behind += u32::from(timeout(RENEW_INTERVAL, self.caught_up()).await.is_err());
+                        if (1..MAX_CATCH_UP_WAITS).contains(&behind) {
+                            continue;
+                        }
+                        self.set(ClaimState::Holds(number));
+                        let since = Some(crate::runtime::clock::unix_millis());
+                        self.node.apps.update_claim(self.session, |report| report.since = since);
+                    }
+                    RENEW_INTERVAL
+                }
+                PeerResponse::Claim { .. } if self.number.is_some() => {
+                    return self.lose("another node has taken it over");
+                }
+                PeerResponse::Claim { node_id, address, .. } => {
+                    self.set(ClaimState::StandsBy { node: node_id, address });
+                    // A command that restarts its app has just given up its claim, and goes first.
+                    if node_id == Some(self.node.id()) { HOLDER_POLL_INTERVAL } else { STANDBY_POLL_INTERVAL }
+                }
+                PeerResponse::Refused(why) => return self.refuse(&why),
+                other => {
+                    debug!(app = self.app, "no claim yet: {other:?}");
+                    RETRY_DELAY
+                }
+            };
+            if self.number.is_some() && renewed.elapsed() >= LOCAL_EXPIRY {
+                return self.lose("no leader could be reached");
+            }
+            // A new leader learns of the claim at once.
+            let changed = status.wait_for(|now| (now.term, now.leader) != leader);
+            if let Ok(Err(_)) = timeout(pause, changed).await {
+                return self.lose("the node is stopping");
+            }
+        }
+    }
+
+    /// Waits until readers find everything that is in this node's log.
+    async fn caught_up(&self) {
+        for database in self.node.registry().open_databases() {
+            database.caught_up().await;
+        }
+    }
+
+    /// Notes that the claim is lost. A command on standby wasn't notified that it had one, so it asks again.
+    fn lose(&mut self, why: &str) {
+        if let Some(number) = self.number.take() {
+            self.node.claims.lose(number);
+        }
+        if !matches!(*self.state.borrow(), ClaimState::StandsBy { .. }) {
+            self.set(ClaimState::Lost(why.to_owned()));
+        }
+    }
+
+    /// The leader refuses the claim for good.
+    fn refuse(&mut self, why: &str) {
+        self.lose(why);
+        self.set(ClaimState::Lost(why.to_owned()));
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.node.apps.remove(self.session);
+        if let Some(number) = self.number {
+            self.node.claims.lose(number);
+        }
+        // If this doesn't arrive, the claim expires.
+        let request =
+            PeerRequest::GiveUp { node_id: self.node.id(), session: self.session, app: self.app.clone() };
+        let node = self.node.clone();
+        self.node.spawn(async move { attempt(&node, &request, ATTEMPT_TIMEOUT, ATTEMPT_TIMEOUT).await });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::reachable;
+
+    #[test]
+    fn an_app_that_listens_everywhere_is_reached_at_its_node() {
+        for (address, expected) in
+            [("0.0.0.0:80", "[::1]:80"), ("[::]:80", "[::1]:80"), ("10.0.0.1:80", "10.0.0.1:80"), ("", "")]
+        {
+            assert_eq!(reachable(address.into(), "[::1]:4002"), expected);
+        }
+    }
+}

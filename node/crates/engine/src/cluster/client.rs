@@ -1,0 +1,172 @@
+//! Sends requests to the leader, whichever node that is, or to another node.
+
+use super::message::{PeerRequest, PeerResponse};
+use super::serve::serve;
+use crate::node::Node;
+use crate::node::confirmed::Confirmation;
+use crate::runtime::consensus::replaced;
+use futures_util::future::BoxFuture;
+use quire_raft::{NodeId, RequestError};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Delay between attempts.
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Timeout for one attempt at one node.
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for the leader's read index. The leader may be dead, and this node its successor.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why the leader did not serve a request.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaderError {
+    /// No leader could be reached in time.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The leader refused.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Repeated attempts at the leader, until one is definite or the deadline has passed.
+pub(super) struct Attempts {
+    deadline: Instant,
+    has_begun: bool,
+    /// Why the last one wasn't definite.
+    why: String,
+}
+
+impl Attempts {
+    pub(super) fn within(timeout: Duration) -> Attempts {
+        let why = "there is no leader".to_owned();
+        Attempts { deadline: Instant::now() + timeout, has_begun: false, why }
+    }
+
+    /// Waits until the next attempt is due, and returns the time that is left for it. `None`: the deadline has passed.
+    pub(super) async fn next(&mut self) -> Option<Duration> {
+        if std::mem::replace(&mut self.has_begun, true) {
+            sleep(RETRY_DELAY).await;
+        }
+        Some(self.deadline.saturating_duration_since(Instant::now())).filter(|left| !left.is_zero())
+    }
+
+    /// The result, if an answer is definite.
+    pub(super) fn settled(&mut self, answer: PeerResponse) -> Option<Result<u64, LeaderError>> {
+        self.why = match answer {
+            PeerResponse::Index(index) => return Some(Ok(index)),
+            PeerResponse::Refused(why) => return Some(Err(LeaderError::Refused(why))),
+            PeerResponse::Unavailable(why) => why,
+            PeerResponse::NotLeader(_) => "there is no leader".into(),
+            PeerResponse::Hello { .. }
+            | PeerResponse::NotMember
+            | PeerResponse::Duplicate(_)
+            | PeerResponse::Report(_)
+            | PeerResponse::Claim { .. } => "malformed answer from the leader".into(),
+        };
+        None
+    }
+
+    /// No attempt was definite in time.
+    pub(super) fn failed(self) -> LeaderError {
+        LeaderError::Unavailable(self.why)
+    }
+}
+
+/// Has the leader serve a request, whichever node that is, and returns the index to wait for.
+pub async fn ask_leader(
+    node: &Arc<Node>,
+    request: PeerRequest,
+    timeout: Duration,
+) -> Result<u64, LeaderError> {
+    let mut attempts = Attempts::within(timeout);
+    while let Some(left) = attempts.next().await {
+        // Boxed, as it takes several KiB, which each caller's future would contain and copy.
+        let answer = Box::pin(attempt(node, &request, left, ATTEMPT_TIMEOUT)).await;
+        if let Some(result) = attempts.settled(answer) {
+            return result;
+        }
+    }
+    Err(attempts.failed())
+}
+
+/// Asks the leader once for an index that a quorum confirms as committed.
+pub fn read_index(node: Arc<Node>) -> BoxFuture<'static, Confirmation> {
+    Box::pin(async move {
+        let request = PeerRequest::ReadIndex { confirm: true };
+        match attempt(&node, &request, READ_INDEX_TIMEOUT, READ_INDEX_TIMEOUT).await {
+            PeerResponse::Index(index) => Confirmation::Confirmed(index),
+            PeerResponse::Refused(why) => Confirmation::Refused(why),
+            PeerResponse::Unavailable(why) => Confirmation::Failed(why),
+            PeerResponse::NotLeader(_) => Confirmation::Failed("there is no leader at present".into()),
+            other => Confirmation::Failed(format!("malformed answer from the leader: {other:?}")),
+        }
+    })
+}
+
+/// One attempt at having the leader serve a request: within `here` if this node leads, else within `there`.
+pub(super) async fn attempt(
+    node: &Arc<Node>,
+    request: &PeerRequest,
+    here: Duration,
+    there: Duration,
+) -> PeerResponse {
+    if let Some(why) = node.leadership().removed() {
+        return PeerResponse::Refused(why);
+    }
+    let status = node.raft_status();
+    match status.leader {
+        Some(leader) if leader == node.id() => {
+            let served = timeout(here, serve(node, request.clone())).await;
+            served.unwrap_or_else(|_| PeerResponse::Unavailable("no quorum answered in time".into()))
+        }
+        Some(leader) => {
+            let committed = status.committed_index.max(status.applied_index).unwrap_or(0);
+            let replaced = replaced(node.consensus().watch(), status.term, leader);
+            let response = tokio::select! {
+                biased;
+                response = ask(node, leader, request, there.min(here)) => response,
+                // The leader may be dead, and never answer.
+                Ok(_) = replaced, if request.may_be_repeated() => {
+                    PeerResponse::Unavailable("another node leads by now".into())
+                }
+            };
+            match response {
+                PeerResponse::Unavailable(why) => {
+                    PeerResponse::Unavailable(format!("leader (node {leader}): {why}"))
+                }
+                // A new leader may not know all commits yet. If this lasts, nodes were restored from older copies,
+                // and this one has entries that the cluster lacks.
+                PeerResponse::Index(index)
+                    if matches!(request, PeerRequest::ReadIndex { .. }) && index < committed =>
+                {
+                    PeerResponse::Unavailable(format!(
+                        "leader (node {leader}) has committed up to entry {index}, but this node up to {committed}"
+                    ))
+                }
+                response => response,
+            }
+        }
+        None => PeerResponse::NotLeader(None),
+    }
+}
+
+/// Asks another member, in one attempt.
+pub async fn ask(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: Duration) -> PeerResponse {
+    match node.consensus().request(id, request.message(), deadline).await {
+        Ok(bytes) => PeerResponse::decode(&bytes),
+        Err(older @ RequestError::Older) => PeerResponse::Refused(older.to_string()),
+        Err(error) => PeerResponse::Unavailable(error.to_string()),
+    }
+}
+
+/// Asks the node at an address, in one attempt.
+pub(super) async fn ask_address(
+    node: &Arc<Node>,
+    address: &str,
+    request: &PeerRequest,
+    deadline: Duration,
+) -> Result<PeerResponse, RequestError> {
+    let bytes = node.raft().request_addr(address, request.message(), deadline).await?;
+    Ok(PeerResponse::decode(&bytes))
+}

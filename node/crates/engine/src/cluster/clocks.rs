@@ -1,0 +1,207 @@
+//! Computes the time from the clocks of all voters. Transactions get the leader's time, and one wrong clock
+//! must not change it when the leader changes. So each node regularly asks the others, and corrects its time
+//! by the median.
+
+use super::client::ask;
+use super::message::{PeerRequest, PeerResponse};
+use crate::node::Node;
+use crate::node::commit_clock::SteadyClock;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use quire_node_core::command::date_of;
+use quire_raft::Payload;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// The longest interval between comparisons with other nodes. It is shorter at first, as answers are inexact while
+/// nodes start.
+const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+/// Answers that take longer are ignored, as the time in them may be wrong by half of that.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often this node checks whether somebody has set its clock.
+const STEP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Clocks that differ by no more than this many milliseconds aren't corrected.
+const SKEW_TOLERANCE_MS: i64 = 500;
+/// How many entries a node reads at its start to find the last transaction.
+const MAX_SEARCHED_ENTRIES: usize = 64;
+
+/// How far another node's clock is ahead of this one's, and how exact that is, both in milliseconds.
+#[derive(Debug, Clone, Copy)]
+struct Difference {
+    ahead: i64,
+    within: i64,
+}
+
+/// Keeps the node's time correct for as long as it runs.
+pub async fn run(node: Weak<Node>) {
+    let stored = match node.upgrade() {
+        Some(node) => last_date(&node).await,
+        None => return,
+    };
+    let (mut next, mut pause) = (Instant::now(), STEP_POLL_INTERVAL);
+    while let Some(node) = node.upgrade() {
+        if !node.machine().commit_clock().is_compared() {
+            (next, pause) = (Instant::now(), STEP_POLL_INTERVAL);
+        }
+        if Instant::now() >= next {
+            compare(&node, stored).await;
+            next = Instant::now() + pause;
+            pause = (2 * pause).min(MAX_COMPARE_INTERVAL);
+        }
+        drop(node);
+        sleep(STEP_POLL_INTERVAL).await;
+    }
+}
+
+/// The time of the last applied transaction in the log. After a clean stop, the commit clock doesn't get it again.
+async fn last_date(node: &Node) -> Option<u64> {
+    for index in (1..=node.dispatched_index()).rev().take(MAX_SEARCHED_ENTRIES) {
+        let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
+        if let Payload::Command(command) = entry.payload
+            && let Some(date) = date_of(&command)
+        {
+            return Some(date);
+        }
+    }
+    None
+}
+
+/// Compares this node's clock with those of the other voters, as their answers come. `stored` is the log's time at the start.
+async fn compare(node: &Arc<Node>, stored: Option<u64>) {
+    let commit_clock = node.machine().commit_clock();
+    let own = SteadyClock::read();
+    let voters = node.raft_status().voters;
+    let others: Vec<_> = voters.iter().copied().filter(|id| *id != node.id()).collect();
+    if others.is_empty() && !voters.is_empty() && !commit_clock.is_compared() {
+        commit_clock.correct(own, 0);
+    }
+    let before = commit_clock.correction(own);
+    let mut asked: FuturesUnordered<_> = others.into_iter().map(|id| difference(node, id, own)).collect();
+    let mut found = Vec::new();
+    while let Some(answer) = asked.next().await {
+        found.extend(answer);
+        // The log overrules an earlier correction only if no further answer can.
+        let log = commit_clock.of_log().max(stored).filter(|_| before.is_none() || asked.is_empty());
+        if let Some(correction) = correction(&found, before, log.map(|time| own.until(time))) {
+            commit_clock.correct(own, correction);
+        }
+    }
+}
+
+/// The correction of this node's clock, from how far others and the `log` are ahead of it, and the correction
+/// `before`, if there was one. `None` if that one is still right.
+fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> Option<i64> {
+    match *others {
+        [] => None,
+        // Of two clocks, either may be wrong, so the earlier correction stays, unless the log is ahead of it.
+        [other] => match before.filter(|before| log.is_none_or(|log| log - before <= SKEW_TOLERANCE_MS)) {
+            Some(before) if (other.ahead - before).abs() <= SKEW_TOLERANCE_MS => Some(before),
+            _ if other.ahead.abs() <= SKEW_TOLERANCE_MS => Some(0),
+            Some(_) => None,
+            // The clock that is closer to the log counts. Without a log, the earlier one does, as transactions
+            // after a time in the future would have to wait for it.
+            None => [0, other.correction()].into_iter().min_by_key(|it| it.abs_diff(log.unwrap_or(i64::MIN))),
+        },
+        _ => Some(median(others.to_vec())),
+    }
+}
+
+/// Asks another node for its time. Earlier versions don't report it.
+async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
+    let asked = Instant::now();
+    let answer = ask(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await;
+    let PeerResponse::Hello { time: Some(time), .. } = answer else { return None };
+    let way = asked.elapsed().as_millis() as i64 / 2;
+    // Each of the times is cut to a millisecond.
+    Some(Difference { ahead: own.until(time) + way, within: way + 3 })
+}
+
+/// The correction by which a node's clock agrees with most.
+fn median(mut clocks: Vec<Difference>) -> i64 {
+    clocks.push(Difference { ahead: 0, within: 0 });
+    clocks.sort_unstable_by_key(|clock| clock.ahead);
+    let middle = (clocks.len() - 1) / 2;
+    // Of two in the middle, the one that changes less.
+    let found = match clocks.len() % 2 {
+        0 => clocks[middle..=middle + 1].iter().min_by_key(|clock| clock.ahead.abs()),
+        _ => clocks.get(middle),
+    };
+    found.map_or(0, Difference::correction)
+}
+
+impl Difference {
+    /// The correction by this one clock, rounded down, as a transaction's time must not be after its commit
+    /// by the other clock.
+    fn correction(&self) -> i64 {
+        if self.ahead.abs() > SKEW_TOLERANCE_MS { self.ahead - self.within } else { 0 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn clocks(ahead: &[i64]) -> Vec<Difference> {
+        ahead.iter().map(|ahead| Difference { ahead: *ahead, within: 3 }).collect()
+    }
+
+    /// Members may be replaced, and nodes be down, while a clock is wrong.
+    #[test]
+    fn with_one_other_clock_the_time_is_unchanged() {
+        for (other, before, now) in [
+            (10, Some(0), Some(0)),
+            (-60_000, Some(-60_003), Some(-60_003)),
+            (10, Some(-60_000), Some(0)),
+            (-60_000, Some(0), None),
+            (-60_000, None, Some(-60_003)),
+            (60_000, None, Some(0)),
+        ] {
+            assert_eq!(correction(&clocks(&[other]), before, None), now, "{other} {before:?}");
+        }
+        assert_eq!(correction(&[], Some(7), None), None);
+    }
+
+    /// A node started with its clock two hours behind while another was down. When it led, the log's time stood still,
+    /// and restores by time had transactions that came later.
+    #[test]
+    fn the_log_decides_between_two_clocks() {
+        const HOUR: i64 = 3_600_000;
+        for (other, before, log, now, what) in [
+            (2 * HOUR, None, 2 * HOUR - 3000, Some(2 * HOUR - 3), "this clock is behind"),
+            (2 * HOUR, Some(0), 2 * HOUR, Some(2 * HOUR - 3), "the log shows that later"),
+            (-2 * HOUR, None, -3000, Some(0), "the other is behind"),
+            (-2 * HOUR, Some(-2 * HOUR), 0, Some(0), "the log shows that later"),
+            (-2 * HOUR, None, -2 * HOUR - 3000, Some(-2 * HOUR - 3), "this clock is ahead"),
+            (2 * HOUR, None, -3000, Some(0), "the other is ahead"),
+            (2 * HOUR, Some(0), 3000, Some(0), "the other is ahead, and the log a little"),
+            (-2 * HOUR, Some(0), -3 * HOUR, None, "the log is old"),
+            (10, Some(0), HOUR, Some(0), "both agree against the log"),
+        ] {
+            assert_eq!(correction(&clocks(&[other]), before, Some(log)), now, "{what}");
+        }
+    }
+
+    /// Corrections were 100 ms too small, whatever had been measured, so restores by time had transactions of 100 ms later.
+    #[test]
+    fn a_correction_is_as_exact_as_what_was_measured() {
+        for within in [2, 250] {
+            assert_eq!(median(vec![Difference { ahead: 60_000, within }; 2]), 60_000 - within);
+        }
+    }
+
+    #[test]
+    fn a_clock_that_is_wrong_is_outvoted() {
+        for (others, correction) in [
+            (vec![3, -60_000], 0),
+            (vec![-60_000, -60_010], -60_003),
+            (vec![-60_000, -80_000], -60_003),
+            (vec![200, 300], 0),
+            (vec![20_000, 0, 0], 0),
+            (vec![20_000, 20_001, 20_002], 19_997),
+            (vec![5000, -5000, 7000, 9000], 4997),
+        ] {
+            assert_eq!(median(clocks(&others)), correction, "{others:?}");
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Joins the configured cluster, or bootstraps a new one with other nodes.
+
+use super::client::{ATTEMPT_TIMEOUT, RETRY_DELAY, ask_address};
+use super::message::{PeerRequest, PeerResponse};
+use crate::node::Node;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use quire_raft::{NodeId, Peer, RequestError};
+use quire_vfs::fault;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::lookup_host;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, info, warn};
+
+/// Timeout for a node to report which cluster it belongs to.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a node that could also start a cluster tries to join one, before it checks whether that still exists.
+const JOIN_ROUND_TIMEOUT: Duration = Duration::from_secs(10);
+const OTHER_KEY: &str =
+    "; is its cluster key another, or was it rotated since this invitation or key file was made?";
+/// Minimum interval between log lines about the same fact.
+const LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
+///
+/// The cluster has accepted it as soon as a leader sends it anything. From then on it must not ask to join:
+/// it may have been removed meanwhile, and would return by itself. `announce.rs` does the rest.
+///
+/// A leader sends to it only after it has been admitted. It asks for that first: its id may be that of a voter, whose
+/// disk was lost.
+pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), String> {
+    let me = node.peer.clone();
+    if !node.raft().is_admitted() {
+        let (raft_addr, http_addr) = (me.raft_addr.clone(), me.http_addr.clone());
+        let request = PeerRequest::MayJoin { node_id: node.id(), raft_addr, http_addr };
+        ask_to_join(node, addresses, &request, ATTEMPT_TIMEOUT).await?;
+        admit(node).await?;
+    }
+    let request =
+        PeerRequest::Join { node_id: node.id(), raft_addr: me.raft_addr, http_addr: me.http_addr, voter };
+    ask_to_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
+}
+
+/// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the
+/// flag stays in the configuration. But a node that has started a cluster of its own would run alone, while
+/// its owner thinks that it is a member of the other one. Only a node with another key certainly belongs to
+/// another cluster.
+pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), String> {
+    let own = &node.peer.raft_addr;
+    let is_alone = node.raft_status().voters == [node.id()].into();
+    let others: Vec<_> = addresses.iter().filter(|address| *address != own).collect();
+    if !is_alone || others.is_empty() || others.len() < addresses.len() {
+        return Ok(());
+    }
+    let ask = |address| async move {
+        (address, ask_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await)
+    };
+    for (address, answer) in join_all(others.iter().map(|address| ask(*address))).await {
+        match answer {
+            Err(why) if is_of_another_key(&why) => {
+                return Err(format!(
+                    "--join {address}: this node already has a cluster, and that is a node of another one. To join it, start \
+                     with an empty --data-dir; `quire backup --all DIR` saves the databases before. To stay, leave --join out"
+                ));
+            }
+            Ok(PeerResponse::Hello { node_id, .. }) if node.raft_status().peers.contains_key(&node_id) => {}
+            _ => warn!(
+                address,
+                "--join is ignored: this node already has a cluster, of which it is the only voter"
+            ),
+        }
+    }
+    Ok(())
+}
+
+fn is_of_another_key(error: &RequestError) -> bool {
+    error.to_string().contains("certificate")
+}
+
+/// Lets the node take part in Raft.
+pub async fn admit(node: &Arc<Node>) -> Result<(), String> {
+    node.raft().admit().await.map_err(|error| error.to_string())?;
+    fault::point("admission.stored");
+    Ok(())
+}
+
+/// Asks the leader for one of the two steps of joining, until it gets a definite answer.
+///
+/// Each address has a task of its own, so that a slow node, or one without a cluster, doesn't delay the
+/// others.
+async fn ask_to_join(
+    node: &Arc<Node>,
+    addresses: &[String],
+    request: &PeerRequest,
+    timeout: Duration,
+) -> Result<(), String> {
+    let addresses: BTreeSet<&String> = addresses.iter().collect();
+    let mut asked: FuturesUnordered<_> =
+        addresses.into_iter().map(|address| ask_one_to_join(node, address, request, timeout)).collect();
+    asked.next().await.unwrap_or(Ok(()))
+}
+
+/// The addresses that a name has now: a DNS name may stand for all nodes, this one included. One that has a single address, or
+/// none yet, stays as it is. Nodes with two families of addresses count once, as IPv4.
+async fn resolve(name: &str) -> Vec<String> {
+    let found: Vec<_> = lookup_host(name).await.map(Iterator::collect).unwrap_or_default();
+    let is_v4 = found.iter().any(SocketAddr::is_ipv4);
+    let all: BTreeSet<_> = found.into_iter().filter(|address| address.is_ipv4() == is_v4).collect();
+    if all.len() > 1 { all.iter().map(SocketAddr::to_string).collect() } else { vec![name.to_owned()] }
+}
+
+/// Asks the node at an address, and the leader that it names. If it is a name with several addresses, they take turns.
+async fn ask_one_to_join(
+    node: &Arc<Node>,
+    address: &str,
+    request: &PeerRequest,
+    timeout: Duration,
+) -> Result<(), String> {
+    let mut complaint = Instant::now();
+    let mut round = 0;
+    while !node.raft().is_initialized() {
+        let mut all = resolve(address).await;
+        let mut address = all.swap_remove(round % all.len());
+        round += 1;
+        let mut answer = ask_address(node, &address, request, timeout).await;
+        if let Ok(PeerResponse::NotLeader(Some(leader))) = answer {
+            answer = ask_address(node, &leader, request, timeout).await;
+            address = leader;
+        }
+        match answer {
+            Ok(PeerResponse::Index(_)) => return Ok(()),
+            // A cluster of an earlier version takes nodes in without that question.
+            Err(RequestError::Older) => {
+                warn!(address, "runs a version of Quire that doesn't check who joins");
+                return Ok(());
+            }
+            Ok(PeerResponse::Refused(why)) => return Err(format!("{address} refused: {why}")),
+            // Not now: added, perhaps, but not caught up yet, or without a quorum. It is asked again.
+            Ok(PeerResponse::Unavailable(why)) => info!(address, "not joined yet: {why}"),
+            Ok(_) => {}
+            Err(why) if complaint.elapsed() > LOG_INTERVAL => {
+                let hint = if is_of_another_key(&why) {
+                    OTHER_KEY
+                } else {
+                    "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
+                };
+                warn!(address, "can't join yet: {why}{hint}");
+                complaint = Instant::now();
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(2 * RETRY_DELAY).await;
+    }
+    info!("taken in by the cluster");
+    Ok(())
+}
+
+/// Starts a cluster with the nodes at `addresses`, once `expect` of them (this one included) have met, and
+/// none belongs to a cluster. The node with the lowest id starts the cluster. If one belongs to a cluster,
+/// this node joins that. `start` starts it, with these voters and the archive that any of them has.
+///
+/// Voters of a first membership have votes and empty logs. So each is admitted before there is one, and only when none
+/// of the others has a cluster: a node whose disk was lost finds one that has, and is on its way to join then. And who
+/// starts the cluster waits until all are admitted, as it names nobody whose directory could still be a lost disk's.
+pub async fn bootstrap(
+    node: &Arc<Node>,
+    addresses: &[String],
+    expect: usize,
+    voter: bool,
+    start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), String>,
+) -> Result<(), String> {
+    let mut complaint = Instant::now();
+    loop {
+        let mut met = BTreeMap::from([(node.id(), node.peer.clone())]);
+        let mut archives = BTreeSet::from_iter(node.archive().url());
+        let (mut exists, mut all_admitted) = (false, node.raft().is_admitted());
+        let all = join_all(addresses.iter().map(|name| resolve(name))).await;
+        let all: BTreeSet<_> = all.into_iter().flatten().collect();
+        if all.len() > expect {
+            // With fewer, two groups of them could each start a cluster.
+            return Err(format!(
+                "--join names {} addresses, and --bootstrap-expect is {expect}: name only the nodes that start the cluster",
+                all.len()
+            ));
+        }
+        for address in &all {
+            match ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
+                Ok(PeerResponse::Hello {
+                    node_id,
+                    initialized,
+                    raft_addr,
+                    http_addr,
+                    admitted,
+                    archive,
+                    ..
+                }) => {
+                    if node_id == node.id() && raft_addr != node.peer.raft_addr {
+                        return Err(format!("another node, at {raft_addr}, has the node id {node_id}, too"));
+                    }
+                    exists |= initialized && node_id != node.id();
+                    all_admitted &= admitted.unwrap_or(true);
+                    archives.extend(archive);
+                    met.insert(node_id, Peer { raft_addr, http_addr });
+                }
+                // A node that is starting gives this response; retry shortly.
+                Ok(PeerResponse::Unavailable(why)) => debug!(address, "not met yet: {why}"),
+                Ok(other) => return Err(format!("{address} answered {other:?}")),
+                Err(why) if is_of_another_key(&why) && complaint.elapsed() > LOG_INTERVAL => {
+                    warn!(address, "not met yet: {why}{OTHER_KEY}");
+                }
+                Err(why) => debug!(address, "not met yet: {why}"),
+            }
+        }
+        if node.raft().is_initialized() {
+            return Ok(());
+        }
+        if exists {
+            // Either the node with the lowest id has just started the cluster, or there was one before.
+            let mut status = node.raft().watch();
+            if node.raft().is_admitted()
+                && matches!(
+                    timeout(ATTEMPT_TIMEOUT, status.wait_for(|s| !s.voters.is_empty())).await,
+                    Ok(Ok(_))
+                )
+            {
+                return Ok(());
+            }
+            info!("joining the cluster that another node has; that takes a majority of its voters");
+            // A cluster without a quorum takes nobody in, and its last nodes may lose their disks, too.
+            match timeout(JOIN_ROUND_TIMEOUT, join_cluster(node, addresses, voter)).await {
+                Ok(joined) => return joined,
+                Err(_) => continue,
+            }
+        }
+        if met.len() >= expect && !node.raft().is_admitted() {
+            admit(node).await?;
+            continue;
+        }
+        if met.len() >= expect && all_admitted && met.keys().next() == Some(&node.id()) {
+            info!(nodes = ?met.keys().collect::<Vec<_>>(), "starting a cluster");
+            if archives.len() > 1 {
+                return Err(format!(
+                    "the nodes have different archives, {archives:?}: give them the same --archive"
+                ));
+            }
+            return start(met, archives.pop_first()).await;
+        }
+        if complaint.elapsed() > LOG_INTERVAL {
+            let met: Vec<_> = met.keys().collect();
+            info!(?met, expect, "waiting for the nodes that are to start the cluster");
+            complaint = Instant::now();
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}

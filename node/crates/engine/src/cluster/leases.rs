@@ -1,0 +1,505 @@
+//! Asks the leader for what this node's writers need: leases, proposals, and the outcome of a proposal; over Raft's
+//! request streams. The database's lessor answers ([`crate::db::write`]). The bytes: `message.rs`.
+//!
+//! - **Acquire** is answered when the lease is granted, or the wait is over. The node repeats it, over elections, for
+//!   as long as the session waits, and returns a lease that comes too late.
+//! - **Propose** is sent once, to the node that granted the lease, and never again: the lease ends with its
+//!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown,
+//!   **Settle** has the leader stop the transaction and everything else under that lease, and then append a
+//!   barrier: what isn't in the log before the barrier never will be.
+//! - **Release** may be lost: the lease then ends with the session's next attempt, or by time. After a commit there is
+//!   none, as the lessor sees the commit itself.
+//! - The next lease may come with the answer to a Propose ([`crate::db::write::prefetch`]). If that answer is lost, the
+//!   lease ends as if its Release was.
+//! - **Probe** goes the other way: the leader asks the node of a lease's holder whether the holder is alive
+//!   (`db/write/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
+//!
+//! No answer carries the outcome itself: this node learns it from its own log. So the leader tells the members that ask
+//! for leases at once what was committed (`Raft::notify_eagerly`).
+
+pub(crate) mod message;
+
+use crate::cluster::claims;
+use crate::cluster::serve::nonce;
+use crate::db::context::Leases;
+use crate::db::database::Database;
+use crate::db::write::{LocalRequest, ProposalHeader, Route, prefetch};
+use crate::node::Node;
+use crate::runtime::clock;
+use crate::runtime::consensus::replaced;
+use bytes::Bytes;
+pub use message::is_one;
+use message::{LeaseAnswer, LeaseRequest};
+use quire_node_core::command::{Command, DbId, date};
+use quire_node_core::lease::{Lease, ProbeReply, SessionId, Who};
+use quire_raft::{Message, NodeId, ProposeError, RequestError};
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::{Refusal, RefusalCode};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::time::timeout;
+use tracing::{debug, warn};
+
+/// The longest wait for a lease in one request.
+const MAX_WAIT: Duration = Duration::from_secs(10);
+/// How much longer than that the answer may take. A lease that comes then is returned.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
+/// Timeout for the answer to a proposal; longer than Raft's own.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(40);
+/// The remaining timeout once another node leads, as the old leader may still answer.
+const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for the leader to open a database's files.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a request that needs no wait.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a barrier, and for the proposals before it to reach Raft.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(25);
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// A token that no lease has.
+const NO_TOKEN: u64 = 0;
+
+/// The answer of a node that hasn't opened its databases yet.
+pub fn starting() -> Bytes {
+    LeaseAnswer::refused("the node is starting").encode()
+}
+
+/// Serves a request of another node.
+pub async fn serve(node: &Arc<Node>, from: NodeId, bytes: Bytes) -> Bytes {
+    let Some(request) = LeaseRequest::decode(&bytes) else {
+        return LeaseAnswer::refused(message::why_not(&bytes)).encode();
+    };
+    // A proposal is dated in place if this is the only reference to its bytes.
+    drop(bytes);
+    answer(node, from, request).await.encode()
+}
+
+async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseAnswer {
+    let status = node.raft_status();
+    let is_probe = matches!(request, LeaseRequest::Probe { .. });
+    if status.leader != Some(node.id()) && !is_probe {
+        return LeaseAnswer::NotLeader;
+    }
+    if !status.peers.contains_key(&from) {
+        return LeaseAnswer::refused(format!("node {from} is not a member of this cluster"));
+    }
+    let database = match timeout(OPEN_TIMEOUT, node.registry().open(request.database())).await {
+        Ok(Ok(Some(database))) => database,
+        Ok(Ok(None)) => return LeaseAnswer::refused("the leader does not know the database yet"),
+        Ok(Err(why)) => return LeaseAnswer::refused(format!("on the leader, {why}")),
+        Err(_) => return LeaseAnswer::refused("the leader has not opened the database in time"),
+    };
+    match request {
+        LeaseRequest::Acquire { session, ticket, incarnation, wait_ms, attempts, claim, .. } => {
+            let full = node.disk_full().map(|why| ("full", why));
+            if let Some((fault, why)) = full.or_else(|| Some(("stalled", node.disk_stalled()?))) {
+                // This leader hands over if another node can lead, which the app's next attempt finds.
+                let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
+                return LeaseAnswer::Refused(Refusal::new(RefusalCode::Unavailable, why));
+            }
+            node.consensus().notify_eagerly(from);
+            let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
+            let mut lease = database.write_path(|path| {
+                path.acquire_remote(Who { node: from, session }, (ticket, attempts), incarnation, deadline)
+            });
+            let answer = loop {
+                match tokio::time::timeout_at(deadline.into(), &mut lease).await {
+                    // Checked only now, as the request may have waited for long.
+                    Ok(Ok(Ok(lease))) if !claims::allows(node, claim) => {
+                        database.write_path(|path| path.release_remote(from, lease.token, false));
+                        break LeaseAnswer::refused(claims::NOT_HERE);
+                    }
+                    Ok(Ok(Ok(lease))) => break LeaseAnswer::Leased(lease),
+                    // Its node finds the leader itself.
+                    Ok(Ok(Err(refusal))) if refusal.code == RefusalCode::NotLeader => {
+                        break LeaseAnswer::NotLeader;
+                    }
+                    Ok(Ok(Err(refusal))) => break LeaseAnswer::Refused(refusal),
+                    Ok(Err(_)) => break LeaseAnswer::refused("the session has asked anew"),
+                    Err(_) => database.poll_writers(),
+                }
+            };
+            node.consensus().notify_eagerly(from);
+            answer
+        }
+        LeaseRequest::Propose { token, ahead, command, .. } => {
+            node.consensus().notify_eagerly(from);
+            let accepted = ProposalHeader::decode(&command, database.id).and_then(|header| {
+                database.write_path(|path| path.accept_proposal(from, token, header)).map(|()| header.id)
+            });
+            match accepted {
+                Err(error) => LeaseAnswer::refused(error.to_string()),
+                Ok(id) => {
+                    // In a task of its own, as it must not be cancelled halfway.
+                    let (ours, known) = (node.clone(), database.clone());
+                    let proposing =
+                        node.clone().spawn(async move { propose_here(&ours, &known, id, command).await });
+                    match proposing.await {
+                        Ok(ProposalFate::Decided) => {
+                            let ahead = ahead.filter(|_| node.disk_full().is_none());
+                            let lease = ahead.and_then(|(session, ticket)| {
+                                database.write_path(|path| {
+                                    path.grant_prefetch(Who { node: from, session }, ticket)
+                                })
+                            });
+                            lease.map_or(LeaseAnswer::Done(0), LeaseAnswer::Leased)
+                        }
+                        Ok(ProposalFate::NotProposed(why)) => LeaseAnswer::refused(why),
+                        Ok(ProposalFate::Unknown(why)) => LeaseAnswer::Unknown(why),
+                        Err(error) => LeaseAnswer::Unknown(error.to_string()),
+                    }
+                }
+            }
+        }
+        LeaseRequest::Release { token, linger, .. } => {
+            database.write_path(|path| path.release_remote(from, token, linger));
+            LeaseAnswer::Done(0)
+        }
+        LeaseRequest::Probe { token, session, .. } => match database.probe_writer(session, token) {
+            Some(reply) => LeaseAnswer::Probed(reply),
+            None => LeaseAnswer::refused("it has no such lease"),
+        },
+        LeaseRequest::Settle { token, incarnation, id, .. } => {
+            settle_here(node, &database, (from, incarnation, token), id).await
+        }
+    }
+}
+
+/// What is known of a proposal when its request ends.
+#[derive(Debug)]
+pub(crate) enum ProposalFate {
+    /// It is in the log, which also shows its outcome.
+    Decided,
+    /// It is not in the log and never will be.
+    NotProposed(String),
+    /// It may be in the log, now or later.
+    Unknown(String),
+}
+
+/// Proposes an entry that the lessor, this node, has let through.
+async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, command: Bytes) -> ProposalFate {
+    let proposal = database.write_path(|path| path.proposal_of(id));
+    // The leader's clock dates it for all nodes, and for the archive.
+    match node.consensus().propose(date(command, node.machine().commit_clock().now())).await {
+        Ok(_) => {
+            // The entry has ended the proposal, unless it waits for the database's new files.
+            if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
+                database.write_path(|path| path.end_proposal(proposal));
+            }
+            ProposalFate::Decided
+        }
+        Err(ProposeError::Unknown { reason, .. }) => {
+            if let Some(proposal) = proposal {
+                database.write_path(|path| path.mark_sent(proposal));
+                // No lease is granted until its fate is certain.
+                node.spawn(await_end(node.clone(), database.clone(), proposal));
+            }
+            ProposalFate::Unknown(reason)
+        }
+        Err(error) => {
+            proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
+            ProposalFate::NotProposed(error.to_string())
+        }
+    }
+}
+
+/// Ends the lessor's wait for a proposal that Raft has, once it is in the log or never will be. It leaves the
+/// lease unchanged, as the writer may have sent a later part of the transaction by then.
+async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
+    // A later term ends the wait as well.
+    while database.write_path(|path| path.is_in_flight(proposal)) {
+        match barrier(&node).await {
+            LeaseAnswer::Done(index) => {
+                node.wait_dispatched(index).await;
+                return database.write_path(|path| path.end_proposal(proposal));
+            }
+            answer => debug!(database = database.name, "a proposal's fate is still open: {answer:?}"),
+        }
+        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
+    }
+}
+
+/// Appends an entry after everything that Raft has.
+async fn barrier(node: &Node) -> LeaseAnswer {
+    match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()))
+        .await
+    {
+        Ok(Ok(position)) => LeaseAnswer::Done(position.index),
+        Ok(Err(ProposeError::NotLeader { .. })) => LeaseAnswer::NotLeader,
+        Ok(Err(error)) => LeaseAnswer::refused(error.to_string()),
+        Err(_) => LeaseAnswer::refused("no quorum answered in time"),
+    }
+}
+
+/// Proposes an entry for an app of this node, through its lessor. `writer` is the session, and how long after
+/// its last commit it asked for the lease. If it writes one transaction after the other, a lessor on another
+/// node sends the next lease with its answer.
+pub(crate) async fn propose(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    route: Route,
+    id: TxnId,
+    command: Bytes,
+    writer: Option<(SessionId, Duration)>,
+) -> ProposalFate {
+    if route.lessor == node.id() {
+        return propose_here(node, database, id, command).await;
+    }
+    let ttl = prefetch::ttl(node.is_far(|id| id == route.lessor));
+    let writer = writer.filter(|(_, pause)| *pause < ttl);
+    let ahead =
+        writer.map(|(session, _)| (session, database.write_path(|path| path.begin_prefetch(session, ttl))));
+    let (fate, lease) = propose_there(node, database, route, ahead, command).await;
+    if let Some((_, ticket)) = ahead {
+        database.write_path(|path| path.finish_prefetch(ticket, lease, route.lessor));
+    }
+    fate
+}
+
+/// Sends a proposal to its lessor, another node.
+async fn propose_there(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    route: Route,
+    ahead: Option<(SessionId, u64)>,
+    command: Bytes,
+) -> (ProposalFate, Option<Lease>) {
+    let send = async |ahead| {
+        let request = LeaseRequest::Propose {
+            database: database.id,
+            token: route.lease.token,
+            ahead,
+            command: Bytes::new(),
+        };
+        let message = Message { since: request.since(), body: vec![request.encode(), command.clone()] };
+        node.consensus().request(route.lessor, message, PROPOSE_TIMEOUT).await
+    };
+    let sent = async {
+        match send(ahead).await {
+            // An older node doesn't grant leases ahead.
+            Err(RequestError::Older) => send(None).await,
+            answer => answer,
+        }
+    };
+    let status = node.consensus().watch();
+    let term = status.borrow().term;
+    let replaced = async {
+        let _ = replaced(status, term, route.lessor).await;
+        tokio::time::sleep(OLD_LEADER_TIMEOUT).await;
+    };
+    let answer = tokio::select! {
+        biased;
+        answer = sent => answer,
+        // The lessor may be dead; the log shows the fate.
+        () = replaced => return (ProposalFate::Unknown(format!("node {} no longer leads", route.lessor)), None),
+    };
+    let fate = match answer {
+        Ok(bytes) => match LeaseAnswer::decode(&bytes) {
+            Some(LeaseAnswer::Done(_)) => ProposalFate::Decided,
+            Some(LeaseAnswer::Leased(lease)) if ahead.is_some() => {
+                return (ProposalFate::Decided, Some(lease));
+            }
+            Some(LeaseAnswer::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
+            Some(LeaseAnswer::NotLeader) => {
+                ProposalFate::NotProposed("the leader has changed since it began".into())
+            }
+            Some(LeaseAnswer::Unknown(why)) => ProposalFate::Unknown(why),
+            answer => ProposalFate::Unknown(format!("malformed answer from the leader: {answer:?}")),
+        },
+        Err(error @ (RequestError::TooLarge { .. } | RequestError::Unreachable(_) | RequestError::Older)) => {
+            ProposalFate::NotProposed(format!("the leader (node {}): {error}", route.lessor))
+        }
+        Err(error) => ProposalFate::Unknown(format!("the leader (node {}): {error}", route.lessor)),
+    };
+    (fate, None)
+}
+
+impl Leases for Node {
+    fn acquire(
+        self: Arc<Self>,
+        database: Arc<Database>,
+        session: SessionId,
+        attempt: (u64, u32),
+        deadline: Instant,
+    ) {
+        self.clone().spawn(acquire(self, database, session, attempt, deadline));
+    }
+
+    fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool) {
+        const MAX_ATTEMPTS: u32 = 3;
+        let request = LeaseRequest::Release { database, token, linger }.message();
+        self.clone().spawn(async move {
+            for _ in 0..MAX_ATTEMPTS {
+                match self.consensus().request(lessor, request.clone(), REQUEST_TIMEOUT).await {
+                    Ok(_) => return,
+                    Err(error) => debug!(%database, lessor, "a lease was not given back: {error}"),
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        });
+    }
+
+    fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64) {
+        self.clone().spawn(async move {
+            let reply = probe(&self, database.id, who, token).await;
+            database.write_path(|path| path.record_probe(token, reply));
+        });
+    }
+}
+
+/// Asks the node of a lease's holder whether the holder is alive. `None`: that node doesn't answer, or knows no such
+/// lease.
+pub(crate) async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> Option<ProbeReply> {
+    let request = LeaseRequest::Probe { database, token, session: who.session };
+    let answered = node.consensus().request(who.node, request.message(), REQUEST_TIMEOUT).await;
+    match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
+        Ok(Some(LeaseAnswer::Probed(reply))) => Some(reply),
+        answer => {
+            debug!(%database, node = who.node, "no sign of its writer: {answer:?}");
+            None
+        }
+    }
+}
+
+/// Gets the lease for a session that waits from the leader, and from its successors.
+async fn acquire(
+    node: Arc<Node>,
+    database: Arc<Database>,
+    session: SessionId,
+    (ticket, attempts): (u64, u32),
+    deadline: Instant,
+) {
+    let places = async {
+        let one = database.lease_requests.acquire().await.ok()?;
+        Some((one, node.lease_permits.acquire().await.ok()?))
+    };
+    // If no permit is free in time, the session is notified by [`Database::poll_writers`].
+    let Ok(Some(_places)) = tokio::time::timeout_at(deadline.into(), places).await else { return };
+    let mut status = node.consensus().watch();
+    let incarnation = node.incarnation;
+    while clock::now() < deadline {
+        status.mark_unchanged();
+        let refusal = match database.write_path(|path| path.request_locally(session, ticket)) {
+            LocalRequest::Handled => return,
+            LocalRequest::NotLessor(refusal) => refusal,
+        };
+        let now = node.raft_status();
+        let removed = node.leadership().removed();
+        let Some(leader) = now.leader.filter(|&leader| leader != node.id() && removed.is_none()) else {
+            let why = match (removed, refusal.code) {
+                (Some(why), _) => no_leader(&why),
+                (None, RefusalCode::NotLeader) => no_leader("there is no leader at present; try again"),
+                (None, _) => refusal,
+            };
+            database.write_path(|path| path.record_refusal(session, ticket, why));
+            // Any change of the status may bring a leader.
+            let _ = timeout(RETRY_DELAY, status.changed()).await;
+            continue;
+        };
+        let wait = deadline.saturating_duration_since(clock::now());
+        let wait_ms = wait.as_millis().min(u32::MAX.into()) as u32;
+        let claim = node.claims.of(session);
+        let request = LeaseRequest::Acquire {
+            database: database.id,
+            session,
+            ticket,
+            incarnation,
+            wait_ms,
+            attempts,
+            claim,
+        };
+        database.write_path(|path| path.record_request(session, ticket));
+        let asked = node.consensus().request(leader, request.message(), wait + RESPONSE_MARGIN);
+        let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
+        let why = tokio::select! {
+            biased;
+            answered = asked => match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
+                Ok(Some(LeaseAnswer::Leased(lease))) => return database.write_path(|path| path.receive_lease(session, ticket, lease, leader)),
+                Ok(Some(LeaseAnswer::Refused(refusal))) => refusal,
+                Ok(Some(LeaseAnswer::NotLeader)) => no_leader("the leader is changing; try again"),
+                Ok(answer) => no_leader(&format!("malformed answer from the leader: {answer:?}")),
+                Err(error) => no_leader(&format!("leader (node {leader}): {error}")),
+            },
+            // The old leader's answers are void.
+            _ = deposed => no_leader("the leader is changing; try again"),
+        };
+        debug!(database = database.name, session, leader, "no lease yet: {why}");
+        database.write_path(|path| path.record_refusal(session, ticket, why));
+        tokio::time::sleep(RETRY_DELAY.min(deadline.saturating_duration_since(clock::now()))).await;
+    }
+    database.poll_writers();
+}
+
+fn no_leader(why: &str) -> Refusal {
+    Refusal::new(RefusalCode::Unavailable, why)
+}
+
+async fn settle_here(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    (from, incarnation, token): (NodeId, u64, u64),
+    id: TxnId,
+) -> LeaseAnswer {
+    if let Some(sent) = database.write_path(|path| path.bar(from, incarnation, token, id))
+        && timeout(SETTLE_TIMEOUT, sent).await.is_err()
+    {
+        return LeaseAnswer::refused("the proposal is not with Raft yet");
+    }
+    barrier(node).await
+}
+
+/// Asks the leader once to settle a transaction, and to end its lease, if known. Returns an entry that makes the
+/// transaction's fate certain: it is in the log before this entry, or never will be.
+pub(crate) async fn settle(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    token: Option<u64>,
+    id: TxnId,
+) -> Result<u64, String> {
+    let token = token.unwrap_or(NO_TOKEN);
+    let incarnation = node.incarnation;
+    let answer = match node.raft_status().leader {
+        None => return Err("there is no leader".into()),
+        Some(leader) if leader == node.id() => {
+            settle_here(node, database, (leader, incarnation, token), id).await
+        }
+        Some(leader) => {
+            let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
+            let answered =
+                node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
+            let bytes = answered.map_err(|error| format!("leader (node {leader}): {error}"))?;
+            LeaseAnswer::decode(&bytes).ok_or("malformed answer from the leader")?
+        }
+    };
+    match answer {
+        LeaseAnswer::Done(index) => Ok(index),
+        LeaseAnswer::Refused(refusal) => Err(refusal.message),
+        LeaseAnswer::NotLeader => Err("the leader is changing".into()),
+        other => Err(format!("malformed answer from the leader: {other:?}")),
+    }
+}
+
+/// Finds out the fate of an app's transaction: waits until the database has been handed every entry that
+/// could contain it, and ends the app's wait if none did. Its lease, if known, ends with that.
+pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
+    let mut complained = None::<Instant>;
+    // Ends early if the log shows the fate.
+    while database.write_path(|path| path.is_pending(id)) {
+        match settle(node, database, token, id).await {
+            Ok(index) => {
+                node.wait_dispatched(index).await;
+
+                return database.conclude(id).await;
+            }
+            // This continues even if the app is gone, as the database grants no lease while the transaction is
+            // pending.
+            Err(why) if complained.is_none_or(|at| clock::since(at) > Duration::from_secs(5)) => {
+                complained = Some(clock::now());
+                warn!(database = database.name, transaction = %id, "can't be resolved yet: {why}");
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
+    }
+}

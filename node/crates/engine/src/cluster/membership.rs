@@ -1,0 +1,304 @@
+//! Changes the membership on the leader: nodes join, move and are removed, and another node takes the lead.
+
+use super::client::{Attempts, LeaderError, ask_address, attempt};
+use super::message::{PeerRequest, PeerResponse};
+use super::serve::nonce;
+use super::{replacement, settings};
+use crate::node::Node;
+use quire_node_core::command::Command;
+use quire_raft::{LogPosition, NodeId, Peer, RaftError, RaftStatus, ServerState};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, info, warn};
+
+/// How long a removal waits for the remaining voters to store an entry.
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a member has to be silent before it moves or is replaced.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a leader checks for a joint configuration.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// On the leader: adds a node, at first without a vote, and gives it one when it has the log. After an error
+/// the node asks again, and this continues.
+pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) -> Result<(), RaftError> {
+    let raft = node.raft();
+    check_newcomer(node, id, &peer).await?;
+    let no_first_setting = node.settings().first_entry.read().await;
+    settings::check_joining(node, &peer).await?;
+    replacement::remove_predecessor(node, id, &peer, voter).await?;
+    raft.add_learner(id, peer.clone(), node.config().catch_up).await?;
+    drop(no_first_setting);
+    if voter && !raft.status().voters.contains(&id) {
+        raft.promote(id).await?;
+    }
+    info!(node = id, raft_addr = peer.raft_addr, voter, "joined");
+    Ok(())
+}
+
+/// Whether a node with an empty directory may join under this id. It may not if the id has had entries or a
+/// vote, as its promises were lost with its disk.
+pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), RaftError> {
+    let raft = node.raft();
+    // A node that knows of a vote can refuse without asking the leader: the id still has it, or was removed
+    // since.
+    check_lost(&raft.status(), id, &peer)?;
+    raft.confirm_member(id).await?;
+    check_lost(&raft.status(), id, &peer)?;
+    check_newcomer(node, id, &peer).await
+}
+
+/// A node at another address seems to use another member's id by mistake. The member stays.
+fn check_place(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+    match status.peers.get(&id) {
+        Some(known) if known != peer => Err(RaftError::Refused(format!(
+            "node id {id} belongs to the member at {}; give the new node an id of its own",
+            known.raft_addr
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn check_lost(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+    check_place(status, id, peer)?;
+    let what = if status.voters.contains(&id) {
+        "is a voter of this cluster"
+    } else if status.replication.get(&id).is_some_and(|&has| has > 0) {
+        "belongs to a member that has entries of the log"
+    } else {
+        return Ok(());
+    };
+    Err(RaftError::Refused(format!(
+        "node id {id} {what}, but comes with an empty data directory: what it promised under that id is lost with its \
+         disk, and a node without the log must not vote. If the directory still exists, start the node with that one. \
+         Else remove the old node (`quire remove {id}`), and start the new one with a --node-id that was never used, \
+         and an empty data directory. Without --node-id, a node that joins does both by itself"
+    )))
+}
+
+async fn check_newcomer(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+    let raft = node.raft();
+    let status = raft.status();
+    if raft.is_abandoned(id) {
+        return Err(RaftError::Refused(format!(
+            "node id {id} belonged to a member that this cluster was recovered without; use an id that was never used"
+        )));
+    }
+    // Waits for the entries that the leader knows to be committed, as they may remove members. A node without
+    // a cluster has none to wait for.
+    if let Some(committed) = status.committed_index {
+        node.wait_dispatched(committed).await;
+    }
+    if !status.peers.contains_key(&id) && node.machine().was_removed(id) {
+        return Err(RaftError::Refused(format!(
+            "node id {id} was removed from this cluster, and ids are not used again: start the new node with a \
+             --node-id that was never used, and an empty data directory"
+        )));
+    }
+    check_place(&status, id, peer)
+}
+
+/// Takes a member's addresses, and its wish for a vote.
+pub(crate) async fn announced(
+    node: &Arc<Node>,
+    id: NodeId,
+    peer: Peer,
+    voter: bool,
+    committed: Option<LogPosition>,
+) -> Result<PeerResponse, RaftError> {
+    let raft = node.raft();
+    if let Some(address) = original(node, id, &peer).await {
+        // Only the leader knows which of the two is the member.
+        raft.confirm_member(id).await?;
+        warn!(
+            node = id,
+            member = address,
+            copy = peer.raft_addr,
+            "refused a copy of a member that still runs"
+        );
+        return Ok(PeerResponse::Duplicate(address));
+    }
+    raft.peer_moved(id, &peer.raft_addr);
+    if !raft.confirm_member(id).await? {
+        // "No member" only counts for a node that was one: another cluster may use the same key.
+        return Ok(if raft.is_abandoned(id) || committed.is_some_and(|at| raft.has_entry(at)) {
+            PeerResponse::NotMember
+        } else {
+            PeerResponse::Unavailable("not a member here, and with another history".into())
+        });
+    }
+    let status = raft.status();
+    if status.peers.get(&id) != Some(&peer) {
+        info!(node = id, raft_addr = peer.raft_addr, http_addr = peer.http_addr, "a member has moved");
+        match raft.add_learner(id, peer, Duration::ZERO).await {
+            Ok(()) | Err(RaftError::NotCaughtUp { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    if voter && !status.voters.contains(&id) {
+        raft.promote(id).await?;
+        info!(node = id, "has caught up and votes now");
+    }
+    Ok(PeerResponse::Index(0))
+}
+
+/// The address of a member that seems to have moved, if another process with its id still answers there.
+pub(super) async fn original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
+    let mut status = node.raft_status();
+    let known = status.peers.remove(&id)?.raft_addr;
+    // The copy of a lone node is a cluster of its own.
+    if known == moved.raft_addr || status.peers.is_empty() {
+        return None;
+    }
+    match ask_address(node, &known, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
+        // A node that only advertises another name answers at both.
+        PeerResponse::Hello { node_id, raft_addr, .. } if node_id == id && raft_addr != moved.raft_addr => {
+            Some(known)
+        }
+        _ => None,
+    }
+}
+
+/// On the leader: removes a member. A leader that is to be removed hands over first, and its successor
+/// removes it.
+pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerResponse, RaftError> {
+    let raft = node.raft();
+    if !raft.confirm_member(id).await? {
+        return Ok(PeerResponse::NotMember);
+    }
+    if raft.status().voters == BTreeSet::from([id]) {
+        return Err(RaftError::Refused(format!(
+            "node {id} is the only voter, and a cluster needs one: let another node join first"
+        )));
+    }
+    if id == node.id() {
+        check_quorum_without(node, id).await?;
+        let to = raft.hand_over(None).await.map_err(|error| match error {
+            RaftError::Refused(why) => RaftError::Refused(format!("node {id} leads, and {why}")),
+            error => error,
+        })?;
+        info!(to, "has handed over, in order to be removed");
+        return Ok(PeerResponse::NotLeader(None));
+    }
+    remove_other(node, id).await?;
+    info!(node = id, "removed from the cluster");
+    Ok(PeerResponse::Index(0))
+}
+
+/// On the leader: removes another member, unless that would cost the quorum.
+pub(crate) async fn remove_other(node: &Node, id: NodeId) -> Result<(), RaftError> {
+    // The check holds only for the voters that it has seen.
+    let _one = node.removing.lock().await;
+    node.raft().leave_joint().await?;
+    check_quorum_without(node, id).await?;
+    node.raft().remove(id).await
+}
+
+/// On the leader: fails unless the other voters have a quorum without this one. They prove it by storing a new entry,
+/// as one with a full or stalled disk may still answer.
+async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
+    let barrier = node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()).await;
+    let index = barrier.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
+    let lagging = |status: &RaftStatus| -> Vec<NodeId> {
+        let others = status.voters.iter().filter(|voter| ![id, status.node_id].contains(voter));
+        others.filter(|voter| status.replication.get(voter).is_none_or(|has| *has < index)).copied().collect()
+    };
+    let remaining = |status: &RaftStatus| status.voters.iter().filter(|voter| **voter != id).count();
+    let has_quorum = |status: &RaftStatus| 2 * lagging(status).len() < remaining(status);
+    let _ = timeout(QUORUM_CHECK_TIMEOUT, node.raft().watch().wait_for(has_quorum)).await;
+    let status = node.raft_status();
+    match lagging(&status).first() {
+        _ if status.state != ServerState::Leader => Err(RaftError::NotLeader { leader: None }),
+        Some(other) if !has_quorum(&status) => Err(RaftError::Refused(format!(
+            "removing node {id} would leave the cluster without a quorum, as node {other} is down or not replicating: \
+             bring node {other} back, or remove it first"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Whenever this node leads, ends a change of voters that a timeout or a failover has interrupted.
+pub async fn end_interrupted_changes(node: Arc<Node>) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if node.leadership().leading().is_ok() && node.raft().joint_voters().is_some() {
+            match node.raft().leave_joint().await {
+                Ok(Some(voters)) => warn!(?voters, "ended an interrupted membership change"),
+                Ok(None) => {}
+                Err(error) => debug!("the configuration is still joint: {error}"),
+            }
+        }
+    }
+}
+
+/// Removes a member of the cluster, whichever node leads.
+pub async fn remove(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(), LeaderError> {
+    let mut attempts = Attempts::within(timeout);
+    let mut tried = false;
+    while let Some(left) = attempts.next().await {
+        let answer = attempt(node, &PeerRequest::Remove { node_id: id }, left, left).await;
+        match &answer {
+            // An earlier attempt may have removed it, though its answer was lost.
+            PeerResponse::NotMember if tried => return Ok(()),
+            PeerResponse::NotMember => {
+                let why = format!("node {id} is not a member; `quire status` lists them");
+                return Err(LeaderError::Refused(why));
+            }
+            PeerResponse::Refused(_) if tried && id == node.id() && node.leadership().removed().is_some() => {
+                return Ok(());
+            }
+            PeerResponse::Unavailable(_) => tried = true,
+            PeerResponse::NotLeader(_) => tried |= id == node.id(),
+            _ => {}
+        }
+        if let Some(result) = attempts.settled(answer) {
+            return result.map(drop);
+        }
+    }
+    Err(attempts.failed())
+}
+
+/// Asks the leader to hand over, to `to` or to the voter that can best take the lead. With `wait`, returns
+/// when this node knows the new leader, else when the old leader does.
+pub async fn step_down(
+    node: &Arc<Node>,
+    to: Option<NodeId>,
+    wait: bool,
+    timeout: Duration,
+) -> Result<(), LeaderError> {
+    let mut attempts = Attempts::within(timeout);
+    let (mut from, mut done) = (None, false);
+    let has_changed = |leader: Option<NodeId>, from| leader.is_some() && leader != from;
+    let is_over = |from| {
+        // As `GET /leader` reports it, which may lag slightly behind Raft's status.
+        let leader = node.raft().leader().ok();
+        !wait || if to.is_some() { leader == to } else { has_changed(leader, from) }
+    };
+    while let Some(left) = attempts.next().await {
+        if done {
+            if is_over(from) {
+                return Ok(());
+            }
+            continue;
+        }
+        let leader = node.raft_status().leader;
+        if to.is_none() && from.is_some() && has_changed(leader, from) {
+            // An earlier attempt has handed over, though its answer was lost.
+            done = true;
+            continue;
+        }
+        if leader.is_none() {
+            continue;
+        }
+        from = from.or(leader);
+        let answer = attempt(node, &PeerRequest::StepDown { to }, left, left).await;
+        match attempts.settled(answer) {
+            Some(Ok(_)) if is_over(from) => return Ok(()),
+            Some(Ok(_)) => done = true,
+            Some(Err(why)) => return Err(why),
+            None => {}
+        }
+    }
+    Err(attempts.failed())
+}

@@ -1,0 +1,226 @@
+//! Requests between nodes, and their answers, in JSON that older versions can read.
+
+use super::rotation::RotationStep;
+use bytes::Bytes;
+use quire_node_core::settings::SettingChange;
+use quire_raft::{Message, NodeId, RaftError};
+use quire_vfs::gate::proto::Refusal;
+use serde::{Deserialize, Serialize};
+
+/// A request from one node to another.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub enum PeerRequest {
+    /// Asks a node who it is. Answered by [`PeerResponse::Hello`].
+    Hello,
+    /// Asks to join. For the leader.
+    Join { node_id: NodeId, raft_addr: String, http_addr: String, voter: bool },
+    /// Asks whether a node with an empty directory may join under this id. For the leader, but any node may
+    /// refuse. Sent before [`PeerRequest::Join`], and before the sender takes part in Raft.
+    MayJoin { node_id: NodeId, raft_addr: String, http_addr: String },
+    /// Create a database unless it exists. For the leader; answered by the index to wait for.
+    CreateDatabase { name: String, page_size: u32 },
+    /// Drop a database. For the leader; answered by the index to wait for.
+    DropDatabase { id: u64 },
+    /// Append an entry that does nothing. For the leader; answered by its index.
+    Barrier,
+    /// Asks which entry a node must have applied to read what the leader would. For the leader; answered by
+    /// that index.
+    ReadIndex {
+        /// Whether a quorum must confirm the leader.
+        confirm: bool,
+    },
+    /// Appends that a large transaction has ended without a commit. For the leader; answered by the entry's
+    /// index.
+    Void { database: u64, transaction: [u8; 16] },
+    /// Appends a verification. For the leader; answered by the entry's index.
+    Verify {
+        /// Whether to hash the files, too.
+        files: bool,
+        /// Whether to read all pages, too.
+        scrub: bool,
+    },
+    /// Announces a member's addresses, and its wish for a vote, which it gets when it has the log. For the
+    /// leader. Other nodes that receive it learn the sender's address.
+    Announce {
+        node_id: NodeId,
+        /// Its Raft address.
+        raft_addr: String,
+        /// Its HTTP address.
+        http_addr: String,
+        voter: bool,
+        /// Term, leader and index of the last entry that it knows to be committed: shows whose history it shares.
+        committed: Option<(u64, NodeId, u64)>,
+    },
+    /// Remove a member. For the leader.
+    Remove { node_id: NodeId },
+    /// Lends the sender's vote, as it is about to stop and the receiver can't write without it. For the
+    /// leader.
+    LendVote { node_id: NodeId },
+    /// Asks the leader to hand over to this voter, or to the one that can best take the lead.
+    StepDown { to: Option<NodeId> },
+    /// Claims the right to run an app that runs on one node at a time, or renews the claim
+    /// ([`quire_node_core::claim`]). For the leader; answered by [`PeerResponse::Claim`].
+    Claim {
+        node_id: NodeId,
+        session: u64,
+        app: String,
+        /// The app's address while it runs there.
+        address: String,
+        number: Option<u64>,
+    },
+    /// Gives up such a claim. For the leader; answered by an index without meaning.
+    GiveUp { node_id: NodeId, session: u64, app: String },
+    /// Appends a change of the cluster's settings. For the leader; answered by the entry's index.
+    Configure(SettingChange),
+    /// Asks whether a node can read such entries. For any node; answered by an index without meaning.
+    KnowsSettings,
+    /// Asks for the latest generation of the cluster key that a node trusts. For any node; answered as an index.
+    KeyGeneration,
+    /// A phase of the key's rotation. For any node; answered by an index without meaning.
+    RotateKey(RotationStep),
+    /// Asks whether the disks have free space and aren't stalled. For any node; answered by an index without meaning.
+    HasRoom,
+    /// Waits until the archive has everything up to this entry. For the leader; answered by the entry.
+    AwaitArchive { index: u64 },
+    /// Asks for the state of uploads to the archive. For the leader; answered by [`PeerResponse::Report`].
+    Archive,
+    /// Asks a follower whether it could take over the uploads at the entry `from`. Answered by the milliseconds since it
+    /// has read the archive's record; all 1s if it can't read it now.
+    ReadsArchive { from: u64 },
+    /// Asks for the state of a node's databases. For any node; answered by [`PeerResponse::Report`].
+    Report {
+        /// Asks for the results of this verification, too.
+        verification: Option<u64>,
+    },
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum PeerResponse {
+    /// To [`PeerRequest::Hello`].
+    Hello {
+        node_id: NodeId,
+        /// It is, or was, part of a cluster.
+        initialized: bool,
+        /// Its Raft address.
+        raft_addr: String,
+        /// Its HTTP address.
+        http_addr: String,
+        /// Whether it takes part in Raft, so that others can include it when they start a cluster. Earlier
+        /// versions always do, and lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        admitted: Option<bool>,
+        /// Its clock, in milliseconds since 1970. Earlier versions lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        time: Option<u64>,
+        /// Whether it is about to stop. Earlier versions lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        stopping: Option<bool>,
+        /// Its archive, if it has one. Earlier versions lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        archive: Option<String>,
+        /// Its name. Earlier versions lack this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        name: Option<String>,
+    },
+    /// The request is done once the receiver has applied this entry.
+    Index(u64),
+    /// The sender doesn't lead. The leader's Raft address, if known.
+    NotLeader(Option<String>),
+    Unavailable(String),
+    Refused(String),
+    /// The node in the request isn't a member.
+    NotMember,
+    /// To [`PeerRequest::Announce`]: another process with the sender's id runs at this address.
+    Duplicate(String),
+    /// The answer to [`PeerRequest::Report`] and [`PeerRequest::Archive`], as HTTP clients get it.
+    Report(serde_json::Value),
+    /// To [`PeerRequest::Claim`].
+    Claim {
+        /// The claim's number, if the asking node has it.
+        number: Option<u64>,
+        /// The node that has it, if that is another one.
+        node_id: Option<NodeId>,
+        /// The app's address.
+        address: String,
+    },
+}
+
+impl PeerRequest {
+    /// The node that a request names as its sender, if it names one. It must be the real sender.
+    pub(crate) fn speaks_for(&self) -> Option<NodeId> {
+        match self {
+            PeerRequest::Join { node_id, .. }
+            | PeerRequest::MayJoin { node_id, .. }
+            | PeerRequest::Announce { node_id, .. }
+            | PeerRequest::LendVote { node_id }
+            | PeerRequest::Claim { node_id, .. }
+            | PeerRequest::GiveUp { node_id, .. } => Some(*node_id),
+            _ => None,
+        }
+    }
+
+    /// Whether only members may ask for it.
+    pub(crate) fn is_for_members(&self) -> bool {
+        !matches!(
+            self,
+            PeerRequest::Hello
+                | PeerRequest::Join { .. }
+                | PeerRequest::MayJoin { .. }
+                | PeerRequest::Announce { .. }
+        )
+    }
+
+    /// Whether the next leader may be asked while the last one may still serve the request.
+    pub(super) fn may_be_repeated(&self) -> bool {
+        !matches!(self, PeerRequest::Remove { .. } | PeerRequest::StepDown { .. })
+    }
+
+    /// The encoded message.
+    pub(super) fn message(&self) -> Message {
+        let since = match self {
+            PeerRequest::KeyGeneration
+            | PeerRequest::RotateKey(_)
+            | PeerRequest::Configure(_)
+            | PeerRequest::KnowsSettings
+            | PeerRequest::ReadsArchive { .. } => 4,
+            PeerRequest::LendVote { .. } | PeerRequest::AwaitArchive { .. } | PeerRequest::Archive => 3,
+            PeerRequest::MayJoin { .. }
+            | PeerRequest::Claim { .. }
+            | PeerRequest::GiveUp { .. }
+            | PeerRequest::HasRoom
+            | PeerRequest::Report { .. } => 2,
+            _ => 1,
+        };
+        Message { since, body: vec![serde_json::to_vec(self).unwrap_or_default().into()] }
+    }
+}
+
+impl PeerResponse {
+    pub(super) fn decode(bytes: &[u8]) -> PeerResponse {
+        serde_json::from_slice(bytes)
+            .unwrap_or_else(|error| PeerResponse::Refused(format!("malformed answer from the node: {error}")))
+    }
+
+    pub fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).unwrap_or_default().into()
+    }
+}
+
+impl From<RaftError> for PeerResponse {
+    fn from(error: RaftError) -> PeerResponse {
+        match error {
+            RaftError::NotLeader { leader } => {
+                PeerResponse::NotLeader(leader.map(|(_, peer)| peer.raft_addr))
+            }
+            RaftError::Refused(why) => PeerResponse::Refused(why),
+            error => PeerResponse::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl From<Refusal> for PeerResponse {
+    fn from(refusal: Refusal) -> PeerResponse {
+        PeerResponse::Unavailable(refusal.message)
+    }
+}

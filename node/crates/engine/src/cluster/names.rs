@@ -1,0 +1,60 @@
+//! Learns the other members' names by asking them. Names are not in the log, so earlier versions need not know them.
+
+use super::client::ask;
+use super::message::{PeerRequest, PeerResponse};
+use crate::node::Node;
+use futures_util::future::join_all;
+use quire_raft::NodeId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::debug;
+
+/// How often a member is asked until it has answered.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Polls after which all members are asked again, as a restart may rename one.
+const REFRESH_POLLS: u64 = 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Keeps the names up to date, for as long as the node runs.
+pub async fn learn(node: Arc<Node>) {
+    let (mut answered, mut stored) = (BTreeSet::new(), node.names.of(|_| true));
+    for poll in 0_u64.. {
+        if poll.is_multiple_of(REFRESH_POLLS) {
+            answered.clear();
+        }
+        let members = node.raft_status().peers;
+        let due = members.keys().copied().filter(|id| *id != node.id() && !answered.contains(id));
+        let hello = async |id| (id, ask(&node, id, &PeerRequest::Hello, REQUEST_TIMEOUT).await);
+        for (id, answer) in join_all(due.map(hello)).await {
+            let PeerResponse::Hello { name, .. } = answer else { continue };
+            answered.insert(id);
+            if let Some(name) = name {
+                node.names.set(id, &name);
+            }
+        }
+        let names = node.names.of(|id| members.contains_key(&id));
+        if names != stored {
+            let ours = node.clone();
+            match spawn_blocking(move || ours.names.store(&names).map(|()| names)).await {
+                Ok(Ok(names)) => stored = names,
+                failed => debug!("the members' names are not stored: {failed:?}"),
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The member that an id or a name stands for.
+pub fn resolve(node: &Node, text: &str) -> Result<NodeId, String> {
+    if let Ok(id @ 1..) = text.parse() {
+        return Ok(id);
+    }
+    match node.names.find(text, node.raft_status().peers.into_keys())[..] {
+        [id] => Ok(id),
+        [] => Err(format!("{text:?} is no node id, nor the name of a member; `quire status` lists them")),
+        ref ids => Err(format!("the nodes {ids:?} are all named {text:?}: give an id")),
+    }
+}

@@ -1,0 +1,122 @@
+//! Finds the outcome of a transaction by its id in the log. Before it answers "not there", it waits for
+//! everything that was proposed before the question.
+
+use crate::cluster::leases;
+use crate::node::Node;
+use quire_node_core::command::DbId;
+use quire_node_core::heads::Fate;
+use quire_vfs::format::transaction::TxnId;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Timeout for the cluster to make the outcome certain.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+const LACKING: &str =
+    "it is in the log, but this node lacks entries that tell whether it counts; ask another node";
+const NOTHING: &str = "this node has read none of the database's transactions since its start; give the entry that it \
+     was written on (base), or ask another node";
+const DROPPED: &str = "the database was dropped meanwhile, and with it what was known of its transactions";
+const TOO_OLD: &str = "this node doesn't remember all transactions that came after the entry that it was written on; \
+     ask another node";
+
+/// The outcome of a transaction.
+#[derive(Debug, PartialEq, Eq)]
+pub enum TxnOutcome {
+    /// It is in the log, which is final.
+    Logged {
+        /// The database's name.
+        db: String,
+        index: u64,
+        /// False: it has no effect, as another transaction came first, or the leader had changed.
+        is_committed: bool,
+    },
+    /// The log doesn't show it.
+    Absent(Absent),
+}
+
+/// The search for a transaction that isn't in this node's log.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Absent {
+    /// The databases that were searched, each with the first entry from which this node remembers
+    /// transactions.
+    pub seen: Vec<(String, Option<u64>)>,
+    /// Why it may have an effect nevertheless. `None`: it never will.
+    pub doubt: Option<String>,
+}
+
+/// Searches for a transaction in all databases or in `only` one. `base` is the entry that it was written on, if
+/// known.
+pub async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<u64>) -> TxnOutcome {
+    let search = || {
+        let seen = node.registry().fates(id, base, only).into_iter();
+        look_up(seen.map(|(db, fate, reaches)| Evidence { db, fate, reaches }))
+    };
+    if let found @ TxnOutcome::Logged { .. } = search() {
+        return found;
+    }
+    let doubt = match only {
+        Some(database) => match timeout(SETTLE_TIMEOUT, certainty(node, database, id)).await {
+            Ok(Ok(())) => None,
+            Ok(Err(why)) => Some(why),
+            Err(_) => Some("the cluster did not answer in time".into()),
+        },
+        None if node.registry().ids().is_empty() => None,
+        None => Some("it is not in this node's log so far; name its database (db) for certainty".into()),
+    };
+    match search() {
+        TxnOutcome::Absent(absent) => {
+            // Looked at after it was looked for in there.
+            let is_gone = only.is_some_and(|database| !node.registry().contains(database));
+            let doubt = doubt.or(is_gone.then(|| DROPPED.to_owned())).or(absent.doubt);
+            TxnOutcome::Absent(Absent { doubt, ..absent })
+        }
+        found => found,
+    }
+}
+
+/// What the entries of one database show about a transaction.
+#[derive(Debug)]
+pub struct Evidence {
+    pub(crate) db: String,
+    /// `None` if it is there, but its outcome is undetermined.
+    pub(crate) fate: Option<Fate>,
+    /// Whether this node remembers all entries from its base on, if that is given.
+    pub(crate) reaches: Option<bool>,
+}
+
+/// Combines what the log shows in each database.
+pub fn look_up(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
+    let mut absent = Absent::default();
+    let mut doubt = None;
+    for Evidence { db, fate, reaches } in seen {
+        match fate {
+            Some(Fate::Committed(index)) => return TxnOutcome::Logged { db, index, is_committed: true },
+            Some(Fate::Refused(index)) => return TxnOutcome::Logged { db, index, is_committed: false },
+            Some(Fate::Absent(since)) => {
+                absent.seen.push((db, since));
+                doubt = doubt.or(match (reaches, since) {
+                    (Some(false), _) => Some(TOO_OLD),
+                    (None, None) => Some(NOTHING),
+                    (Some(true), _) | (None, Some(_)) => None,
+                });
+            }
+            None => {
+                absent.seen.push((db, None));
+                doubt = Some(LACKING);
+            }
+        }
+    }
+    absent.doubt = doubt.map(str::to_owned);
+    TxnOutcome::Absent(absent)
+}
+
+/// Waits until this node's log has everything that was proposed before now.
+async fn certainty(node: &Arc<Node>, database: DbId, id: TxnId) -> Result<(), String> {
+    let database =
+        node.registry().open(database).await.map_err(|error| error.to_string())?.ok_or("it was dropped")?;
+    let index = leases::settle(node, &database, None, id).await?;
+    node.wait_dispatched(index).await;
+    Ok(())
+}

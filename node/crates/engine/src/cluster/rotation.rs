@@ -1,0 +1,100 @@
+//! Rotates the cluster key while the cluster runs, in the three phases of [`KeyPhase`].
+//!
+//! The new secret goes straight to each member over TLS, and is in no log, snapshot or archive. So all members must be
+//! up: one that missed it would be locked out. An interrupted rotation leaves a working cluster that may still trust the
+//! old key, and the next rotation cleans up after it.
+
+use super::client::{ATTEMPT_TIMEOUT, Attempts, LeaderError, ask, ask_leader};
+use super::message::{PeerRequest, PeerResponse};
+use super::serve;
+use crate::node::Node;
+use futures_util::future::try_join_all;
+use quire_raft::{KeyPhase, KeySecret, NodeId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+
+/// How long a member may take for one phase.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(10);
+const PHASES: [KeyPhase; 3] = [KeyPhase::Trust, KeyPhase::Use, KeyPhase::Retire];
+
+/// A phase, as a member gets it.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct RotationStep {
+    /// Its index in `PHASES`.
+    phase: usize,
+    generation: u64,
+    bytes: [u8; 32],
+}
+
+impl std::fmt::Debug for RotationStep {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "RotationStep(phase {} of generation {})", self.phase, self.generation)
+    }
+}
+
+/// Returns the new generation, once no member trusts an earlier one.
+pub async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
+    let members = current_members(node).await?;
+    let latest = ask_all(node, &members, &PeerRequest::KeyGeneration).await?;
+    let generation = latest.into_iter().max().unwrap_or_default().saturating_add(1);
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes)
+        .map_err(|error| LeaderError::Unavailable(format!("no random numbers: {error}")))?;
+    for phase in 0..PHASES.len() {
+        if current_members(node).await? != members {
+            return Err(LeaderError::Unavailable("the members have changed: rotate the key again".into()));
+        }
+        ask_all(node, &members, &PeerRequest::RotateKey(RotationStep { phase, generation, bytes })).await?;
+    }
+    Ok(generation)
+}
+
+/// The members, as a quorum confirms them.
+async fn current_members(node: &Arc<Node>) -> Result<BTreeSet<NodeId>, LeaderError> {
+    let index = ask_leader(node, PeerRequest::ReadIndex { confirm: true }, PHASE_TIMEOUT).await?;
+    let behind = |_| LeaderError::Unavailable("this node is behind: ask another one".into());
+    tokio::time::timeout(PHASE_TIMEOUT, node.wait_dispatched(index)).await.map_err(behind)?;
+    Ok(node.raft_status().peers.into_keys().collect())
+}
+
+/// Retries, as the last phase closes the connection that its request came by.
+async fn ask_all(
+    node: &Arc<Node>,
+    members: &BTreeSet<NodeId>,
+    request: &PeerRequest,
+) -> Result<Vec<u64>, LeaderError> {
+    let ask_one = async |id: NodeId| {
+        let mut attempts = Attempts::within(PHASE_TIMEOUT);
+        let failed = loop {
+            let Some(left) = attempts.next().await else { break attempts.failed() };
+            let answer = match id == node.id() {
+                true => serve::serve(node, request.clone()).await,
+                false => ask(node, id, request, left.min(ATTEMPT_TIMEOUT)).await,
+            };
+            match attempts.settled(answer) {
+                Some(Ok(number)) => return Ok(number),
+                Some(Err(error)) => break error,
+                None => {}
+            }
+        };
+        Err(LeaderError::Unavailable(format!(
+            "the old key may still be valid, as node {id} didn't take part: {failed}. Rotate the key again when all \
+             members are up and run this version"
+        )))
+    };
+    try_join_all(members.iter().copied().map(ask_one)).await
+}
+
+/// Takes a step on this node.
+pub(super) async fn serve(node: &Arc<Node>, step: RotationStep) -> PeerResponse {
+    let Some(&phase) = PHASES.get(step.phase) else { return PeerResponse::Refused("no such phase".into()) };
+    let (node, secret) = (node.clone(), KeySecret { generation: step.generation, bytes: step.bytes });
+    match spawn_blocking(move || node.rotate_key(secret, phase)).await {
+        Ok(Ok(())) => PeerResponse::Index(0),
+        Ok(Err(why)) => PeerResponse::Refused(why),
+        Err(error) => PeerResponse::Unavailable(error.to_string()),
+    }
+}

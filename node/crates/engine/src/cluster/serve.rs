@@ -1,0 +1,167 @@
+//! Answers requests of other nodes, and those of this node to itself while it leads.
+
+use super::claims;
+use super::client::ATTEMPT_TIMEOUT;
+use super::membership;
+use super::message::{PeerRequest, PeerResponse};
+use super::parting;
+use super::report;
+use super::rotation;
+use super::settings;
+use crate::node::Node;
+use crate::runtime::clock;
+use futures_util::FutureExt as _;
+use quire_node_core::command::{Command, DbId};
+use quire_node_core::lease::Who;
+use quire_raft::{LogPosition, NodeId, Peer, ProposeError, ServerState};
+use quire_vfs::format::PageSize;
+use quire_vfs::format::transaction::TxnId;
+use serde_json::json;
+use std::sync::Arc;
+
+/// Answers a peer's request, if the peer is permitted to send it.
+pub async fn answer(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> PeerResponse {
+    if let Some(other) = request.speaks_for().filter(|&id| id != from) {
+        return PeerResponse::Refused(format!("node {from} can't speak for node {other}"));
+    }
+    // A removed node may not know it yet. Only the leader knows the newest members.
+    let status = node.raft_status();
+    let leads = status.leader == Some(node.id());
+    if leads && request.is_for_members() && from != node.id() && !status.peers.contains_key(&from) {
+        return PeerResponse::Refused(format!("node {from} is not a member of this cluster"));
+    }
+    if matches!(request, PeerRequest::ReadIndex { .. } | PeerRequest::Barrier) {
+        // A reader there waits for the entry that the answer names.
+        node.consensus().notify_eagerly(from);
+    }
+    serve(node, request).await
+}
+
+/// Serves a request on this node.
+pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerResponse {
+    try_serve(node, request).await.unwrap_or_else(|refusal| refusal)
+}
+
+async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
+    let command = match request {
+        PeerRequest::Hello => {
+            let me = &node.peer;
+            return Ok(PeerResponse::Hello {
+                node_id: node.id(),
+                initialized: node.raft().is_initialized(),
+                raft_addr: me.raft_addr.clone(),
+                http_addr: me.http_addr.clone(),
+                admitted: Some(node.raft().is_admitted()),
+                time: Some(clock::unix_millis()),
+                stopping: node.is_stopping().then_some(true),
+                archive: node.archive().url(),
+                name: Some(node.config().node_name.clone()),
+            });
+        }
+        PeerRequest::Join { node_id, raft_addr, http_addr, voter } => {
+            // Changes of membership are boxed, as their futures nest deeper than the compiler allows in callers.
+            membership::join(node, node_id, Peer { raft_addr, http_addr }, voter).boxed().await?;
+            return Ok(PeerResponse::Index(0));
+        }
+        PeerRequest::MayJoin { node_id, raft_addr, http_addr } => {
+            membership::may_join(node, node_id, Peer { raft_addr, http_addr }).await?;
+            return Ok(PeerResponse::Index(0));
+        }
+        PeerRequest::Announce { node_id, raft_addr, http_addr, voter, committed } => {
+            let peer = Peer { raft_addr, http_addr };
+            let committed = committed.map(|(term, leader, index)| LogPosition { term, leader, index });
+            return Ok(membership::announced(node, node_id, peer, voter, committed).boxed().await?);
+        }
+        PeerRequest::Remove { node_id } => {
+            return Ok(membership::serve_remove(node, node_id).boxed().await?);
+        }
+        PeerRequest::LendVote { node_id } => {
+            parting::serve(node, node_id).await?;
+            return Ok(PeerResponse::Index(0));
+        }
+        PeerRequest::StepDown { to } => {
+            node.consensus().hand_over(to).await?;
+            return Ok(PeerResponse::Index(0));
+        }
+        PeerRequest::Configure(change) => return settings::serve(node, change).await,
+        PeerRequest::KnowsSettings => return Ok(PeerResponse::Index(0)),
+        PeerRequest::KeyGeneration => return Ok(PeerResponse::Index(node.latest_key_generation())),
+        PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
+        PeerRequest::HasRoom => {
+            return node
+                .disk_fault()
+                .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
+        }
+        PeerRequest::AwaitArchive { index } => {
+            return match node.archive().wait(index, ATTEMPT_TIMEOUT.mul_f32(0.8)).await {
+                true => Ok(PeerResponse::Index(index)),
+                false => Err(PeerResponse::Unavailable(format!("the archive has yet to get entry {index}"))),
+            };
+        }
+        PeerRequest::Claim { node_id, session, app, address, number } => {
+            return claims::serve(node, Who { node: node_id, session }, &app, &address, number).await;
+        }
+        PeerRequest::GiveUp { node_id, session, app } => {
+            let term = node.leadership().leading()?;
+            node.claims.table(term).give_up(&app, Who { node: node_id, session });
+            return Ok(PeerResponse::Index(0));
+        }
+        PeerRequest::Archive => {
+            return Ok(PeerResponse::Report(json!(node.archive().status().filter(|_| leads(node)))));
+        }
+        PeerRequest::ReadsArchive { from } => {
+            if node.disk_fault().is_some() || node.raft_status().purged_index >= Some(from) {
+                return Err(PeerResponse::Unavailable("this node can't take over the uploads".into()));
+            }
+            let status = node.archive().status().filter(|status| !status.has_failed());
+            let age = status.and_then(|status| status.read_at).map(|at| at.elapsed().as_millis() as u64);
+            return Ok(PeerResponse::Index(age.unwrap_or(u64::MAX)));
+        }
+        PeerRequest::Report { verification } => {
+            return Ok(PeerResponse::Report(match verification {
+                Some(index) => report::verification(node, index),
+                None => report::progress(node),
+            }));
+        }
+        PeerRequest::CreateDatabase { name, page_size } => {
+            let no_size = || PeerResponse::Refused(format!("{page_size} is no page size"));
+            let page_size = PageSize::new(page_size).ok_or_else(no_size)?;
+            quire_node_util::name::check(&name).map_err(|why| PeerResponse::Refused(why.to_string()))?;
+            Command::CreateDatabase { name, page_size }
+        }
+        PeerRequest::DropDatabase { id } => Command::DropDatabase { database: DbId(id) },
+        PeerRequest::Barrier => Command::Barrier { nonce: nonce() },
+        PeerRequest::ReadIndex { confirm: false } => {
+            node.leadership().leading()?;
+            // Another node may have told an app of entries that this node hasn't applied yet.
+            return Ok(PeerResponse::Index(node.raft().announced_commit()));
+        }
+        PeerRequest::ReadIndex { confirm: true } => {
+            return Ok(PeerResponse::Index(node.consensus().read_barrier(ATTEMPT_TIMEOUT).await?));
+        }
+        PeerRequest::Void { database, transaction } => {
+            Command::Void { database: DbId(database), transaction: TxnId(transaction) }
+        }
+        PeerRequest::Verify { files, scrub } => Command::Verify { files, scrub, nonce: nonce() },
+    };
+    match node.consensus().propose(command.encode()).await {
+        Ok(position) => Ok(PeerResponse::Index(position.index)),
+        Err(ProposeError::NotLeader { leader }) => {
+            Err(PeerResponse::NotLeader(leader.map(|(_, p)| p.raft_addr)))
+        }
+        Err(ProposeError::TooLarge { size, limit }) => {
+            Err(PeerResponse::Refused(format!("{size} bytes are more than {limit}")))
+        }
+        // These entries may be appended twice, so the caller can try again after an unknown fate.
+        Err(error) => Err(PeerResponse::Unavailable(error.to_string())),
+    }
+}
+
+fn leads(node: &Node) -> bool {
+    node.raft_status().state == ServerState::Leader
+}
+
+pub(crate) fn nonce() -> u64 {
+    use std::hash::{BuildHasher, RandomState};
+    RandomState::new().hash_one(0)
+}

@@ -1,0 +1,159 @@
+//! Changes the cluster's settings ([`quire_node_core::settings`]): on request, and for this node's flags.
+//!
+//! A node of an earlier version stops at such an entry. So the first one is proposed only when every member has
+//! answered that it can read them, and from then on no earlier version may join. Until then, each node goes by its
+//! own flags.
+
+use super::client::{ATTEMPT_TIMEOUT, LeaderError, ask, ask_address, ask_leader, read_index};
+use super::message::{PeerRequest, PeerResponse};
+use crate::config::shared::{SharedSettings, check_key};
+use crate::node::Node;
+use crate::node::confirmed;
+use futures_util::future::join_all;
+use quire_node_core::command::Command;
+use quire_node_core::settings::SettingChange;
+use quire_node_util::text::hex;
+use quire_raft::{Peer, RaftError, RequestError};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, info, warn};
+
+/// Timeout for a member to report whether it supports settings.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF: Duration = Duration::from_secs(2);
+
+/// Has the leader append a change, and waits until it is in effect on this node.
+pub async fn change(node: &Arc<Node>, change: SettingChange) -> Result<(), LeaderError> {
+    let index = ask_leader(node, PeerRequest::Configure(change), CHANGE_TIMEOUT).await?;
+    let late =
+        |_| LeaderError::Unavailable("the change is committed, but this node has not applied it yet".into());
+    timeout(CHANGE_TIMEOUT, node.wait_dispatched(index)).await.map_err(late)?;
+    node.settings().refresh();
+    Ok(())
+}
+
+/// Fails unless a setting can have this value.
+pub fn check(key: &str, value: Option<&str>) -> Result<(), String> {
+    let checked = value.map_or_else(|| check_key(key), |value| SharedSettings::default().set(key, value));
+    checked.map_err(|why| why.to_string().trim_start_matches("--").to_owned())
+}
+
+/// On the leader: appends a change.
+pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<PeerResponse, PeerResponse> {
+    let mut no_join = None;
+    if node.settings().cluster().borrow().index == 0 {
+        no_join = Some(node.settings().first_entry.write().await);
+        check_members(node).await?;
+    }
+    let proposed = node.consensus().propose(Command::Configure(change).encode()).await;
+    let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
+    node.wait_dispatched(index).await;
+    drop(no_join);
+    Ok(PeerResponse::Index(index))
+}
+
+/// Fails unless all members can read entries with settings.
+async fn check_members(node: &Arc<Node>) -> Result<(), PeerResponse> {
+    let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
+    let probes = others.map(async |id| (id, ask(node, id, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await));
+    for (id, answer) in join_all(probes).await {
+        let why = match answer {
+            PeerResponse::Index(_) => continue,
+            PeerResponse::Refused(_) => "runs an earlier version of Quire: upgrade it",
+            _ => "doesn't answer: start it, or remove it",
+        };
+        return Err(PeerResponse::Refused(format!(
+            "the first cluster setting needs all members, and node {id} {why}"
+        )));
+    }
+    Ok(())
+}
+
+/// Fails unless a joining node can read this cluster's log.
+pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), RaftError> {
+    if node.settings().cluster().borrow().index == 0 {
+        return Ok(());
+    }
+    match ask_address(node, &peer.raft_addr, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await {
+        Err(RequestError::Older) => Err(RaftError::Refused(
+            "this cluster keeps its settings in the log, which earlier versions of Quire can't read: upgrade the new node"
+                .into(),
+        )),
+        // The node asks again.
+        Err(error) => Err(RaftError::TimedOut(format!("asking {} for its version: {error}", peer.raft_addr))),
+        Ok(_) => Ok(()),
+    }
+}
+
+/// A random id for an epoch.
+pub fn epoch_id() -> Result<String, String> {
+    let mut id = [0; 16];
+    getrandom::fill(&mut id).map_err(|error| format!("no random numbers: {error}"))?;
+    Ok(hex(&id))
+}
+
+/// Puts changes of the cluster's settings into effect, for as long as the node runs.
+pub async fn follow(node: Arc<Node>) {
+    let (mut cluster, mut reported) = (node.settings().cluster(), Vec::new());
+    // A replay passes through outdated values.
+    node.wait_ready().await;
+    loop {
+        cluster.mark_unchanged();
+        node.settings().refresh();
+        node.context().set_lease_timeout(node.settings().get(|shared| shared.lease_timeout));
+        let ignored = node.settings().ignored();
+        ignored.iter().filter(|line| !reported.contains(*line)).for_each(|line| warn!("{line}"));
+        reported = ignored;
+        if cluster.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Proposes this node's flags, and an epoch when one is due, for as long as the node runs.
+pub async fn propose_own(node: Arc<Node>) {
+    let mut cluster = node.settings().cluster();
+    loop {
+        cluster.mark_unchanged();
+        let ours = node.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || ours.settings().store()).await {
+            warn!("the flags can't be stored, so the next start doesn't notice if they change: {error}");
+        }
+        if next_change(&node).is_none() {
+            if cluster.changed().await.is_err() {
+                return;
+            }
+        } else if let Err(why) = propose_next(&node).await {
+            debug!("the flags are not the cluster's settings yet: {why}");
+            sleep(RETRY_BACKOFF).await;
+        }
+    }
+}
+
+fn next_change(node: &Node) -> Option<SettingChange> {
+    let (settings, recovered) = (node.settings(), node.raft().recovered_at());
+    let has_positions = settings.values().keys().any(|key| ["archive", "changes"].contains(&key.as_ref()));
+    let cluster = settings.cluster().borrow().clone();
+    if (has_positions || !cluster.epochs.is_empty()) && cluster.needs_epoch(recovered) {
+        let id = epoch_id().inspect_err(|why| warn!("the history gets no epoch: {why}")).ok()?;
+        return Some(SettingChange::Epoch { id, recovered });
+    }
+    settings.next_change()
+}
+
+async fn propose_next(node: &Arc<Node>) -> Result<(), String> {
+    // The log may have the change already.
+    let index = confirmed::newest(node, read_index, Instant::now() + ATTEMPT_TIMEOUT).await?;
+    node.wait_dispatched(index).await;
+    let Some(next) = next_change(node) else { return Ok(()) };
+    change(node, next.clone()).await.map_err(|why| why.to_string())?;
+    node.settings().applied(&next);
+    if let SettingChange::Set { key, .. } = next {
+        info!("--{key} has changed since the last start, and is the cluster's setting now");
+    }
+    Ok(())
+}

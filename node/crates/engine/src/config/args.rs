@@ -1,0 +1,209 @@
+//! Flags of `quire node`, as typed.
+
+use clap::Args;
+use serde::{Deserialize, Deserializer};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::PathBuf;
+
+/// An address of this machine, also given by name. IPv4 is preferred, as other nodes connect by it.
+pub fn listening(text: &str) -> Result<SocketAddr, String> {
+    let found = text.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default();
+    let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
+    first.copied().ok_or_else(|| "give HOST:PORT, such as 127.0.0.1:4001".into())
+}
+
+fn deserialize_listening<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
+    let text = String::deserialize(from)?;
+    listening(&text).map(Some).map_err(|why| serde::de::Error::custom(format!("{text:?}: {why}")))
+}
+
+/// Flags of `quire node`. The TOML file has the same names, with `_` for `-`.
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NodeArgs {
+    /// Read further settings from a TOML file; flags and environment take precedence.
+    #[arg(long, env = "QUIRE_CONFIG", value_name = "FILE")]
+    #[serde(skip)]
+    pub config: Option<PathBuf>,
+    /// Data directory of the node [default: ~/.local/share/quire].
+    #[arg(long, env = "QUIRE_DATA_DIR", value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// The node's id: a number that no other node has or had [default: that of the directory; for a new one
+    /// 1, or a random number if it joins].
+    #[arg(long, env = "QUIRE_NODE_ID", value_name = "N")]
+    pub node_id: Option<u64>,
+    /// The node's name. A new node replaces the member of its name, if that doesn't answer [default: the host's].
+    #[arg(long, env = "QUIRE_NODE_NAME", value_name = "NAME")]
+    pub node_name: Option<String>,
+    /// Listen for HTTP here [default: 127.0.0.1:4001].
+    #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "ADDR", value_parser = listening)]
+    #[serde(deserialize_with = "deserialize_listening")]
+    pub http_addr: Option<SocketAddr>,
+    /// Listen for other nodes here, on UDP [default: 127.0.0.1:4002].
+    #[arg(long, env = "QUIRE_RAFT_ADDR", value_name = "ADDR", value_parser = listening)]
+    #[serde(deserialize_with = "deserialize_listening")]
+    pub raft_addr: Option<SocketAddr>,
+    /// Address of HTTP for others [default: as --http-addr].
+    #[arg(long, env = "QUIRE_HTTP_ADV_ADDR", value_name = "HOST:PORT")]
+    pub http_adv_addr: Option<String>,
+    /// Address for other nodes [default: as --raft-addr].
+    #[arg(long, env = "QUIRE_RAFT_ADV_ADDR", value_name = "HOST:PORT")]
+    pub raft_adv_addr: Option<String>,
+    /// Join the cluster of these nodes, or of an invitation (quire invite). With --bootstrap-expect, start a
+    /// cluster with them.
+    #[arg(long, env = "QUIRE_JOIN", value_name = "RAFT_ADDR", value_delimiter = ',', hide_env_values = true)]
+    pub join: Vec<String>,
+    /// Read --join from a file, so that the list of processes doesn't show the invitation.
+    #[arg(long, env = "QUIRE_JOIN_FILE", value_name = "FILE")]
+    pub join_file: Option<PathBuf>,
+    /// Start a new cluster as soon as this many nodes have met.
+    #[arg(long, env = "QUIRE_BOOTSTRAP_EXPECT", value_name = "N")]
+    pub bootstrap_expect: Option<usize>,
+    /// Join as a read replica without a vote. It stays one until it is started with --join and without this
+    /// flag.
+    #[arg(long, env = "QUIRE_NON_VOTER")]
+    pub non_voter: bool,
+    /// Remove members that have been silent for this long, as long as three voters remain [default: never].
+    #[arg(long, env = "QUIRE_REMOVE_DEAD_AFTER_S", value_name = "S")]
+    pub remove_dead_after_s: Option<u32>,
+    /// The cluster's key: 32 random bytes, the same on all nodes, mode 0600 [default: DIR/cluster.key].
+    #[arg(long, env = "QUIRE_CLUSTER_KEY", value_name = "FILE")]
+    pub cluster_key: Option<PathBuf>,
+    /// Let members of this group open databases, too.
+    #[arg(long, env = "QUIRE_SOCKET_GROUP", value_name = "GROUP")]
+    pub socket_group: Option<String>,
+    /// How long a COMMIT may wait for its outcome [default: 10000].
+    #[arg(long, env = "QUIRE_COMMIT_TIMEOUT_MS", value_name = "MS")]
+    pub commit_timeout_ms: Option<u64>,
+    /// How long a transaction may stay open while others wait to write. After that, its COMMIT is refused
+    /// [default: as long as its app runs].
+    #[arg(long, env = "QUIRE_LEASE_TIMEOUT_MS", value_name = "MS")]
+    pub lease_timeout_ms: Option<u64>,
+    /// How long a stopped app may keep others from writing, without --lease-timeout-ms [default: 10000]. For
+    /// tests.
+    #[arg(long, env = "QUIRE_STOPPED_TIMEOUT_MS", value_name = "MS", hide = true)]
+    pub stopped_timeout_ms: Option<u64>,
+    /// Refuse transactions with more pages than this many MiB; 0: no limit [default: 0].
+    #[arg(long, env = "QUIRE_MAX_TRANSACTION_MIB", value_name = "MIB")]
+    pub max_transaction_mib: Option<u64>,
+    /// Pages in one message of an app, in KiB; larger transactions are sent in parts. For tests.
+    #[arg(long, env = "QUIRE_PART_KIB", value_name = "KIB", hide = true)]
+    pub part_kib: Option<u32>,
+    /// Interval of the leader's heartbeats [default: 100].
+    #[arg(long, env = "QUIRE_HEARTBEAT_MS", value_name = "MS")]
+    pub heartbeat_ms: Option<u64>,
+    /// Shortest election timeout. A leader that has been silent for twice as long counts as gone [default:
+    /// 500, or three times the longest round trip to a voter].
+    #[arg(long, env = "QUIRE_ELECTION_TIMEOUT_MS", value_name = "MS")]
+    pub election_timeout_ms: Option<u64>,
+    /// Size of a segment of the Raft log [default: 16].
+    #[arg(long, env = "QUIRE_LOG_SEGMENT_MIB", value_name = "MIB")]
+    pub log_segment_mib: Option<u64>,
+    /// Checkpoint a database when its WAL has this size [default: 16].
+    #[arg(long, env = "QUIRE_CHECKPOINT_MIB", value_name = "MIB")]
+    pub checkpoint_mib: Option<u64>,
+    /// Checkpoint a database that nobody has written to for this many seconds, and one that has doubled in size,
+    /// so that its file is current; 0 turns both off [default: 5].
+    #[arg(long, env = "QUIRE_CHECKPOINT_IDLE_S", value_name = "S")]
+    pub checkpoint_idle_s: Option<u64>,
+    /// Bounds on waiting entries, in MiB: those of all databases, and of one whose app is stopped. For tests.
+    #[arg(long, env = "QUIRE_QUEUE_MIB", value_name = "MIB", hide = true)]
+    pub queue_mib: Option<usize>,
+    /// Keep at most this many unused databases open [default: 256].
+    #[arg(long, env = "QUIRE_MAX_OPEN_DATABASES", value_name = "N")]
+    pub max_open_databases: Option<usize>,
+    /// Close a database that nobody has used for this long; the next use opens it again [default: 300000].
+    #[arg(long, env = "QUIRE_IDLE_TIMEOUT_MS", value_name = "MS")]
+    pub idle_timeout_ms: Option<u64>,
+    /// When purging the Raft log, keep at least this much for members that lag [default: 64].
+    #[arg(long, env = "QUIRE_LOG_RETAIN_MIB", value_name = "MIB")]
+    pub log_retain_mib: Option<u64>,
+    /// Scrub: search all pages for damage at this rate, in MiB per second; 0: never [default: 4].
+    #[arg(long, env = "QUIRE_SCRUB_RATE_MIB", value_name = "MIB")]
+    pub scrub_rate_mib: Option<u64>,
+    /// Pause between two scrubs of a database, in seconds [default: 3600].
+    #[arg(long, env = "QUIRE_SCRUB_PAUSE_S", value_name = "S")]
+    pub scrub_pause_s: Option<u32>,
+    /// Threads for HTTP [default: one for each processor]; at most 32 are started.
+    #[arg(long, env = "QUIRE_HTTP_THREADS", value_name = "N")]
+    pub http_threads: Option<usize>,
+    /// Permit HTTP only to the users in this JSON file [default: everybody].
+    #[arg(long, env = "QUIRE_AUTH", value_name = "FILE")]
+    pub auth: Option<PathBuf>,
+    /// Use HTTPS with the certificate chain in this file, in PEM; needs --http-key.
+    #[arg(long, env = "QUIRE_HTTP_CERT", value_name = "FILE", requires = "http_key")]
+    pub http_cert: Option<PathBuf>,
+    /// The certificate's private key, in PEM.
+    #[arg(long, env = "QUIRE_HTTP_KEY", value_name = "FILE", requires = "http_cert")]
+    pub http_key: Option<PathBuf>,
+    /// Let web pages of these sites use HTTP, such as `https://app.example` [default: only the console].
+    #[arg(long, env = "QUIRE_HTTP_ALLOW_ORIGIN", value_name = "ORIGIN", value_delimiter = ',')]
+    pub http_allow_origin: Vec<String>,
+    /// Enforce foreign keys for SQL over HTTP.
+    #[arg(long, env = "QUIRE_FOREIGN_KEYS")]
+    pub foreign_keys: bool,
+    /// Keep every transaction in this archive: /DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+    /// A new cluster first restores what the archive has.
+    #[arg(long, env = "QUIRE_ARCHIVE", value_name = "URL")]
+    pub archive: Option<String>,
+    /// Take the archive over at once, although another node has written it within the last minute.
+    #[arg(long, env = "QUIRE_ARCHIVE_TAKEOVER")]
+    pub archive_takeover: bool,
+    /// Start a new cluster as a copy of this archive's newest state, and never write to it.
+    #[arg(long, env = "QUIRE_RESTORE_FROM", value_name = "URL")]
+    pub restore_from: Option<String>,
+    /// Seconds between uploads to the archive, 1 to 3600. Each upload to a store costs money [default: 1; in
+    /// a directory, half a second].
+    #[arg(long, env = "QUIRE_ARCHIVE_INTERVAL", value_name = "SECONDS")]
+    pub archive_interval: Option<u32>,
+    /// Keep the states of this many days in the archive, and remove older ones [default: keep everything].
+    #[arg(long, env = "QUIRE_ARCHIVE_KEEP_DAYS", value_name = "DAYS", requires = "archive")]
+    pub archive_keep_days: Option<u32>,
+    /// Keep up to this much of the Raft log while the archive can't be reached. Beyond that, the archive gets
+    /// a gap [default: 4096].
+    #[arg(long, env = "QUIRE_ARCHIVE_LOG_MIB", value_name = "MIB")]
+    pub archive_log_mib: Option<u64>,
+    /// Seconds that the last node of a cluster to stop may take to finish its uploads [default: 8, as Docker
+    /// kills after 10].
+    #[arg(long, env = "QUIRE_ARCHIVE_STOP_S", value_name = "S")]
+    pub archive_stop_s: Option<u32>,
+    /// Keep a feed of all row changes of these databases, for GET /db/changes and `quire changes --follow`;
+    /// "*" for all.
+    #[arg(long, env = "QUIRE_CHANGES", value_name = "NAMES", value_delimiter = ',')]
+    pub changes: Vec<String>,
+    /// Keep so much of it on this node; the oldest changes go first [default: 1024].
+    #[arg(long, env = "QUIRE_CHANGES_MIB", value_name = "MIB")]
+    pub changes_mib: Option<u64>,
+    /// How long one attempt to join waits for the node to catch up [default: 60000]. For tests.
+    #[arg(long, env = "QUIRE_CATCH_UP_MS", value_name = "MS", hide = true)]
+    pub catch_up_ms: Option<u64>,
+}
+
+impl NodeArgs {
+    /// Takes settings from `file` that neither flags nor the environment have.
+    pub fn or(self, file: NodeArgs) -> NodeArgs {
+        let either = |given: Vec<String>, other| if given.is_empty() { other } else { given };
+        macro_rules! with_options {
+            ($($flag:ident)*) => {
+                NodeArgs {
+                    config: self.config,
+                    join: either(self.join, file.join),
+                    non_voter: self.non_voter || file.non_voter,
+                    http_allow_origin: either(self.http_allow_origin, file.http_allow_origin),
+                    foreign_keys: self.foreign_keys || file.foreign_keys,
+                    archive_takeover: self.archive_takeover || file.archive_takeover,
+                    changes: either(self.changes, file.changes),
+                    $($flag: self.$flag.or(file.$flag)),*
+                }
+            };
+        }
+        with_options! {
+            data_dir node_id http_addr raft_addr http_adv_addr raft_adv_addr join_file bootstrap_expect
+            cluster_key socket_group commit_timeout_ms lease_timeout_ms stopped_timeout_ms max_transaction_mib
+            part_kib heartbeat_ms election_timeout_ms log_segment_mib checkpoint_mib queue_mib
+            max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
+            http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
+            restore_from changes_mib catch_up_ms node_name remove_dead_after_s checkpoint_idle_s
+        }
+    }
+}

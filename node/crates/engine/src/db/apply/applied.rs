@@ -1,0 +1,277 @@
+//! Tracks a database's state after the last applied entry, how much of it is in the files, and how much of
+//! that is durable.
+//!
+//! ```text
+//! durable ──── in the database file, synced ─────┐ checkpoint
+//! published ── in the WAL, readers see it ───────┤ applier, or the app that wrote it
+//! position ─── verified, its checksum is right ────┘
+//! ```
+//!
+//! After a start the files may be ahead of `position`: the node reads the log again from the durable entry on, and up
+//! to `consistent_from` it hashes pages that are in the files already.
+
+use crate::db::repair::offline::{FileChange, OfflineChange};
+use crate::db::storage::incoming::Incoming;
+use crate::db::storage::side_file::Durable;
+use crate::db::storage::stamp::FileHistory;
+use quire_raft::LogPosition;
+use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
+use quire_vfs::format::{PageNo, PageSize};
+use std::collections::BTreeSet;
+
+#[derive(Debug)]
+pub struct Applied {
+    /// Position of the last entry that changed the database.
+    position: LogPosition,
+    hashes: PageHashes,
+    /// Pages whose hashes the side file doesn't have yet.
+    dirty: BTreeSet<PageNo>,
+    /// The same for pages that a checkpoint is copying.
+    copying: BTreeSet<PageNo>,
+    /// The last entry that is in the WAL or the file.
+    published: u64,
+    /// The file may have pages of entries up to here, so it can't be read before they are applied.
+    consistent_from: u64,
+    /// What is on record of the database file.
+    durable: Durable,
+    /// An installed state that the database file doesn't have yet.
+    installed: Option<Incoming>,
+    /// A change that the start has found in the database file, until it is accounted for.
+    offline_change: Option<OfflineChange>,
+    /// Set while nothing proves that the files are as the node left them (`database/unproven.rs`).
+    unproven: Option<FileHistory>,
+}
+
+impl Applied {
+    /// The state of a database that was just opened: hashes as of the durable entry, and files that may be ahead.
+    pub(crate) fn new(durable: Durable, hashes: PageHashes, published: u64, consistent_from: u64) -> Applied {
+        Applied {
+            position: durable.position,
+            hashes,
+            dirty: BTreeSet::new(),
+            copying: BTreeSet::new(),
+            published,
+            consistent_from,
+            durable,
+            installed: None,
+            offline_change: None,
+            unproven: None,
+        }
+    }
+
+    /// Notes what the inspection of the files has left open when they were opened.
+    pub(crate) fn set_doubts(&mut self, change: Option<OfflineChange>, unproven: Option<FileHistory>) {
+        (self.offline_change, self.unproven) = (change, unproven);
+    }
+
+    pub(crate) fn position(&self) -> LogPosition {
+        self.position
+    }
+
+    /// The entry that must have been applied before the database's files are those of one state.
+    pub(crate) fn consistent_from(&self) -> u64 {
+        self.consistent_from
+    }
+
+    /// The pages that no checkpoint has copied yet.
+    pub(crate) fn dirty(&self) -> &BTreeSet<PageNo> {
+        &self.dirty
+    }
+
+    pub(crate) fn durable(&self) -> Durable {
+        self.durable
+    }
+
+    /// Notes the slot that was written to the side file.
+    pub(crate) fn set_durable(&mut self, durable: Durable) {
+        self.durable = durable;
+    }
+
+    /// Notes that readers see this entry.
+    pub(crate) fn mark_published(&mut self, index: u64) {
+        self.published = index;
+    }
+
+    pub(crate) fn installed(&self) -> Option<&Incoming> {
+        self.installed.as_ref()
+    }
+
+    /// Keeps the file of a state that equals the present one, until a checkpoint has all pages.
+    pub(crate) fn keep_installed(&mut self, incoming: &Incoming) {
+        self.installed = Some(incoming.clone());
+    }
+
+    /// Takes the installed state if a checkpoint up to `index` has made it durable.
+    pub(crate) fn take_installed(&mut self, index: u64) -> Option<Incoming> {
+        self.installed.take_if(|incoming| incoming.target.position.index <= index)
+    }
+
+    pub(crate) fn offline_change(&self) -> Option<&OfflineChange> {
+        self.offline_change.as_ref()
+    }
+
+    pub(crate) fn offline_change_mut(&mut self) -> Option<&mut OfflineChange> {
+        self.offline_change.as_mut()
+    }
+
+    pub(crate) fn take_offline_change(&mut self) -> Option<OfflineChange> {
+        self.offline_change.take()
+    }
+
+    /// Forgets an offline change whose state the log has had.
+    pub(crate) fn forget_known_change(&mut self) {
+        self.offline_change.take_if(|found| found.is_known());
+    }
+
+    /// Size in pages and checksum of an offline change that the log doesn't account for.
+    pub(crate) fn unresolved_size(&self) -> Option<(u32, DbChecksum)> {
+        let hashes = self.offline_change.as_ref().filter(|found| !found.is_known())?.hashes();
+        Some((hashes.len(), hashes.checksum()))
+    }
+
+    /// Decides what to do about an offline change. The caller holds the lease, so the last entry is the cluster's.
+    pub(crate) fn decide_offline_change(&self) -> FileChange {
+        let unresolved = self.offline_change.as_ref().filter(|found| !found.is_known());
+        unresolved.map_or(FileChange::Known, |found| found.decide(self.last(), &self.hashes))
+    }
+
+    pub(crate) fn unproven(&self) -> Option<FileHistory> {
+        self.unproven
+    }
+
+    pub(crate) fn take_unproven(&mut self) -> Option<FileHistory> {
+        self.unproven.take()
+    }
+
+    /// The checksum after the last entry, unless an interrupted checkpoint has left hashes of later entries.
+    pub(crate) fn checksum(&self) -> Option<DbChecksum> {
+        self.lacks().is_none().then(|| self.hashes.checksum())
+    }
+
+    /// For each of these pages, whether it has that hash.
+    pub(crate) fn has_pages(&self, pages: &[(PageNo, u64)]) -> Vec<bool> {
+        pages.iter().map(|(page, hash)| self.hashes.get(*page) == Some(*hash)).collect()
+    }
+
+    /// Index of the last entry that changed the database: the base of the next transaction.
+    pub fn last(&self) -> u64 {
+        self.position.index
+    }
+
+    pub fn hashes(&self) -> &PageHashes {
+        &self.hashes
+    }
+
+    pub(crate) fn pages(&self) -> u32 {
+        self.hashes.len()
+    }
+
+    /// The pages of a transaction that the log doesn't need, as the database file has them already. Pages
+    /// that no checkpoint has copied yet stay in, as SQLite skips a page that is written again meanwhile,
+    /// even without a change.
+    pub(crate) fn known(&self, delta: &HashDelta) -> Vec<PageNo> {
+        let mut known = self.hashes.known(delta);
+        known.retain(|page| !self.dirty.contains(page) && !self.copying.contains(page));
+        known
+    }
+
+    /// The entry that must still be applied before the database can be read.
+    pub(crate) fn lacks(&self) -> Option<u64> {
+        (self.last() < self.consistent_from).then_some(self.consistent_from)
+    }
+
+    /// Whether readers see an entry.
+    pub(crate) fn is_published(&self, index: u64) -> bool {
+        index <= self.published
+    }
+
+    /// Whether readers see the last entry, or one before it.
+    pub(crate) fn is_readable(&self) -> bool {
+        self.lacks().is_none() && self.offline_change.is_none() && self.unproven.is_none()
+    }
+
+    /// Whether files and hashes should be of the same entry.
+    pub(crate) fn is_comparable(&self) -> bool {
+        self.lacks().is_none() && self.offline_change.is_none() && self.published <= self.last()
+    }
+
+    /// Whether files and hashes are of the same entry.
+    pub(crate) fn is_consistent(&self) -> bool {
+        self.is_comparable() && self.unproven.is_none()
+    }
+
+    /// Whether the database file has the last entry.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.durable.position.index == self.last() && self.installed.is_none()
+    }
+
+    /// Whether the database file has exactly the last entry, and the side file all hashes.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.durable.position == self.position
+            && self.durable.target == self.last()
+            && self.published == self.last()
+            && self.is_readable()
+            && self.dirty.is_empty()
+            && self.installed.is_none()
+    }
+
+    /// Moves on to the state after an entry, which isn't published yet.
+    pub(crate) fn advance(&mut self, position: LogPosition, delta: &HashDelta) {
+        let old_size = self.hashes.len();
+        self.position = position;
+        self.hashes.apply(delta);
+        if let Some(found) = &mut self.offline_change {
+            found.follow(position.index, &self.hashes);
+        }
+        mark(&mut self.dirty, delta.pages());
+        mark(&mut self.dirty, (old_size.min(delta.new_len())..delta.new_len()).map(|n| PageNo(n + 1)));
+        self.forget_beyond_end();
+    }
+
+    /// Moves on to an installed state. The caller knows whether the files have it.
+    pub(crate) fn install(&mut self, incoming: &Incoming) {
+        self.position = incoming.target.position;
+        let old = std::mem::replace(&mut self.hashes, incoming.hashes.clone());
+        mark(&mut self.dirty, incoming.pages().map(|(page, _)| page));
+        // Other pages may have changed, too: the WAL of a fenced database may have entries that it skipped.
+        let all = (1..=self.hashes.len()).map(PageNo);
+        let changed: Vec<_> = all.filter(|&page| old.get(page) != self.hashes.get(page)).collect();
+        mark(&mut self.dirty, changed.into_iter());
+        self.forget_beyond_end();
+        self.installed = Some(incoming.clone());
+        // Its pages were chosen by the file's actual content.
+        (self.offline_change, self.unproven) = (None, None);
+    }
+
+    /// A checkpoint is about to write the hashes of the dirty pages, which this returns.
+    pub(crate) fn begin_copying(&mut self) -> Vec<(PageNo, u64)> {
+        self.copying = std::mem::take(&mut self.dirty);
+        self.copying.iter().filter_map(|&page| Some((page, self.hashes.get(page)?))).collect()
+    }
+
+    /// The checkpoint has ended, and has written them or not.
+    pub(crate) fn end_copying(&mut self, is_written: bool) {
+        let copied = std::mem::take(&mut self.copying);
+        if !is_written {
+            self.dirty.extend(copied);
+        }
+    }
+
+    /// Drops the hashes, as the database is opened again with new files.
+    pub(crate) fn discard_hashes(&mut self, page_size: PageSize) {
+        self.hashes = PageHashes::new(page_size);
+    }
+
+    fn forget_beyond_end(&mut self) {
+        self.dirty.split_off(&PageNo(self.hashes.len() + 1));
+    }
+}
+
+/// Adds pages in ascending order: many at once cost far less than one by one.
+fn mark(dirty: &mut BTreeSet<PageNo>, pages: impl ExactSizeIterator<Item = PageNo>) {
+    if pages.len() > 1024.max(dirty.len() / 8) {
+        dirty.append(&mut pages.collect());
+    } else {
+        dirty.extend(pages);
+    }
+}

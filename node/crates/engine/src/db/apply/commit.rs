@@ -1,0 +1,125 @@
+//! A committed transaction on its way into the replica. Before it is published, the replica must have its base and its
+//! parts, and reach the checksum that the log names.
+
+use super::applied::Applied;
+use super::entry::Logged;
+use super::parts::{self, PartPages};
+use crate::db::DbError;
+use crate::db::storage::Storage;
+use crate::db::storage::side_file::Record;
+use bytes::Bytes;
+use quire_node_core::recovery::Publication;
+use quire_vfs::fault;
+use quire_vfs::format::checksum::HashDelta;
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::gate::proto::WalTarget;
+use std::sync::Arc;
+
+/// A committed transaction that isn't applied yet.
+#[derive(Debug)]
+pub(crate) struct Commit {
+    logged: Logged,
+    /// The parts before the last one; `None` if this replica lacks some.
+    before: Option<Vec<Arc<PartPages>>>,
+}
+
+/// A transaction that is in the database's state, but not in its files yet.
+#[derive(Clone, Debug)]
+pub(crate) struct Unpublished {
+    pub(super) id: TxnId,
+    pub(super) index: u64,
+    /// The entry that it was written on.
+    base: u64,
+    /// Size of the database before it, in pages.
+    pub(super) old_size: u32,
+    /// The transaction, or its last part.
+    pub(super) body: Bytes,
+    /// The parts before the last one.
+    pub(super) before: Vec<Arc<PartPages>>,
+}
+
+/// What is to be published of a commit: nothing if the replica is fenced, or has it in its files already.
+pub(crate) type Advanced = Result<Option<Unpublished>, DbError>;
+
+impl Commit {
+    pub(crate) fn new(logged: Logged, before: Option<Vec<Arc<PartPages>>>) -> Commit {
+        Commit { logged, before }
+    }
+
+    pub(crate) fn index(&self) -> u64 {
+        self.logged.position.index
+    }
+
+    /// Bytes that it keeps in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        self.logged.body.len() + self.before.iter().flatten().map(|part| part.bytes()).sum::<usize>()
+    }
+
+    /// Whether it is a transaction of another node than this one, and has no parts.
+    pub(crate) fn is_mergeable(&self, node: u64) -> bool {
+        self.logged.head.origin != node
+            && Transaction::decode(&self.logged.body).is_ok_and(|txn| txn.piece() == Piece::Whole)
+    }
+
+    /// Verifies it against the applied state, and advances that. `known_delta` may have the hashes of its pages.
+    pub(crate) fn apply_to(
+        &self,
+        applied: &mut Applied,
+        storage: &Storage,
+        known_delta: impl FnOnce(TxnId) -> Option<HashDelta>,
+    ) -> Advanced {
+        let Logged { position, head, body } = &self.logged;
+        let (index, base, last) = (position.index, head.base, applied.last());
+        let verify = |applied: &Applied, found| {
+            if found == head.checksum || index < applied.consistent_from() {
+                return Ok(());
+            }
+            Err(DbError::Diverged { path: storage.path().to_owned(), index, found, expected: head.checksum })
+        };
+        if index < last {
+            return Ok(None);
+        }
+        if index == last {
+            return verify(applied, applied.hashes().checksum()).map(|()| None);
+        }
+        if base != last {
+            return Err(DbError::Missing { path: storage.path().to_owned(), index, base, last });
+        }
+        let before = self.before.clone();
+        let before =
+            before.ok_or_else(|| DbError::MissingParts { path: storage.path().to_owned(), index })?;
+        let txn = storage.decode(body)?;
+        let id = txn.id();
+        let delta = known_delta(id).unwrap_or_else(|| parts::delta(&before, &txn));
+        verify(applied, applied.hashes().checksum_after(&delta))?;
+        let old_size = applied.pages();
+        applied.advance(*position, &delta);
+        if !before.is_empty() {
+            fault::point("run.admitted");
+        }
+        // It may be in the files already; then only the hashes had to follow.
+        let is_new = !applied.is_published(index);
+        Ok(is_new.then(|| Unpublished { id, index, base, old_size, body: body.clone(), before }))
+    }
+}
+
+impl Unpublished {
+    pub(crate) fn id(&self) -> TxnId {
+        self.id
+    }
+
+    pub(crate) fn index(&self) -> u64 {
+        self.index
+    }
+
+    pub(crate) fn body(&self) -> &Bytes {
+        &self.body
+    }
+
+    /// The record of its publication at this place in the WAL.
+    pub(crate) fn record(&self, target: WalTarget) -> Record {
+        let publication =
+            Publication { index: self.index, salts: target.salts, frame: target.frame, seen: false };
+        Record { publication, base: self.base, txn: self.id }
+    }
+}

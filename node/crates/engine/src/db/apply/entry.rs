@@ -1,0 +1,71 @@
+//! The log entries of one database, on their way from the log to its worker. They are decided already
+//! ([`quire_node_core::heads`]): the replica only carries the decisions out.
+
+use bytes::Bytes;
+use quire_node_core::command::TransactionHead;
+use quire_node_core::head::Decision;
+use quire_node_core::heads::Heads;
+use quire_raft::LogPosition;
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+
+/// A transaction, or a part of one, as the log has it.
+#[derive(Debug)]
+pub(crate) struct Logged {
+    pub position: LogPosition,
+    pub head: TransactionHead,
+    pub body: Bytes,
+}
+
+/// An entry of the log that is one database's.
+#[derive(Debug)]
+pub(crate) enum Entry {
+    /// A committed transaction, or the last part of one.
+    Transaction(Logged),
+    /// A part of the open run.
+    Part(Logged),
+    /// A transaction or a part that wasn't accepted.
+    Skipped {
+        index: u64,
+        id: TxnId,
+        is_part: bool,
+        decision: Decision,
+    },
+    /// A large transaction has ended without a commit.
+    Void {
+        index: u64,
+    },
+    Verify {
+        index: u64,
+        files: bool,
+        scrub: bool,
+    },
+}
+
+impl Entry {
+    /// Has the heads decide a transaction or a part, whose decoded body is `txn`.
+    pub(crate) fn decide(heads: &mut Heads, logged: Logged, txn: &Transaction<'_>) -> Entry {
+        let is_part = matches!(txn.piece(), Piece::Part { .. });
+        match heads.decide(logged.position, &logged.head, txn) {
+            Decision::Accepted if is_part => Entry::Part(logged),
+            Decision::Accepted => Entry::Transaction(logged),
+            decision => Entry::Skipped { index: logged.position.index, id: txn.id(), is_part, decision },
+        }
+    }
+
+    /// Its index, if the replica may have to read it again after a restart.
+    pub(crate) fn changes_at(&self) -> Option<u64> {
+        match self {
+            Entry::Transaction(logged) | Entry::Part(logged) => Some(logged.position.index),
+            Entry::Skipped { index, .. } | Entry::Void { index } => Some(*index),
+            Entry::Verify { .. } => None,
+        }
+    }
+
+    /// Bytes that it takes in memory, apart from itself.
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Entry::Transaction(logged) | Entry::Part(logged) => logged.body.len(),
+            _ => 0,
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Keeps track of the parts of large transactions on this node, from their entries until the last part's.
+//!
+//! ```text
+//! log ──accepted part──► hashes ──► open run ──last part──► queue ──► worker: publish, with pages from the log
+//! ```
+//!
+//! A part's pages stay in the log, and each takes 16 bytes of memory. The log keeps them until the database file has
+//! them, as a restart needs them, too. A replica that lacks a part of a committed transaction is fenced, and gets
+//! its state from another node.
+
+use super::entry::Logged;
+use crate::db::DbError;
+use crate::db::storage::Storage;
+use crate::db::storage::wal::TakePage;
+use quire_node_core::command::Command;
+use quire_node_core::run::Run;
+use quire_raft::Commands;
+use quire_vfs::fault;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::{HashDelta, PageHashes, page_hash};
+use quire_vfs::format::transaction::{Transaction, TxnId};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+/// The pages of a part, without their content.
+#[derive(Debug)]
+pub(crate) struct PartPages {
+    /// The entry that has the content.
+    index: u64,
+    /// Ascending, with the hash of each page.
+    pages: Vec<(PageNo, u64)>,
+    fills: u32,
+}
+
+impl PartPages {
+    fn new(index: u64, part: &Transaction<'_>) -> PartPages {
+        PartPages { index, pages: hashes(part).collect(), fills: part.fill_count() }
+    }
+
+    /// Hashes the pages of a part in the log. `None` if they aren't pages of this database.
+    pub(crate) fn hash(storage: &Storage, logged: &Logged) -> Option<PartPages> {
+        let pages = PartPages::new(logged.position.index, &storage.decode(&logged.body).ok()?);
+        fault::point("part.hashed");
+        Some(pages)
+    }
+
+    pub(super) fn numbers(&self) -> impl Iterator<Item = PageNo> {
+        self.pages.iter().map(|&(page, _)| page)
+    }
+
+    pub(super) fn has_fills(&self) -> bool {
+        self.fills > 0
+    }
+
+    /// Bytes that it keeps in memory.
+    pub(crate) fn bytes(&self) -> usize {
+        self.pages.len() * size_of::<(PageNo, u64)>()
+    }
+
+    /// Reads the pages back from the log, and checks them against their hashes. Errors name the `database`.
+    pub(super) fn each(
+        &self,
+        database: &Path,
+        log: Option<&Commands>,
+        take: &mut TakePage<'_>,
+    ) -> Result<(), DbError> {
+        let failed = |error| DbError::io(database, "reading a large transaction's pages from the log")(error);
+        let differs =
+            || failed(io::Error::other(format!("entry {} has other pages than before", self.index)));
+        let log = log.ok_or_else(|| failed(io::Error::other("the log is closed")))?;
+        let Ok(Command::Part { body, .. }) = Command::decode(&log.read(self.index).map_err(failed)?) else {
+            return Err(differs());
+        };
+        let part = Transaction::decode(&body).ok().filter(|part| hashes(part).eq(self.pages.iter().copied()));
+        part.ok_or_else(differs)?.pages().try_for_each(|(page, data)| take(page, data))
+    }
+}
+
+fn hashes(txn: &Transaction<'_>) -> impl Iterator<Item = (PageNo, u64)> {
+    txn.pages().map(|(page, data)| (page, page_hash(page, data)))
+}
+
+/// Removes the files `NAME.db-parts-ID` at the start, in which earlier versions kept copies of parts.
+pub(crate) fn sweep(directory: &Path) -> Result<(), DbError> {
+    for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
+        let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let id = name.rsplit_once("-parts-").filter(|(before, _)| before.ends_with(".db")).map(|(_, id)| id);
+        if id.is_some_and(|id| id.len() == 32 && id.bytes().all(|byte| byte.is_ascii_hexdigit())) {
+            std::fs::remove_file(&path).map_err(DbError::io(&path, "removing it"))?;
+        }
+    }
+    Ok(())
+}
+
+/// The parts of the open run that this replica has got.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RunParts {
+    id: TxnId,
+    pages: Vec<Arc<PartPages>>,
+}
+
+impl RunParts {
+    pub(crate) fn parts(&self) -> u32 {
+        self.pages.len() as u32
+    }
+
+    /// Adds a part if it is the next one. The first part begins a new run.
+    pub(super) fn add(&mut self, id: TxnId, sequence: u32, pages: Option<PartPages>) {
+        if sequence == 0 {
+            *self = RunParts { id, pages: Vec::new() };
+        }
+        if (self.id, self.parts()) == (id, sequence) {
+            self.pages.extend(pages.map(Arc::new));
+        }
+    }
+
+    /// Forgets the parts, unless they belong to this run.
+    pub(crate) fn retain(&mut self, open: Option<&Run>) {
+        if open.is_none_or(|run| run.id != self.id) {
+            self.pages = Vec::new();
+        }
+    }
+
+    /// Returns the parts before a transaction's last one; none, if it has only one piece. `None`: some are missing.
+    pub(crate) fn before(&self, txn: &Transaction<'_>) -> Option<Vec<Arc<PartPages>>> {
+        match txn.before().parts {
+            0 => Some(Vec::new()),
+            parts => (self.id == txn.id() && self.parts() == parts).then(|| self.pages.clone()),
+        }
+    }
+}
+
+/// The pages that a transaction changes, its parts included.
+pub(crate) fn delta(before: &[Arc<PartPages>], txn: &Transaction<'_>) -> HashDelta {
+    if before.is_empty() {
+        return PageHashes::delta(txn.db_size(), txn.pages());
+    }
+    let mut pages: Vec<_> = before.iter().flat_map(|part| part.pages.iter().copied()).collect();
+    pages.extend(hashes(txn));
+    HashDelta::from_hashes(txn.db_size(), pages)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use quire_node_core::command::{DbId, TransactionHead};
+    use quire_raft::simulation::{Disk, Log};
+    use quire_raft::{Committed, LogPosition, Payload};
+    use quire_vfs::format::PageSize;
+    use quire_vfs::format::checksum::DbChecksum;
+    use quire_vfs::format::transaction::{Piece, encode_piece};
+
+    fn part(numbers: &[u32]) -> Bytes {
+        let page_size = PageSize::new(512).unwrap();
+        let pages: Vec<_> = numbers.iter().map(|&page| PageNo(page)).collect();
+        let mut out = vec![];
+        encode_piece(&mut out, Piece::Part { sequence: 0 }, TxnId([1; 16]), page_size, 99, &pages, 0);
+        numbers.iter().for_each(|&page| out.extend([page as u8; 512]));
+        out.into()
+    }
+
+    #[test]
+    fn pages_come_back_from_the_log_or_the_error_says_why_not() {
+        let at = |index| LogPosition { term: 1, leader: 1, index };
+        let head =
+            TransactionHead { database: DbId(1), base: 1, lease_term: 1, checksum: DbChecksum(0), origin: 1 };
+        let entry = |n: u32| {
+            let command = Command::Part { head, body: part(&[n, n + 50]) };
+            Committed { position: at(n.into()), payload: Payload::Command(command.encode()) }
+        };
+        let mut log = Log::open(&Disk::default(), 1).unwrap();
+        // More than the log caches; the last one isn't on disk yet.
+        log.append((1..40).map(entry).collect()).unwrap();
+        log.write().unwrap();
+        log.append(vec![entry(40)]).unwrap();
+        let commands = log.commands();
+        let read = |index, numbers: &[u32]| {
+            let (pages, mut found) =
+                (PartPages::new(index, &Transaction::decode(&part(numbers)).unwrap()), vec![]);
+            let read = pages.each(Path::new("a.db"), Some(&commands), &mut |page, data| {
+                found.push((page.0, data[0]));
+                Ok(())
+            });
+            read.map(|()| found).map_err(|error| error.to_string())
+        };
+        assert_eq!(read(2, &[2, 52]).unwrap(), [(2, 2), (52, 52)]);
+        assert_eq!(read(40, &[40, 90]).unwrap(), [(40, 40), (90, 90)]);
+        assert!(read(3, &[2, 52]).unwrap_err().contains("entry 3 has other pages than before"));
+        log.skip(at(30)).unwrap();
+        assert!(read(2, &[2, 52]).unwrap_err().contains("the log has no command at entry 2"));
+    }
+
+    #[test]
+    fn copies_that_an_earlier_version_left_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let left = dir.path().join(format!("a.db-parts-{}", TxnId([1; 16])));
+        let database = dir.path().join(format!("a.db-parts-{}.db", TxnId([1; 16])));
+        [&left, &database].iter().for_each(|path| std::fs::write(path, "x").unwrap());
+        sweep(dir.path()).unwrap();
+        assert!(!left.exists() && database.exists());
+    }
+}

@@ -1,0 +1,397 @@
+//! Checkpoints: SQLite copies the WAL into the database file, and the durable index moves forward.
+//!
+//! A checkpoint may copy only what this node's log has on disk: a committed entry can still be unsynced
+//! here, and a file that is ahead of the log could not be rebuilt from it. So:
+//!
+//! 1. with the worker paused briefly, so that nobody publishes, a reader takes a snapshot at entry `I`: its read mark keeps
+//!    SQLite from copying anything newer;
+//! 2. wait until the log is on disk up to `I`; put the *target* `I` on record, synced;
+//! 3. `PRAGMA wal_checkpoint(PASSIVE)`, beside readers and writers;
+//! 4. if everything up to `I` was copied: sync the database file, write the hashes of the pages that changed, sync
+//!    them, and only then put `I` on record as durable, synced.
+//!
+//! SQLite skips a page that was written again since the snapshot: its newest image stays in the WAL, which a
+//! restart may drop. So if something was committed meanwhile, the file has the state of `I` except for such
+//! pages, and the last entry by then is recorded as the target. A restarted node serves the file only after
+//! it has read the log up to there.
+//!
+//! Where the database has a change feed, steps 2 and 4 also wait until that has read and synced all that they copy and record
+//! ([`crate::db::storage::feed_watermark`]).
+//!
+//! The node makes the syncs of step 4 itself. SQLite syncs the file only if it has copied the WAL up to its
+//! end, which one commit after the snapshot prevents. The log is purged up to the durable entry, so those
+//! pages would be lost after a power cut.
+//!
+//! Under steady load, such a checkpoint never reaches the WAL's end, which the WAL needs to restart. So a WAL
+//! far beyond the limit gets a second, short checkpoint on the worker, while nobody publishes
+//! (`checkpoint_all`). A writer without pauses would still keep the WAL from restarting, as it takes its read
+//! mark before that checkpoint ends. So the VFS lets it wait briefly (`Connection::await_checkpoint`).
+
+use super::view::PausedRead;
+use super::worker::Worker;
+use super::{Database, State};
+use crate::db::DbError;
+use crate::db::apply::queue::Work;
+use crate::db::storage::behind;
+use crate::db::storage::feed_watermark::SHORT_FEED_TIMEOUT;
+use crate::db::storage::growth::CheckpointKind;
+use crate::db::storage::side_file::Durable;
+use crate::db::storage::stamp::Stamp;
+use crate::runtime::{blocking, clock, holds};
+use quire_vfs::fault;
+use quire_vfs::format::wal::Salts;
+use quire_vfs::format::wal_index::{self, WalIndex};
+use quire_vfs::format::{FrameNo, PageNo};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tracing::{debug, warn};
+
+/// How long a checkpoint waits for the log, for a pause, or for readers.
+pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay between attempts at a checkpoint beside commits. Each attempt pauses the worker, and may sync.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// A checkpoint in progress, with the snapshot that it is to make durable. Its creator holds the checkpoint lock.
+struct Checkpoint<'a> {
+    database: &'a Database,
+    /// Its target is the entry up to which the files may be ahead.
+    durable: Durable,
+    /// Pages that changed since the last checkpoint, and their hashes.
+    hashes: Vec<(PageNo, u64)>,
+    salts: Salts,
+    frame: FrameNo,
+    is_backfilled: bool,
+    /// Whether it contains an installed state. A repair that comes later may have the same last entry.
+    has_installed: bool,
+}
+
+impl Database {
+    /// Makes a checkpoint beside commits. `Ok(false)`: it isn't possible now; try again later.
+    pub(crate) fn checkpoint(self: &Arc<Self>) -> Result<bool, DbError> {
+        self.checkpoint_with_feed_timeout(CHECKPOINT_TIMEOUT)
+    }
+
+    /// The same, but waits for readers and other checkpoints until the deadline. Blocks.
+    pub(crate) fn checkpoint_by(self: &Arc<Self>, deadline: Instant) -> Result<bool, DbError> {
+        try_until(deadline, RETRY_DELAY, || self.checkpoint())
+    }
+
+    /// Makes a checkpoint, and waits for the change feed up to the timeout.
+    pub(in crate::db) fn checkpoint_with_feed_timeout(
+        self: &Arc<Self>,
+        feed_timeout: Duration,
+    ) -> Result<bool, DbError> {
+        self.state().growth.begin_checkpoint();
+        if !self.durable().1 {
+            return Ok(true);
+        }
+        self.checkpoint_now(feed_timeout)
+    }
+
+    /// The same, even if the log needn't be kept for the database, as it is behind.
+    pub(super) fn checkpoint_now(self: &Arc<Self>, feed_timeout: Duration) -> Result<bool, DbError> {
+        if self.has_offline_change() {
+            return Ok(false);
+        }
+        let Some(PausedRead { reader, checkpointing, resume_worker }) = self.pause(false)? else {
+            return Ok(false);
+        };
+        let Some(checkpoint) = Checkpoint::begin(self)? else { return Ok(false) };
+        drop(resume_worker);
+        let index = checkpoint.durable.position.index;
+        let done = checkpoint.run(feed_timeout);
+        drop((reader, checkpointing));
+        let done = done?;
+        debug!(database = self.name, index, done, "checkpoint");
+        Ok(done)
+    }
+
+    /// A checkpoint for an installed state whose file is to be free for the next one, where publishing an entry after it
+    /// failed: what is in the WAL is copied, though that isn't what the hashes say; the installed state becomes durable,
+    /// with the failed entry as the target up to which the log is to be read again. `Ok(false)`: nothing of that kind,
+    /// or something is in the way.
+    pub(super) fn checkpoint_installed(self: &Arc<Self>) -> Result<bool, DbError> {
+        let failed = |state: &State| !state.applied.is_published(state.applied.last());
+        if !failed(&self.state()) {
+            return Ok(false);
+        }
+        let Some(PausedRead { reader, checkpointing, resume_worker }) = self.pause(false)? else {
+            return Ok(false);
+        };
+        let (installed, index) = {
+            let state = self.state();
+            let Some(installed) = state.applied.installed().filter(|_| failed(&state)) else {
+                return Ok(false);
+            };
+            (installed.clone(), state.applied.last())
+        };
+        let header = wal_index::read_header(self.storage.holder().region(0)?);
+        let Some((salts, frame)) = header.map(|header| (header.salts, header.max_frame)) else {
+            return Ok(false);
+        };
+        drop(resume_worker);
+        let hashes = &installed.hashes;
+        let checkpoint = Checkpoint {
+            database: self,
+            durable: Durable::of(installed.target.position, index, hashes),
+            hashes: (1u32..).zip(hashes.as_slice()).map(|(page, hash)| (PageNo(page), *hash)).collect(),
+            salts,
+            frame,
+            is_backfilled: false,
+            has_installed: true,
+        };
+        // Dirty pages stay dirty, as the side file has their hashes of the installed state.
+        let done = self.context.wait_flushed(index, CHECKPOINT_TIMEOUT)
+            && checkpoint.copy_and_record(CHECKPOINT_TIMEOUT)?;
+        drop((reader, checkpointing));
+        warn!(
+            database = self.name,
+            index, done, "publishing failed; the state installed before is made durable"
+        );
+        Ok(done)
+    }
+
+    /// Replaces the durable slot. Only one caller does this at a time. A corruption mark stays until a repair has
+    /// lifted the fence, and an unproven or externally written file gets no stamp.
+    pub(super) fn update_durable(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
+        let mut files = self.storage.files();
+        let (before, is_fenced, is_unproven) = {
+            let state = self.state();
+            (state.applied.durable(), state.health.is_fenced(), state.applied.unproven().is_some())
+        };
+        let mut durable = next(before);
+        if is_unproven {
+            durable.stamp = durable.stamp.blank();
+        }
+        if before.stamp.is_corrupt() && is_fenced {
+            durable.stamp = durable.stamp.corrupt();
+        }
+        files.set_durable(&Durable { stamp: self.external.lasting_stamp(durable.stamp), ..durable })?;
+        self.state().applied.set_durable(durable);
+        Ok(())
+    }
+
+    /// Whether an installed state of another node isn't in the file yet. If so, requests a checkpoint.
+    pub fn poll_installed(&self) -> bool {
+        let is_installed = self.state().applied.installed().is_some();
+        if is_installed {
+            let _ = self.context.checkpoints.send(self.id);
+        }
+        is_installed
+    }
+
+    /// Starts the checkpoint that the WAL's length calls for, if any.
+    pub(super) fn watch_wal(self: &Arc<Self>, state: &mut State) {
+        let Ok(region0) = self.storage.holder().region(0) else { return };
+        let Some(header) = wal_index::read_header(region0) else { return };
+        let (backfilled, file_pages) = (wal_index::backfilled(region0), state.applied.durable().pages);
+        match state.growth.poll(&header, backfilled, file_pages, clock::now()) {
+            Some(CheckpointKind::Background) => _ = self.context.checkpoints.send(self.id),
+            Some(CheckpointKind::Full) => {
+                state.apply.push(Work::Checkpoint);
+                self.wake(state);
+            }
+            None => {}
+        }
+    }
+
+    /// Whether its file lacks commits, and none has come for a while. To be called regularly. True once for each
+    /// such pause.
+    pub(crate) fn needs_idle_checkpoint(&self) -> bool {
+        let State { applied, growth, .. } = &mut *self.state();
+        growth.poll_idle(applied.last(), applied.durable().position.index, clock::now())
+    }
+
+    /// Logs when a reader makes the WAL grow, and again each time that its length has doubled. To be called
+    /// regularly.
+    pub(crate) fn watch_readers(&self) {
+        // A checkpoint reads, too, and logs its own waits.
+        if self.storage.try_lock_checkpoints().is_none() {
+            return;
+        }
+        let bytes = self.storage.index_header().map_or(0, |header| self.storage.wal_bytes(header.max_frame));
+        if self.state().growth.poll_report(bytes) && self.storage.has_readers() {
+            warn!(
+                database = self.name,
+                wal_mib = bytes >> 20,
+                "its WAL grows: a reader of an old snapshot on this node keeps it from restarting"
+            );
+            self.state().growth.mark_reported(bytes);
+        }
+    }
+}
+
+impl Worker {
+    /// Checkpoints everything, so that nobody publishes meanwhile. `Ok(false)`: readers or
+    /// another checkpoint have prevented it.
+    pub(super) fn checkpoint_all(&self) -> Result<bool, DbError> {
+        // The worker doesn't wait for other checkpoints.
+        let Some(_guard) = self.database.storage.try_lock_checkpoints() else { return Ok(false) };
+        let Some(checkpoint) = Checkpoint::begin(&self.database)? else { return Ok(false) };
+        checkpoint.run(SHORT_FEED_TIMEOUT)
+    }
+}
+
+impl<'a> Checkpoint<'a> {
+    /// Records the present state; the caller ensures that nobody publishes. `None` if the files lack it, as
+    /// publishing its last entry failed.
+    fn begin(database: &'a Database) -> Result<Option<Checkpoint<'a>>, DbError> {
+        let applied = &mut database.state().applied;
+        // An unproven file stays as it is, unless an installed state has to make way for the next one.
+        let is_in_doubt = applied.offline_change().is_some()
+            || applied.unproven().is_some() && applied.installed().is_none();
+        if !applied.is_published(applied.last()) || is_in_doubt {
+            return Ok(None);
+        }
+        let region0 = database.storage.holder().region(0)?;
+        let header = wal_index::read_header(region0).ok_or_else(|| DbError::Index {
+            path: database.path().to_owned(),
+            reason: "the wal-index has no valid header".into(),
+        })?;
+        // Changes by other programs must not get into the file.
+        if database.storage.try_files().is_some_and(|files| !files.is_ours(&header)) {
+            return Ok(None);
+        }
+        Ok(Some(Checkpoint {
+            database,
+            durable: Durable::of(applied.position(), applied.consistent_from(), applied.hashes()),
+            hashes: applied.begin_copying(),
+            salts: header.salts,
+            frame: header.max_frame,
+            is_backfilled: wal_index::backfilled(region0) >= header.max_frame,
+            has_installed: applied.installed().is_some(),
+        }))
+    }
+
+    /// Copies the snapshot's frames, and records its entry as durable.
+    fn run(self, feed_timeout: Duration) -> Result<bool, DbError> {
+        let result = self.copy_and_record(feed_timeout);
+        self.database.state().applied.end_copying(matches!(result, Ok(true)));
+        result
+    }
+
+    fn copy_and_record(&self, feed_timeout: Duration) -> Result<bool, DbError> {
+        let Durable { position, target: ahead, .. } = self.durable;
+        let index = position.index;
+        let before = self.database.state().applied.durable();
+        // A repair clears the file's mark, even if it had no page to write.
+        let clears_mark = before.stamp.mark.is_some() && self.has_installed;
+        let finish = || if self.has_installed { self.remove_installed(index) } else { Ok(()) };
+        if before.position == position && self.is_backfilled && !clears_mark {
+            return finish().map(|()| true);
+        }
+        // An installed state has a file of its own, and may be ahead of the log.
+        let installed =
+            self.database.state().applied.installed().is_some_and(|i| i.target.position == position);
+        if !installed && !self.database.context.wait_flushed(index, CHECKPOINT_TIMEOUT) {
+            warn!(database = self.database.name, index, "checkpoint: the log is not on disk yet");
+            return Ok(false);
+        }
+        // After a start, the WAL may have more than the snapshot's entry.
+        let target = before.target.max(ahead).max(index);
+        if !self.await_feed(target, feed_timeout) {
+            return Ok(false);
+        }
+        self.database.external.check_stamp(before.stamp, self.database.path());
+        // From now on file and hashes may be ahead of the durable entry, and the file's times prove nothing.
+        if target != before.target || !before.stamp.is_blank() {
+            self.database.update_durable(|_| Durable { target, stamp: before.stamp.blank(), ..before })?;
+        }
+        fault::point("checkpoint.begun");
+        let is_copied = self.is_backfilled || self.database.storage.copy_wal(self.salts, self.frame)?;
+        let newest = if self.is_backfilled { index } else { self.database.state().applied.last() };
+        if !is_copied || newest > index && !self.await_feed(newest, feed_timeout) {
+            // A reader may prevent the next checkpoint for long, and foreign writes must show meanwhile.
+            let stamp = Stamp { mark: before.stamp.mark, ..self.database.storage.stamp()? };
+            self.database.update_durable(|_| Durable { target, stamp, ..before })?;
+            return Ok(false);
+        }
+        // Done even if there was nothing to copy, as an earlier checkpoint may have ended before this.
+        if holds!(Checkpoint) {
+            self.database.storage.holder().sync()?;
+        }
+        self.database.storage.files().write_hashes(&self.hashes)?;
+        let stamp = self.database.storage.stamp()?;
+        self.database.update_durable(|_| Durable { target: ahead.max(newest), stamp, ..self.durable })?;
+        finish().map(|()| true)
+    }
+
+    /// Waits until the change feed, if there is one, has read everything that a checkpoint up to this entry
+    /// changes. It doesn't wait for an installed state: the feed has a gap there, as the pages didn't come
+    /// from the log.
+    fn await_feed(&self, index: u64, feed_timeout: Duration) -> bool {
+        if self.database.state().applied.installed().is_some() {
+            return true;
+        }
+        let has_read = self.database.context.wait_for_feed(&self.database.name, index, feed_timeout);
+        if !has_read && feed_timeout == CHECKPOINT_TIMEOUT {
+            warn!(
+                database = self.database.name,
+                index, "checkpoint: the change feed has not read this entry yet"
+            );
+        }
+        fault::point("checkpoint.fed");
+        has_read
+    }
+
+    /// Called when a checkpoint has everything up to `index` in the database file: removes the file of an
+    /// earlier installed state.
+    fn remove_installed(&self, index: u64) -> Result<(), DbError> {
+        let mut state = self.database.state();
+        let Some(incoming) = state.applied.take_installed(index) else { return Ok(()) };
+        if state.apply.behind().is_none() {
+            behind::forget(self.database.path());
+        }
+        drop(state);
+        incoming.remove()
+    }
+}
+
+/// Repeats a checkpoint that something prevents. False: it is still prevented at the deadline.
+pub(super) fn try_until(
+    deadline: Instant,
+    retry_delay: Duration,
+    attempt: impl Fn() -> Result<bool, DbError>,
+) -> Result<bool, DbError> {
+    while !attempt()? {
+        if clock::now() >= deadline {
+            return Ok(false);
+        }
+        blocking::sleep(retry_delay);
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::database::regressions::{created, dispatch_at, install_with, pages};
+    use crate::db::storage::incoming::incoming_path;
+
+    /// SQLite skips the pages that the repair has written again, so the file has neither image of them.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_checkpoint_does_not_count_for_a_repair_that_came_after_its_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let state = pages(database.path(), 10);
+        dispatch_at(&database, 10, 1, &state);
+        database.settled().await;
+        let (ours, runtime, repaired) = (database.clone(), tokio::runtime::Handle::current(), state.clone());
+        let checkpoints = move || {
+            let PausedRead { reader, checkpointing, resume_worker } = ours.pause(true).unwrap().unwrap();
+            let snapshot = Checkpoint::begin(&ours).unwrap().unwrap();
+            drop(resume_worker);
+            ours.fence(&mut ours.state(), "for a test");
+            runtime.block_on(install_with(&ours, &repaired, 10, true));
+            assert!(snapshot.run(SHORT_FEED_TIMEOUT).unwrap());
+            drop((reader, checkpointing));
+            assert!(incoming_path(ours.path()).exists());
+            ours.flush_installed().unwrap();
+        };
+        tokio::task::spawn_blocking(checkpoints).await.unwrap();
+        let mut image = vec![0; database.page_size.bytes()];
+        for (page, expected) in &state {
+            assert!(database.storage.read_stored(*page, &mut image).unwrap() && image == *expected);
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! Installs a state that came from another node ([`crate::db::storage::incoming`]).
+//!
+//! On a running database, the worker writes the pages that differ as one WAL transaction, so that readers see
+//! the change at once. That transaction isn't durable, but the sealed incoming file is, and stays until a
+//! checkpoint has copied the state to the database file. If the node restarts before that, it finds the
+//! incoming file: if no process has the database open, it writes the pages to the database file; otherwise
+//! the WAL has the state already, and only the hashes are updated.
+
+use super::checkpoint::CHECKPOINT_TIMEOUT;
+use super::view::retry_while_busy;
+use super::worker::Worker;
+use super::{Database, State};
+use crate::db::DbError;
+use crate::db::apply::queue::Work;
+use crate::db::repair::install::{InstallError, Received};
+use crate::db::storage::incoming::{Incoming, Target};
+use crate::db::storage::side_file::Record;
+use quire_node_core::recovery::Publication;
+use quire_vfs::fault;
+use quire_vfs::format::transaction::TxnId;
+use std::io;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use tracing::info;
+
+impl Database {
+    /// Installs another node's state. Returns the entry up to which the database has all then.
+    pub(crate) async fn install_incoming(self: &Arc<Self>, received: Received) -> Result<u64, InstallError> {
+        let (done, installed) = oneshot::channel();
+        self.enqueue_before_held(Work::Install { received, done });
+        installed.await.unwrap_or_else(|_| {
+            Err(DbError::io(self.path(), "installing a state")(io::ErrorKind::Other.into()).into())
+        })
+    }
+
+    /// Copies the last installed state into the database file, so that its own file is free for the next one.
+    pub(crate) fn flush_installed(self: &Arc<Self>) -> Result<(), DbError> {
+        let pending = || self.state().applied.installed().is_some();
+        let done = retry_while_busy(|| {
+            if pending() && !self.checkpoint_installed()? {
+                self.checkpoint_now(CHECKPOINT_TIMEOUT)?;
+            }
+            Ok((!pending()).then_some(()))
+        })?;
+        let why =
+            "the state that was installed last is not in the file yet; does a reader hold an old snapshot?";
+        let busy = || io::Error::new(io::ErrorKind::ResourceBusy, why);
+        done.ok_or_else(|| DbError::io(self.path(), "checkpointing it")(busy()))
+    }
+}
+
+impl Worker {
+    /// Installs a state.
+    pub(super) fn install(&self, received: &Received) -> Result<(), InstallError> {
+        let Received { incoming, since, read, .. } = received;
+        let mut state = self.database.state();
+        let Target { position, as_of, .. } = incoming.target;
+        let index = position.index;
+        // An offline change blocks checkpoints, so a state that needs one has to overwrite the change.
+        let is_blocked = state.applied.offline_change().is_some() && !state.applied.is_durable();
+        if state.applied.position() == position && !state.health.is_fenced() && !is_blocked {
+            // The same entry means the same state, but it may be only in the WAL.
+            self.database.mark_processed(as_of);
+            if state.applied.is_durable() {
+                return Ok(incoming.remove()?);
+            }
+            // Its file stays until a checkpoint has all pages.
+            state.applied.keep_installed(incoming);
+            let _ = self.database.context.checkpoints.send(self.database.id);
+            return Ok(());
+        }
+        let at = state.applied.last();
+        if !state.health.is_fenced() && at != *since {
+            return Err(InstallError::Moved(at));
+        }
+        let processed = self.database.processed_index();
+        if as_of < processed {
+            return Err(InstallError::Behind(processed));
+        }
+        drop(state);
+        self.lock_gate(None);
+        let result = self.write_incoming(incoming, *read);
+        self.database.storage.unlock_gate();
+        result?;
+        let pages = (incoming.pages().len(), incoming.hashes.len());
+        info!(
+            database = self.database.name,
+            index,
+            pages = pages.0,
+            of = pages.1,
+            "state of another node installed"
+        );
+        self.database.context.repair_stats.record_install(self.database.id, pages.0 as u64);
+        self.adopt(&mut self.database.state(), incoming);
+        Ok(())
+    }
+
+    /// With the gate lock: writes the pages as one transaction and publishes it.
+    fn write_incoming(&self, incoming: &Incoming, read: bool) -> Result<(), InstallError> {
+        let Target { position, as_of, base, .. } = incoming.target;
+        {
+            let state = self.database.state();
+            if state.health.is_fenced() && !read {
+                return Err(InstallError::Fenced);
+            }
+            // While an app kept the lock, entries after this state may have been discarded.
+            if let Some(last) = state.apply.behind().map(|behind| behind.last).filter(|last| as_of < *last) {
+                return Err(InstallError::Behind(last));
+            }
+        }
+        incoming.check()?;
+        let pages = incoming.pages();
+        if pages.len() == 0 {
+            return Ok(());
+        }
+        let mut files = self.database.storage.files();
+        let prepared = files.prepare(pages, incoming.hashes.len())?;
+        let (salts, frame) = (prepared.salts, prepared.max_frame);
+        let publication = Publication { index: position.index, salts, frame, seen: false };
+        let record = Record { publication, base, txn: TxnId::default() };
+        files.record(&record)?;
+        fault::point("install.prepared");
+        files.unhide_wal()?;
+        files.publish(prepared)?;
+        fault::point("install.published");
+        Ok(files.mark_seen(&record)?)
+    }
+
+    /// Moves the database to the installed state.
+    fn adopt(&self, state: &mut State, incoming: &Incoming) {
+        let position = incoming.target.position;
+        let why = "this node got the database's state from another one, without this transaction's outcome";
+        self.database.step(state, |path| path.report_unknown(why));
+        state.applied.install(incoming);
+        state.applied.mark_published(position.index);
+        state.health.lift_fence();
+        state.apply.resume_after_install();
+        self.database.mark_processed(incoming.target.as_of.max(position.index));
+        let _ = self.database.context.checkpoints.send(self.database.id);
+        if state.applied.lacks().is_none() {
+            self.database.storage.holder().admit_readers();
+        }
+        self.database.check_head(state);
+    }
+}

@@ -1,0 +1,150 @@
+//! Publishes transactions of other nodes that wait in the queue together, as one transaction of this node's WAL with the
+//! last image of each page. A follower gets commits in batches, whose transactions mostly write the same pages.
+//!
+//! Each transaction is verified by itself; readers skip the states in between. The side file records the last
+//! one only. So transactions of this node's apps are never merged: an app may ask for the outcome of its own by that
+//! record.
+
+use super::worker::Worker;
+use crate::db::DbError;
+use crate::db::apply::commit::{Commit, Unpublished};
+use crate::db::storage::side_file::Record;
+
+/// No further transaction joins once a batch has this many bytes: the database's state is locked while they are hashed.
+const MAX_BYTES: usize = 1 << 20;
+
+impl Worker {
+    /// Publishes a transaction together with those behind it. False: it has to be published by itself.
+    pub(super) fn publish_merged(&self, first: &Commit) -> bool {
+        let mut state = self.database.state();
+        let is_usual = !state.health.is_fenced() && state.applied.offline_change().is_none();
+        let node = self.database.context.node_id;
+        let has_successor = first.is_mergeable(node) && state.apply.is_next_mergeable(node);
+        if !(is_usual && has_successor && matches!(self.database.storage.try_lock_gate(), Ok(true))) {
+            return false;
+        }
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut advanced = (first.index(), state.advance_by(&self.database.storage, first));
+        // A transaction that the files have already, or that fails, ends the batch. It is handled once the batch is visible.
+        let last = loop {
+            let (_, Ok(Some(entry))) = advanced else { break Some(advanced) };
+            bytes += entry.body().len();
+            batch.push(entry);
+            let Some(next) = (bytes < MAX_BYTES).then(|| state.apply.pop_mergeable(node)).flatten() else {
+                break None;
+            };
+            advanced = (next.index(), state.advance_by(&self.database.storage, &next));
+        };
+        self.database.update_backlog(&mut state);
+        drop(state);
+        let written =
+            batch.split_last().map(|(newest, older)| (newest.index(), self.apply_merged(older, newest)));
+        self.database.storage.unlock_gate();
+        let mut state = self.database.state();
+        if let Some((index, written)) = written {
+            self.database.settle_applied(&mut state, index, written);
+        }
+        if let Some((index, advanced)) = last {
+            self.database.settle_advanced(&mut state, index, advanced);
+        }
+        true
+    }
+
+    /// With the gate lock: writes the pages that the transactions leave into the WAL, and publishes them.
+    fn apply_merged(&self, older: &[Unpublished], newest: &Unpublished) -> Result<Record, DbError> {
+        let batch = self.database.applier().merge(older, newest)?;
+        self.database.state().growth.add_merged_frames(batch.saved_frames());
+        self.unhide_wal(self.database.applier().apply_merged(&batch)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::db::apply::entry::Logged;
+    use crate::db::apply::queue::Work;
+    use crate::db::database::Database;
+    use crate::db::database::regressions::{at, created, decide_and_dispatch, hashes, pages};
+    use quire_node_core::command::{DbId, TransactionHead};
+    use quire_vfs::format::PageNo;
+    use quire_vfs::format::transaction::{TxnId, encode_head};
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+    use std::sync::mpsc::sync_channel;
+
+    /// A transaction: its node, its base, the size that it leaves, and its pages, each filled with its own index.
+    type Written = (u64, u64, u32, &'static [u32]);
+
+    /// Queues transactions from entry 2 on while the worker is paused, and waits until all are handled. The one at
+    /// `wrong` names a wrong checksum.
+    async fn apply(written: &[Written], wrong: Option<u64>) -> (tempfile::TempDir, Arc<Database>) {
+        let dir = tempfile::tempdir().unwrap();
+        let (_registry, database) = created(dir.path()).await;
+        let ((paused, is_paused), (go_on, resume)) = (sync_channel(1), sync_channel(1));
+        database.enqueue(Work::Pause { paused, resume });
+        is_paused.recv().unwrap();
+        let [first, _] = pages(database.path(), 0);
+        let mut all = BTreeMap::from([first]);
+        for (index, &(origin, base, db_size, numbers)) in (2..).zip(written) {
+            let numbers: Vec<_> = numbers.iter().copied().map(PageNo).collect();
+            let (mut body, mut after) = (Vec::new(), all.clone());
+            encode_head(&mut body, TxnId([index as u8; 16]), database.page_size, db_size, &numbers, 0);
+            for page in numbers {
+                let image = after.entry(page).or_insert_with(|| vec![0; database.page_size.bytes()]);
+                image[100..].fill(index as u8);
+                body.extend_from_slice(image);
+            }
+            after.retain(|page, _| page.0 <= db_size);
+            let mut checksum = hashes(&after.clone().into_iter().collect::<Vec<_>>()).checksum();
+            checksum.0 ^= u64::from(wrong == Some(index));
+            // A base of 1 is old after the first transaction.
+            if index == 2 || base > 1 {
+                all = after;
+            }
+            let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin };
+            decide_and_dispatch(&database, Logged { position: at(index), head, body: body.into() });
+        }
+        drop(go_on);
+        database.settled().await;
+        (dir, database)
+    }
+
+    /// The entries that have last written each page, as a reader sees them, and the frames in the WAL.
+    fn seen(database: &Arc<Database>) -> (Vec<u8>, u32) {
+        (database.contents().0.iter().map(|page| page[100]).collect(), database.status().wal_frames)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_batch_writes_each_page_once_and_none_beyond_the_end() {
+        let written: [Written; 4] =
+            [(2, 1, 4, &[1, 2, 3, 4]), (3, 2, 4, &[2]), (2, 3, 2, &[1]), (2, 4, 3, &[3])];
+        let (_dir, database) = apply(&written, None).await;
+        assert_eq!(seen(&database), (vec![4, 3, 5], 3));
+        assert_eq!((database.processed_index(), database.fenced()), (5, None));
+        assert_eq!(database.state().growth.merged_frames(), 4, "they count towards the next checkpoint");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn transactions_of_this_node_keep_a_record_of_their_own() {
+        let written: [Written; 5] =
+            [(2, 1, 2, &[1, 2]), (2, 2, 2, &[2]), (1, 3, 2, &[2]), (1, 4, 2, &[2]), (2, 5, 2, &[2])];
+        let (_dir, database) = apply(&written, None).await;
+        let recorded: Vec<_> =
+            database.state().apply.recent().map(|record| record.publication.index).collect();
+        assert_eq!((recorded, seen(&database)), (vec![3, 4, 5, 6], (vec![2, 6], 5)));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_refused_transaction_in_a_batch_leaves_nothing() {
+        let written: [Written; 4] = [(2, 1, 2, &[1, 2]), (3, 1, 2, &[1]), (2, 2, 2, &[2]), (2, 4, 2, &[2])];
+        let (_dir, database) = apply(&written, None).await;
+        assert_eq!((seen(&database), database.fenced()), ((vec![2, 5], 3), None));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_wrong_checksum_in_a_batch_fences_the_copy_at_its_last_good_state() {
+        let written: [Written; 4] = [(2, 1, 2, &[1, 2]), (2, 2, 2, &[2]), (2, 3, 2, &[2]), (2, 4, 2, &[2])];
+        let (_dir, database) = apply(&written, Some(4)).await;
+        assert_eq!(seen(&database), (vec![2, 3], 2));
+        assert!(database.fenced().unwrap().contains("after entry 4 the checksum is"));
+    }
+}

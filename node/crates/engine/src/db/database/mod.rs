@@ -1,0 +1,162 @@
+//! One open database on this node: the lock over the state of its parts, and the procedures that span them.
+//!
+//! ```text
+//! app ──acquire──► lease, grant ──► app writes its WAL ──commit──► pending ──propose──► Raft
+//!                                                                          │
+//! Raft ──entries, in order──► queue ──► worker: verify ────────┬─ pending: tell the app; it publishes
+//!                                                              └─ else: the applier publishes
+//! ```
+//!
+//! One lock, held only briefly, protects the state; the worker and checkpoints do their file work outside it. The parts
+//! ([`super::write`], [`super::apply`], [`super::repair`], [`super::storage`]) know nothing of this module.
+//!
+//! | to | modules |
+//! |---|---|
+//! | write | `writing` runs the write path |
+//! | apply the log | `dispatch` takes entries for the `worker`, which does `publish` and `merge`; [`backlog`] and `lag` bound what waits |
+//! | keep the files current | `checkpoint`; [`view`] reads the database at one entry |
+//! | find faults | `head`, [`scrub`], `verify`, `external`, `offline`, `unproven`, `recovering` |
+//! | repair them | `fencing`, `install` |
+//! | begin and end | `open`, [`lifecycle`]; [`status`] describes it |
+
+pub(crate) mod backlog;
+mod checkpoint;
+mod dispatch;
+mod external;
+mod fencing;
+mod head;
+mod install;
+mod lag;
+pub(crate) mod lifecycle;
+mod merge;
+mod offline;
+mod open;
+mod publish;
+mod recovering;
+#[cfg(test)]
+mod regressions;
+pub(crate) mod scrub;
+pub(crate) mod status;
+#[cfg(test)]
+mod testing;
+mod unproven;
+mod verify;
+pub mod view;
+mod worker;
+mod writing;
+
+pub use status::DatabaseStatus;
+
+use crate::db::apply::ApplyState;
+use crate::db::apply::applied::Applied;
+use crate::db::apply::commit::{Advanced, Commit};
+use crate::db::context::Context;
+use crate::db::repair::Health;
+use crate::db::repair::external::ExternalWrites;
+use crate::db::storage::Storage;
+use crate::db::storage::growth::Growth;
+use crate::db::storage::side_file::Durable;
+use crate::db::write::WritePath;
+use quire_node_core::command::DbId;
+use quire_node_util::lock::lock;
+use quire_raft::LogPosition;
+use quire_vfs::format::PageSize;
+use std::path::Path;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use tokio::sync::watch;
+
+/// Most requests for a lease that one database sends at a time, so that a busy one leaves capacity for others.
+const MAX_LEASE_REQUESTS: usize = 24;
+
+/// The state of all parts, under one lock. Each keeps its fields to itself.
+#[derive(Debug)]
+struct State {
+    write: WritePath,
+    apply: ApplyState,
+    applied: Applied,
+    health: Health,
+    growth: Growth,
+}
+
+impl State {
+    fn is_durable(&self) -> bool {
+        // A fenced database needs skipped entries again, and the parts of an open run, so the log must keep them.
+        let is_complete = !self.health.is_fenced() && self.apply.run().parts() == 0;
+        self.apply.is_idle() && is_complete && self.applied.is_durable()
+    }
+
+    /// Makes a committed transaction part of the applied state, unless the replica is fenced.
+    fn advance_by(&mut self, storage: &Storage, commit: &Commit) -> Advanced {
+        if self.health.is_fenced() {
+            return Ok(None);
+        }
+        commit.apply_to(&mut self.applied, storage, |id| self.write.take_delta(id))
+    }
+}
+
+#[derive(Debug)]
+pub struct Database {
+    pub id: DbId,
+    pub name: String,
+    pub page_size: PageSize,
+    pub(crate) context: Arc<Context>,
+    pub storage: Storage,
+    state: Mutex<State>,
+    /// Notified when an app asks for its outcome, for a worker that waits for the gate lock.
+    app_returned: Condvar,
+    /// The last processed entry, for callers that wait for it.
+    progress: watch::Sender<u64>,
+    external: ExternalWrites,
+    /// Limits the requests that wait for the lease on the leader.
+    pub(crate) lease_requests: tokio::sync::Semaphore,
+    /// Permits one transfer to this node at a time.
+    pub(crate) transfers: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Database {
+    pub fn path(&self) -> &Path {
+        self.storage.path()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    /// Reads the applied state, with the database's lock held.
+    pub fn with_applied<T>(&self, read: impl FnOnce(&Applied) -> T) -> T {
+        read(&self.state().applied)
+    }
+
+    /// Reads the state of checks and repairs, with the database's lock held.
+    pub(crate) fn with_health<T>(&self, read: impl FnOnce(&Health) -> T) -> T {
+        read(&self.state().health)
+    }
+
+    pub fn is_dropped(&self) -> bool {
+        self.storage.is_dropped()
+    }
+
+    /// The database file's last entry, and the one up to which a checkpoint may have copied pages.
+    pub fn stored(&self) -> Durable {
+        self.state().applied.durable()
+    }
+
+    pub fn pages(&self) -> u32 {
+        self.state().applied.pages()
+    }
+
+    /// Position of the last entry in the database file, and whether the database needs later ones from the
+    /// log. That includes the parts of an unfinished large transaction.
+    pub(crate) fn durable(&self) -> (LogPosition, bool) {
+        let state = self.state();
+        // A fenced database gets the rest from another node, not from the log.
+        let is_given_up =
+            state.health.is_fenced() && state.apply.behind().is_some_and(|behind| behind.is_recorded);
+        (state.applied.durable().position, !is_given_up && !state.is_durable())
+    }
+
+    /// Whether its file has all entries that were handed to it.
+    pub(in crate::db) fn is_durable(&self) -> bool {
+        self.state().is_durable()
+    }
+}

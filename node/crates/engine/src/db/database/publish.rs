@@ -1,0 +1,235 @@
+//! Publishes each committed transaction on this node exactly once.
+//!
+//! | who publishes | when |
+//! |---|---|
+//! | the app that wrote it | it waits for the outcome: it is told, writes its own commit frame, and SQLite publishes |
+//! | the worker, through the applier | no app of this node waits for it, or the app died between being told and publishing |
+//! | the worker, with others as one ([`super::merge`]) | several transactions of other nodes wait |
+//!
+//! Before that, the replica must have the transaction's base and parts, and reach the checksum that the log names. The gate lock
+//! keeps the two from publishing at the same time: an app has it until it has published, and the kernel releases it if
+//! the app dies.
+//!
+//! In the common case, one app that waits for its own transaction, the caller's thread is enough:
+//! `Database::dispatch_commit` tells the app, and `Database::confirm_publication` checks that it was published when the app
+//! has released the gate lock. Neither waits. If something is in the way (earlier entries, the gate lock, a checkpoint
+//! that uses the files), the worker does the same work and waits.
+
+use super::worker::Worker;
+use super::{Database, State};
+use crate::db::DbError;
+use crate::db::apply::applier::{AppliedPublication, Applier};
+use crate::db::apply::commit::{Advanced, Commit, Unpublished};
+use crate::db::repair::offline::OfflineChange;
+use crate::db::storage::files::LockedFiles;
+use crate::db::storage::side_file::Record;
+use crate::runtime::{blocking, clock, holds};
+use quire_vfs::fault;
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::Outcome;
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::{info, warn};
+
+/// How often a worker tries to get the gate lock.
+const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// How long it waits before it logs that.
+const GATE_WARNING_DELAY: Duration = Duration::from_secs(5);
+
+impl Database {
+    /// Checks without a wait whether the app has published its transaction. False: the worker has to do it.
+    pub(super) fn confirm_publication(self: &Arc<Self>, state: &mut State) -> bool {
+        let Some((record, entry)) = state.apply.publishing() else { return false };
+        let Some(mut files) = self.storage.try_files() else { return false };
+        if state.apply.is_worker_running() || !matches!(self.storage.try_lock_gate(), Ok(true)) {
+            return false;
+        }
+        let is_seen = self.applier().confirm(&mut files, &record, entry);
+        self.storage.unlock_gate();
+        drop(files);
+        if is_seen {
+            let index = entry.index();
+            state.apply.clear_publishing();
+            self.settle(state, index, Ok(()));
+            self.watch_wal(state);
+            self.wake(state);
+        }
+        is_seen
+    }
+
+    pub(super) fn applier(&self) -> Applier<'_> {
+        Applier::new(&self.storage, self.context.commands.get())
+    }
+
+    /// Makes a transaction part of the database's state. Returns what is to be published.
+    pub(super) fn advance(self: &Arc<Self>, state: &mut State, commit: &Commit) -> Option<Unpublished> {
+        let advanced = state.advance_by(&self.storage, commit);
+        self.settle_advanced(state, commit.index(), advanced)
+    }
+
+    /// Ends the work on an entry, unless it is to be published.
+    pub(super) fn settle_advanced(
+        self: &Arc<Self>,
+        state: &mut State,
+        index: u64,
+        advanced: Advanced,
+    ) -> Option<Unpublished> {
+        match advanced {
+            Ok(Some(entry)) => return Some(entry),
+            Ok(None) => self.finish_entry(state, index),
+            Err(error) => self.fail(state, index, &error),
+        }
+        None
+    }
+
+    /// Tells the app that waits for this transaction that it is committed. False if no app waits.
+    pub(super) fn notify_committer(
+        &self,
+        state: &mut State,
+        files: &mut LockedFiles<'_>,
+        entry: &Unpublished,
+    ) -> bool {
+        let Some(app) = state.write.take_committer(entry.id()) else { return false };
+        let record = entry.record(app.target);
+        // Recorded before the app can publish, so that a restarted node recognizes the WAL's content.
+        if let Err(error) = files.record(&record) {
+            warn!(database = self.name, "{error}");
+            let _ = app
+                .reply
+                .send(Outcome::Unknown(format!("committed at index {}, but {error}", entry.index())));
+            return false;
+        }
+        fault::point("gate.decided");
+        if app.reply.send(Outcome::Committed(entry.index())).is_err() {
+            return false; // The app is gone, or gave up, before it was told.
+        }
+        state.apply.begin_publishing(app.session, record, entry.clone(), clock::now());
+        true
+    }
+
+    /// Notes the result of publishing an entry by the applier.
+    pub(super) fn settle_applied(
+        self: &Arc<Self>,
+        state: &mut State,
+        index: u64,
+        result: Result<Record, DbError>,
+    ) {
+        let result = result.map(|record| state.apply.record_publication(record));
+        self.settle(state, index, result);
+    }
+
+    /// Notes the result of publishing an entry.
+    fn settle(self: &Arc<Self>, state: &mut State, index: u64, result: Result<(), DbError>) {
+        match result {
+            Ok(()) => {
+                state.applied.mark_published(index);
+                self.finish_entry(state, index);
+            }
+            Err(error) => self.fail(state, index, &error),
+        }
+    }
+
+    fn fail(self: &Arc<Self>, state: &mut State, index: u64, error: &DbError) {
+        self.fence(state, error);
+        self.finish_entry(state, index);
+    }
+}
+
+impl Worker {
+    /// Verifies and publishes a committed transaction.
+    pub(super) fn apply_commit(&self, commit: &Commit) {
+        if self.publish_merged(commit) {
+            return;
+        }
+        let unpublished = self.database.advance(&mut self.database.state(), commit);
+        if let Some(entry) = unpublished {
+            self.publish(&entry);
+        }
+    }
+
+    /// Makes a transaction visible: by its app if that waits for it, else by the applier.
+    pub(super) fn publish(&self, entry: &Unpublished) {
+        loop {
+            if self.notify_if_awaited(entry) {
+                return;
+            }
+            // The app may come back while the worker waits for the lock that the app itself holds.
+            if self.lock_gate(Some(entry.id())) {
+                break;
+            }
+        }
+        let result = self.database.applier().apply(entry).and_then(|published| self.unhide_wal(published));
+        self.database.storage.unlock_gate();
+        self.database.settle_applied(&mut self.database.state(), entry.index(), result);
+    }
+
+    /// Publishes a transaction whose app has ended, unless the app did.
+    pub(super) fn finish_publication(&self, record: Record, entry: &Unpublished) {
+        self.lock_gate(None);
+        let result = self.complete(&record, entry);
+        self.database.storage.unlock_gate();
+        let mut state = self.database.state();
+        state.apply.clear_publishing();
+        self.database.settle(&mut state, entry.index(), result);
+    }
+
+    /// With the gate lock: completes a publication that the app may have begun.
+    fn complete(&self, record: &Record, entry: &Unpublished) -> Result<(), DbError> {
+        let (applier, name) = (self.database.applier(), &self.database.name);
+        if applier.complete(record, entry)? {
+            return Ok(());
+        }
+        info!(database = name, transaction = %entry.id(), "its app did not publish; the applier does");
+        self.unhide_wal(applier.apply(entry)?).map(drop)
+    }
+
+    /// Tells the app. Locks the files before the state, as a sync of the files must not block
+    /// threads that need the state; and only if an app waits.
+    fn notify_if_awaited(&self, entry: &Unpublished) -> bool {
+        if !self.database.state().write.is_commit_pending(entry.id()) {
+            return false;
+        }
+        let mut files = self.database.storage.files();
+        self.database.notify_committer(&mut self.database.state(), &mut files, entry)
+    }
+
+    /// Takes the gate lock. With `unless`, gives up if an app comes that waits for that transaction: false.
+    pub(super) fn lock_gate(&self, unless: Option<TxnId>) -> bool {
+        let (began, mut has_warned) = (clock::now(), false);
+        let mut state = self.database.state();
+        loop {
+            let locked = !holds!(GateLock)
+                || self.database.storage.try_lock_gate().unwrap_or_else(|error| {
+                    warn!(database = self.database.name, "gate lock: {error}");
+                    false
+                });
+            if locked || unless.is_some_and(|id| state.write.is_awaited(id)) {
+                state.apply.end_gate_wait();
+                return locked;
+            }
+            state.apply.begin_gate_wait(began);
+            if !has_warned && clock::since(began) > GATE_WARNING_DELAY {
+                has_warned = true;
+                warn!(
+                    database = self.database.name,
+                    "this node's replica lags: a paused app holds the gate lock"
+                );
+            }
+            state =
+                blocking::pause(&self.database.state, &self.database.app_returned, state, GATE_POLL_INTERVAL);
+        }
+    }
+
+    /// Writes the WAL's hidden header once the offline change is resolved. Returns the publication's record.
+    pub(super) fn unhide_wal(&self, published: AppliedPublication) -> Result<Record, DbError> {
+        if published.is_wal_hidden
+            && self.database.state().applied.offline_change().is_none_or(OfflineChange::is_known)
+        {
+            let was_hidden = self.database.storage.files().unhide_wal()?;
+            if was_hidden {
+                self.database.record_resolved()?;
+            }
+        }
+        Ok(published.record)
+    }
+}

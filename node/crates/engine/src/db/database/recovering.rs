@@ -1,0 +1,79 @@
+//! Completes a database after a start. Its files may lack committed entries, and need all of them before
+//! anybody reads the database.
+//!
+//! ```text
+//!                               start
+//!        +------------------------+-------------------------+
+//!        | a sealed state of      | a checkpoint up to N    | nothing
+//!        | another node is there  | had begun, or N was     | was under
+//!        |                        | published               | way
+//!        |                        v                         |
+//!        |              +--- INCOMPLETE ---+                |
+//!        |  the log has |                  | N comes from   |
+//!        |  passed N    |                  | this node's    |
+//!        |  without it  v                  | log, from the  |
+//!        |           FENCED                | leader's, or   |
+//!        |              | a repair gets    | with a state   |
+//!        | installed    | the state from   | of the leader  |
+//!        v              v another node     v                v
+//!        +-------> READABLE <--------------+----------------+
+//! ```
+//!
+//! None of these ways needs a new write or a certain leader:
+//!
+//! - *This node's log.* Recorded publications were committed. So the node applies its own log up to there
+//!   when it starts, even if the log doesn't mark these entries as committed yet (`Health::published_before`). A
+//!   node with a complete log is therefore readable, and can send its state to others, before any quorum has
+//!   formed.
+//! - *The leader's log, or a state.* If the leader has purged the entries that this node needs, it sends its
+//!   state. The node's own connections can read the incomplete database for that.
+//! - *A repair.* If the log has been applied beyond N, and N did not come with it, it never will: the database is
+//!   fenced.
+
+use super::Database;
+use crate::db::repair::fence::Fence;
+use crate::db::repair::offline::IS_COMPARED;
+use crate::runtime::clock;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An incomplete database is fenced when no more entries have come for this long.
+const STRANDED_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Database {
+    /// Why the database can't be read, if so.
+    pub(crate) fn unreadable(&self) -> Option<String> {
+        let state = self.state();
+        let incomplete = || match state.applied.lacks() {
+            Some(needs) => {
+                let has = state.applied.last();
+                Some(format!("is incomplete after a start: it has entry {has}, and needs entry {needs}"))
+            }
+            None if state.applied.offline_change().is_some() => {
+                Some(format!("{IS_COMPARED}: its file was changed while the node was down"))
+            }
+            None => {
+                state.applied.unproven().map(|_| format!("{IS_COMPARED}: all its pages are being verified"))
+            }
+        };
+        state.health.fence().map(Fence::to_string).or_else(incomplete)
+    }
+
+    /// Fences a database that will stay incomplete: it got all entries up to `dispatched`, without the one that it
+    /// needs. To be called regularly.
+    pub(crate) fn watch_recovery(self: &Arc<Self>, dispatched: u64) {
+        let state = &mut *self.state();
+        let is_waiting = state.apply.is_idle() && !state.health.is_fenced() && !self.is_dropped();
+        let needs = state.applied.lacks().filter(|needs| is_waiting && dispatched >= *needs);
+        // An entry may be between the log and the queue.
+        if let (Some(needs), Some(waited)) =
+            (needs, state.health.track_stranded(needs.is_some(), clock::now()))
+            && waited >= STRANDED_TIMEOUT
+        {
+            let why = format!(
+                "it needs entry {needs}, which is no longer in the log; its state comes from another node"
+            );
+            self.fence(state, why);
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Reads the pages of WAL and file from the disk, and compares them with their hashes. Fences a database with
+//! a corrupt page, which is then repaired from another node.
+
+use super::Database;
+use crate::db::DbError;
+use crate::db::repair::compare::is_corruption;
+use crate::db::repair::verification::Scrubbed;
+use crate::db::storage::side_file::{Durable, ScrubMark};
+use quire_vfs::format::PageNo;
+use std::io;
+use std::sync::Arc;
+use tracing::warn;
+
+/// Bytes that a scrub reads at once.
+pub(crate) const PIECE_BYTES: u64 = 1 << 20;
+
+impl Database {
+    /// Reads `count` pages from `from` on, and fences the database if one is corrupt. Returns the next page;
+    /// `None` at the end. Blocks.
+    pub(crate) fn scrub(self: &Arc<Self>, from: PageNo, count: u32) -> Result<Option<PageNo>, DbError> {
+        if self.fenced().is_some() {
+            return Ok(None);
+        }
+        let view = match self.wait_view_of(from, count) {
+            Ok(view) => view,
+            Err(DbError::Sqlite { error, .. }) if is_corruption(&error) => {
+                self.report_corrupt_page(PageNo(1), self.processed_index());
+                return Ok(None);
+            }
+            Err(error) => return Err(error),
+        };
+        if !view.comparable {
+            let busy = io::Error::from(io::ErrorKind::ResourceBusy);
+            return Err(DbError::io(self.path(), "scrubbing it while the log is read again")(busy));
+        }
+        let last = from.0.saturating_add(count - 1).min(view.pages);
+        let mut page = vec![0; self.page_size.bytes()];
+        for number in (from.0..=last).map(PageNo) {
+            // An unreadable page counts as corrupt.
+            let is_valid = view.read_verified(number, &mut page).unwrap_or_else(|error| {
+                warn!(database = self.name, page = number.0, "{error}");
+                false
+            });
+            if !is_valid {
+                self.report_corrupt_page(number, view.position.index);
+                return Ok(None);
+            }
+        }
+        Ok((last < view.pages).then_some(PageNo(last + 1)))
+    }
+
+    /// Records the progress of the background scrub.
+    pub(crate) fn set_scrub_mark(&self, mark: ScrubMark) -> Result<(), DbError> {
+        self.storage.files().set_scrub_mark(mark)?;
+        self.state().health.set_scrub_mark(mark);
+        Ok(())
+    }
+
+    /// Handles a page that doesn't match its hash. Blocks.
+    pub fn report_corrupt_page(self: &Arc<Self>, page: PageNo, index: u64) {
+        let kept = match self.keep_unproven() {
+            Ok(kept) => kept.map(|kept| format!("; {kept}")).unwrap_or_default(),
+            Err(error) => format!("; it can't be kept: {error}"),
+        };
+        // Held until the fence is up, so that no checkpoint records a stamp without the mark.
+        let mut files = self.storage.files();
+        let durable = {
+            let state = self.state();
+            // Changes by another program aren't taken over yet.
+            if state.applied.offline_change().is_some() {
+                return;
+            }
+            state.applied.durable()
+        };
+        // A restart loses the fence, and must not take the page for an offline change.
+        let durable = Durable { stamp: self.storage.stamp().unwrap_or_default().corrupt(), ..durable };
+        if let Err(error) = files.set_durable(&durable) {
+            warn!(database = self.name, "{error}");
+        }
+        let mut state = self.state();
+        state.applied.set_durable(durable);
+        if !state.health.is_fenced() {
+            let why =
+                format!("page {page} is not what it was at entry {index}: it was changed or damaged{kept}");
+            self.fence(&mut state, why);
+        }
+    }
+}
+
+/// Scrubs a piece of a database, and returns the next page.
+pub(crate) async fn piece(database: &Arc<Database>, from: PageNo) -> Result<Option<PageNo>, DbError> {
+    let count = (PIECE_BYTES / u64::from(database.page_size.get())).max(1) as u32;
+    let ours = database.clone();
+    database.context.on_thread(move || ours.scrub(from, count)).await?
+}
+
+/// Scrubs a database without a pause.
+pub(super) async fn all(database: &Arc<Database>) -> Result<(), DbError> {
+    let mut next = Some(PageNo(1));
+    while let Some(from) = next {
+        next = piece(database, from).await?;
+    }
+    Ok(())
+}
+
+/// Scrubs a database whose file another process has changed. If all pages match, the file's new stamp is
+/// recorded.
+pub(super) async fn after_external_write(database: Arc<Database>) {
+    let read = async {
+        let ours = database.clone();
+        database.context.on_thread(move || ours.begin_scan()).await??;
+        all(&database).await
+    };
+    let is_complete = read.await.inspect_err(|why| warn!(database = database.name, "{why}")).is_ok();
+    let ours = database.clone();
+    let settled = database.context.on_thread(move || ours.end_scan(is_complete)).await;
+    if let Err(why) = settled.unwrap_or_else(|error| Err(error.into())) {
+        warn!(database = database.name, "{why}");
+    }
+}
+
+/// Scrubs a database without a pause, for the verification at `index`.
+pub(super) async fn for_verification(database: Arc<Database>, index: u64) {
+    let read = all(&database).await;
+    let found = match (database.fenced(), read) {
+        (Some(why), _) => Scrubbed::Corrupt(why),
+        (None, Err(why)) => Scrubbed::Corrupt(format!("not read: {why}")),
+        (None, Ok(())) => Scrubbed::Valid,
+    };
+    database.state().health.update_verification(index, |verification| verification.scrubbed = found);
+}

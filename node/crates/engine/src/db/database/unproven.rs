@@ -1,0 +1,94 @@
+//! Verifies files of which the start could not tell whether another program has changed them.
+//!
+//! After an interrupted checkpoint, the database file has pages of several entries, so neither its stamp nor the
+//! stored hashes can vouch for it. Such a replica is *unproven*: once the log has been replayed, the node compares
+//! all its pages with their hashes. Until then it admits no writer, serves no fresh read, and records only blank
+//! stamps, so that the next start verifies it again.
+
+use super::{Database, scrub};
+use crate::db::DbError;
+use crate::db::repair::offline::inspection::keep_file;
+use crate::db::repair::offline::kept::KeptFile;
+use crate::db::storage::side_file::Durable;
+use crate::db::storage::stamp::{FileHistory, Stamp};
+use crate::runtime::boot::Boot;
+use std::sync::Arc;
+use std::time::Duration;
+use tracing::{debug, info, warn};
+
+/// How often the verification is retried while the log is replayed.
+const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+impl Database {
+    /// Has the file checked if it was or may have been changed. Called as the database enters the registry: the task
+    /// that does the check finds it only there.
+    pub(in crate::db) fn request_file_check(&self) {
+        let applied = &self.state().applied;
+        if applied.offline_change().is_some() || applied.unproven().is_some() {
+            let _ = self.context.changed.send(self.id);
+        }
+    }
+
+    /// Whether the replica waits for its verification.
+    pub(crate) fn is_unproven(&self) -> bool {
+        let state = self.state();
+        state.applied.unproven().is_some() && !state.health.is_fenced()
+    }
+
+    /// Whether its file may have entries that this node doesn't know to be committed: a program has written it after
+    /// a reboot, perhaps by a checkpoint of commits whose records were lost.
+    pub(crate) fn may_be_ahead(&self) -> bool {
+        let is_written = self.state().applied.unproven() == Some(FileHistory::Written);
+        is_written && self.is_unproven() && self.context.boot.get().is_some_and(Boot::is_other)
+    }
+
+    /// Reads all pages of an unproven replica. Afterwards it is served, or fenced.
+    pub(crate) async fn prove(self: &Arc<Self>) {
+        while self.is_unproven() && !self.is_dropped() && self.storage.retired().is_none() {
+            let is_replayed = self.state().applied.lacks().is_none();
+            if is_replayed {
+                match self.try_prove().await {
+                    Ok(()) => return,
+                    Err(error) => debug!(database = self.name, "not verified yet: {error}"),
+                }
+            }
+            tokio::time::sleep(RETRY_BACKOFF).await;
+        }
+    }
+
+    async fn try_prove(self: &Arc<Self>) -> Result<(), DbError> {
+        // Taken first, so that it doesn't cover a write during the verification.
+        let stamp = self.storage.stamp()?;
+        scrub::all(self).await?;
+        let ours = self.clone();
+        self.context.on_thread(move || ours.finish_proof(stamp)).await.map_err(DbError::from)
+    }
+
+    fn finish_proof(self: &Arc<Self>, stamp: Stamp) {
+        let _no_checkpoint = self.storage.lock_checkpoints();
+        {
+            let state = &mut *self.state();
+            if state.health.is_fenced() || state.applied.take_unproven().is_none() {
+                return;
+            }
+            info!(database = self.name, "all pages match the log");
+            self.storage.holder().admit_readers();
+            self.step(state, |path| path.poll());
+        }
+        // Without the stamp, the next start only verifies the file again.
+        if let Err(error) = self.update_durable(|durable| Durable { stamp, ..durable }) {
+            warn!(database = self.name, "{error}");
+        }
+    }
+
+    /// Sets the file of an unproven replica aside, as it may be its owner's work. Blocks.
+    pub(super) fn keep_unproven(&self) -> Result<Option<KeptFile>, DbError> {
+        let history = self.state().applied.unproven();
+        match history {
+            None | Some(FileHistory::Unwritten) => Ok(None),
+            Some(FileHistory::Written | FileHistory::Unknown) => {
+                keep_file(self.storage.holder(), self.page_size)
+            }
+        }
+    }
+}

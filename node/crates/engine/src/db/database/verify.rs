@@ -1,0 +1,85 @@
+//! Carries out a verification entry: records the replica's checksum there, and on request hashes its file and scrubs
+//! its pages.
+
+use super::checkpoint::{CHECKPOINT_TIMEOUT, try_until};
+use super::worker::Worker;
+use super::{Database, State, scrub};
+use crate::db::DbError;
+use crate::db::repair::verification::{Hashed, Verification};
+use crate::runtime::{blocking, clock};
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+
+/// The delay between attempts at a checkpoint on the worker, where writers wait meanwhile.
+const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+impl Worker {
+    /// Records the checksum at an entry; with `files`, hashes the file, too, and with `scrub`, has all pages read.
+    pub(super) fn verify(&self, index: u64, files: bool, scrub: bool) {
+        let needs_hash = {
+            let State { applied, health, .. } = &mut *self.database.state();
+            let found =
+                Verification::new(index, applied.last(), applied.hashes().checksum(), applied.pages());
+            health.begin_verification(found, files, scrub)
+        };
+        if needs_hash {
+            self.begin_hashing(index);
+        }
+        if scrub {
+            // Done later, but never on older pages.
+            self.database.context.spawn(scrub::for_verification(self.database.clone(), index));
+        }
+        self.database.mark_processed(index);
+    }
+
+    /// Hashes the database file with everything up to `index`, for the verification there. The worker
+    /// continues once no checkpoint can change the file.
+    fn begin_hashing(&self, index: u64) {
+        if let Err(error) = self.complete_file(index) {
+            return record_hash(&self.database, index, Err(error));
+        }
+        let (locked, is_locked) = sync_channel(1);
+        let database = self.database.clone();
+        self.database.context.run_blocking(move || {
+            let checkpointing = database.storage.lock_checkpoints();
+            // If the worker has continued, the file may have later entries.
+            if locked.send(()).is_ok() {
+                let hash = database.storage.hash_file();
+                drop(checkpointing);
+                record_hash(&database, index, hash);
+            }
+        });
+        if blocking::receive(&is_locked, CHECKPOINT_TIMEOUT).is_err() {
+            record_hash(
+                &self.database,
+                index,
+                Err(self.database.storage.error("hashing it", "no thread was available")),
+            );
+        }
+    }
+
+    /// Checkpoints everything up to `index`, the last entry.
+    fn complete_file(&self, index: u64) -> Result<(), DbError> {
+        if let Some(why) = self.database.unreadable() {
+            return Err(self.database.storage.error("hashing it", &format!("it {why}")));
+        }
+        if !try_until(clock::now() + CHECKPOINT_TIMEOUT, CHECKPOINT_RETRY_DELAY, || self.checkpoint_all())? {
+            return Err(self.database.storage.error(
+                "checkpointing it for a verification",
+                "a reader of an old snapshot or another checkpoint is in the way",
+            ));
+        }
+        let size = self.database.storage.holder().file_size()?;
+        let expected = u64::from(self.database.pages()) * u64::from(self.database.page_size.get());
+        if size != expected {
+            let why = format!("the file has {size} bytes, at entry {index} it should have {expected}");
+            return Err(self.database.storage.error("hashing it", &why));
+        }
+        Ok(())
+    }
+}
+
+fn record_hash(database: &Database, index: u64, hash: Result<String, DbError>) {
+    let file = hash.map_or_else(|error| Hashed::Failed(error.to_string()), Hashed::Sha256);
+    database.state().health.update_verification(index, |verification| verification.file = file);
+}

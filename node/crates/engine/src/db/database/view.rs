@@ -1,0 +1,249 @@
+//! A view: all of a database at one entry, page by page, while writers, readers and checkpoints continue.
+//!
+//! Each view holds an ordinary read transaction of the node's SQLite. Its reader slot keeps the frames and pages of its
+//! snapshot from being overwritten. The view reads the pages itself, past SQLite, from the WAL and the file.
+
+use super::Database;
+use crate::db::apply::queue::Work;
+use crate::db::storage::pages::FrameRange;
+use crate::db::storage::wal::wal_path;
+use crate::db::{DbError, sql};
+use crate::runtime::blocking;
+use quire_node_archive::history::view::LocalReplica;
+use quire_node_util::journal_mode::{JournalMode, set_journal};
+use quire_raft::LogPosition;
+use quire_vfs::format::checksum::{DbChecksum, page_hash};
+use quire_vfs::format::wal_index::{self, WalIndex};
+use quire_vfs::format::{PageNo, PageSize};
+use rusqlite::Connection;
+use std::fs::File;
+use std::io::{self, Write};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+use tracing::{debug, warn};
+
+/// How long to wait until the worker is idle.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Makes SQLite take a snapshot, and read nothing but the database header: a corrupt schema must not get in the way.
+const READ: &str = "PRAGMA user_version";
+
+/// A read transaction that has just taken its snapshot. Until the caller has noted the state that belongs to it,
+/// the worker is paused, and there is no checkpoint.
+pub(super) struct PausedRead<'a> {
+    pub reader: Connection,
+    pub checkpointing: MutexGuard<'a, ()>,
+    /// Dropped to let the worker continue.
+    pub resume_worker: SyncSender<()>,
+}
+
+/// A database at one entry.
+pub struct View {
+    // Dropped before the database, as it must not be the last one to close the file.
+    _reader: Connection,
+    database: Arc<Database>,
+    /// The last entry in it.
+    pub position: LogPosition,
+    /// Its checksum, as this node's state has it.
+    pub checksum: DbChecksum,
+    /// Whether files and hashes are of the same entry. They aren't while the log is read again after a start.
+    pub consistent: bool,
+    /// Whether they should be, so that a page that differs from its hash is corrupt.
+    pub(crate) comparable: bool,
+    pub pages: u32,
+    /// The first page whose hash is in `hashes`.
+    pub(crate) first: PageNo,
+    /// The expected hashes of the requested pages.
+    pub(crate) hashes: Vec<u64>,
+    /// The pages that may be different in the file.
+    pub(crate) dirty: Vec<PageNo>,
+    wal: File,
+    frames: FrameRange,
+}
+
+impl Database {
+    /// Pauses the worker, and begins a read transaction. With `wait`, waits for a running checkpoint first. `None`: it can't
+    /// be paused now; try again later.
+    pub(super) fn pause(self: &Arc<Self>, wait: bool) -> Result<Option<PausedRead<'_>>, DbError> {
+        if wait {
+            drop(self.storage.lock_checkpoints());
+        } else if self.storage.try_lock_checkpoints().is_none() {
+            return Ok(None);
+        }
+        let sql_error = sql::error(self.path(), "taking a snapshot");
+        let reader = sql::checkpointer(self.path())?;
+        self.storage.ensure_present()?;
+        // Done by the worker itself, as it is never idle under load.
+        let (paused, is_paused) = sync_channel(1);
+        let (resume_worker, resume) = sync_channel::<()>(1);
+        self.enqueue_before_held(Work::Pause { paused, resume });
+        if blocking::receive(&is_paused, PAUSE_TIMEOUT).is_err() {
+            return Ok(None);
+        }
+        // Taken only now, as the worker's present task may need it.
+        let Some(checkpointing) = self.storage.try_lock_checkpoints() else { return Ok(None) };
+        reader.execute_batch("BEGIN").map_err(&sql_error)?;
+        reader.query_row(READ, [], |_| Ok(())).map_err(&sql_error)?;
+        Ok(Some(PausedRead { reader, checkpointing, resume_worker }))
+    }
+
+    /// A view of the present state, with the hashes of `count` pages from `first` on. Blocks. `None`: it
+    /// isn't possible now; try again later.
+    fn view(self: &Arc<Self>, first: PageNo, count: u32) -> Result<Option<View>, DbError> {
+        let Some(paused) = self.pause(true)? else { return Ok(None) };
+        let region0 = self.storage.holder().region(0)?;
+        // Read before the header, as a writer may restart the WAL in between.
+        let copied = wal_index::backfilled(region0);
+        let header = wal_index::read_header(region0).ok_or_else(|| DbError::Index {
+            path: self.path().to_owned(),
+            reason: "the wal-index has no valid header".into(),
+        })?;
+        // If all frames are in the file, SQLite only reads the file, and takes reader slot 0
+        // (walTryBeginRead).
+        let filled = copied >= header.max_frame;
+        let path = wal_path(self.path());
+        let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
+        self.storage.ensure_present()?;
+        let state = self.state();
+        Ok(Some(View {
+            database: self.clone(),
+            position: state.applied.position(),
+            checksum: state.applied.hashes().checksum(),
+            consistent: state.applied.is_consistent(),
+            comparable: state.applied.is_comparable(),
+            pages: state.applied.pages(),
+            first,
+            hashes: state
+                .applied
+                .hashes()
+                .as_slice()
+                .iter()
+                .skip(first.0 as usize - 1)
+                .take(count as usize)
+                .copied()
+                .collect(),
+            dirty: state.applied.dirty().iter().copied().collect(),
+            wal,
+            frames: if filled {
+                FrameRange::default()
+            } else {
+                FrameRange { copied, last: header.max_frame }
+            },
+            _reader: paused.reader,
+        }))
+    }
+}
+
+impl View {
+    pub fn page_size(&self) -> PageSize {
+        self.database.page_size
+    }
+
+    /// Reads a page from where SQLite reads it.
+    pub(crate) fn read(&self, page: PageNo, out: &mut [u8]) -> Result<(), DbError> {
+        self.database.storage.read_at(&self.wal, self.frames, page, out)
+    }
+
+    /// Reads a page, and checks it against its hash.
+    pub fn read_verified(&self, page: PageNo, out: &mut [u8]) -> Result<bool, DbError> {
+        self.read(page, out)?;
+        let at = page.0.checked_sub(self.first.0);
+        Ok(at.and_then(|at| self.hashes.get(at as usize)) == Some(&page_hash(page, out)))
+    }
+}
+
+/// Repeats an attempt while it isn't possible.
+pub(crate) fn retry_while_busy<T>(
+    mut attempt: impl FnMut() -> Result<Option<T>, DbError>,
+) -> Result<Option<T>, DbError> {
+    const ATTEMPTS: usize = 20;
+    const RETRY_DELAY: Duration = Duration::from_millis(50);
+    for _ in 0..ATTEMPTS {
+        if let Some(done) = attempt()? {
+            return Ok(Some(done));
+        }
+        blocking::sleep(RETRY_DELAY);
+    }
+    Ok(None)
+}
+
+impl Database {
+    /// A view of the database; waits for a while if necessary.
+    pub fn wait_view(self: &Arc<Self>) -> Result<View, DbError> {
+        self.wait_view_of(PageNo(1), u32::MAX)
+    }
+
+    /// The same with the hashes of some pages.
+    pub(crate) fn wait_view_of(self: &Arc<Self>, first: PageNo, count: u32) -> Result<View, DbError> {
+        let view = retry_while_busy(|| self.view(first, count))?;
+        let busy = || io::Error::from(io::ErrorKind::ResourceBusy);
+        view.ok_or_else(|| DbError::io(self.path(), "taking a view of it")(busy()))
+    }
+}
+
+/// Why a view was not written as a file.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    #[error(transparent)]
+    Db(#[from] DbError),
+    #[error(
+        "page {page} of {name} is corrupt on this node, and is being repaired; take the backup from another node"
+    )]
+    Corrupt { name: String, page: PageNo },
+    #[error("{0}")]
+    Receiver(#[from] io::Error),
+}
+
+impl View {
+    pub fn file_size(&self) -> u64 {
+        u64::from(self.pages) * u64::from(self.page_size().get())
+    }
+
+    pub fn write_file(
+        &self,
+        database: &Arc<Database>,
+        journal: JournalMode,
+        out: &mut impl Write,
+    ) -> Result<(), ExportError> {
+        let mut image = vec![0; self.page_size().bytes()];
+        for page in (1..=self.pages).map(PageNo) {
+            if !self.read_verified(page, &mut image)? {
+                database.report_corrupt_page(page, self.position.index);
+                return Err(ExportError::Corrupt { name: database.name.clone(), page });
+            }
+            if page == PageNo(1) {
+                set_journal(&mut image, journal);
+            }
+            out.write_all(&image)?;
+        }
+        Ok(())
+    }
+}
+
+impl View {
+    /// The actual hashes of its pages; 0 for an unreadable page.
+    pub(crate) fn read_hashes(&self) -> Vec<u64> {
+        let mut page = vec![0; self.page_size().bytes()];
+        let mut hashes = Vec::with_capacity(self.hashes.len());
+        let mut corrupt = 0;
+        for number in (1..=self.pages).map(PageNo) {
+            let hash = match self.read(number, &mut page) {
+                Ok(()) => page_hash(number, &page),
+                Err(error) => {
+                    warn!(database = self.database.name, page = number.0, "can't be read: {error}");
+                    0
+                }
+            };
+            corrupt += u32::from(self.hashes[number.0 as usize - 1] != hash);
+            hashes.push(hash);
+        }
+        debug!(database = self.database.name, corrupt, pages = self.pages, "read all pages");
+        hashes
+    }
+}
+
+impl LocalReplica for Database {
+    fn try_read(&self, page: PageNo, image: &mut [u8]) -> bool {
+        self.storage.read_unlocked(page, image).is_ok()
+    }
+}

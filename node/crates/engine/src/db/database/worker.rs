@@ -1,0 +1,93 @@
+//! The worker of one database: does the work in its queue, in log order. [`super::publish`] makes entries visible.
+//!
+//! The worker blocks, on the gate lock most of all, so it runs on the runtime's blocking threads, one for each database
+//! that has work. While an app publishes there is no work: the worker ends, and starts again when the app is done.
+
+use super::Database;
+use crate::db::apply::WorkerStep;
+use crate::db::apply::queue::Work;
+use crate::runtime::blocking;
+use std::sync::Arc;
+use tracing::warn;
+
+/// The one running worker of a database. Nothing is applied or published while one of its methods runs.
+pub(super) struct Worker {
+    pub database: Arc<Database>,
+}
+
+impl Worker {
+    /// Works until the queue is empty, or an app publishes.
+    pub(super) fn run(&self) {
+        loop {
+            let mut state = self.database.state();
+            let is_fenced = state.health.is_fenced();
+            match state.apply.next_step(is_fenced) {
+                WorkerStep::Run(work) => {
+                    self.database.update_backlog(&mut state);
+                    drop(state);
+                    self.work(work);
+                }
+                WorkerStep::Complete(record, entry) => {
+                    drop(state);
+                    self.finish_publication(record, &entry);
+                }
+                WorkerStep::Yield => return,
+                WorkerStep::Drained => {
+                    self.database.watch_wal(&mut state);
+                    // The replica doesn't lag any more.
+                    return self.database.step(&mut state, |path| {
+                        path.unpark();
+                        path.poll();
+                    });
+                }
+            }
+        }
+    }
+
+    fn work(&self, work: Work) {
+        match work {
+            Work::Commit(commit) => self.apply_commit(&commit),
+            Work::Skipped(index) => self.database.finish_entry(&mut self.database.state(), index),
+            Work::Publish(entry) => self.publish(&entry),
+            Work::Check(head) => self.database.compare_with(&mut self.database.state(), &head),
+            Work::Verify { index, files, scrub } => self.verify(index, files, scrub),
+            Work::Signal(done) => _ = done.send(()),
+            Work::Pause { paused, resume } => {
+                if paused.send(()).is_ok() {
+                    // Without a timeout, as the snapshot would be wrong if the worker continued. The other
+                    // end is always dropped.
+                    blocking::await_end(&resume);
+                }
+            }
+            Work::Checkpoint => {
+                if let Err(error) = self.checkpoint_all() {
+                    warn!(database = self.database.name, "checkpoint: {error}");
+                }
+            }
+            Work::Drop => self.finish_drop(),
+            Work::Install { received, done } => {
+                let result = self.install(&received).map(|()| received.incoming.target.as_of);
+                // From now on the file of the state may be written again.
+                drop(received);
+                let _ = done.send(result);
+            }
+            Work::RepairIndex => {
+                self.lock_gate(None);
+                let result = self.database.storage.repair_index();
+                self.database.storage.unlock_gate();
+                if let Err(error) = result {
+                    self.database.fence(&mut self.database.state(), &error);
+                }
+            }
+        }
+    }
+
+    /// Refuses the writers of a dropped database, as all earlier work is done.
+    fn finish_drop(&self) {
+        let mut state = self.database.state();
+        self.database
+            .step(&mut state, |path| path.refuse_pending(&format!("{} was dropped", self.database.name)));
+        state.health.lift_fence();
+        self.database.step(&mut state, |path| path.poll());
+    }
+}

@@ -1,0 +1,297 @@
+//! Runs the write path ([`crate::db::write`]): gives it the replica's position and the time, and performs its actions.
+//! Events that concern the apply queue as well have methods of their own here.
+
+use super::{Database, State};
+use crate::db::apply::parts;
+use crate::db::apply::queue::Work;
+use crate::db::write::{
+    ClusterView, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution, Transition,
+    WriteAction,
+};
+use crate::runtime::clock;
+use quire_node_core::lease::{Lease, ProbeReply, SessionId};
+use quire_node_core::rule::Candidate;
+use quire_node_core::run::LastPart;
+use quire_node_util::process;
+use quire_vfs::format::checksum::{DbChecksum, PageHashes};
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::gate::proto::WalTarget;
+use std::ops::ControlFlow;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+/// The time between two liveness probes of a lease's holder.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Database {
+    /// Applies events to the write path, with the database's lock held.
+    pub(crate) fn write_path<T>(self: &Arc<Self>, events: impl FnOnce(&mut Transition<'_>) -> T) -> T {
+        self.step(&mut self.state(), events)
+    }
+
+    /// Answers the writers that can be answered now, as after a deadline or a change of leader.
+    pub(crate) fn poll_writers(self: &Arc<Self>) {
+        self.write_path(|path| path.poll());
+    }
+
+    /// As [`Database::write_path`], for a caller that has the lock.
+    pub(super) fn step<T>(
+        self: &Arc<Self>,
+        state: &mut State,
+        events: impl FnOnce(&mut Transition<'_>) -> T,
+    ) -> T {
+        let is_idle = state.apply.is_idle();
+        let replica = ReplicaPosition {
+            last: state.applied.last(),
+            pages: state.applied.pages(),
+            head: state.apply.head(),
+            queued: state.apply.queued(),
+            is_idle,
+            publisher: state.apply.publisher(),
+            is_unproven: state.applied.unproven().is_some(),
+            divergence: state.apply.head().filter(|_| is_idle).and_then(|head| self.divergence(state, &head)),
+            fenced: state.health.fence().map(|fence| fence.why().into()),
+            is_dropped: self.is_dropped(),
+            retired: self.storage.retired(),
+        };
+        let (result, actions) = state.write.step(replica, &*self.context, clock::now(), events);
+        actions.into_iter().for_each(|action| self.perform(state, action));
+        result
+    }
+
+    fn perform(self: &Arc<Self>, state: &mut State, action: WriteAction) {
+        match action {
+            WriteAction::SendGrant(reply, grant) => _ = reply.send(grant),
+            WriteAction::SendLease(reply, lease) => _ = reply.send(lease),
+            WriteAction::SendOutcome(reply, outcome) => _ = reply.send(outcome),
+            WriteAction::RequestLease { session, ticket, attempts, deadline } => {
+                if let Some(leases) = self.context.leases() {
+                    leases.acquire(self.clone(), session, (ticket, attempts), deadline);
+                }
+            }
+            WriteAction::ReturnLease { lessor, token, linger } => {
+                if let Some(leases) = self.context.leases() {
+                    leases.release(lessor, self.id, token, linger);
+                }
+            }
+            WriteAction::PollAt(at) => {
+                let database = self.clone();
+                self.context.spawn(async move {
+                    tokio::time::sleep_until(at.into()).await;
+                    database.poll_writers();
+                });
+            }
+            WriteAction::ExpirePrefetch { ticket, after } => {
+                let database = self.clone();
+                self.context.spawn(async move {
+                    tokio::time::sleep(after).await;
+                    database.write_path(|path| path.expire_prefetch(ticket));
+                });
+            }
+            WriteAction::StartProbing => drop(self.context.spawn(probe_holder(Arc::downgrade(self)))),
+            WriteAction::Fence(why) => self.fence(state, why),
+        }
+    }
+
+    /// Takes a transaction, or the last part of one, for proposal: checks it against the lease, and computes the
+    /// checksum that the database will have.
+    pub(crate) fn begin_commit(
+        self: &Arc<Self>,
+        session: SessionId,
+        token: u64,
+        target: WalTarget,
+        txn: &Transaction<'_>,
+    ) -> Result<PreparedProposal, ProposalError> {
+        // The pages are hashed before the lock is taken; those of parts were hashed when they came.
+        let delta = (txn.piece() == Piece::Whole).then(|| PageHashes::delta(txn.db_size(), txn.pages()));
+        let state = &mut *self.state();
+        let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
+        let Lease { head: base, term, .. } = route.lease;
+        let entry = Candidate { index: u64::MAX, term, base, lease_term: term };
+        let is_complete = |last| state.apply.head().is_some_and(|at| at.head.runs.is_complete(&entry, &last));
+        let before = state.apply.run().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
+        let before = before.ok_or(ProposalError::RunIncomplete)?;
+        // The VFS sends every page by which the database grew, all but the lock-byte page.
+        let pages = txn.before().pages as usize + txn.page_count();
+        if txn.db_size().saturating_sub(state.applied.pages()) as usize > pages + 1 {
+            return Err(ProposalError::MissingPages(txn.db_size()));
+        }
+        let preview = |delta: &_| (state.applied.hashes().checksum_after(delta), state.applied.known(delta));
+        let after = delta.as_ref().map_or_else(|| preview(&parts::delta(&before, txn)), preview);
+        let piece = PendingPiece::Commit { target, delta };
+        self.step(state, |path| path.prepare(session, route, (txn.id(), piece), after))
+    }
+
+    /// Takes a part for proposal. Its outcome is "committed" once it is in the log and counts.
+    pub(crate) fn begin_part(
+        self: &Arc<Self>,
+        session: SessionId,
+        token: u64,
+        txn: &Transaction<'_>,
+        max_bytes: u64,
+    ) -> Result<PreparedProposal, ProposalError> {
+        let Piece::Part { sequence } = txn.piece() else { return Err(ProposalError::NotAPart) };
+        let delta = PageHashes::delta(txn.db_size(), txn.pages());
+        let state = &mut *self.state();
+        let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
+        let before = match state.apply.head().and_then(|at| at.head.runs.open().copied()) {
+            _ if sequence == 0 => 0,
+            Some(run) if run.id == txn.id() && run.before.parts == sequence => run.before.pages,
+            _ => return Err(ProposalError::RunInterrupted),
+        };
+        let bytes = (u64::from(before) + txn.page_count() as u64) * u64::from(self.page_size.get());
+        if bytes > max_bytes {
+            return Err(ProposalError::TooLarge(max_bytes));
+        }
+        let (piece, known) = (PendingPiece::Part(sequence), state.applied.known(&delta));
+        self.step(state, |path| path.prepare(session, route, (txn.id(), piece), (DbChecksum(0), known)))
+    }
+
+    /// Takes back a session's lease.
+    pub(crate) fn release(self: &Arc<Self>, session: SessionId, token: u64, linger: bool) {
+        let state = &mut *self.state();
+        self.step(state, |path| path.release(session, token, linger));
+        self.end_publishing(state, session);
+        self.step(state, |path| path.poll());
+    }
+
+    /// Ends a session: its app has closed the connection, was killed, or has given up.
+    pub(crate) fn disconnect(self: &Arc<Self>, session: SessionId) {
+        let state = &mut *self.state();
+        if self.step(state, |path| path.disconnect(session)) {
+            state.apply.push(Work::RepairIndex);
+            self.wake(state);
+        }
+        self.end_publishing(state, session);
+        self.step(state, |path| path.poll());
+    }
+
+    /// Notes that a session has finished publishing, or is gone.
+    fn end_publishing(self: &Arc<Self>, state: &mut State, session: SessionId) {
+        if state.apply.end_publishing(session) && !self.confirm_publication(state) {
+            self.wake(state);
+        }
+    }
+
+    /// Ends the wait for a transaction, once every entry that could contain it has been dispatched.
+    pub(crate) async fn conclude(self: &Arc<Self>, id: TxnId) {
+        self.write_path(|path| path.end_proposal_of(id));
+        if self.context.commit_index(self.id, id).is_some() {
+            // The worker tells the app.
+            self.settled().await;
+        }
+        self.write_path(|path| path.conclude(id));
+    }
+
+    /// Answers an app that asks for its transaction, as it lost its connection within COMMIT.
+    pub(crate) fn resolve(
+        self: &Arc<Self>,
+        session: SessionId,
+        base: u64,
+        target: WalTarget,
+        id: TxnId,
+    ) -> Resolution {
+        let state = &mut *self.state();
+        let published = state.apply.recent().find(|r| r.txn == id).map(|record| record.publication.index);
+        let processed = self.processed_index();
+        let resolution =
+            self.step(state, |path| path.resolve(session, (id, base, target), published, processed));
+        if !matches!(resolution, Resolution::Known(_)) {
+            // The worker may be waiting for the gate lock that this app holds.
+            self.app_returned.notify_all();
+        }
+        resolution
+    }
+
+    /// Probes the app of a session with this lease; `None` if the session doesn't have the lease.
+    pub(crate) fn probe_writer(self: &Arc<Self>, session: SessionId, token: u64) -> Option<ProbeReply> {
+        let (pid, process) = self.write_path(|path| path.probe_target(session, token))?;
+        let Some(process) = process else { return Some(ProbeReply { pid, is_alive: true }) };
+        #[cfg(test)]
+        if let Some(is_stopped) = self.context.sim.is_stopped(process) {
+            return Some(ProbeReply { pid, is_alive: !is_stopped });
+        }
+        let (is_stopped, ticks) = process::probe(process);
+        // An app that is stopped again and again, to limit its processor time, still makes progress.
+        let has_run = self.write_path(|path| path.record_cpu_time(ticks));
+        Some(ProbeReply { pid, is_alive: !is_stopped || has_run })
+    }
+}
+
+/// Probes the holder of the lease for as long as the write path wants that.
+async fn probe_holder(database: Weak<Database>) {
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let Some(database) = database.upgrade() else { return };
+        let ControlFlow::Continue(suspect) = database.write_path(|path| path.next_probe()) else { return };
+        let Some((who, token)) = suspect else { continue };
+        if who.node == database.context.node_id {
+            let reply = database.probe_writer(who.session, token);
+            database.write_path(|path| path.record_probe(token, reply));
+        } else if let Some(leases) = database.context.leases() {
+            leases.probe(database, who, token);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::context::{Context, Leases};
+    use crate::db::registry::{Keep, Registry};
+    use quire_node_core::command::DbId;
+    use quire_node_core::lease::Who;
+    use quire_raft::{LogPosition, NodeId};
+    use quire_vfs::format::PageSize;
+    use std::sync::Mutex;
+    use std::time::Instant;
+
+    /// Records the sessions that request a lease, and the tokens that are returned.
+    #[derive(Debug, Default)]
+    struct Leader(Mutex<(Vec<SessionId>, Vec<u64>)>);
+
+    impl Leases for Leader {
+        fn acquire(self: Arc<Self>, _: Arc<Database>, session: SessionId, _: (u64, u32), _: Instant) {
+            self.0.lock().unwrap().0.push(session);
+        }
+
+        fn release(self: Arc<Self>, _: NodeId, _: DbId, token: u64, _: bool) {
+            self.0.lock().unwrap().1.push(token);
+        }
+
+        fn probe(self: Arc<Self>, _: Arc<Database>, _: Who, _: u64) {}
+    }
+
+    /// The write path's own tests only record its actions.
+    #[tokio::test(start_paused = true)]
+    async fn leases_are_requested_returned_and_expired() {
+        const TIMEOUT: Duration = Duration::from_secs(5);
+        crate::db::sql::register().unwrap();
+        let (dir, context, leader) =
+            (tempfile::tempdir().unwrap(), Context::alone(), Arc::new(Leader::default()));
+        context.leases.set(Arc::downgrade(&(leader.clone() as Arc<dyn Leases>))).unwrap();
+        let keep = Keep { most: 4, idle: Duration::from_secs(60) };
+        let registry = Arc::new(Registry::new(dir.path(), Arc::new(context), keep).unwrap());
+        registry.create(LogPosition { term: 1, leader: 1, index: 1 }, "app", PageSize::DEFAULT).unwrap();
+        let database = registry.open(DbId(1)).await.unwrap().unwrap();
+        let messages = || std::mem::take(&mut *leader.0.lock().unwrap());
+        let reserve = async |token| {
+            let grant = database.write_path(|path| path.acquire(5, TIMEOUT, 0, true));
+            assert_eq!(messages(), (vec![5], vec![]));
+            database.write_path(|path| {
+                path.receive_lease(5, path.last_ticket(), Lease { token, term: 1, head: 1 }, 9)
+            });
+            assert_eq!(grant.await.unwrap().unwrap().token, token);
+        };
+
+        reserve(1).await;
+        database.release(5, 1, false);
+        assert_eq!(messages(), (vec![], vec![1]));
+        reserve(2).await;
+        database.disconnect(5);
+        assert_eq!(messages(), (vec![], vec![2]));
+        reserve(3).await;
+        tokio::time::sleep(TIMEOUT).await;
+        assert_eq!(messages(), (vec![], vec![3]));
+    }
+}

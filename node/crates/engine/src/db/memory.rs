@@ -1,0 +1,254 @@
+//! Bounds what reads hold in memory for long values.
+//!
+//! SQLite copies a whole value into memory before its reader gets the first byte. So requests that read long
+//! values at the same time take turns: a thread that called [`take_turns`] waits inside SQLite's allocator
+//! until the long values of this process fit into `BUDGET`. A thread that holds one gets more without
+//! waiting, up to `MAX_HELD`; otherwise two could wait for each other. A client that receives its value
+//! slowly delays the others by `SLOW_CLIENT_TIMEOUT` at most, and many clients by `MAX_WAIT`: after that the limit is
+//! `CEILING`.
+//!
+//! SQLite would call its allocator under a lock of the whole process to keep statistics of memory. [`install`] turns them
+//! off.
+
+use quire_node_util::lock::lock;
+use quire_vfs::fault;
+use rusqlite::ffi;
+use std::cell::{Cell, RefCell};
+use std::ffi::{c_int, c_void};
+use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+/// An allocation of at least this many bytes counts as a long value.
+const LONG: usize = 4 << 20;
+/// Bytes of long values in memory at the same time, unless a single one is longer.
+const BUDGET: usize = 128 << 20;
+/// The same, while clients receive theirs slowly.
+const CEILING: usize = 1 << 30;
+/// Bytes of long values that one thread may hold: a value of 256 MiB and one that SQL computes from it.
+const MAX_HELD: usize = 520 << 20;
+/// How long a client that receives its value slowly delays others.
+const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long many clients delay others. Shorter than the usual `timeout` of a request.
+const MAX_WAIT: Duration = Duration::from_secs(15);
+/// The time between two checks whether a waiting request has ended.
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Why SQLite didn't get memory.
+pub const EXHAUSTED: &str = "out of memory: the long values of one statement may take 520 MiB at a time";
+
+/// SQLite's own allocator.
+static SQLITES: OnceLock<Allocator> = OnceLock::new();
+static TOTAL: Mutex<Total> = Mutex::new(Total { bytes: 0, freed: None });
+static FREED: Condvar = Condvar::new();
+
+/// All long values.
+struct Total {
+    bytes: usize,
+    /// When a long value was last freed.
+    freed: Option<Instant>,
+}
+
+/// Functions with the contracts of `sqlite3_mem_methods`.
+struct Allocator {
+    malloc: unsafe extern "C" fn(c_int) -> *mut c_void,
+    free: unsafe extern "C" fn(*mut c_void),
+    realloc: unsafe extern "C" fn(*mut c_void, c_int) -> *mut c_void,
+    size: unsafe extern "C" fn(*mut c_void) -> c_int,
+}
+
+/// Whether a request has ended, so that nobody needs its value any more.
+type IsOver = Box<dyn Fn() -> bool>;
+
+thread_local! {
+    /// Bytes of the long values that this thread has allocated.
+    static HELD: Cell<usize> = const { Cell::new(0) };
+    static IS_OVER: RefCell<Option<IsOver>> = const { RefCell::new(None) };
+}
+
+/// Makes SQLite allocate through this module. Has an effect only before the process uses SQLite for the first time.
+pub(crate) fn install() {
+    let mut sqlites = ffi::sqlite3_mem_methods {
+        xMalloc: None,
+        xFree: None,
+        xRealloc: None,
+        xSize: None,
+        xRoundup: None,
+        xInit: None,
+        xShutdown: None,
+        pAppData: std::ptr::null_mut(),
+    };
+    // SAFETY: each option takes the argument that is given. SQLite refuses them once it is in use, and copies the methods.
+    unsafe {
+        if ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut sqlites) != ffi::SQLITE_OK {
+            return;
+        }
+        let (Some(malloc), Some(free), Some(realloc), Some(size)) =
+            (sqlites.xMalloc, sqlites.xFree, sqlites.xRealloc, sqlites.xSize)
+        else {
+            return;
+        };
+        if SQLITES.set(Allocator { malloc, free, realloc, size }).is_err() {
+            return;
+        }
+        let ours = ffi::sqlite3_mem_methods {
+            xMalloc: Some(allocate),
+            xFree: Some(release),
+            xRealloc: Some(reallocate),
+            ..sqlites
+        };
+        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int);
+        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const ours);
+    }
+}
+
+/// Makes its thread take turns until it is dropped.
+#[derive(Debug)]
+pub struct Turns(());
+
+/// Makes this thread wait for its turn when SQLite needs memory for a long value. If the request has ended,
+/// its statement fails instead.
+pub fn take_turns(is_over: impl Fn() -> bool + 'static) -> Turns {
+    IS_OVER.set(Some(Box::new(is_over)));
+    // Memory that another thread has freed would count for ever.
+    HELD.set(0);
+    Turns(())
+}
+
+impl Drop for Turns {
+    fn drop(&mut self) {
+        IS_OVER.set(None);
+    }
+}
+
+/// Whether `BUDGET` still applies to a thread that has waited since `began`.
+fn keeps_budget(now: Instant, began: Instant, freed: Option<Instant>) -> bool {
+    let progress = freed.map_or(began, |freed| freed.max(began));
+    now - progress < SLOW_CLIENT_TIMEOUT && now - began < MAX_WAIT
+}
+
+/// Whether a thread may allocate this much more. `None`: not yet.
+fn may_have(bytes: usize, held: usize, total: usize, keeps_budget: bool) -> Option<bool> {
+    if held > 0 {
+        return Some(held + bytes <= MAX_HELD);
+    }
+    let limit = if keeps_budget { BUDGET } else { CEILING };
+    (total == 0 || total + bytes <= limit).then_some(true)
+}
+
+/// Waits until this thread may allocate a long value, and keeps the total locked until it has done so.
+fn turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
+    let mut total = lock(&TOTAL);
+    let began = Instant::now();
+    loop {
+        let keeps_budget =
+            fault::disables_client_timeouts() || keeps_budget(Instant::now(), began, total.freed);
+        let may = IS_OVER.try_with(|is_over| match &*is_over.borrow() {
+            None => Some(true),
+            Some(is_over) => {
+                may_have(bytes, HELD.get(), total.bytes, keeps_budget).or_else(|| is_over().then_some(false))
+            }
+        });
+        // The thread is ending, and takes no turns any more.
+        match may.unwrap_or(Some(true)) {
+            Some(true) => return Some(total),
+            Some(false) => return None,
+            None => {
+                total =
+                    FREED.wait_timeout(total, CANCEL_POLL_INTERVAL).unwrap_or_else(PoisonError::into_inner).0
+            }
+        }
+    }
+}
+
+/// Updates the totals for an allocation whose size changes.
+fn count(mut total: MutexGuard<'_, Total>, before: usize, now: usize) {
+    total.bytes = (total.bytes + now).saturating_sub(before);
+    if now < before {
+        total.freed = Some(Instant::now());
+    }
+    // Memory of another thread doesn't count here.
+    HELD.set((HELD.get() + now).saturating_sub(before));
+    drop(total);
+    if now < before {
+        FREED.notify_all();
+    }
+}
+
+/// The size of an allocation if it holds a long value, otherwise 0.
+///
+/// # Safety
+/// `memory` is null or comes from SQLite's allocator.
+unsafe fn long(memory: *mut c_void) -> usize {
+    let sqlites = SQLITES.get().filter(|_| !memory.is_null());
+    // SAFETY: the caller's promise.
+    let size = sqlites.map_or(0, |sqlites| unsafe { (sqlites.size)(memory) });
+    usize::try_from(size).ok().filter(|size| *size >= LONG).unwrap_or(0)
+}
+
+/// SQLite's `xMalloc`.
+unsafe extern "C" fn allocate(bytes: c_int) -> *mut c_void {
+    // SAFETY: there is nothing to move.
+    unsafe { reallocate(std::ptr::null_mut(), bytes) }
+}
+
+/// SQLite's `xRealloc`, and `xMalloc` where there is nothing yet. Returns null if there is no memory; then the old
+/// allocation stays as it is.
+unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_void {
+    let Some(sqlites) = SQLITES.get() else { return std::ptr::null_mut() };
+    let resize = || {
+        // SAFETY: SQLite passes what its allocator returned, and asks for at least one byte.
+        unsafe { if memory.is_null() { (sqlites.malloc)(bytes) } else { (sqlites.realloc)(memory, bytes) } }
+    };
+    // SAFETY: as above.
+    let before = unsafe { long(memory) };
+    let wanted = usize::try_from(bytes).unwrap_or(0);
+    if wanted < LONG && before == 0 {
+        return resize();
+    }
+    let Some(total) = turn(wanted.saturating_sub(before)) else { return std::ptr::null_mut() };
+    let new = resize();
+    if !new.is_null() {
+        // SAFETY: SQLite's allocator has just returned it.
+        count(total, before, unsafe { long(new) });
+    }
+    new
+}
+
+/// SQLite's `xFree`.
+unsafe extern "C" fn release(memory: *mut c_void) {
+    // SAFETY: SQLite passes what its allocator returned.
+    let held = unsafe { long(memory) };
+    if let Some(sqlites) = SQLITES.get() {
+        // SAFETY: as above.
+        unsafe { (sqlites.free)(memory) };
+    }
+    if held > 0 {
+        count(lock(&TOTAL), held, 0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_holds_nothing_waits_and_who_holds_something_has_a_limit() {
+        let mb = 1 << 20;
+        assert_eq!(may_have(200 * mb, 0, 0, true), Some(true), "alone");
+        assert_eq!(may_have(100 * mb, 0, 100 * mb, true), None);
+        assert_eq!(may_have(100 * mb, 0, 100 * mb, false), Some(true), "a slow client holds the other");
+        assert_eq!(may_have(100 * mb, 0, 1000 * mb, false), None);
+        assert_eq!(may_have(100 * mb, 200 * mb, 1000 * mb, true), Some(true), "it may not wait for itself");
+        assert_eq!(may_have(100 * mb, 500 * mb, 500 * mb, true), Some(false));
+    }
+
+    /// Readers that waited for several fast ones in turn took more than the budget, as if a client had been slow.
+    #[test]
+    fn a_queue_of_fast_clients_keeps_to_the_budget() {
+        let began = Instant::now();
+        let after = |seconds| began + Duration::from_secs(seconds);
+        assert!(keeps_budget(after(4), began, None) && !keeps_budget(after(5), began, None));
+        assert!(keeps_budget(after(9), began, Some(after(5))), "one has just gone");
+        assert!(!keeps_budget(after(15), began, Some(after(14))), "there are too many");
+        assert!(keeps_budget(after(4), began, Some(began - SLOW_CLIENT_TIMEOUT)), "that was before");
+    }
+}

@@ -1,0 +1,31 @@
+//! The databases of this node. Each module imports only from the rows below its own.
+//!
+//! | module | owns |
+//! |---|---|
+//! | [`registry`] | all databases of the node: which are open, closed, arriving or dropped |
+//! | [`database`], [`context`] | one open database: the lock over its parts, and its worker; what all of them share |
+//! | [`apply`] | the queue of committed entries, and the state after the last applied one |
+//! | [`repair`] | the fence, verifications, and changes by other programs |
+//! | [`storage`] | the files and their locks |
+//! | [`mod@write`] | who may write, and the outcome of each transaction; a state machine without I/O |
+//!
+//! | beside them | |
+//! |---|---|
+//! | [`sql`], [`own_writer`], [`memory`] | the node's own connections, their gate's responses, and their memory for long values |
+//! | [`pre_images`] | a database's pages before and after a transaction, for the change feed |
+
+pub(crate) mod apply;
+pub mod context;
+pub mod database;
+pub(crate) mod error;
+pub mod memory;
+pub mod own_writer;
+pub mod pre_images;
+mod recent;
+pub mod registry;
+pub mod repair;
+pub mod sql;
+pub mod storage;
+pub mod write;
+
+pub use error::DbError;

@@ -1,0 +1,131 @@
+//! Keeps the gate's answers to the node's own SQL writers, as SQLite's result codes don't show whether the
+//! outcome of a transaction is unknown.
+
+use quire_node_util::lock::lock;
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, WalTarget};
+use quire_vfs::gate::{DatabaseInfo, Gate, Grant};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// How long a writer waits for its turn before it checks whether its clients still wait.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The gate's answers to a writer.
+#[derive(Debug, Default)]
+pub struct Answers {
+    /// Why there is no lease.
+    pub refusal: Option<Refusal>,
+    /// The outcome of the last transaction.
+    pub outcome: Option<Outcome>,
+    /// The index of the last commit.
+    pub committed: Option<u64>,
+}
+
+/// Gets the id of each transaction before it is proposed; an error prevents the proposal.
+pub(crate) type BeforeProposal = Box<dyn FnMut(TxnId) -> Result<(), String> + Send>;
+
+/// Gives a writer the gate's answers.
+#[derive(Clone, Default)]
+pub struct GateLog {
+    answers: Arc<Mutex<Answers>>,
+    before_proposal: Arc<Mutex<Option<BeforeProposal>>>,
+}
+
+impl GateLog {
+    /// Calls this before each later transaction is proposed.
+    pub fn ask_first(&self, hook: Option<BeforeProposal>) {
+        *lock(&self.before_proposal) = hook;
+    }
+
+    fn record(&self, outcome: &Outcome) {
+        let mut answers = lock(&self.answers);
+        if let Outcome::Committed(index) = outcome {
+            answers.committed = Some(*index);
+        }
+        answers.outcome = Some(outcome.clone());
+    }
+
+    /// Takes the answers since the last call.
+    pub fn take(&self) -> Answers {
+        std::mem::take(&mut *lock(&self.answers))
+    }
+}
+
+/// A writer's gate that keeps the answers.
+pub(crate) struct WatchedGate {
+    inner: Box<dyn Gate>,
+    gate_log: GateLog,
+}
+
+impl WatchedGate {
+    /// Keeps the answers of this gate.
+    pub(crate) fn to(inner: Box<dyn Gate>) -> (WatchedGate, GateLog) {
+        let gate_log = GateLog::default();
+        (WatchedGate { inner, gate_log: gate_log.clone() }, gate_log)
+    }
+}
+
+impl Gate for WatchedGate {
+    fn info(&self) -> &DatabaseInfo {
+        self.inner.info()
+    }
+
+    fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal> {
+        // Connections that write for clients have no busy handler, and try again for as long as the clients
+        // wait.
+        let answer = self.inner.acquire(wait.max(ACQUIRE_TIMEOUT));
+        lock(&self.gate_log.answers).refusal = answer.as_ref().err().cloned();
+        answer
+    }
+
+    fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal> {
+        let answer = self.inner.part(grant, message);
+        if let Err(why) = &answer {
+            self.gate_log.record(&Outcome::Refused(why.message.clone()));
+        }
+        answer
+    }
+
+    fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome {
+        let answer = lock(&self.gate_log.before_proposal).as_mut().map_or(Ok(()), |hook| hook(id));
+        let outcome = match answer {
+            Ok(()) => self.inner.commit(grant, id, target, message),
+            Err(why) => Outcome::Refused(why),
+        };
+        self.gate_log.record(&outcome);
+        outcome
+    }
+
+    fn release(&mut self, grant: Grant, linger: bool) {
+        self.inner.release(grant, linger);
+    }
+
+    fn is_replaced(&self) -> bool {
+        self.inner.is_replaced()
+    }
+
+    fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {
+        self.inner.read(goal, wait)
+    }
+
+    fn status(&mut self) -> Result<NodeStatus, Refusal> {
+        self.inner.status()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_commit_is_remembered_whatever_comes_after_it() {
+        let gate_log = GateLog::default();
+        gate_log.record(&Outcome::Committed(7));
+        gate_log.record(&Outcome::Refused("the leader has changed".into()));
+        let answers = gate_log.take();
+        assert_eq!(answers.committed, Some(7));
+        assert!(matches!(answers.outcome, Some(Outcome::Refused(_))));
+        assert_eq!(gate_log.take().committed, None);
+    }
+}

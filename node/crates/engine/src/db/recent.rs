@@ -1,0 +1,26 @@
+//! A bounded list of the latest items.
+
+use std::collections::VecDeque;
+
+/// Recent transactions, and verifications, that are remembered: as many as the side file has publications.
+pub(crate) const REMEMBERED: usize = 16;
+
+/// Adds one to the latest, and forgets the oldest if they are too many.
+pub(crate) fn remember<T>(latest: &mut VecDeque<T>, one: T) {
+    if latest.len() == REMEMBERED {
+        latest.pop_front();
+    }
+    latest.push_back(one);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_are_evicted() {
+        let mut latest = VecDeque::new();
+        (1..=REMEMBERED + 2).for_each(|one| remember(&mut latest, one));
+        assert!(latest.into_iter().eq(3..=REMEMBERED + 2));
+    }
+}

@@ -1,0 +1,198 @@
+//! Keeps the databases that a Raft snapshot names, and that this node doesn't have yet, until they have their state
+//! (`node/machine/fetch.rs`): they are not this node's so far.
+//!
+//! The snapshot may not be installed. Then the log creates the database, whose files may exist already, or an
+//! older one with its name, which replaces it ([`Registry::create`]). Or the next snapshot doesn't name it
+//! any more.
+
+use super::slots::{Open, Slot, Slots};
+use super::{Registry, clock};
+use crate::db::DbError;
+use crate::db::database::Database;
+use crate::db::registry::tombstone;
+use crate::db::repair::Health;
+use crate::db::repair::Progress;
+use crate::db::repair::rebuild::has_files;
+use crate::db::storage::creation::create_files;
+use crate::db::storage::database_path;
+use crate::runtime::blocking;
+use quire_node_core::command::{DbId, Described};
+use quire_node_util::lock::lock;
+use quire_raft::LogPosition;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::{Arc, MutexGuard};
+use std::time::Duration;
+
+/// How often a thread checks whether another one has finished with a database's files.
+pub(super) const FILES_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A database that a snapshot names, and that this node doesn't have yet.
+#[derive(Debug)]
+pub(super) struct Arrival {
+    pub database: Described,
+    files: Files,
+}
+
+#[derive(Clone, Debug)]
+enum Files {
+    /// Nothing has been done about them.
+    None,
+    Busy,
+    /// They are open, and wait for the state.
+    Open(Arc<Database>),
+}
+
+impl Registry {
+    /// Takes the databases that a snapshot names: those that this node lacks will arrive. Discards arriving
+    /// databases that this snapshot doesn't name. Blocks.
+    pub(crate) fn expect(&self, named: &[Described]) -> Result<(), DbError> {
+        let ids: BTreeSet<_> = named.iter().map(|database| database.id).collect();
+        let stale: Vec<_> = {
+            let mut slots = self.wait_arrived(|_| true);
+            let stale = slots.arriving().map(|(id, _)| id).filter(|id| !ids.contains(id)).collect::<Vec<_>>();
+            let stale = stale.into_iter().filter_map(|id| slots.remove(id)).collect();
+            for database in named.iter().cloned() {
+                if slots.get(database.id).is_none() {
+                    slots.put(database.id, Slot::Arriving(Arrival { database, files: Files::None }));
+                }
+            }
+            stale
+        };
+        stale.iter().try_for_each(|slot| match slot {
+            Slot::Arriving(Arrival { files: Files::Open(database), .. }) => self.discard(database),
+            _ => Ok(()),
+        })
+    }
+
+    /// Opens the files of an arriving database, and creates them if necessary. Blocks.
+    pub(crate) fn prepare(self: &Arc<Self>, described: &Described) -> Result<Arc<Database>, DbError> {
+        let &Described { id, ref name, page_size } = described;
+        self.evict_lru();
+        let path = database_path(&self.directory, name);
+        let arrival = |files| Slot::Arriving(Arrival { database: described.clone(), files });
+        {
+            // A cancelled fetch may still be using them.
+            let mut slots = self.wait_arrived(|arrival| arrival.database.name == *name);
+            let refused = |why| Err(DbError::io(&path, "creating it")(io::Error::other(why)));
+            match slots.get(id) {
+                Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) => {
+                    return Ok(database.clone());
+                }
+                _ if slots.names.contains_key(name) || slots.is_being_dropped(name) => {
+                    return refused("there is another database of that name");
+                }
+                Some(Slot::Arriving(_)) => {}
+                _ => return refused("the log has dropped or replaced it"),
+            }
+            slots.put(id, arrival(Files::Busy));
+        }
+        // Done without the lock, as it may take long.
+        let position = LogPosition { index: id.0, ..LogPosition::default() };
+        let files = match has_files(&path, id, page_size) {
+            Ok(false) => create_files(&path, position, page_size).map(drop),
+            there => there.map(drop),
+        };
+        let context = self.context.clone();
+        let opened = files.and_then(|()| Database::open(context, &path, described));
+
+        let files = opened.as_ref().map_or(Files::None, |database| Files::Open(database.clone()));
+        lock(&self.slots).put(id, arrival(files));
+        self.moved.notify_all();
+        opened
+    }
+
+    /// Admits an arriving database, which belongs to this node from now on. If its files couldn't be opened,
+    /// that is tried again.
+    pub(crate) fn admit(&self, id: DbId) {
+        let mut slots = lock(&self.slots);
+        slots.admit(id);
+        if let Some(Slot::Arriving(Arrival { database, .. })) = slots.get(id) {
+            let database = database.clone();
+            drop(slots);
+            let why = "it could not be opened when a snapshot brought it";
+            self.insert_unopened(&database, why.to_owned());
+        }
+    }
+
+    /// An arriving database, if its files are open.
+    pub(crate) fn prepared(&self, id: DbId) -> Option<Arc<Database>> {
+        match lock(&self.slots).get(id)? {
+            Slot::Arriving(Arrival { files: Files::Open(database), .. }) => Some(database.clone()),
+            _ => None,
+        }
+    }
+
+    /// The arriving databases, with the progress of their transfers.
+    pub fn arriving(&self) -> Vec<(String, Option<Progress>)> {
+        let all: Vec<_> = {
+            let slots = lock(&self.slots);
+            slots.arriving().map(|(_, it)| (it.database.name.clone(), it.files.clone())).collect()
+        };
+        let progress = |files| match files {
+            Files::Open(database) => database.with_health(Health::transfer),
+            _ => None,
+        };
+        all.into_iter().map(|(name, files)| (name, progress(files))).collect()
+    }
+
+    /// Waits while a thread uses the files of one of these arriving databases.
+    pub(super) fn wait_arrived(&self, is_one: impl Fn(&Arrival) -> bool) -> MutexGuard<'_, Slots> {
+        let mut slots = lock(&self.slots);
+        while slots.arriving().any(|(_, arrival)| matches!(arrival.files, Files::Busy) && is_one(arrival)) {
+            slots = blocking::pause(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
+        }
+        slots
+    }
+
+    /// A snapshot names this one, and a thread may be using its files.
+    #[cfg(test)]
+    pub(crate) fn arrives(&self, id: DbId, name: &str, is_busy: bool) {
+        let files = if is_busy { Files::Busy } else { Files::None };
+        let page_size = quire_vfs::format::PageSize::DEFAULT;
+        let arrival = Arrival { database: Described { id, name: name.to_owned(), page_size }, files };
+        lock(&self.slots).put(id, Slot::Arriving(arrival));
+        self.moved.notify_all();
+    }
+
+    /// Removes an arriving database that was never admitted.
+    pub(super) fn discard(&self, database: &Arc<Database>) -> Result<(), DbError> {
+        database.mark_dropped();
+        // No manifest names it.
+        tombstone::remove_database(database.path(), database.id)?.remove();
+        Ok(())
+    }
+}
+
+impl Slots {
+    fn arriving(&self) -> impl Iterator<Item = (DbId, &Arrival)> {
+        self.iter().filter_map(|(id, slot)| match slot {
+            Slot::Arriving(arrival) => Some((id, arrival)),
+            _ => None,
+        })
+    }
+
+    /// Admits an arriving database whose files are open, in one step: a thread that found it in neither state
+    /// would open the files a second time.
+    pub(super) fn admit(&mut self, id: DbId) {
+        if let Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) = self.get(id) {
+            let database = database.clone();
+            database.sync_head();
+            database.request_file_check();
+            self.put(id, Slot::Open(Open { database, used: clock::now() }));
+        }
+    }
+
+    /// The arriving database with this name, which has to give way to one that the log creates.
+    pub(super) fn take_arrived(&mut self, name: &str) -> Option<Arc<Database>> {
+        let arrived = self.arriving().find_map(|(_, arrival)| match &arrival.files {
+            Files::Open(database) if arrival.database.name == name => {
+                Some((arrival.database.clone(), database.clone()))
+            }
+            _ => None,
+        });
+        let (described, database) = arrived?;
+        self.put(described.id, Slot::Arriving(Arrival { database: described, files: Files::None }));
+        Some(database)
+    }
+}

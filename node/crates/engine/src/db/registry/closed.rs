@@ -1,0 +1,127 @@
+//! A closed database: no app on this node uses it, and its file has everything that was committed. It takes
+//! no descriptor, lock or thread. Memory only has its description.
+//!
+//! While it is closed, a process without the quire VFS can write it. The node notices that when it opens the
+//! database again, and takes the change over, as after a start (`crate::db::repair::offline`). If the change is in a WAL
+//! that its writer still has open, the database is fenced, and the repair overwrites the change.
+
+use crate::db::DbError;
+use crate::db::apply::entry::Entry;
+use crate::db::apply::parts::RunParts;
+use crate::db::database::DatabaseStatus;
+use crate::db::database::lifecycle::DatabaseSummary;
+use crate::db::recent::remember;
+use crate::db::repair::verification::Verification;
+use crate::db::storage::behind::behind_path;
+use crate::db::storage::creation::empty_state;
+use crate::db::storage::incoming::incoming_path;
+use crate::db::storage::side_file::{Durable, ScrubMark, SideFile};
+use crate::db::storage::wal::wal_path;
+use quire_node_core::command::Described;
+use quire_node_core::heads::HeadAt;
+use quire_raft::LogPosition;
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+
+/// A closed database, without its files.
+#[derive(Clone, Debug)]
+pub(super) struct Closed {
+    pub database: Described,
+    pub durable: Durable,
+    /// How far the background scrub has come.
+    pub scrub: ScrubMark,
+    pub verifications: VecDeque<Verification>,
+    /// The parts of the open run, while the database gets new files.
+    pub large: RunParts,
+    /// Why the last attempt to open it failed.
+    pub failure: Option<String>,
+}
+
+impl Closed {
+    /// A database whose file has exactly the durable state.
+    pub(super) fn new(database: Described, durable: Durable, scrub: ScrubMark) -> Closed {
+        Closed {
+            database,
+            durable,
+            scrub,
+            verifications: VecDeque::new(),
+            large: RunParts::default(),
+            failure: None,
+        }
+    }
+
+    /// A database whose files the entry at `position` creates, before they are there.
+    pub(super) fn before_creation(position: LogPosition, database: Described) -> Closed {
+        let (.., durable) = empty_state(position, database.page_size);
+        Closed::new(database, durable, ScrubMark::default())
+    }
+
+    /// Reads the files of a database that this process doesn't have open. `None` if it wasn't closed
+    /// properly, or if another program has changed it; opening it finds out more.
+    pub(super) fn find(path: &Path, database: &Described) -> Result<Option<Closed>, DbError> {
+        let (durable, published, scrub) = SideFile::read_summary(path, database.id, database.page_size)?;
+        let index = durable.position.index;
+        let has_wal = match std::fs::metadata(wal_path(path)) {
+            Ok(metadata) => metadata.len() > 0,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            Err(error) => return Err(DbError::io(path, "reading its WAL's metadata")(error)),
+        };
+        let is_complete = durable.target == index && published <= index;
+        if !is_complete
+            || has_wal
+            || incoming_path(path).exists()
+            || behind_path(path).exists()
+            || !durable.stamp.is_of(path)
+        {
+            return Ok(None);
+        }
+        Ok(Some(Closed::new(database.clone(), durable, scrub)))
+    }
+
+    /// Whether its file has the state of the head, as far as that is known.
+    pub(super) fn matches(&self, head: Option<HeadAt>) -> bool {
+        let Durable { position, checksum, .. } = self.durable;
+        head.is_none_or(|head| head.difference(position.index, Some(checksum)).is_none())
+    }
+
+    /// Handles an entry that changes nothing. False: the database has to be opened for it.
+    pub(super) fn try_absorb(&mut self, entry: &Entry) -> bool {
+        match entry {
+            Entry::Transaction(logged) | Entry::Part(logged) => {
+                logged.position.index <= self.durable.position.index
+            }
+            Entry::Skipped { .. } | Entry::Void { .. } => true,
+            Entry::Verify { index, files: false, scrub: false } => {
+                let Durable { position, checksum, pages, .. } = self.durable;
+                remember(&mut self.verifications, Verification::new(*index, position.index, checksum, pages));
+                true
+            }
+            Entry::Verify { .. } => false,
+        }
+    }
+
+    pub(super) fn status(&self) -> DatabaseStatus {
+        let index = self.durable.position.index;
+        DatabaseStatus {
+            id: self.database.id.0,
+            name: self.database.name.clone(),
+            page_size: self.database.page_size.get(),
+            pages: self.durable.pages,
+            index,
+            durable_index: index,
+            checksum: self.durable.checksum.to_string(),
+            fenced: self.failure.clone(),
+            unreadable: self.failure.clone(),
+            scrub_page: self.scrub.next.map_or(0, |page| page.0),
+            scrubbed_at: self.scrub.ended,
+            ..DatabaseStatus::default()
+        }
+    }
+}
+
+impl From<DatabaseSummary> for Closed {
+    fn from(DatabaseSummary { database, durable, scrub, verifications, large }: DatabaseSummary) -> Closed {
+        Closed { database, durable, scrub, verifications, large, failure: None }
+    }
+}

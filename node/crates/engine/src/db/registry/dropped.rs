@@ -1,0 +1,296 @@
+//! Drops databases. The thread that applies the log doesn't wait while another thread works on a database's files: that
+//! other thread removes them when it is done. Until then the database is *dropped*, and can't be found by name or id.
+//!
+//! A new database with the same name is known at once. Its files need the same paths, so they are created
+//! when the old ones are gone, and opening it waits for that.
+//!
+//! While the old files exist, the manifest keeps naming the old database, and its position stays before the
+//! entry that drops it. So a restart finds the files, and reads the entries again that drop it and create the
+//! next one.
+
+use super::arriving::FILES_POLL_INTERVAL;
+use super::slots::{Moving, Open, Slot, Slots, Step};
+use super::{RETRY_DELAY, Registry};
+use crate::db::DbError;
+use crate::db::registry::closed::Closed;
+use crate::db::registry::tombstone;
+use crate::db::storage::creation::create_files;
+use crate::db::storage::database_path;
+use crate::runtime::blocking;
+use quire_node_core::command::DbId;
+use quire_node_util::lock::lock;
+use quire_raft::LogPosition;
+use quire_vfs::format::PageSize;
+use std::sync::Arc;
+use tracing::warn;
+
+impl Registry {
+    /// Drops a database, if it exists, and returns its name. Its files are removed before this returns, or by
+    /// the thread that uses them.
+    pub(crate) fn drop_database(self: &Arc<Self>, id: DbId) -> Result<Option<String>, DbError> {
+        let mut slots = lock(&self.slots);
+        if !slots.has(id) {
+            return Ok(None);
+        }
+        let (name, has_files) = match slots.remove(id) {
+            Some(Slot::Open(Open { database, .. })) => {
+                database.mark_dropped();
+                (database.name.clone(), true)
+            }
+            Some(Slot::Closed(closed)) => (closed.database.name, true),
+            Some(Slot::Moving(Moving { closed, step, .. })) => {
+                let name = closed.database.name.clone();
+                if matches!(step, Step::Busy | Step::Creating) {
+                    slots.put(id, Slot::Dropped(closed));
+                }
+                (name, matches!(step, Step::Queued | Step::Backoff))
+            }
+            Some(Slot::Dropped(_) | Slot::Arriving(_)) | None => return Ok(None),
+        };
+        slots.names.remove(&name);
+        slots.retention.forget(id);
+        drop(slots);
+        if has_files {
+            lock(&self.tombstones)
+                .push(tombstone::remove_database(&database_path(&self.directory, &name), id)?);
+        }
+        Ok(Some(name))
+    }
+
+    /// Called when a thread has finished with the files of a database that was dropped meanwhile. Blocks.
+    pub(super) fn finish_drop(self: &Arc<Self>, id: DbId) {
+        let name = match lock(&self.slots).get(id) {
+            Some(Slot::Dropped(closed)) => closed.database.name.clone(),
+            _ => return,
+        };
+        let next = match self.replace(id, &name) {
+            Ok(next) => next,
+            Err(error) => {
+                warn!(database = name, "dropped, but its files are still there: {error}");
+                let registry = self.clone();
+                self.context.spawn(async move {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    let context = registry.context.clone();
+                    context.run_blocking(move || registry.finish_drop(id));
+                });
+                return;
+            }
+        };
+        // For a manifest without it.
+        let _ = self.context.checkpoints.send(id);
+        if let Some(next) = next {
+            self.finish_drop(next);
+        }
+    }
+
+    /// Removes the files of a dropped database, and creates those of the next one with its name. Returns the
+    /// next one if it was dropped, too, by then.
+    fn replace(self: &Arc<Self>, id: DbId, name: &str) -> Result<Option<DbId>, DbError> {
+        let path = database_path(&self.directory, name);
+        let tombstone = match tombstone::find(&path, id)? {
+            Some(tombstone) => tombstone,
+            None => tombstone::remove_database(&path, id)?,
+        };
+        {
+            let mut tombstones = lock(&self.tombstones);
+            tombstones.retain(|tombstone| tombstone.id != id);
+            tombstones.push(tombstone);
+        }
+        let Some((next, position, page_size)) = self.claim_successor(id, name) else { return Ok(None) };
+        let created = create_files(&path, position, page_size);
+        let mut slots = lock(&self.slots);
+        let Some(moving) = slots.moving(next) else {
+            if let Err(error) = created {
+                // There is nothing of it to be removed.
+                slots.remove(next);
+                return Err(error);
+            }
+            self.forget_dropped(&mut slots, id);
+            return Ok(Some(next));
+        };
+        match created {
+            Ok(durable) => (moving.closed.durable, moving.closed.failure) = (durable, None),
+            Err(error) => {
+                moving.step = Step::Blocked;
+                moving.closed.failure = Some(format!("it can't be created: {error}"));
+                return Err(error);
+            }
+        }
+        self.release_files(&mut slots, next);
+        self.forget_dropped(&mut slots, id);
+        Ok(None)
+    }
+
+    fn forget_dropped(&self, slots: &mut Slots, id: DbId) {
+        slots.remove(id);
+        self.moved.notify_all();
+    }
+
+    /// The next database with the name of a dropped one. If there is none, the dropped one is forgotten.
+    fn claim_successor(&self, id: DbId, name: &str) -> Option<(DbId, LogPosition, PageSize)> {
+        let mut slots = lock(&self.slots);
+        let next = slots.names.get(name).copied();
+        if let Some(next) = next
+            && let Some(moving) = slots.moving(next)
+            && moving.step == Step::Blocked
+        {
+            moving.step = Step::Creating;
+            return Some((next, moving.closed.durable.position, moving.closed.database.page_size));
+        }
+        self.forget_dropped(&mut slots, id);
+        None
+    }
+
+    /// Waits until the files of all dropped databases are removed. Blocks.
+    pub(crate) fn wait_dropped(&self) {
+        let mut slots = lock(&self.slots);
+        while slots.dropped().next().is_some() {
+            slots = blocking::pause(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
+        }
+    }
+}
+
+impl Slots {
+    /// Dropped databases whose files still exist.
+    pub(super) fn dropped(&self) -> impl Iterator<Item = &Closed> {
+        self.iter().filter_map(|(_, slot)| match slot {
+            Slot::Dropped(closed) => Some(closed),
+            _ => None,
+        })
+    }
+
+    pub(super) fn is_being_dropped(&self, name: &str) -> bool {
+        self.dropped().any(|closed| closed.database.name == name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Keep;
+    use super::*;
+    use crate::db::context::Context;
+    use crate::db::storage::side_file::SideFile;
+    use crate::node::machine::Machine;
+    use quire_node_core::command::Command;
+    use quire_raft::{Committed, Payload, StateMachine};
+    use std::path::Path;
+    use std::time::Duration;
+    use tokio::time::timeout;
+
+    fn registry(dir: &Path) -> Arc<Registry> {
+        crate::db::sql::register().unwrap();
+        let keep = Keep { most: 16, idle: Duration::from_secs(60) };
+        Arc::new(Registry::new(&dir.join("db"), Arc::new(Context::alone()), keep).unwrap())
+    }
+
+    fn at(index: u64) -> LogPosition {
+        LogPosition { term: 1, leader: 1, index }
+    }
+
+    /// As if a thread were at the files of a closed database.
+    fn begin_opening(registry: &Registry, id: u64) {
+        let mut slots = lock(&registry.slots);
+        let Some(Slot::Closed(closed)) = slots.remove(DbId(id)) else { panic!("{id} is not closed") };
+        slots.put(DbId(id), Slot::Moving(Moving::new(closed, Step::Busy)));
+    }
+
+    fn create(registry: &Arc<Registry>, id: u64, page_size: PageSize) {
+        assert!(registry.create(at(id), "x", page_size).unwrap());
+    }
+
+    fn identity(registry: &Registry) -> Option<u64> {
+        let path = database_path(&registry.directory, "x");
+        SideFile::identify(&path).unwrap().map(|(id, _)| id.0)
+    }
+
+    /// What the manifest may name, and whether something keeps it back.
+    fn named(registry: &Registry) -> Vec<(u64, bool)> {
+        registry.known().iter().map(|known| (known.database.id.0, known.lacks_after.is_some())).collect()
+    }
+
+    /// A thread opens a database, which may take as long as a stock writer likes. The thread that drops it, and
+    /// creates one of its name, doesn't wait: it applies the log, for all databases.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_drop_does_not_wait_for_an_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let registry = registry(dir.path());
+        let other = PageSize::new(1024).unwrap();
+        create(&registry, 1, PageSize::DEFAULT);
+        begin_opening(&registry, 1);
+        let ours = registry.clone();
+        let dropped = tokio::task::spawn_blocking(move || ours.drop_database(DbId(1)).unwrap());
+        let dropped = timeout(Duration::from_secs(60), dropped).await.expect("it doesn't wait").unwrap();
+        assert_eq!(dropped.as_deref(), Some("x"));
+        assert_eq!((registry.id_of("x"), registry.contains(DbId(1))), (None, false));
+        create(&registry, 5, other);
+        assert_eq!(registry.id_of("x"), Some(DbId(5)));
+        let opening = tokio::spawn({
+            let registry = registry.clone();
+            async move { registry.open(DbId(5)).await }
+        });
+        // The files are still the old one's, and so the manifest names that, and goes no further.
+        assert_eq!((identity(&registry), named(&registry)), (Some(1), vec![(1, true)]));
+        // The thread is done.
+        let ours = registry.clone();
+        tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
+        let opened = timeout(Duration::from_secs(60), opening).await.unwrap().unwrap().unwrap().unwrap();
+        assert_eq!((opened.id, opened.page_size), (DbId(5), other));
+        assert_eq!(identity(&registry), Some(5));
+        registry.wait_dropped();
+        assert_eq!(named(&registry).iter().map(|(id, _)| *id).collect::<Vec<_>>(), [5]);
+        assert_eq!(lock(&registry.tombstones).iter().map(|it| it.id).collect::<Vec<_>>(), [DbId(1)]);
+    }
+
+    /// The next ones of the name are dropped, too, before the first one's files have gone.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn the_last_of_many_of_a_name_stays() {
+        let dir = tempfile::tempdir().unwrap();
+        let registry = registry(dir.path());
+        create(&registry, 1, PageSize::DEFAULT);
+        begin_opening(&registry, 1);
+        for id in [1, 3, 5] {
+            registry.drop_database(DbId(id)).unwrap().unwrap();
+            create(&registry, id + 2, PageSize::DEFAULT);
+        }
+        assert_eq!(named(&registry), [(1, true)]);
+        let ours = registry.clone();
+        tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
+        registry.wait_dropped();
+        assert_eq!((identity(&registry), named(&registry)), (Some(7), vec![(7, false)]));
+        // Dropped like any other.
+        registry.drop_database(DbId(7)).unwrap().unwrap();
+        assert_eq!((identity(&registry), named(&registry)), (None, vec![]));
+    }
+
+    /// The node is killed before the thread is done: the log says the same again, and the outcome is the same.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_restart_finishes_a_drop() {
+        let dir = tempfile::tempdir().unwrap();
+        let before = registry(dir.path());
+        let machine = Machine::open(dir.path(), before.clone(), before.context.clone()).unwrap();
+        let apply = |machine: &Machine, entries: &[(u64, Command)]| {
+            let committed = |(index, command): &(u64, Command)| Committed {
+                position: at(*index),
+                payload: Payload::Command(command.encode()),
+            };
+            machine.apply(entries.iter().map(committed).collect()).unwrap();
+        };
+        let create = || Command::CreateDatabase { name: "x".into(), page_size: PageSize::DEFAULT };
+        let log = [(1, create()), (2, Command::DropDatabase { database: DbId(1) }), (3, create())];
+        apply(&machine, &log[..1]);
+        begin_opening(&before, 1);
+        apply(&machine, &log[1..]);
+        before.context.flushed.set(tokio::sync::watch::Sender::new(3).subscribe()).unwrap();
+        let stored = tokio::task::spawn_blocking(move || {
+            machine.store_manifest().unwrap();
+            machine.durable()
+        });
+        assert_eq!(stored.await.unwrap(), Some(at(1)));
+        drop(before);
+        let after = registry(dir.path());
+        let machine = Machine::open(dir.path(), after.clone(), after.context.clone()).unwrap();
+        assert_eq!(after.id_of("x"), Some(DbId(1)));
+        apply(&machine, &log[1..]);
+        assert_eq!((after.id_of("x"), identity(&after)), (Some(DbId(3)), Some(3)));
+    }
+}

@@ -1,0 +1,199 @@
+//! Lists all databases, open or not.
+
+use super::Registry;
+use super::slots::{Open, Slot};
+use crate::db::apply::applied::Applied;
+use crate::db::database::{Database, DatabaseStatus};
+use crate::db::registry::closed::Closed;
+use crate::db::repair::offline::kept;
+use crate::db::repair::verification::Verification;
+use crate::db::storage::side_file::Durable;
+use quire_node_core::command::{DbId, Described};
+use quire_node_core::head::UNVERIFIED;
+use quire_node_core::heads::Fate;
+use quire_node_util::lock::lock;
+use quire_raft::LogPosition;
+use quire_vfs::format::transaction::TxnId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// A database in the manifest.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Known {
+    pub database: Described,
+    /// The last entry up to which its file is complete, if later ones were dispatched to it.
+    pub(crate) lacks_after: Option<LogPosition>,
+}
+
+/// Which entries of the log each database still needs: those that were dispatched to it and aren't in its file yet.
+#[derive(Debug, Default)]
+pub(super) struct LogRetention(BTreeMap<DbId, Dispatched>);
+
+/// The entries that were dispatched to a database since the node was started.
+#[derive(Clone, Copy, Debug)]
+struct Dispatched {
+    /// An entry up to which its file was complete.
+    complete: Option<LogPosition>,
+    /// The last entry that may change it.
+    last: u64,
+}
+
+impl LogRetention {
+    /// Notes that the entry `last` was dispatched to a database. Its file is complete up to `before`, if that is
+    /// known.
+    pub(super) fn record(&mut self, id: DbId, before: Option<LogPosition>, last: u64) {
+        let complete = before.or_else(|| self.0.get(&id)?.complete);
+        self.0.insert(id, Dispatched { complete, last });
+    }
+
+    pub(super) fn forget(&mut self, id: DbId) {
+        self.0.remove(&id);
+    }
+
+    /// The last entry that was dispatched to a database.
+    pub(super) fn last(&self, id: DbId) -> u64 {
+        self.0.get(&id).map_or(0, |dispatched| dispatched.last)
+    }
+
+    /// The entry after which a database needs the log. `None`: its file has everything that was dispatched to it.
+    fn after(&self, id: DbId, durable: LogPosition) -> Option<LogPosition> {
+        let dispatched = self.0.get(&id).filter(|dispatched| dispatched.last > durable.index)?;
+        Some(dispatched.complete.filter(|at| at.index > durable.index).unwrap_or(durable))
+    }
+}
+
+impl Registry {
+    /// Tells something of all databases, without keeping the slots from others while it asks those that are open.
+    pub(super) fn all<T>(
+        &self,
+        unopened: impl Fn(&Slot) -> Option<T>,
+        open: impl Fn(&Arc<Database>) -> Option<T>,
+    ) -> Vec<T> {
+        let slots = lock(&self.slots);
+        let mut all: Vec<_> = slots.iter().filter_map(|(_, slot)| unopened(slot)).collect();
+        let open_databases = slots.open_databases();
+        drop(slots);
+        all.extend(open_databases.iter().filter_map(open));
+        all
+    }
+
+    /// What `/status` says of each, by id.
+    pub fn statuses(&self) -> Vec<DatabaseStatus> {
+        let unopened = |slot: &Slot| {
+            let queued = if let Slot::Moving(moving) = slot { moving.waiting.entries.len() } else { 0 };
+            Some(DatabaseStatus { queued, ..slot.unopened()?.status() })
+        };
+        let mut all = self.all(unopened, |database| Some(database.status()));
+        all.sort_by_key(|status| status.id);
+        let unverified = self.context.heads().unverified();
+        for status in all.iter_mut().filter(|status| unverified.binary_search(&DbId(status.id)).is_ok()) {
+            status.unreadable.get_or_insert_with(|| UNVERIFIED.to_owned());
+        }
+        let mut kept = kept::list(&self.directory);
+        for status in &mut all {
+            status.kept = kept.remove(&status.name).unwrap_or_default();
+            status.repairs = self.context.repair_stats.of(DbId(status.id));
+        }
+        all
+    }
+
+    /// The recorded state of a database's file, and whether the database is open. `None` while it is being
+    /// opened or closed.
+    pub fn stored(&self, id: DbId) -> Option<(Durable, bool)> {
+        match lock(&self.slots).get(id)? {
+            Slot::Open(open) => Some((open.database.stored(), true)),
+            Slot::Closed(closed) => Some((closed.durable, false)),
+            _ => None,
+        }
+    }
+
+    /// The ids of databases that are open, or will be soon.
+    pub fn in_use(&self) -> Vec<DbId> {
+        let slots = lock(&self.slots);
+        let in_use = slots.iter().filter(|(_, slot)| matches!(slot, Slot::Open(_) | Slot::Moving(_)));
+        in_use.map(|(id, _)| id).collect()
+    }
+
+    /// Databases that can't be read, with the reason.
+    pub fn faults(&self) -> Vec<(String, String)> {
+        let unopened = |slot: &Slot| {
+            let closed = slot.unopened()?;
+            Some((closed.database.name.clone(), closed.failure.clone()?))
+        };
+        self.all(unopened, |database| Some((database.name.clone(), database.unreadable()?)))
+    }
+
+    /// The manifest's entry for each database, by id.
+    pub fn known(&self) -> Vec<Known> {
+        let slots = lock(&self.slots);
+        let of = |id, slot: &Slot| {
+            let (name, page_size) = slot.name_and_page_size()?;
+            let (durable, is_dirty) = match slot {
+                Slot::Open(Open { database, .. }) => database.durable(),
+                // Databases without files can't be listed. They needn't be: the manifest names the dropped
+                // database before them, so the entries that drop it and create them are read again.
+                Slot::Moving(moving) if !moving.has_files() => return None,
+                Slot::Moving(moving) => (moving.closed.durable.position, !moving.is_durable()),
+                _ => (slot.unopened()?.durable.position, false),
+            };
+            let lacks_after = if is_dirty { slots.retention.after(id, durable) } else { None };
+            Some(Known { database: Described { id, name: name.to_owned(), page_size }, lacks_after })
+        };
+        let mut all: Vec<_> = slots.iter().filter_map(|(id, slot)| of(id, slot)).collect();
+        for dropped in slots.dropped() {
+            // The older of two databases with one name, as the other one has no files yet.
+            if !all.iter().any(|known| known.database.name == dropped.database.name) {
+                // So that the entry that drops it is read again.
+                let lacks_after = Some(dropped.durable.position);
+                all.push(Known { database: dropped.database.clone(), lacks_after });
+            }
+        }
+        all.sort_by_key(|known| known.database.id);
+        all
+    }
+
+    /// For each database that existed at the entry `index`: name, id, and the result of the verification
+    /// there.
+    pub(crate) fn verifications(&self, index: u64) -> Vec<(String, DbId, Option<Verification>)> {
+        let unopened = |slot: &Slot| {
+            let Closed { database, verifications, .. } = slot.unopened()?;
+            let found = verifications.iter().find(|found| found.index == index).cloned();
+            Some((database.name.clone(), database.id, found))
+        };
+        let mut all = self.all(unopened, |db| {
+            Some((db.name.clone(), db.id, db.with_health(|health| health.verification(index))))
+        });
+        all.retain(|(_, id, _)| id.0 <= index);
+        all.sort_by_key(|(_, id, _)| *id);
+        all
+    }
+
+    /// The outcome of a transaction in this node's log, in all databases or only in `one`: the database's
+    /// name, the fate (`None` if unknown), and whether all transactions on the entry `base` are remembered.
+    pub(crate) fn fates(
+        &self,
+        id: TxnId,
+        base: Option<u64>,
+        one: Option<DbId>,
+    ) -> Vec<(String, Option<Fate>, Option<bool>)> {
+        let slots = lock(&self.slots);
+        let heads = self.context.heads();
+        let wanted = slots.names.iter().filter(|(_, database)| one.is_none_or(|one| one == **database));
+        let fate = |(name, database): (&String, &DbId)| {
+            (name.clone(), heads.fate(*database, id), base.map(|base| heads.reaches(*database, base)))
+        };
+        wanted.map(fate).collect()
+    }
+
+    /// The last entry of each replica.
+    pub(crate) fn last_entries(&self) -> Vec<(DbId, u64)> {
+        let unopened = |slot: &Slot| slot.unopened().map(|it| (it.database.id, it.durable.position.index));
+        self.all(unopened, |database| Some((database.id, database.with_applied(Applied::last))))
+    }
+
+    /// The names of the databases whose heads aren't verified yet.
+    pub fn unverified(&self) -> Vec<String> {
+        let unverified = self.context.heads().unverified();
+        unverified.into_iter().filter_map(|id| self.name_of(id)).collect()
+    }
+}

@@ -1,0 +1,465 @@
+//! The databases of this node, by id and by name, and their directory. `slots` has the state of each one.
+//!
+//! A database is closed when only the registry refers to it, its file has everything that was committed, and it has not
+//! been used for a while or too many others are open. Databases in use stay open, and so do some that were used last,
+//! however long ago: a node with few databases never closes any.
+
+mod arriving;
+mod closed;
+mod dropped;
+mod eviction;
+mod for_scrub;
+mod listing;
+mod repair;
+mod slots;
+mod tombstone;
+mod waiting;
+
+pub(crate) use for_scrub::Scrubbable;
+
+use crate::db::DbError;
+use crate::db::apply::entry::Entry;
+use crate::db::apply::parts;
+use crate::db::context::Context;
+use crate::db::database::Database;
+use crate::db::registry::closed::Closed;
+use crate::db::repair::rebuild::has_files;
+use crate::db::storage::creation::{create_files, empty_state};
+use crate::db::storage::database_path;
+use crate::db::storage::side_file::{Durable, ScrubMark};
+use crate::runtime::boot::Boot;
+use crate::runtime::clock;
+use quire_node_core::command::{DbId, Described};
+use quire_node_core::heads::Heads;
+use quire_node_util::files::sync_dir;
+use quire_node_util::lock::lock;
+use quire_raft::LogPosition;
+use quire_vfs::format::PageSize;
+use quire_vfs::shim::vfs::MARKER;
+use slots::{Moving, Open, Slot, Slots, Step};
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex};
+use std::time::{Duration, Instant};
+use tombstone::Tombstone;
+use tracing::{info, warn};
+use waiting::Waiting;
+
+/// Threads that open databases.
+const MAX_OPENERS: usize = 4;
+/// The delay before another attempt to open a database for which entries wait.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The last attempt to open a database has failed. All who waited for it share the error.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("it can't be opened: {0}")]
+pub struct OpenFailed(Arc<DbError>);
+
+/// Limits on unused databases that stay open.
+#[derive(Clone, Copy, Debug)]
+pub struct Keep {
+    /// Their number.
+    pub most: usize,
+    /// How long they stay open. The most recently used ones, a quarter of `most`, stay open for ever.
+    pub idle: Duration,
+}
+
+impl Keep {
+    /// Reduces the limits to what fits into this number of descriptors, of which a quarter is for these
+    /// databases.
+    pub fn within(self, descriptors: u64) -> Keep {
+        const EACH: u64 = 6;
+        let most = usize::try_from(descriptors / 4 / EACH).unwrap_or(usize::MAX);
+        Keep { most: self.most.min(most).max(1), ..self }
+    }
+
+    /// How many stay open however long they are idle.
+    fn always(&self) -> usize {
+        self.most.div_ceil(4)
+    }
+}
+
+/// All databases of the node.
+#[derive(Debug)]
+pub struct Registry {
+    directory: PathBuf,
+    context: Arc<Context>,
+    keep: Keep,
+    /// When the node started: the last use of a database that is only open for the scrub.
+    began: Instant,
+    slots: Mutex<Slots>,
+    /// Notified when a thread has finished with the files of a dropped or arriving database.
+    moved: Condvar,
+    /// Tombstones of dropped databases that the stored manifest may name.
+    tombstones: Mutex<Vec<Tombstone>>,
+}
+
+impl Registry {
+    /// An empty registry over `DIR/db`, which is created and marked.
+    pub fn new(directory: &Path, context: Arc<Context>, keep: Keep) -> Result<Registry, DbError> {
+        std::fs::create_dir_all(directory).map_err(DbError::io(directory, "creating it"))?;
+        let marker = directory.join(MARKER);
+        let text =
+            "The databases in this directory belong to a Quire node. Open them through the quire VFS.\n";
+        if !marker.exists() {
+            std::fs::write(&marker, text).map_err(DbError::io(&marker, "writing it"))?;
+            sync_dir(&marker).map_err(DbError::io(&marker, "syncing its directory"))?;
+        }
+        parts::sweep(directory)?;
+        let _ = context.boot.set(Boot::of(directory));
+        let (directory, slots) = (directory.to_owned(), Mutex::default());
+        let (moved, tombstones) = (Condvar::new(), Mutex::default());
+        let began = clock::now();
+        Ok(Registry { directory, context, keep, began, slots, moved, tombstones })
+    }
+
+    pub(crate) fn node_id(&self) -> u64 {
+        self.context.node_id
+    }
+
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Device and inode of the directory, by which an app shows that it sees the same files.
+    pub(crate) fn directory_identity(&self) -> std::io::Result<(u64, u64)> {
+        std::fs::metadata(&self.directory).map(|m| (m.dev(), m.ino()))
+    }
+
+    pub fn contains(&self, id: DbId) -> bool {
+        lock(&self.slots).has(id)
+    }
+
+    pub fn id_of(&self, name: &str) -> Option<DbId> {
+        lock(&self.slots).names.get(name).copied()
+    }
+
+    pub fn get(&self, id: DbId) -> Option<Arc<Database>> {
+        match lock(&self.slots).get(id)? {
+            Slot::Open(open) => Some(open.database.clone()),
+            _ => None,
+        }
+    }
+
+    /// The open databases, by id.
+    pub fn open_databases(&self) -> Vec<Arc<Database>> {
+        lock(&self.slots).open_databases()
+    }
+
+    pub fn name_of(&self, id: DbId) -> Option<String> {
+        lock(&self.slots).get(id)?.name_and_page_size().map(|(name, _)| name.to_owned())
+    }
+
+    pub(crate) fn page_size_of(&self, id: DbId) -> Option<PageSize> {
+        lock(&self.slots).get(id)?.name_and_page_size().map(|(_, page_size)| page_size)
+    }
+
+    pub fn ids(&self) -> BTreeSet<DbId> {
+        lock(&self.slots).names.values().copied().collect()
+    }
+}
+
+impl Registry {
+    /// Returns a database, and opens it if necessary. `None` if it doesn't exist; an error if it can't be
+    /// opened now.
+    pub async fn open(self: &Arc<Self>, id: DbId) -> Result<Option<Arc<Database>>, OpenFailed> {
+        loop {
+            let mut attempts = {
+                let mut slots = lock(&self.slots);
+                slots.mark_used(id);
+                if let Some(database) = slots.use_open(id) {
+                    return Ok(Some(database));
+                }
+                self.request_open(&mut slots, id);
+                let Some(moving) = slots.moving(id) else { return Ok(None) };
+                moving.attempts.subscribe()
+            };
+            // An error only says that the wait has ended.
+            if attempts.changed().await.is_ok()
+                && let Some(error) = attempts.borrow().clone()
+            {
+                return Err(error);
+            }
+        }
+    }
+
+    /// As [`Registry::open`], by name.
+    pub async fn find(self: &Arc<Self>, name: &str) -> Result<Option<Arc<Database>>, OpenFailed> {
+        match self.id_of(name) {
+            Some(id) => self.open(id).await,
+            None => Ok(None),
+        }
+    }
+
+    /// Decides an entry, which follows `before` in the log, and dispatches it to its database, if that exists.
+    /// Doesn't wait for files.
+    pub(crate) fn dispatch(
+        self: &Arc<Self>,
+        id: DbId,
+        before: Option<LogPosition>,
+        decide: impl FnOnce(&mut Heads) -> Entry,
+    ) {
+        // With the lock, so that a database that is just being opened gets the entry before the head after it.
+        let mut slots = lock(&self.slots);
+        let (entry, head) = {
+            let mut heads = self.context.heads();
+            (decide(&mut heads), heads.current(id))
+        };
+        if let Some(last) = entry.changes_at().filter(|_| slots.has(id)) {
+            let before = before.filter(|_| slots.is_durable(id));
+            slots.retention.record(id, before, last);
+        }
+        if let Some(database) = slots.use_open(id) {
+            slots.mark_used(id);
+            drop(slots);
+            return database.dispatch(entry, head);
+        }
+        let can_stay_closed = |closed: &mut Closed| closed.failure.is_none() && closed.matches(head);
+        if slots.closed(id).is_some_and(|closed| can_stay_closed(closed) && closed.try_absorb(&entry)) {
+            return;
+        }
+        slots.mark_used(id);
+        self.request_open(&mut slots, id);
+        slots.buffer(id, entry);
+    }
+
+    /// Dispatches a verification to all databases.
+    pub(crate) fn verify(self: &Arc<Self>, index: u64, files: bool, scrub: bool) {
+        for id in self.ids() {
+            self.dispatch(id, None, |_| Entry::Verify { index, files, scrub });
+        }
+    }
+
+    /// Notes that the next entry is the first of this term.
+    pub(crate) fn begin_term(&self, term: u64) {
+        self.open_databases().iter().for_each(|database| database.begin_term(term));
+    }
+
+    /// Checks a database against its head, which has changed without an entry. No entry may be on its way to it.
+    pub(crate) fn sync_head(self: &Arc<Self>, id: DbId) {
+        let mut slots = lock(&self.slots);
+        let head = self.context.heads().current(id);
+        match slots.get(id) {
+            Some(Slot::Open(open)) => open.database.sync_head(),
+            Some(Slot::Closed(closed)) if !closed.matches(head) => self.request_open(&mut slots, id),
+            _ => {}
+        }
+    }
+
+    /// Starts to open a database, if it is closed.
+    fn request_open(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
+        if slots.closed(id).is_some()
+            && let Some(Slot::Closed(closed)) = slots.remove(id)
+        {
+            slots.put(id, Slot::Moving(Moving::new(closed, Step::Queued)));
+            self.queue(slots, id);
+        }
+    }
+
+    /// Queues a moving database for a thread that opens it.
+    fn queue(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
+        let Some(moving) = slots.moving(id) else { return };
+        moving.step = Step::Queued;
+        slots.queue.push_back(id);
+        if slots.openers < MAX_OPENERS {
+            slots.openers += 1;
+            let registry = self.clone();
+            self.context.run_blocking(move || registry.open_queued());
+        }
+    }
+
+    /// Opens the queued databases, until there are no more.
+    fn open_queued(self: Arc<Self>) {
+        loop {
+            let needs_capacity = {
+                let mut slots = lock(&self.slots);
+                let Some(next) = slots.queue.front() else {
+                    slots.openers -= 1;
+                    return;
+                };
+                slots.for_scrub != Some(*next)
+            };
+            if needs_capacity {
+                // Opening may take long. Meanwhile, the database can be dropped like a closed one.
+                self.evict_lru();
+            }
+            let (id, database) = {
+                let mut slots = lock(&self.slots);
+                let Some(id) = slots.queue.pop_front() else { continue };
+                let Some(moving) = slots.moving(id) else { continue };
+                moving.step = Step::Busy;
+                (id, moving.closed.database.clone())
+            };
+            match self.open_files(&database) {
+                Ok(database) => self.finish_open(id, database, true),
+                Err(error) => self.fail_open(id, error),
+            }
+        }
+    }
+
+    /// Takes a database that a thread has opened, or couldn't close.
+    fn finish_open(self: &Arc<Self>, id: DbId, database: Arc<Database>, is_new: bool) {
+        let mut slots = lock(&self.slots);
+        let Some(moving) = slots.take_moving(id) else {
+            drop(slots);
+            drop(database);
+            return self.finish_drop(id);
+        };
+        if is_new {
+            database.resume(moving.closed.verifications, moving.closed.large);
+        }
+        let Waiting { entries, has_discarded, .. } = moving.waiting;
+        entries.into_iter().for_each(|entry| database.dispatch(entry, None));
+        if has_discarded {
+            database.fence_now("it could not be opened for so long that not all entries were kept for it");
+        } else if database.fenced().is_some() {
+            database.storage.request_repair();
+        }
+        database.sync_head();
+        database.request_file_check();
+        let used = if slots.for_scrub == Some(id) { self.began } else { clock::now() };
+        slots.put(id, Slot::Open(Open { database, used }));
+    }
+
+    fn fail_open(self: &Arc<Self>, id: DbId, error: DbError) {
+        let error = OpenFailed(Arc::new(error));
+        let why = error.to_string();
+        let mut slots = lock(&self.slots);
+        let Some(moving) = slots.moving(id) else {
+            drop(slots);
+            return self.finish_drop(id);
+        };
+        if moving.closed.failure.as_ref() != Some(&why) {
+            warn!(database = moving.closed.database.name, "{why}");
+        }
+        moving.closed.failure = Some(why);
+        moving.attempts.send_replace(Some(error));
+        if !moving.is_durable() {
+            moving.step = Step::Backoff;
+            let registry = self.clone();
+            self.context.spawn(async move {
+                tokio::time::sleep(RETRY_DELAY).await;
+                let mut slots = lock(&registry.slots);
+                if slots.moving(id).is_some_and(|moving| moving.step == Step::Backoff) {
+                    registry.queue(&mut slots, id);
+                }
+            });
+        } else if let Some(moving) = slots.take_moving(id) {
+            slots.put(id, Slot::Closed(moving.closed));
+        }
+    }
+}
+
+impl Registry {
+    /// Registers a database at the start. Opens it, unless it was closed properly, nobody has changed it, and
+    /// enough are open. If it can't be opened, that is tried again later.
+    pub(crate) fn start(&self, database: &Described) {
+        let path = database_path(&self.directory, &database.name);
+        // Opening the files reports their faults.
+        let closed = Closed::find(&path, database).ok().flatten();
+        match closed.filter(|_| lock(&self.slots).open().nth(self.keep.always() - 1).is_some()) {
+            Some(closed) => self.insert_closed(closed),
+            None => match self.open_files(database) {
+                Ok(open) => {
+                    lock(&self.slots)
+                        .put(database.id, Slot::Open(Open { database: open.clone(), used: clock::now() }));
+                    open.request_file_check();
+                    if open.fenced().is_some() {
+                        open.storage.request_repair();
+                    }
+                }
+                Err(error) => {
+                    self.insert_unopened(database, OpenFailed(Arc::new(error)).to_string());
+                }
+            },
+        }
+    }
+
+    fn insert_closed(&self, closed: Closed) {
+        lock(&self.slots).put(closed.database.id, Slot::Closed(closed));
+    }
+
+    /// Whether a database that a manifest names was dropped after that.
+    pub(crate) fn was_dropped(&self, id: DbId, name: &str) -> Result<bool, DbError> {
+        let tombstone = tombstone::find(&database_path(&self.directory, name), id)?;
+        let found = tombstone.is_some();
+        lock(&self.tombstones).extend(tombstone);
+        Ok(found)
+    }
+
+    /// Removes tombstones after a manifest was stored that names only these databases.
+    pub(crate) fn prune_tombstones(&self, named: &BTreeSet<DbId>) {
+        lock(&self.tombstones).retain(|tombstone| {
+            let stays = named.contains(&tombstone.id);
+            if !stays {
+                tombstone.remove();
+            }
+            stays
+        });
+    }
+
+    /// At the start: removes tombstones of databases that the manifest doesn't name.
+    pub(crate) fn sweep(&self, named: &BTreeSet<DbId>) -> Result<(), DbError> {
+        tombstone::sweep(&self.directory, named)
+    }
+
+    /// Applies the entry at `position`, which creates a database, as a closed one. Its files may exist
+    /// already, from a snapshot or because the log is read again. False if an older database has the name.
+    pub fn create(
+        self: &Arc<Self>,
+        position: LogPosition,
+        name: &str,
+        page_size: PageSize,
+    ) -> Result<bool, DbError> {
+        let exists = self.register(position, name, page_size)?;
+        if exists {
+            let (.., Durable { checksum, .. }) = empty_state(position, page_size);
+            self.context.heads().create(position, checksum);
+            self.sync_head(DbId(position.index));
+        }
+        Ok(exists)
+    }
+
+    fn register(&self, position: LogPosition, name: &str, page_size: PageSize) -> Result<bool, DbError> {
+        let id = DbId(position.index);
+        let mut slots = self.wait_arrived(|arrival| arrival.database.name == name);
+        slots.admit(id);
+        if slots.has(id) {
+            return Ok(true);
+        }
+        if slots.names.contains_key(name) {
+            return Ok(false);
+        }
+        let step = if slots.is_being_dropped(name) { Step::Blocked } else { Step::Creating };
+        let database = Described { id, name: name.to_owned(), page_size };
+        let closed = Closed::before_creation(position, database.clone());
+        slots.put(id, Slot::Moving(Moving::new(closed, step)));
+        let other = slots.take_arrived(name);
+        drop(slots);
+        other.iter().try_for_each(|other| self.discard(other))?;
+        if step == Step::Creating {
+            let path = database_path(&self.directory, name);
+            if has_files(&path, id, page_size)? {
+                self.start(&database);
+            } else {
+                let durable = create_files(&path, position, page_size)?;
+                self.insert_closed(Closed::new(database, durable, ScrubMark::default()));
+            }
+        }
+        info!(database = name, %id, %page_size, "created");
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_descriptors_are_not_all_for_databases_that_nobody_uses() {
+        let keep = Keep { most: 256, idle: Duration::from_secs(300) };
+        let most = |descriptors| keep.within(descriptors).most;
+        assert_eq!((most(65_536), most(6144), most(1024), most(10)), (256, 256, 42, 1));
+    }
+}

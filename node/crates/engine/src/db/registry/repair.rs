@@ -1,0 +1,167 @@
+//! Repairs databases whose files another program has changed: prepares closed ones to be opened, and gives
+//! open ones new files. Meanwhile the node serves its other databases.
+
+use super::slots::{Moving, Slot, Step};
+use super::{RETRY_DELAY, Registry};
+use crate::db::DbError;
+use crate::db::database::Database;
+use crate::db::registry::closed::Closed;
+use crate::db::repair::on_open::{is_of_side_file, rebuild_side_file, repair_files};
+use crate::db::storage::database_path;
+use crate::db::storage::side_file::SideFile;
+use crate::runtime::blocking;
+use quire_node_core::command::{DbId, Described};
+use quire_node_util::files::beside;
+use quire_node_util::lock::lock;
+use quire_raft::LogPosition;
+use std::sync::Arc;
+use tracing::{error, warn};
+
+/// How many closed databases are checked each time.
+const MAX_CHECKED: usize = 256;
+
+impl Registry {
+    /// Opens a database's files, whatever was done to them.
+    pub(super) fn open_files(&self, described: &Described) -> Result<Arc<Database>, DbError> {
+        let &Described { id, ref name, page_size } = described;
+        let path = database_path(&self.directory, name);
+        let open = || Database::open(self.context.clone(), &path, described);
+        let mut missing = repair_files(&path, page_size)?;
+        let mut database = match open() {
+            Err(error) if is_of_side_file(&path, &error) => {
+                missing = rebuild_side_file(&path, id, page_size, &error)?.or(missing);
+                open()?
+            }
+            opened => opened?,
+        };
+        // Apps that have outlived the node have another WAL or index open than the present one.
+        if let Some(why) = database.displaced() {
+            warn!(database = name, "{why}; it gets new files");
+            let old = database;
+            old.storage.retire(&why);
+            let lost = old.rebuild(0)?;
+            drop(old);
+            database = open()?;
+            if let Some(lost) = lost {
+                database.fence_now(format!("{why}: {lost}"));
+            }
+        }
+        if let Some(why) = missing {
+            database.fence_for_missing_pages(why);
+        }
+        Ok(database)
+    }
+
+    /// Registers a database that can't be opened now.
+    pub(super) fn insert_unopened(&self, database: &Described, why: String) {
+        error!(database = database.name, "{why}");
+        let path = database_path(&self.directory, &database.name);
+        let position = LogPosition { index: database.id.0, ..LogPosition::default() };
+        let closed = match SideFile::read_summary(&path, database.id, database.page_size) {
+            Ok((durable, _, scrub)) => Closed::new(database.clone(), durable, scrub),
+            Err(_) => Closed::before_creation(position, database.clone()),
+        };
+        self.insert_closed(Closed { failure: Some(why), ..closed });
+    }
+
+    /// Gives a database new files if the old ones were removed or replaced. Blocks.
+    pub(crate) fn rebuild(self: &Arc<Self>, id: DbId) {
+        let Some(database) = self.get(id) else { return };
+        let Some(why) = database.displaced().filter(|_| !database.is_dropped()) else { return };
+        // From here on, entries and callers wait.
+        let (last, described) = {
+            let mut slots = lock(&self.slots);
+            if !matches!(slots.get(id), Some(Slot::Open(open)) if Arc::ptr_eq(&open.database, &database)) {
+                return;
+            }
+            database.storage.retire(&why);
+            let closed = Closed { failure: Some(why.clone()), ..database.summary().into() };
+            let described = closed.database.clone();
+            let moving = Moving { lacks_entries: true, ..Moving::new(closed, Step::Busy) };
+            slots.put(id, Slot::Moving(moving));
+            (slots.retention.last(id), described)
+        };
+        warn!(database = database.name, "{why}; it gets new files");
+        database.poll_writers();
+        let mut last_error = String::new();
+        let missing = loop {
+            match database.rebuild(last) {
+                Ok(missing) => break missing,
+                Err(error) => {
+                    let error = error.to_string();
+                    if last_error != error {
+                        warn!(database = database.name, "no new files yet: {error}");
+                        last_error = error;
+                    }
+                }
+            }
+            // The old files may be the only copy, so they stay open until there are new ones.
+            let is_wanted = lock(&self.slots).moving(id).is_some();
+            if !is_wanted || self.context.leases().is_none() {
+                return self.finish_drop(id);
+            }
+            blocking::sleep(RETRY_DELAY);
+        };
+        // The old files' worker has ended by now, perhaps with further results.
+        let verifications =
+            database.summary().verifications.into_iter().map(|found| found.interrupt(&why)).collect();
+        if let Some(moving) = lock(&self.slots).moving(id) {
+            moving.closed.verifications = verifications;
+        }
+        match self.open_files(&described) {
+            Ok(new) => {
+                if let Some(missing) = missing {
+                    new.fence_now(format!("{why}: {missing}"));
+                }
+                self.finish_open(id, new, true);
+            }
+            Err(error) => self.fail_open(id, error),
+        }
+    }
+
+    /// Whether this node's replica of a database with this name is fenced, or can't be opened.
+    pub fn is_unusable(&self, name: &str) -> bool {
+        let slots = lock(&self.slots);
+        let database = match slots.names.get(name).and_then(|id| slots.get(*id)) {
+            Some(Slot::Open(open)) => open.database.clone(),
+            slot => {
+                return slot.and_then(Slot::unopened).is_some_and(|closed| closed.failure.is_some());
+            }
+        };
+        drop(slots);
+        database.fenced().is_some()
+    }
+
+    /// Opens closed databases whose files were changed, and those that couldn't be opened before. Checks only
+    /// some of them each time. Blocks.
+    pub(crate) fn check_closed(self: &Arc<Self>) {
+        let some: Vec<_> = {
+            let mut slots = lock(&self.slots);
+            let all: Vec<_> = slots
+                .iter()
+                .filter_map(|(_, slot)| match slot {
+                    Slot::Closed(closed) => Some(closed),
+                    _ => None,
+                })
+                .collect();
+            let after =
+                slots.last_checked.filter(|last| all.last().is_some_and(|closed| closed.database.id > *last));
+            let closed =
+                all.into_iter().filter(|closed| after.is_none_or(|after| closed.database.id > after));
+            let stamp = |it: &Closed| it.failure.is_none().then_some(it.durable.stamp);
+            let some: Vec<_> = closed
+                .take(MAX_CHECKED)
+                .map(|it| (it.database.id, it.database.name.clone(), stamp(it)))
+                .collect();
+            slots.last_checked = some.last().map(|(id, ..)| *id);
+            some
+        };
+        for (id, name, stamp) in some {
+            let path = database_path(&self.directory, &name);
+            if stamp.is_none_or(|stamp| !stamp.is_of(&path) || beside(&path, "-journal").exists()) {
+                let mut slots = lock(&self.slots);
+                self.request_open(&mut slots, id);
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Drops a database at once, and removes its files as soon as no restart needs them.
+//!
+//! The state machine applies the entry that drops a database before all later ones, as the next entry may create a
+//! database of the same name at the same path. So
+//!
+//! 1. the database is marked as dropped: its writers are refused, and code that opens its files by name checks the mark
+//!    after opening them;
+//! 2. its side file is renamed to `NAME.db-dropped-ID`, durably: the *tombstone*. Without it, a manifest that still
+//!    names the database would make the next start look for files that are gone;
+//! 3. its other files are removed. `apply` doesn't wait for a thread that is opening or closing them: that thread does
+//!    this step and the one before when it is done ([`crate::db::registry`]). An app or a backup that has the files open
+//!    can still read them;
+//! 4. once a manifest is stored that does not name the database, the tombstone is removed.
+//!
+//! A restart reads some entries again. Those that name a dropped database have no effect, and one that creates it again
+//! is followed by the one that drops it.
+
+use crate::db::DbError;
+use crate::db::storage::behind::behind_path;
+use crate::db::storage::incoming::incoming_path;
+use crate::db::storage::side_file::{SideFile, side_path};
+use quire_node_core::command::DbId;
+use quire_node_util::files::{beside, remove_if_there, sync_dir};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use tracing::{debug, info, warn};
+
+/// Between a database's path and its id in the name of a tombstone.
+const INFIX: &str = "-dropped-";
+
+/// The tombstone of a dropped database.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Tombstone {
+    pub id: DbId,
+    path: PathBuf,
+}
+
+/// Removes a database's files, except for the tombstone.
+pub(super) fn remove_database(database: &Path, id: DbId) -> Result<Tombstone, DbError> {
+    let tombstone = Tombstone { id, path: tombstone_path(database, id) };
+    let side = side_path(database);
+    match std::fs::rename(&side, &tombstone.path) {
+        // Another program has removed it.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => File::create(&tombstone.path).map(drop),
+        renamed => renamed,
+    }
+    .map_err(DbError::io(&side, "renaming it"))?;
+    sync_dir(&side).map_err(DbError::io(&side, "syncing its directory"))?;
+    remove_files(database);
+    info!(database = %database.display(), %id, "dropped");
+    Ok(tombstone)
+}
+
+/// Finds the tombstone of a dropped database, and removes files that a crash may have left.
+pub(super) fn find(database: &Path, id: DbId) -> Result<Option<Tombstone>, DbError> {
+    let path = tombstone_path(database, id);
+    if !path.exists() {
+        return Ok(None);
+    }
+    // Another database of that name would have a side file.
+    if SideFile::identify(database)?.is_none() {
+        remove_files(database);
+    }
+    Ok(Some(Tombstone { id, path }))
+}
+
+/// Removes the tombstones of databases that no manifest names.
+pub(super) fn sweep(directory: &Path, named: &BTreeSet<DbId>) -> Result<(), DbError> {
+    for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
+        let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let id = name.rsplit_once(INFIX).filter(|(before, _)| before.ends_with(".db"));
+        let id = id.and_then(|(_, id)| id.parse().ok()).map(DbId);
+        if let Some(id) = id.filter(|id| !named.contains(id)) {
+            Tombstone { id, path }.remove();
+        }
+    }
+    Ok(())
+}
+
+impl Tombstone {
+    /// No restart needs it any more.
+    pub(super) fn remove(&self) {
+        debug!(path = %self.path.display(), "no manifest names it any more");
+        // If it stays, the next start tries again.
+        if let Err(error) = std::fs::remove_file(&self.path) {
+            warn!("{}: {error}", self.path.display());
+        }
+    }
+}
+
+fn tombstone_path(database: &Path, id: DbId) -> PathBuf {
+    beside(database, &format!("{INFIX}{id}"))
+}
+
+/// Removes the existing files. One that can't be removed is renamed when another database gets the name.
+fn remove_files(database: &Path) {
+    let with = |suffix| beside(database, suffix);
+    let files = [
+        database.to_owned(),
+        with("-wal"),
+        with("-wal-old"),
+        with("-shm"),
+        with("-gate"),
+        with("-journal"),
+        with("-renewing"),
+        with("-renewed"),
+        with("-renewed-quire"),
+        incoming_path(database),
+        behind_path(database),
+    ];
+    for file in files {
+        if let Err(error) = remove_if_there(&file) {
+            warn!("{}: {error}", file.display());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tombstones_stay_while_they_are_needed() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = dir.path().join("a-dropped-1.db");
+        for suffix in ["", "-wal", "-wal-old", "-shm", "-quire", "-gate"] {
+            std::fs::write(format!("{}{suffix}", database.display()), b"x").unwrap();
+        }
+        std::fs::write(dir.path().join("other.db-quire"), b"x").unwrap();
+        let tombstone = remove_database(&database, DbId(7)).unwrap();
+        let names = || {
+            let names =
+                std::fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap());
+            names.collect::<BTreeSet<_>>()
+        };
+        let left = ["a-dropped-1.db-dropped-7", "other.db-quire"].map(String::from);
+        assert_eq!(names(), left.clone().into());
+        // As a crash in between would leave it.
+        std::fs::write(&database, b"x").unwrap();
+        assert_eq!(find(&database, DbId(7)).unwrap(), Some(tombstone));
+        assert_eq!(find(&database, DbId(8)).unwrap(), None);
+        sweep(dir.path(), &[DbId(7)].into()).unwrap();
+        assert_eq!(names(), left.clone().into());
+        sweep(dir.path(), &BTreeSet::new()).unwrap();
+        assert_eq!(names(), [left[1].clone()].into());
+    }
+}

@@ -1,0 +1,55 @@
+//! Tracks a write by another program to the file of an open database, from its discovery until a complete scan without
+//! another one.
+//!
+//! Meanwhile the side file gets only blank stamps. So a node that stops or closes the database scans all of it when it
+//! opens it again.
+
+use crate::db::storage::stamp::Stamp;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Whether another program has written the database file.
+#[derive(Debug, Default)]
+pub(crate) struct ExternalWrites {
+    /// It has, and no scan has begun since.
+    needs_scan: AtomicBool,
+    /// It has, and the file is being scanned.
+    is_scanning: AtomicBool,
+}
+
+impl ExternalWrites {
+    /// Notes a write if the file has lost the stamp of the last checkpoint. No checkpoint may be copying.
+    pub(crate) fn check_stamp(&self, stamp: Stamp, path: &Path) {
+        if stamp.is_clean() && !stamp.is_of(path) {
+            self.request_scan();
+        }
+    }
+
+    /// The stamp as it may outlive the open database: blank while a write is unresolved.
+    pub(crate) fn lasting_stamp(&self, stamp: Stamp) -> Stamp {
+        let is_in_doubt = self.needs_scan() || self.is_scanning.load(Ordering::SeqCst);
+        if is_in_doubt && stamp.mark.is_none() { stamp.blank() } else { stamp }
+    }
+
+    pub(crate) fn needs_scan(&self) -> bool {
+        self.needs_scan.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn request_scan(&self) {
+        self.needs_scan.store(true, Ordering::SeqCst);
+    }
+
+    /// True if a scan is needed and none runs: the caller has to start it.
+    pub(crate) fn claim_scan(&self) -> bool {
+        self.needs_scan() && !self.is_scanning.swap(true, Ordering::SeqCst)
+    }
+
+    /// The scan covers all writes so far.
+    pub(crate) fn begin_scan(&self) {
+        self.needs_scan.store(false, Ordering::SeqCst);
+    }
+
+    pub(crate) fn end_scan(&self) {
+        self.is_scanning.store(false, Ordering::SeqCst);
+    }
+}

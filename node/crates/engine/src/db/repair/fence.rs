@@ -1,0 +1,54 @@
+//! Fences a database on this node while its files differ from the log, or may differ: no app can use it until a repair
+//! has got its state from another node (`maintenance/repair.rs`).
+
+use crate::db::DbError;
+use std::fmt;
+
+/// Why a database is fenced.
+#[derive(Clone, Debug)]
+pub(crate) struct Fence {
+    why: String,
+    /// Whether the disk was full, so that the log has what the files lack.
+    is_disk_full: bool,
+    /// Why no other node has sent its state.
+    unrepaired: Option<String>,
+}
+
+impl<W: Into<String>> From<W> for Fence {
+    fn from(why: W) -> Fence {
+        Fence { why: why.into(), is_disk_full: false, unrepaired: None }
+    }
+}
+
+impl From<&DbError> for Fence {
+    fn from(error: &DbError) -> Fence {
+        Fence { why: error.to_string(), is_disk_full: error.is_disk_full(), unrepaired: None }
+    }
+}
+
+impl fmt::Display for Fence {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.why)?;
+        self.unrepaired.iter().try_for_each(|unrepaired| write!(f, "; {unrepaired}"))
+    }
+}
+
+impl Fence {
+    /// The cause, without the state of the repair.
+    pub(crate) fn why(&self) -> &str {
+        &self.why
+    }
+
+    /// Whether no repair has failed yet.
+    pub(crate) fn is_under_repair(&self) -> bool {
+        self.unrepaired.is_none()
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.is_disk_full
+    }
+
+    pub(super) fn set_unrepaired(&mut self, why: String) {
+        self.unrepaired = Some(why);
+    }
+}

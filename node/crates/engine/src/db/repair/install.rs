@@ -1,0 +1,76 @@
+//! A state that has come from another node ([`crate::db::storage::incoming`]), and its installation into closed files.
+
+use crate::db::DbError;
+use crate::db::storage::incoming::Incoming;
+use crate::db::storage::pages::stamp_of;
+use crate::db::storage::side_file::{Durable, SideFile};
+use crate::db::storage::stamp::Stamp;
+use crate::db::storage::wal::Wal;
+use quire_vfs::format::PageNo;
+use quire_vfs::holder::Holder;
+use tokio::sync::OwnedMutexGuard;
+use tracing::warn;
+
+/// Why a state was not installed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InstallError {
+    /// Entries were applied since the state was requested, so it has to be requested again.
+    #[error("the database has moved on to entry {0} meanwhile")]
+    Moved(u64),
+    /// The database has skipped entries that the state doesn't contain.
+    #[error("it ends before entry {0}")]
+    Behind(u64),
+    /// The pages were chosen by hashes that aren't reliable any more.
+    #[error("the database was fenced meanwhile")]
+    Fenced,
+    #[error(transparent)]
+    Db(#[from] DbError),
+}
+
+/// A complete state, and the right to install it. No other transfer begins before this is dropped.
+#[derive(Debug)]
+pub(crate) struct Received {
+    pub incoming: Incoming,
+    /// The database's last entry when the state was requested.
+    pub since: u64,
+    /// Whether its pages were chosen by the actual content of this node's files.
+    pub read: bool,
+    /// The database's turn (`Database::transfers`).
+    pub _turn: OwnedMutexGuard<()>,
+}
+
+/// At the start: writes an incoming state to the database file, which no process has open. Returns the
+/// durable state then. A corruption mark stays, as the state's pages were chosen before the file was inspected.
+pub(crate) fn install_into_file(
+    holder: &Holder,
+    side: &mut SideFile,
+    wal: &mut Wal,
+    before: &Durable,
+    incoming: &Incoming,
+) -> Result<Durable, DbError> {
+    let position = incoming.target.position;
+    warn!(database = %holder.path().display(), index = position.index, "completing a state of another node");
+    incoming.check()?;
+    let (hashes, size) = (&incoming.hashes, incoming.hashes.page_size());
+    // From now on the file may hold pages of either state.
+    let target = before.target.max(position.index);
+    let mark = before.stamp.mark;
+    side.set_durable(&Durable { target, stamp: Stamp { mark, ..Stamp::default() }, ..*before })?;
+    for (page, image) in incoming.pages() {
+        holder.write_page(page, size, image)?;
+    }
+    holder.truncate_and_sync(hashes.len(), size)?;
+    wal.reset(holder, hashes.len())?;
+    let all: Vec<_> = (1u32..).zip(hashes.as_slice()).map(|(page, hash)| (PageNo(page), *hash)).collect();
+    side.write_hashes(&all)?;
+    let stamp = match mark {
+        Some(_) => stamp_of(holder, size)?.corrupt(),
+        // The file stays unproven.
+        None if before.stamp.is_blank() => Stamp::default(),
+        None => stamp_of(holder, size)?,
+    };
+    let durable = Durable { stamp, ..Durable::of(position, target, hashes) };
+    side.set_durable(&durable)?;
+    incoming.remove()?;
+    Ok(durable)
+}

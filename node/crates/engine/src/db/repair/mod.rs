@@ -1,0 +1,147 @@
+//! What is wrong with a replica, and the means to put it right. [`Health`] is the part of a database's state that says
+//! so; the rest works on [`super::storage`] alone.
+//!
+//! | module | |
+//! |---|---|
+//! | [`fence`], [`stats`] | why a replica isn't served; counters of fences and repairs |
+//! | [`verification`], [`compare`] | the results of `quire verify`; a file against its stamp and hashes |
+//! | [`offline`], [`external`] | changes by other programs while no node ran; while the database is open |
+//! | [`on_open`], [`rebuild`] | repairs what keeps a database from being opened; writes new files from the open ones |
+//! | [`install`] | a state from another node |
+
+pub(crate) mod compare;
+pub(crate) mod external;
+pub(crate) mod fence;
+pub(crate) mod install;
+pub mod offline;
+pub(crate) mod on_open;
+pub(crate) mod rebuild;
+pub(crate) mod stats;
+pub(crate) mod verification;
+
+use crate::db::recent::remember;
+use crate::db::storage::side_file::ScrubMark;
+use fence::Fence;
+use quire_vfs::format::transaction::TxnId;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+use verification::{Hashed, Scrubbed, Verification};
+
+/// Whether a replica may be served, and how far its checks and its repair have come.
+#[derive(Debug)]
+pub(crate) struct Health {
+    fence: Option<Fence>,
+    transfer: Option<Progress>,
+    scrub_mark: ScrubMark,
+    verifications: VecDeque<Verification>,
+    /// Transactions that were published here before the start, with their entries, and that the file may lack.
+    published_before: Vec<(u64, TxnId)>,
+    /// Since when the replica is incomplete without further entries on their way.
+    stranded_since: Option<Instant>,
+}
+
+/// The progress of a transfer, in pages.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
+pub struct Progress {
+    pub received: u64,
+    /// To be received.
+    pub total: u64,
+}
+
+impl Health {
+    pub(crate) fn fence(&self) -> Option<&Fence> {
+        self.fence.as_ref()
+    }
+
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.fence.is_some()
+    }
+
+    /// The progress of a transfer from another node.
+    pub(crate) fn transfer(&self) -> Option<Progress> {
+        self.transfer
+    }
+
+    /// The progress of the background scrub, which survives restarts.
+    pub(crate) fn scrub_mark(&self) -> ScrubMark {
+        self.scrub_mark
+    }
+
+    /// The result of the verification at an entry.
+    pub(crate) fn verification(&self, index: u64) -> Option<Verification> {
+        self.verifications.iter().find(|found| found.index == index).cloned()
+    }
+
+    /// Transactions that this node had applied before its start, with their entries, and that the file may lack.
+    pub(crate) fn published_before(&self) -> &[(u64, TxnId)] {
+        &self.published_before
+    }
+
+    pub(super) fn new(
+        fence: Option<Fence>,
+        scrub_mark: ScrubMark,
+        published_before: Vec<(u64, TxnId)>,
+    ) -> Health {
+        let verifications = VecDeque::new();
+        Health { fence, transfer: None, scrub_mark, verifications, published_before, stranded_since: None }
+    }
+
+    pub(super) fn set_fence(&mut self, fence: Fence) {
+        self.fence = Some(fence);
+    }
+
+    pub(super) fn lift_fence(&mut self) {
+        self.fence = None;
+    }
+
+    /// Notes why no other node has sent its state.
+    pub(super) fn set_unrepaired(&mut self, why: String) {
+        if let Some(fence) = &mut self.fence {
+            fence.set_unrepaired(why);
+        }
+    }
+
+    pub(super) fn set_transfer(&mut self, progress: Option<Progress>) {
+        self.transfer = progress;
+    }
+
+    pub(super) fn set_scrub_mark(&mut self, mark: ScrubMark) {
+        self.scrub_mark = mark;
+    }
+
+    /// Records the first results of a verification. Returns whether the file is to be hashed: that of a fenced replica
+    /// isn't.
+    pub(super) fn begin_verification(&mut self, mut found: Verification, files: bool, scrub: bool) -> bool {
+        if scrub {
+            found.scrubbed = Scrubbed::InProgress;
+        }
+        match &self.fence {
+            Some(fence) => found.file = Hashed::Failed(format!("fenced: {}", fence.why())),
+            None if files => found.file = Hashed::InProgress,
+            None => {}
+        }
+        let needs_hash = found.file == Hashed::InProgress;
+        remember(&mut self.verifications, found);
+        needs_hash
+    }
+
+    /// Records a later result of the verification at `index`.
+    pub(super) fn update_verification(&mut self, index: u64, update: impl FnOnce(&mut Verification)) {
+        self.verifications.iter_mut().find(|found| found.index == index).map(update);
+    }
+
+    pub(super) fn verifications(&self) -> &VecDeque<Verification> {
+        &self.verifications
+    }
+
+    /// Takes over the verifications from before the database was closed.
+    pub(super) fn restore_verifications(&mut self, verifications: VecDeque<Verification>) {
+        self.verifications = verifications;
+    }
+
+    /// Notes whether the replica lacks an entry that the log has passed. Returns for how long it has.
+    pub(super) fn track_stranded(&mut self, is_stranded: bool, now: Instant) -> Option<Duration> {
+        self.stranded_since = is_stranded.then(|| self.stranded_since.unwrap_or(now));
+        self.stranded_since.map(|since| now.saturating_duration_since(since))
+    }
+}

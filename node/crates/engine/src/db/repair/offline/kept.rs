@@ -1,0 +1,250 @@
+//! Copies of a database that the node has set aside for its owner, `NAME.db.found-…`. Each is an ordinary SQLite
+//! file. The node never uses or removes one, and reports it for as long as it is there.
+
+use super::frames::WalCommits;
+use crate::db::DbError;
+use crate::db::repair::compare::is_corruption;
+use quire_node_util::files::{beside, remove_if_there, sync_dir};
+use quire_node_util::journal_mode::{JournalMode, set_journal};
+use quire_vfs::format::{PageNo, PageSize};
+use quire_vfs::holder::Holder;
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// What follows the database's name in the name of a copy.
+const INFIX: &str = ".db.found-";
+/// The ending of a copy that is incomplete or unchecked.
+const PART: &str = "-part";
+
+/// A copy that was set aside, in `/status`.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct KeptFile {
+    pub(crate) path: String,
+    /// The command that makes it the database, on all nodes.
+    pub(crate) adopt: String,
+}
+
+impl KeptFile {
+    pub(crate) fn new(path: &Path) -> KeptFile {
+        let database = path.file_name().and_then(|file| database_of(file.to_str()?)).unwrap_or_default();
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+        let is_plain = path.chars().all(|c| c.is_ascii_alphanumeric() || "/._-".contains(c));
+        let word = if is_plain { path.clone() } else { format!("'{}'", path.replace('\'', r"'\''")) };
+        KeptFile { adopt: format!("quire restore {word} --db {database} --force"), path }
+    }
+}
+
+impl fmt::Display for KeptFile {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it is kept as {}; to replace the database by it, run `{}`", self.path, self.adopt)
+    }
+}
+
+/// The database that a file is a copy of. SQLite's files beside a copy don't count.
+fn database_of(file: &str) -> Option<&str> {
+    let (database, tag) = file.rsplit_once(INFIX)?;
+    let is_copy =
+        !tag.contains(".db") && ![PART, "-wal", "-shm", "-journal"].iter().any(|end| tag.ends_with(end));
+    is_copy.then_some(database)
+}
+
+/// All copies in the directory of databases, by the name of their database.
+pub(crate) fn list(directory: &Path) -> BTreeMap<String, Vec<KeptFile>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for entry in directory.read_dir().into_iter().flatten().flatten() {
+        if let Some(database) = entry.file_name().to_str().and_then(database_of) {
+            all.entry(database.to_owned()).or_default().push(KeptFile::new(&entry.path()));
+        }
+    }
+    all.values_mut().for_each(|files| files.sort_by(|a, b| a.path.cmp(&b.path)));
+    all
+}
+
+/// Keeps the first `pages` of the database file, without the WAL, as `NAME.db.found-TAG`, unless that exists.
+/// `None`: they are corrupt.
+pub(crate) fn keep(
+    holder: &Holder,
+    size: PageSize,
+    pages: u32,
+    tag: impl fmt::Display,
+) -> Result<Option<PathBuf>, DbError> {
+    keep_copy(holder, tag, |part| copy(holder, size, pages, None, part))
+}
+
+/// The same for the database file with the transactions of its WAL.
+pub(super) fn keep_with_wal(
+    holder: &Holder,
+    size: PageSize,
+    wal: &WalCommits,
+    tag: impl fmt::Display,
+) -> Result<Option<PathBuf>, DbError> {
+    keep_copy(holder, tag, |part| copy(holder, size, wal.pages(), Some(wal), part))
+}
+
+fn keep_copy(
+    holder: &Holder,
+    tag: impl fmt::Display,
+    write: impl FnOnce(&Path) -> Result<(), DbError>,
+) -> Result<Option<PathBuf>, DbError> {
+    let path = beside(holder.path(), &format!(".found-{tag}"));
+    let rename = |part: &Path| std::fs::rename(part, &path).and_then(|()| sync_dir(&path));
+    let part = beside(&path, PART);
+    let is_kept = path.exists() || with_checked_copy(&part, write, rename)? != Integrity::Corrupt;
+    Ok(is_kept.then_some(path))
+}
+
+/// Whether the first `pages` of the database file pass the integrity check.
+pub(crate) fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<bool, DbError> {
+    let part = beside(holder.path(), &format!(".found-check{PART}"));
+    Ok(with_checked_copy(&part, |part| copy(holder, size, pages, None, part), |_| Ok(()))?
+        == Integrity::Intact)
+}
+
+/// What SQLite finds in a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Integrity {
+    Intact,
+    /// Rows violate constraints or differ from an index, or the file can't be checked. It may be its owner's work.
+    Doubtful,
+    /// Its structure is broken.
+    Corrupt,
+}
+
+/// Checks a temporary copy, and hands it to `take` unless it is corrupt.
+fn with_checked_copy(
+    part: &Path,
+    write: impl FnOnce(&Path) -> Result<(), DbError>,
+    take: impl FnOnce(&Path) -> io::Result<()>,
+) -> Result<Integrity, DbError> {
+    let result = write(part).and_then(|()| {
+        let integrity = integrity_check(part)?;
+        if integrity != Integrity::Corrupt {
+            take(part).map_err(DbError::io(part, "renaming it"))?;
+        }
+        Ok(integrity)
+    });
+    remove_if_there(part).map_err(DbError::io(part, "removing it"))?;
+    result
+}
+
+fn copy(
+    holder: &Holder,
+    size: PageSize,
+    pages: u32,
+    wal: Option<&WalCommits>,
+    to: &Path,
+) -> Result<(), DbError> {
+    let io = |what| DbError::io(to, what);
+    let file = File::create(to).map_err(io("creating it"))?;
+    let mut out = BufWriter::with_capacity(1 << 20, &file);
+    let mut image = vec![0; size.bytes()];
+    for page in (1..=pages).map(PageNo) {
+        holder.read_page(page, size, &mut image)?;
+        if page == PageNo(1) {
+            set_journal(&mut image, JournalMode::Delete);
+        }
+        out.write_all(&image).map_err(io("writing it"))?;
+    }
+    out.flush().map_err(io("writing it"))?;
+    if let Some(wal) = wal {
+        wal.for_each_frame(size, |page, image| {
+            if page == PageNo(1) {
+                set_journal(image, JournalMode::Delete);
+            }
+            let is_inside = (1..=pages).contains(&page.0);
+            if is_inside {
+                file.write_all_at(image, size.offset_of(page)).map_err(io("writing it"))
+            } else {
+                Ok(())
+            }
+        })?;
+    }
+    file.sync_all().map_err(io("syncing it"))
+}
+
+fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let open = || Connection::open_with_flags(path, flags);
+    let check = |opened: rusqlite::Result<Connection>, pragma: &str| {
+        match opened.and_then(|connection| connection.query_row(pragma, [], |row| row.get::<_, String>(0))) {
+            Ok(verdict) if verdict == "ok" => Ok(Some(Integrity::Intact)),
+            // SQLite reports faults of b-trees first, under this heading.
+            Ok(verdict) if verdict.starts_with("*** in database") => Ok(Some(Integrity::Corrupt)),
+            Ok(_) => Ok(Some(Integrity::Doubtful)),
+            Err(error) if is_corruption(&error) => Ok(Some(Integrity::Corrupt)),
+            // SQLITE_ERROR: it has collations, functions or modules that this program doesn't have.
+            Err(error) if error.sqlite_error_code().is_none_or(|code| code == ErrorCode::Unknown) => Ok(None),
+            Err(error) => Err(crate::db::sql::error(path, "checking its integrity")(error)),
+        }
+    };
+    if let Some(integrity) = check(open(), "PRAGMA integrity_check(1)")? {
+        return Ok(integrity);
+    }
+    // The b-trees can be checked without the app's code, as long as its collations exist by name.
+    let with_stubs = open().and_then(|connection| {
+        connection
+            .collation_needed(|connection, name| connection.create_collation(name, |_, _| Ordering::Less))?;
+        connection.pragma_update(None, "ignore_check_constraints", true)?;
+        Ok(connection)
+    });
+    Ok(check(with_stubs, "PRAGMA quick_check(1)")?.unwrap_or(Integrity::Doubtful))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::FileExt;
+
+    fn database(dir: &Path, sql: &str) -> PathBuf {
+        let path = dir.join("a.db");
+        let connection = Connection::open(&path).unwrap();
+        connection.create_collation("own", |a, b| b.cmp(a)).unwrap();
+        connection.execute_batch(sql).unwrap();
+        path
+    }
+
+    /// A check that couldn't run counted as passed, so that corruption was committed on all nodes.
+    #[test]
+    fn a_file_with_a_collation_of_the_app_is_checked() {
+        let dir = tempfile::tempdir().unwrap();
+        let sql = "CREATE TABLE t(x); CREATE INDEX i ON t(x COLLATE own); INSERT INTO t VALUES ('a'), ('b');
+            CREATE TABLE u(k TEXT COLLATE own PRIMARY KEY) WITHOUT ROWID; INSERT INTO u VALUES ('a'), ('b')";
+        let path = database(dir.path(), sql);
+        assert_eq!(integrity_check(&path).unwrap(), Integrity::Intact);
+        File::options().write(true).open(&path).unwrap().write_all_at(&[0; 4096], 4096).unwrap();
+        assert_eq!(integrity_check(&path).unwrap(), Integrity::Corrupt);
+    }
+
+    /// The repair overwrote such a migration, and kept no copy.
+    #[test]
+    fn a_file_that_only_violates_a_constraint_is_not_corrupt() {
+        let dir = tempfile::tempdir().unwrap();
+        let sql =
+            "CREATE TABLE t(x CHECK (x > 0)); PRAGMA ignore_check_constraints = 1; INSERT INTO t VALUES (0)";
+        assert_eq!(integrity_check(&database(dir.path(), sql)).unwrap(), Integrity::Doubtful);
+    }
+
+    #[test]
+    fn complete_copies_are_listed_with_their_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = dir.path().join("it's here");
+        std::fs::create_dir(&directory).unwrap();
+        for file in ["a.db", "a.db.found-1", "a.db.found-2-part", "a.db.found-1-journal", "b.db.found-ff"] {
+            File::create(directory.join(file)).unwrap();
+        }
+        let all = list(&directory);
+        assert_eq!(
+            all.iter().map(|(name, files)| (&name[..], files.len())).collect::<Vec<_>>(),
+            [("a", 1), ("b", 1)]
+        );
+        let expected =
+            format!(r"quire restore '{}/it'\''s here/a.db.found-1' --db a --force", dir.path().display());
+        assert_eq!(all["a"][0].adopt, expected);
+    }
+}

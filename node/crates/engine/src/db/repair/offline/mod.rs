@@ -1,0 +1,114 @@
+//! Offline changes: what other programs do to a database file while the node doesn't have it open.
+//!
+//! The node copies a foreign WAL into the file, as SQLite would, hashes the pages, and compares them with the state
+//! after each entry that it applies. If they match once, a program has only checkpointed the node's WAL. Otherwise:
+//!
+//! | the file | the node |
+//! |---|---|
+//! | was not written ([`crate::db::storage::stamp`]) | marks it corrupt, and repairs it |
+//! | was written on top of the database's last entry, by the node's records, and is intact | commits the difference (`crate::gate::takeover`) |
+//! | anything else | sets it aside ([`kept`]) if it is intact, and repairs it |
+//!
+//! Until then the database can't be read, and no checkpoint changes its file. The evidence is recorded before the
+//! node touches the files ([`FileMark::Changed`]), so a restart reaches the same decision. A file without any
+//! evidence is verified after the replay (`unproven`).
+
+mod frames;
+pub(crate) mod inspection;
+pub(crate) mod kept;
+
+use crate::db::storage::stamp::FileMark;
+use crate::runtime::holds;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::{DbChecksum, PageHashes};
+
+/// The reason shown while a change of a database's file is compared with the log.
+pub const IS_COMPARED: &str = "is being compared with the log";
+
+/// A changed database file, compared with the log.
+#[derive(Debug)]
+pub(crate) struct OfflineChange {
+    hashes: PageHashes,
+    /// The hashes of the last checkpoint.
+    checkpointed: PageHashes,
+    /// As in [`FileMark::Changed`].
+    base: Option<u64>,
+    proposed: Option<DbChecksum>,
+    is_known: bool,
+}
+
+impl OfflineChange {
+    /// The pages that are not as the log has them.
+    pub(crate) fn differing(&self, log: &PageHashes) -> impl Iterator<Item = PageNo> {
+        let all = (1..=self.hashes.len().max(log.len())).map(PageNo);
+        all.filter(|page| self.hashes.get(*page) != log.get(*page))
+    }
+
+    /// An entry has been applied; `log` has the hashes after it.
+    pub(crate) fn follow(&mut self, index: u64, log: &PageHashes) {
+        if let Some(proposed) = self.proposed {
+            // The file has been in the proposed state, so a match with an earlier one is a change that undoes it.
+            if Some(index) <= self.base || log.checksum() != proposed {
+                return;
+            }
+            self.base = Some(index);
+        }
+        self.is_known |= (self.hashes.checksum(), self.hashes.len()) == (log.checksum(), log.len());
+    }
+
+    /// Whether the log had this state.
+    pub(crate) fn is_known(&self) -> bool {
+        self.is_known
+    }
+}
+
+/// The decision about a change.
+#[derive(Debug)]
+pub(crate) enum FileChange {
+    /// Nothing has to be done, as the log had this state.
+    Known,
+    /// Why it must not be adopted.
+    Doubtful(&'static str),
+    /// These pages turn the database into the changed one, which has this many pages.
+    Pages(Vec<PageNo>, u32),
+}
+
+impl OfflineChange {
+    /// Decides what to do about the change, given the cluster's last entry and the hashes after it.
+    pub(crate) fn decide(&self, last: u64, log: &PageHashes) -> FileChange {
+        let (pages, lock) = (self.hashes.len(), log.page_size().lock_page());
+        let differing = self.differing(log);
+        let mut differing: Vec<_> = differing.filter(|page| page.0 <= pages && *page != lock).collect();
+        // Page contents never prove that the file had a commit, but they can show that its WAL was removed.
+        let is_stale = |page: &PageNo| self.hashes.get(*page) == self.checkpointed.get(*page);
+        match self.base {
+            None => {
+                FileChange::Doubtful("nothing proves that a program wrote this to an intact, current copy")
+            }
+            Some(base) if base != last && holds!(Proof) => {
+                FileChange::Doubtful("the database has commits that the file is not known to contain")
+            }
+            Some(_) if self.proposed.is_none() && differing.iter().any(is_stale) && holds!(Proof) => {
+                FileChange::Doubtful("the file seems to lack commits that were in its WAL")
+            }
+            Some(_) => {
+                if differing.is_empty() {
+                    // A transaction needs at least one page.
+                    differing.push(PageNo(1));
+                }
+                FileChange::Pages(differing, pages)
+            }
+        }
+    }
+
+    /// Notes that the change is about to be proposed, and returns the mark that records this.
+    pub(crate) fn mark_proposed(&mut self) -> FileMark {
+        self.proposed = Some(self.hashes.checksum());
+        FileMark::Changed { base: self.base, proposed: self.proposed }
+    }
+
+    /// The hashes of the changed file.
+    pub(crate) fn hashes(&self) -> &PageHashes {
+        &self.hashes
+    }
+}

@@ -1,0 +1,156 @@
+//! Repairs files that keep a database from being opened, after another program has changed them while no node had
+//! them open. If that is impossible, the database opens fenced, and gets its pages from another node. Until
+//! then, the database file stays unchanged.
+
+use super::rebuild;
+use crate::db::DbError;
+use crate::db::storage::behind;
+use crate::db::storage::creation::{empty_state, move_aside};
+use crate::db::storage::side_file::{Durable, SideFile, side_path};
+use crate::db::storage::stamp::Stamp;
+use quire_node_core::command::DbId;
+use quire_node_util::files::{beside, remove_if_there, sync_dir};
+use quire_raft::LogPosition;
+use quire_vfs::format::checksum::{PageHashes, page_hash};
+use quire_vfs::format::{PageNo, PageSize, wal_index};
+use quire_vfs::holder::used_by_others;
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::Duration;
+use tracing::warn;
+
+/// Makes a database ready to be opened, and returns what it lacks. To be called while none of its files is
+/// open.
+pub(crate) fn repair_files(database: &Path, page_size: PageSize) -> Result<Option<String>, DbError> {
+    rebuild::complete(database)?;
+    detach_stale_apps(database)?;
+    // Apps may still have a retired index mapped.
+    let mut head = [0; 4];
+    let index = File::open(beside(database, "-shm")).and_then(|file| file.read_exact_at(&mut head, 0));
+    if index.is_ok() && wal_index::is_retired_file(&head) {
+        for suffix in ["-shm", "-wal"] {
+            let path = beside(database, suffix);
+            remove_if_there(&path).map_err(DbError::io(&path, "removing it"))?;
+        }
+    }
+    remove_journal(database)?;
+    let why = match std::fs::metadata(database) {
+        Ok(metadata) if metadata.len() >= u64::from(page_size.get()) || !metadata.is_file() => {
+            return Ok(None);
+        }
+        Ok(metadata) if metadata.len() == 0 => "emptied".to_owned(),
+        // A small database with smaller pages may matter to its owner.
+        Ok(_) => format!("truncated, and the rest is kept as {},", move_aside(database)?.display()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => "removed or renamed".to_owned(),
+        Err(error) => return Err(DbError::io(database, "reading its metadata")(error)),
+    };
+    // No start may take the placeholder for an offline change. Without a side file, nothing is adopted anyway.
+    if let Ok(Some((id, page_size))) = SideFile::identify(database)
+        && let Ok((mut side, contents)) = SideFile::open(database, id, page_size)
+    {
+        side.set_durable(&Durable { stamp: Stamp::default().corrupt(), ..contents.durable })?;
+    }
+    // SQLite is to open it, so that it can be filled.
+    let (image, ..) = empty_state(LogPosition::default(), page_size);
+    let written = File::create(database).and_then(|mut file| {
+        file.write_all(&image)?;
+        file.sync_all()
+    });
+    written.map_err(DbError::io(database, "writing it"))?;
+    Ok(Some(format!("{} was {why} while the node did not have it open", database.display())))
+}
+
+/// Apps that have outlived their node may have the database open. If the database file or its index has been
+/// replaced since, they use other files than the node will.
+fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
+    /// SQLite takes one lock after the other.
+    const ATTEMPTS: u32 = 10;
+    let io = |what| DbError::io(database, what);
+    let mut used = Default::default();
+    for _ in 0..ATTEMPTS {
+        used = used_by_others(database).map_err(io("asking for its locks"))?;
+        if used.0 == used.1 {
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    match used {
+        // Their index is gone, so they may use this database file.
+        (true, _) => {
+            warn!("{}-shm was taken away from apps that have the database open", database.display());
+            rebuild::copy(database)
+        }
+        // Their index exists and isn't retired.
+        (false, _) => {
+            warn!("{} was taken away from apps that have it open", database.display());
+            let index = File::options().write(true).open(beside(database, "-shm"));
+            let ended = index.and_then(|file| file.write_all_at(&wal_index::retired_file(), 0));
+            ended.map_err(io("ending its wal-index"))
+        }
+    }
+}
+
+/// Removes a rollback journal. Only a writer without the VFS makes one, and leaves it when it is killed.
+/// SQLite would wait for ever to undo that writer's change.
+pub(crate) fn remove_journal(database: &Path) -> Result<(), DbError> {
+    let journal = beside(database, "-journal");
+    if remove_if_there(&journal).map_err(DbError::io(&journal, "removing it"))? {
+        warn!("{}: left by a writer without the quire VFS; removed", journal.display());
+    }
+    Ok(())
+}
+
+/// Whether an error says that the side file is missing or corrupt.
+pub(crate) fn is_of_side_file(database: &Path, error: &DbError) -> bool {
+    match error {
+        DbError::Format { path, .. } => *path == side_path(database),
+        DbError::Io { path, error, .. } => {
+            *path == side_path(database) && error.kind() == io::ErrorKind::NotFound
+        }
+        _ => false,
+    }
+}
+
+/// Replaces a missing or corrupt side file. Returns what the database lacks then, if anything.
+pub(crate) fn rebuild_side_file(
+    database: &Path,
+    id: DbId,
+    page_size: PageSize,
+    error: &DbError,
+) -> Result<Option<String>, DbError> {
+    let replace = |durable: &Durable, hashes: &PageHashes| {
+        SideFile::create(database, id, durable, hashes)?;
+        sync_dir(database).map_err(DbError::io(database, "syncing its directory"))
+    };
+    // Only the hashes are corrupt, as the present pages match the recorded checksum.
+    if let Ok((durable, published, _)) = SideFile::read_summary(database, id, page_size)
+        && durable.target == durable.position.index
+        && let Ok(hashes) = hash_pages(database, page_size)
+        && (hashes.checksum(), hashes.len()) == (durable.checksum, durable.pages)
+    {
+        warn!("{error}; the database file is intact, and its page hashes were rebuilt");
+        let target = durable.target.max(published);
+        replace(&Durable { target, stamp: Stamp::default(), ..durable }, &hashes)?;
+        return Ok(None);
+    }
+    behind::record(database).map_err(DbError::io(&behind::behind_path(database), "writing it"))?;
+    // The state of a new database.
+    let position = LogPosition { index: id.0, ..LogPosition::default() };
+    let (_, hashes, durable) = empty_state(position, page_size);
+    replace(&durable, &hashes)?;
+    Ok(Some(error.to_string()))
+}
+
+fn hash_pages(database: &Path, page_size: PageSize) -> io::Result<PageHashes> {
+    let file = File::open(database)?;
+    let pages =
+        u32::try_from(file.metadata()?.len() / u64::from(page_size.get())).map_err(io::Error::other)?;
+    let (mut file, mut image) = (BufReader::with_capacity(1 << 20, file), vec![0; page_size.bytes()]);
+    let hashes = (1..=pages).map(|page| {
+        file.read_exact(&mut image)?;
+        Ok(page_hash(PageNo(page), &image))
+    });
+    Ok(PageHashes::from_hashes(page_size, hashes.collect::<io::Result<_>>()?))
+}

@@ -1,0 +1,64 @@
+//! What a node has found at a verification entry.
+
+use quire_vfs::format::checksum::DbChecksum;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Verification {
+    /// The entry at which it was made.
+    pub index: u64,
+    /// The last entry of this database then.
+    pub last_index: u64,
+    pub checksum: DbChecksum,
+    pub pages: u32,
+    /// SHA-256 of the database file after a full checkpoint.
+    pub file: Hashed,
+    /// The result of reading all pages.
+    pub scrubbed: Scrubbed,
+}
+
+impl Verification {
+    /// A verification of only the checksum.
+    pub(crate) fn new(index: u64, last_index: u64, checksum: DbChecksum, pages: u32) -> Verification {
+        Verification {
+            index,
+            last_index,
+            checksum,
+            pages,
+            file: Hashed::NotRequested,
+            scrubbed: Scrubbed::NotRequested,
+        }
+    }
+
+    /// Fails the parts that are in progress.
+    pub(crate) fn interrupt(mut self, why: &str) -> Verification {
+        if self.file == Hashed::InProgress {
+            self.file = Hashed::Failed(format!("not read: {why}"));
+        }
+        if self.scrubbed == Scrubbed::InProgress {
+            self.scrubbed = Scrubbed::Corrupt(format!("not read: {why}"));
+        }
+        self
+    }
+}
+
+/// The result of hashing the file for a verification.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Hashed {
+    NotRequested,
+    InProgress,
+    /// In hexadecimal digits.
+    Sha256(String),
+    /// Why there is no hash.
+    Failed(String),
+}
+
+/// The result of a scrub for a verification.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Scrubbed {
+    NotRequested,
+    InProgress,
+    /// All pages match their hashes.
+    Valid,
+    /// Why the database is fenced.
+    Corrupt(String),
+}

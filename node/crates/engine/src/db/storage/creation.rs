@@ -1,0 +1,177 @@
+//! Creates the files of a new database: an empty one, or one that was restored from an archive.
+
+use super::database_path;
+use crate::db::DbError;
+use crate::db::storage::side_file::{Durable, SideFile, Stamp, side_path};
+use quire_node_core::command::{DbId, Described};
+use quire_node_util::files::{beside, remove_if_there, sync_dir};
+use quire_node_util::journal_mode::{JournalMode, set_journal};
+use quire_raft::LogPosition;
+use quire_vfs::format::checksum::{DbChecksum, PageHashes, page_hash};
+use quire_vfs::format::database::empty_database;
+use quire_vfs::format::{PageNo, PageSize};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, chown, fchown, symlink};
+use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
+use tracing::warn;
+
+/// An empty database: its only page, the hashes, and its durable state without the file's stamp.
+pub(crate) fn empty_state(position: LogPosition, page_size: PageSize) -> (Vec<u8>, PageHashes, Durable) {
+    let image = empty_database(page_size);
+    let mut hashes = PageHashes::new(page_size);
+    hashes.apply(&PageHashes::delta(1, [(PageNo(1), image.as_slice())]));
+    let durable = Durable::of(position, position.index, &hashes);
+    (image, hashes, durable)
+}
+
+/// Writes the files of an empty database. Other files with its names are renamed.
+pub(crate) fn create_files(
+    path: &Path,
+    position: LogPosition,
+    page_size: PageSize,
+) -> Result<Durable, DbError> {
+    let (image, hashes, mut durable) = empty_state(position, page_size);
+    put_aside(path, &image)?;
+    let mut file = File::create(path).map_err(DbError::io(path, "creating it"))?;
+    file.write_all(&image).map_err(DbError::io(path, "writing it"))?;
+    file.sync_all().map_err(DbError::io(path, "syncing it"))?;
+    durable.stamp = Stamp::of(path, &image)?;
+    // The side file is written last, as it marks the database as created.
+    SideFile::create(path, DbId(position.index), &durable, &hashes)?;
+    sync_dir(path).map_err(DbError::io(path, "syncing its directory"))?;
+    Ok(durable)
+}
+
+/// The state of a restored database.
+#[derive(Debug)]
+pub struct RestoredFile {
+    /// Its last entry in the archive, and the commit time of that.
+    pub archived: (u64, u64),
+    pub checksum: DbChecksum,
+    pub pages: u32,
+    pub first_page: Vec<u8>,
+}
+
+/// Moves a restored file into the directory of databases, as the state at `position`. Fails unless it has this
+/// checksum. Returns its first page, and the number of pages.
+pub fn import_file(
+    restored: &Path,
+    directory: &Path,
+    database: &Described,
+    position: LogPosition,
+    checksum: DbChecksum,
+) -> Result<(Vec<u8>, u32), DbError> {
+    let (path, size) = (&database_path(directory, &database.name), database.page_size);
+    let hash = || -> io::Result<(File, Vec<u8>, PageHashes)> {
+        let file = File::options().read(true).write(true).open(restored)?;
+        let mut first = vec![0; size.bytes()];
+        file.read_exact_at(&mut first, 0)?;
+        set_journal(&mut first, JournalMode::Wal);
+        file.write_all_at(&first, 0)?;
+        let (mut reader, mut image) = (BufReader::with_capacity(1 << 20, &file), first.clone());
+        let pages =
+            u32::try_from(file.metadata()?.len() / u64::from(size.get())).map_err(io::Error::other)?;
+        let hashes =
+            (1..=pages).map(|page| reader.read_exact(&mut image).map(|()| page_hash(PageNo(page), &image)));
+        let hashes = PageHashes::from_hashes(size, hashes.collect::<io::Result<_>>()?);
+        if hashes.checksum() != checksum {
+            return Err(io::Error::other(format!("its checksum is {}, not {checksum}", hashes.checksum())));
+        }
+        Ok((file, first, hashes))
+    };
+    let (file, first, hashes) = hash().map_err(DbError::io(restored, "reading it"))?;
+    // What an interrupted restore has left is of no use.
+    if SideFile::read_summary(path, database.id, size)
+        .is_ok_and(|(found, ..)| found.position.term == 0 && found.stamp.is_of(path))
+    {
+        for file in [path.clone(), side_path(path)] {
+            remove_if_there(&file).map_err(DbError::io(&file, "removing it"))?;
+        }
+    }
+    put_aside(path, &empty_database(size))?;
+    let rename = || {
+        // With the group and mode of a file that is created there.
+        let like = File::create(path)?.metadata()?;
+        fchown(&file, None, Some(like.gid()))?;
+        file.set_permissions(like.permissions())?;
+        file.sync_all()?;
+        std::fs::rename(restored, path)
+    };
+    rename().map_err(DbError::io(path, "putting the restored file in its place"))?;
+    let durable =
+        Durable { stamp: Stamp::of(path, &first)?, ..Durable::of(position, position.index, &hashes) };
+    SideFile::create(path, database.id, &durable, &hashes)?;
+    sync_dir(path).map_err(DbError::io(path, "syncing its directory"))?;
+    Ok((first, hashes.len()))
+}
+
+/// The entry of a guard. An empty directory has the size 0 on some file systems, and SQLite would ignore it.
+const GUARD_ENTRY: &str = "not-created-yet";
+
+/// Keeps programs from creating an ordinary database in the place of one that doesn't exist yet, and leaves the
+/// path missing for those that check. The guard is a directory with the WAL's name: before its first read, SQLite
+/// fails to delete or open that (`pagerOpenWalIfPresent`). The node removes it when it creates the database; nodes
+/// of earlier versions move it aside.
+pub fn guard(database: &Path) -> io::Result<()> {
+    let (guard, like) =
+        (crate::db::storage::wal::wal_path(database), database.with_file_name(".").metadata()?);
+    // A SQLite that the guard has stopped leaves an empty file.
+    if database.metadata().is_ok_and(|found| found.len() == 0) && guard.is_dir() {
+        remove_if_there(database)?;
+    }
+    let made = std::fs::create_dir(&guard).and_then(|()| {
+        // The node may be another user's. Only root can give it away; others share the group.
+        let _ = chown(&guard, Some(like.uid()), None);
+        std::fs::set_permissions(&guard, like.permissions())?;
+        symlink(".", guard.join(GUARD_ENTRY))
+    });
+    match made {
+        // Another process guards it, or the node is creating the database.
+        Err(error) if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
+            Ok(())
+        }
+        made => made,
+    }
+}
+
+/// Removes the [`guard`] of a database, if it has one.
+pub fn remove_guard(database: &Path) -> io::Result<()> {
+    let guard = crate::db::storage::wal::wal_path(database);
+    if !guard.is_dir() {
+        return Ok(());
+    }
+    remove_if_there(&guard.join(GUARD_ENTRY))?;
+    std::fs::remove_dir(&guard).or_else(|error| if guard.is_dir() { Err(error) } else { Ok(()) })
+}
+
+/// Keeps a file that is in the way, under another name.
+pub(crate) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
+    let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let aside = beside(file, &format!(".aside-{seconds}"));
+    std::fs::rename(file, &aside).map_err(DbError::io(file, "moving it aside"))?;
+    Ok(aside)
+}
+
+/// Keeps a file with the database's name that isn't the cluster's, under another name. A file without
+/// content, which an interrupted creation leaves, isn't kept.
+fn put_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
+    let aside = |file: &Path| -> Result<(), DbError> {
+        let Ok(metadata) = file.metadata() else { return Ok(()) };
+        let has_size_of_empty = metadata.len() == empty.len() as u64;
+        if metadata.len() == 0 || has_size_of_empty && std::fs::read(file).is_ok_and(|found| found == empty) {
+            return Ok(());
+        }
+        let moved = move_aside(file)?;
+        warn!("{} does not belong to this cluster; moved to {}", file.display(), moved.display());
+        Ok(())
+    };
+    // One that can't be removed is moved aside below.
+    let _ = remove_guard(path);
+    aside(path)?;
+    aside(&crate::db::storage::wal::wal_path(path))?;
+    aside(&crate::db::storage::incoming::incoming_path(path))?;
+    aside(&super::behind::behind_path(path))?;
+    aside(&side_path(path))
+}

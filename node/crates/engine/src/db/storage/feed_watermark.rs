@@ -1,0 +1,134 @@
+//! Tracks how far the change feed (`quire_node_server::feed`) has read, for checkpoints and the log.
+//!
+//! The feed computes a transaction's changes from the database file and the log entries after the durable
+//! one. So a checkpoint waits until the feed has read and synced what it is about to copy. If the feed takes
+//! too long, the checkpoint goes ahead, and the feed notices that and starts over.
+
+use quire_node_util::lock::lock;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+
+/// The longest time that checkpoints wait for the feed.
+const MAX_LAG: Duration = Duration::from_secs(60);
+/// How long a checkpoint on the worker waits for the change feed, as writers wait meanwhile.
+pub(crate) const SHORT_FEED_TIMEOUT: Duration = Duration::from_millis(100);
+/// The name that means all databases.
+const ALL: &str = "*";
+
+/// The feed of a node.
+#[derive(Debug)]
+pub struct FeedWatermark {
+    names: Mutex<Vec<String>>,
+    synced: watch::Sender<u64>,
+    asked: Notify,
+    /// When a checkpoint first stopped waiting, and the entry that the last one needed.
+    late: Mutex<Option<(Instant, u64)>>,
+}
+
+impl FeedWatermark {
+    /// A feed of these databases that hasn't read anything yet.
+    pub fn new(names: Vec<String>) -> FeedWatermark {
+        FeedWatermark {
+            names: Mutex::new(names),
+            synced: watch::Sender::default(),
+            asked: Notify::new(),
+            late: Mutex::default(),
+        }
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        lock(&self.names).iter().any(|known| known == name || known == ALL)
+    }
+
+    pub fn names(&self) -> Vec<String> {
+        lock(&self.names).clone()
+    }
+
+    /// Changes which databases have a feed. The caller isn't reading the log meanwhile.
+    pub fn set_names(&self, names: Vec<String>) {
+        *lock(&self.names) = names;
+    }
+
+    /// The last entry whose changes it has read and synced.
+    pub(crate) fn synced(&self) -> u64 {
+        *self.synced.borrow()
+    }
+
+    /// Notes that it has read and synced everything up to this entry.
+    pub fn moved_to(&self, index: u64) {
+        self.synced.send_if_modified(|synced| {
+            let is_new = index > *synced;
+            *synced = index.max(*synced);
+            is_new
+        });
+    }
+
+    /// Waits until a checkpoint waits for the feed.
+    pub async fn asked(&self) {
+        self.asked.notified().await;
+    }
+
+    /// Waits until it has synced everything up to `index`. Also true if checkpoints have waited for too long.
+    /// A checkpoint that blocks writers doesn't wait if the feed hasn't even reached the entry that the last
+    /// one needed.
+    pub(crate) async fn wait(&self, index: u64, timeout: Duration) -> bool {
+        let late = || lock(&self.late);
+        let there = self.synced();
+        if there >= index {
+            *late() = None;
+            return true;
+        }
+        let is_late =
+            |late: Option<(Instant, u64)>| late.is_some_and(|(since, _)| since.elapsed() >= MAX_LAG);
+        let is_behind = |late: Option<(Instant, u64)>| late.is_some_and(|(_, index)| there < index);
+        let last = *late();
+        let is_futile = is_late(last) || timeout <= SHORT_FEED_TIMEOUT && is_behind(last);
+        let timeout = if is_futile { Duration::ZERO } else { timeout };
+        let mut synced = self.synced.subscribe();
+        self.asked.notify_one();
+        let waited = tokio::time::timeout(timeout, synced.wait_for(|at| *at >= index)).await;
+        let is_there = matches!(waited, Ok(Ok(_)));
+        let mut late = late();
+        let since = late.map_or_else(Instant::now, |(since, _)| since);
+        *late = (!is_there).then_some((since, index));
+        is_there || is_late(*late)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_checkpoint_waits_for_the_feed_but_not_for_ever() {
+        let fed = FeedWatermark::new(vec!["app".into()]);
+        assert!(fed.has("app") && !fed.has("shop") && FeedWatermark::new(vec!["*".into()]).has("shop"));
+        let brief = Duration::from_millis(1);
+        assert!(!fed.wait(7, brief).await);
+        fed.asked().await;
+        fed.moved_to(7);
+        fed.moved_to(6);
+        assert!(fed.wait(7, brief).await && !fed.wait(8, brief).await);
+        // A machine that is up for less can't tell.
+        let Some(before) = Instant::now().checked_sub(MAX_LAG) else { return };
+        *fed.late.lock().unwrap() = Some((before, 8));
+        assert!(fed.wait(8, brief).await);
+    }
+
+    /// A feed that was behind for a minute took a fifth of it from the writers.
+    #[tokio::test(start_paused = true)]
+    async fn writers_wait_once_for_a_feed_that_is_behind() {
+        let fed = FeedWatermark::new(vec!["app".into()]);
+        let waits = async |index| {
+            let began = tokio::time::Instant::now();
+            assert!(!fed.wait(index, SHORT_FEED_TIMEOUT).await);
+            began.elapsed() >= SHORT_FEED_TIMEOUT
+        };
+        assert!(waits(7).await && !waits(8).await);
+        fed.moved_to(7);
+        assert!(!waits(9).await);
+        fed.moved_to(9);
+        assert!(waits(10).await);
+    }
+}

@@ -1,0 +1,145 @@
+//! The lock on the two files that the node writes itself: the WAL and the side file.
+//!
+//! It is taken before the database's state, as a sync must not block threads that need the state. A thread that has
+//! the state may only try it.
+
+use super::Storage;
+use super::side_file::{Durable, Record, ScrubMark, SideFile};
+use super::wal::{TakePage, Wal};
+use crate::db::DbError;
+use quire_node_core::recovery::Publication;
+use quire_node_util::lock::lock;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
+use quire_vfs::holder::Holder;
+use std::fs::File;
+use std::sync::MutexGuard;
+
+#[derive(Debug)]
+pub(super) struct WritableFiles {
+    pub wal: Wal,
+    pub side: SideFile,
+}
+
+/// The right to write a database's WAL and side file. Changing the WAL or its index takes the gate lock as well.
+pub(crate) struct LockedFiles<'a> {
+    holder: &'a Holder,
+    files: MutexGuard<'a, WritableFiles>,
+}
+
+impl Storage {
+    pub(in crate::db) fn files(&self) -> LockedFiles<'_> {
+        LockedFiles { holder: &self.holder, files: lock(&self.files) }
+    }
+
+    pub(in crate::db) fn try_files(&self) -> Option<LockedFiles<'_>> {
+        Some(LockedFiles { holder: &self.holder, files: self.files.try_lock().ok()? })
+    }
+
+    /// Repairs the index after a writer that died, with the gate lock. Fails if another program has changed
+    /// it, too. A retired index stays invalid, or its apps would go on reading the old files.
+    pub(in crate::db) fn repair_index(&self) -> Result<(), DbError> {
+        if wal_index::is_retired(self.holder.region(0)?) && self.retired().is_some() {
+            return Ok(());
+        }
+        self.files().repair_index()
+    }
+}
+
+/// The WAL.
+impl LockedFiles<'_> {
+    /// Writes pages as one transaction, which is invisible until the header that this returns is published.
+    pub(crate) fn prepare<'a>(
+        &mut self,
+        pages: impl ExactSizeIterator<Item = (PageNo, &'a [u8])> + Clone,
+        db_size: u32,
+    ) -> Result<IndexHeader, DbError> {
+        self.files.wal.prepare(self.holder, pages, db_size)
+    }
+
+    /// The same for pages that don't fit into memory, which `feed` delivers in the order of `numbers`.
+    pub(crate) fn prepare_from(
+        &mut self,
+        numbers: impl ExactSizeIterator<Item = PageNo>,
+        db_size: u32,
+        feed: impl FnOnce(&mut TakePage<'_>) -> Result<(), DbError>,
+    ) -> Result<IndexHeader, DbError> {
+        self.files.wal.prepare_from(self.holder, numbers, db_size, feed)
+    }
+
+    /// Makes prepared frames visible.
+    pub(crate) fn publish(&mut self, prepared: IndexHeader) -> Result<(), DbError> {
+        self.files.wal.publish(self.holder, prepared)
+    }
+
+    /// Whether the wal-index shows a publication that an app was told to make. Repairs the index if the app has died.
+    pub(crate) fn confirm_published(&mut self, record: &Record) -> Result<bool, DbError> {
+        let Publication { salts, frame, .. } = record.publication;
+        let header = self.files.wal.repair_index(self.holder, Some((salts, frame)))?;
+        let is_published = self.files.wal.ends_with(&header, (salts, frame));
+        if is_published {
+            self.files.wal.record_header(header);
+        }
+        Ok(is_published)
+    }
+
+    /// Repairs the wal-index after a writer that died. Fails if another program has changed it.
+    pub(crate) fn repair_index(&self) -> Result<(), DbError> {
+        self.files.wal.repair_index(self.holder, None).map(drop)
+    }
+
+    /// Whether this header of the wal-index can come from the node or its apps.
+    pub(crate) fn is_ours(&self, header: &IndexHeader) -> bool {
+        self.files.wal.is_ours(header)
+    }
+
+    pub(crate) fn is_wal_hidden(&self) -> bool {
+        self.files.wal.is_hidden()
+    }
+
+    /// Writes the WAL's header if it was hidden, and returns whether it was.
+    pub(crate) fn unhide_wal(&mut self) -> Result<bool, DbError> {
+        self.files.wal.unhide()
+    }
+
+    /// The WAL as it was opened, for reading, even if it has lost its name.
+    pub(crate) fn wal_file(&self) -> &File {
+        self.files.wal.file()
+    }
+
+    #[cfg(test)]
+    pub(crate) fn wal_mut(&mut self) -> &mut Wal {
+        &mut self.files.wal
+    }
+}
+
+/// The side file.
+impl LockedFiles<'_> {
+    /// Records a publication before it happens; not synced.
+    pub(crate) fn record(&mut self, record: &Record) -> Result<(), DbError> {
+        self.files.side.record(record)
+    }
+
+    /// Marks the newest publication as seen; not synced.
+    pub(crate) fn mark_seen(&mut self, record: &Record) -> Result<(), DbError> {
+        self.files.side.mark_seen(record)
+    }
+
+    /// Writes page hashes, synced.
+    pub(crate) fn write_hashes(&self, hashes: &[(PageNo, u64)]) -> Result<(), DbError> {
+        self.files.side.write_hashes(hashes)
+    }
+
+    pub(super) fn read_hash(&self, page: PageNo) -> Result<u64, DbError> {
+        self.files.side.read_hash(page)
+    }
+
+    /// Writes the durable slot, synced.
+    pub(crate) fn set_durable(&mut self, durable: &Durable) -> Result<(), DbError> {
+        self.files.side.set_durable(durable)
+    }
+
+    pub(crate) fn set_scrub_mark(&self, mark: ScrubMark) -> Result<(), DbError> {
+        self.files.side.set_scrub_mark(mark)
+    }
+}

@@ -1,0 +1,125 @@
+//! Keeps the WAL short: decides when to request a checkpoint, when to copy all of a long WAL so that the next writer can
+//! restart it, and when to report a reader that prevents that. No I/O.
+
+use quire_vfs::format::wal_index::IndexHeader;
+use quire_vfs::format::{FrameNo, PageSize};
+use std::time::{Duration, Instant};
+
+/// A WAL with this many times the checkpoint threshold is checkpointed on the worker.
+const FULL_CHECKPOINT_FACTOR: u64 = 4;
+/// The least time between two such checkpoints.
+const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
+/// If a WAL has this many times the size at which it should restart, a reader prevents that.
+const LONG_WAL_FACTOR: u64 = 2;
+
+/// Bytes of pages in the WAL from which it is checkpointed on the worker.
+pub(crate) fn wal_limit(checkpoint_bytes: u64) -> u64 {
+    FULL_CHECKPOINT_FACTOR * checkpoint_bytes
+}
+
+/// The checkpoint that a WAL needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CheckpointKind {
+    /// Beside commits: the database file lacks much.
+    Background,
+    /// On the worker, while nobody publishes: the file lacks little, but the WAL is too long.
+    Full,
+}
+
+/// The checkpoint policy of one database, and its earlier steps against a long WAL.
+#[derive(Debug)]
+pub(crate) struct Growth {
+    page_size: PageSize,
+    checkpoint_bytes: u64,
+    idle_timeout: Option<Duration>,
+    is_checkpoint_requested: bool,
+    /// Frames that merging has saved since the last checkpoint. They count towards the next one, as the log keeps them
+    /// until then.
+    merged_frames: u64,
+    /// When the worker last copied all of the WAL.
+    last_full_checkpoint: Option<Instant>,
+    /// Bytes of the WAL when a reader was last reported.
+    reported_bytes: u64,
+    /// The database's last entry, and since when it has been seen as the last.
+    idle: Option<(u64, Instant)>,
+}
+
+impl Growth {
+    pub(crate) fn new(page_size: PageSize, checkpoint_bytes: u64, idle_timeout: Option<Duration>) -> Growth {
+        Growth {
+            page_size,
+            checkpoint_bytes,
+            idle_timeout,
+            is_checkpoint_requested: false,
+            merged_frames: 0,
+            last_full_checkpoint: None,
+            reported_bytes: 0,
+            idle: None,
+        }
+    }
+
+    pub(crate) fn begin_checkpoint(&mut self) {
+        (self.is_checkpoint_requested, self.merged_frames) = (false, 0);
+    }
+
+    pub(crate) fn add_merged_frames(&mut self, frames: u64) {
+        self.merged_frames += frames;
+    }
+
+    #[cfg(test)]
+    pub(crate) fn merged_frames(&self) -> u64 {
+        self.merged_frames
+    }
+
+    /// The checkpoint to start for a WAL with this header, of which a database file of `file_pages` has the frames up
+    /// to `backfilled`.
+    pub(crate) fn poll(
+        &mut self,
+        header: &IndexHeader,
+        backfilled: FrameNo,
+        file_pages: u32,
+        now: Instant,
+    ) -> Option<CheckpointKind> {
+        let lacking = header.max_frame.0.saturating_sub(backfilled.0);
+        let bytes = |frames: u64| frames * u64::from(self.page_size.get());
+        // As after an import. Programs that see only the file would take it for empty.
+        let has_doubled = self.idle_timeout.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
+        if has_doubled || bytes(u64::from(lacking) + self.merged_frames) >= self.checkpoint_bytes {
+            let was_requested = std::mem::replace(&mut self.is_checkpoint_requested, true);
+            return (!was_requested).then_some(CheckpointKind::Background);
+        }
+        let is_due = |at| now.saturating_duration_since(at) >= FULL_CHECKPOINT_INTERVAL;
+        let is_long = lacking > 0 && bytes(header.max_frame.0.into()) >= wal_limit(self.checkpoint_bytes);
+        (is_long && self.last_full_checkpoint.is_none_or(is_due)).then(|| {
+            self.last_full_checkpoint = Some(now);
+            CheckpointKind::Full
+        })
+    }
+
+    /// Whether the file, at entry `durable`, lacks commits, and none has followed `last` for a while. True once for
+    /// each such pause.
+    pub(crate) fn poll_idle(&mut self, last: u64, durable: u64, now: Instant) -> bool {
+        let Some(timeout) = self.idle_timeout.filter(|_| last > durable) else { return false };
+        let (_, since) =
+            *self.idle.insert(self.idle.filter(|(seen, _)| *seen == last).unwrap_or((last, now)));
+        self.idle.take_if(|_| now.saturating_duration_since(since) >= timeout).is_some()
+    }
+
+    /// Whether a WAL has this length only if a reader keeps it from restarting.
+    pub(crate) fn is_overlong(&self, wal_bytes: u64) -> bool {
+        wal_bytes >= LONG_WAL_FACTOR * wal_limit(self.checkpoint_bytes)
+    }
+
+    /// Whether a reader of a WAL of this length is to be reported: once it is overlong, and each time it has doubled.
+    pub(crate) fn poll_report(&mut self, wal_bytes: u64) -> bool {
+        if !self.is_overlong(wal_bytes) {
+            self.reported_bytes = 0;
+            return false;
+        }
+        wal_bytes >= 2 * self.reported_bytes
+    }
+
+    pub(crate) fn mark_reported(&mut self, wal_bytes: u64) {
+        self.reported_bytes = wal_bytes;
+    }
+}

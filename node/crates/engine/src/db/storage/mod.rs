@@ -1,0 +1,204 @@
+//! The files of one database on this node, and the locks on them. This is all I/O on an open database's files; which
+//! entry they hold is [`super::apply`]'s knowledge.
+//!
+//! | module | |
+//! |---|---|
+//! | [`wal`], [`side_file`], [`files`] | the WAL; `NAME.db-quire`: durable index, page hashes, publications; the lock on both |
+//! | [`pages`] | reads pages from the WAL and the file, and copies them by a checkpoint |
+//! | [`growth`], [`feed_watermark`] | when a WAL needs a checkpoint; how far the change feed is, for which that waits |
+//! | `identity`, [`stamp`] | whether the open files are still in their place; who has written the database file |
+//! | [`incoming`], [`behind`] | `NAME.db-incoming`, a state from another node; `NAME.db-behind`, the need for one |
+//! | [`creation`] | the files of a new database |
+
+pub(crate) mod behind;
+pub mod creation;
+pub mod feed_watermark;
+pub(crate) mod files;
+pub(crate) mod growth;
+mod identity;
+pub(crate) mod incoming;
+pub(crate) mod pages;
+pub mod side_file;
+pub mod stamp;
+pub(crate) mod wal;
+
+use crate::db::DbError;
+use crate::runtime::blocking;
+use bytes::Bytes;
+use files::WritableFiles;
+use identity::Identities;
+use quire_node_core::command::{DbId, Described};
+use quire_node_util::files::remove_if_there;
+use quire_node_util::lock::try_lock;
+use quire_vfs::format::transaction::Transaction;
+use quire_vfs::format::wal_index::{self, WalIndex};
+use quire_vfs::format::{FormatError, PageSize};
+use quire_vfs::gate::lock::GateLock;
+use quire_vfs::holder::Holder;
+use side_file::SideFile;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, OnceLock};
+use std::time::{Duration, Instant};
+use tracing::{debug, warn};
+use wal::{Wal, wal_path};
+
+/// The open files of a database.
+#[derive(Debug)]
+pub struct Storage {
+    id: DbId,
+    name: String,
+    page_size: PageSize,
+    holder: Holder,
+    gate_lock: GateLock,
+    files: Mutex<WritableFiles>,
+    /// Held by whoever changes the database file, or needs it unchanged.
+    checkpointing: Mutex<()>,
+    identities: Identities,
+    is_dropped: AtomicBool,
+    /// Why the node uses other files by now.
+    retired: OnceLock<String>,
+    repair_requests: tokio::sync::mpsc::UnboundedSender<DbId>,
+}
+
+impl Storage {
+    /// Takes over the files of a database that was just opened and recovered.
+    pub(in crate::db) fn new(
+        database: &Described,
+        (holder, gate_lock): (Holder, GateLock),
+        (wal, side): (Wal, SideFile),
+        repair_requests: tokio::sync::mpsc::UnboundedSender<DbId>,
+    ) -> Storage {
+        Storage {
+            id: database.id,
+            name: database.name.clone(),
+            page_size: database.page_size,
+            identities: Identities::of(holder.path()),
+            holder,
+            gate_lock,
+            files: Mutex::new(WritableFiles { wal, side }),
+            checkpointing: Mutex::new(()),
+            is_dropped: AtomicBool::new(false),
+            retired: OnceLock::new(),
+            repair_requests,
+        }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        self.holder.path()
+    }
+
+    pub(crate) fn page_size(&self) -> PageSize {
+        self.page_size
+    }
+
+    /// The database file and its wal-index. No other descriptor of them may be closed, as that drops the node's locks.
+    pub(in crate::db) fn holder(&self) -> &Holder {
+        &self.holder
+    }
+
+    /// Asks the repair task to check this replica.
+    pub(crate) fn request_repair(&self) {
+        let _ = self.repair_requests.send(self.id);
+    }
+
+    /// An error of the database file, with what was attempted.
+    pub(in crate::db) fn error(&self, what: &'static str, why: &str) -> DbError {
+        DbError::io(self.path(), what)(io::Error::other(why.to_owned()))
+    }
+
+    /// Decodes a transaction of the log, which must have this page size.
+    pub(in crate::db) fn decode<'a>(&self, body: &'a Bytes) -> Result<Transaction<'a>, DbError> {
+        let malformed = |error: FormatError| DbError::Format { path: self.path().to_owned(), error };
+        let txn = Transaction::decode(body).map_err(malformed)?;
+        if txn.page_size() != self.page_size {
+            let reason = format!("its pages are not of {} bytes", self.page_size);
+            return Err(malformed(FormatError { what: "transaction", offset: 4, reason }));
+        }
+        Ok(txn)
+    }
+
+    /// Takes the gate lock if no app has it.
+    pub(in crate::db) fn try_lock_gate(&self) -> io::Result<bool> {
+        self.gate_lock.try_lock()
+    }
+
+    pub(in crate::db) fn unlock_gate(&self) {
+        if let Err(error) = self.gate_lock.unlock() {
+            warn!(database = self.name, "gate lock: {error}");
+        }
+    }
+
+    /// Waits until no checkpoint runs, and keeps others from beginning. Blocks.
+    pub(in crate::db) fn lock_checkpoints(&self) -> MutexGuard<'_, ()> {
+        blocking::lock(&self.checkpointing)
+    }
+
+    pub(in crate::db) fn try_lock_checkpoints(&self) -> Option<MutexGuard<'_, ()>> {
+        try_lock(&self.checkpointing)
+    }
+
+    /// Waits until no checkpoint runs, but not beyond the deadline. Blocks.
+    pub fn await_checkpoint(&self, deadline: Instant) {
+        while try_lock(&self.checkpointing).is_none() && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    pub(crate) fn is_dropped(&self) -> bool {
+        self.is_dropped.load(Ordering::SeqCst)
+    }
+
+    pub(in crate::db) fn mark_dropped(&self) {
+        self.is_dropped.store(true, Ordering::SeqCst);
+    }
+
+    /// Retires these files, as the node uses others from now on.
+    pub(in crate::db) fn retire(&self, why: &str) {
+        let _ = self.retired.set(why.to_owned());
+    }
+
+    /// Why these files are retired, if they are.
+    pub fn retired(&self) -> Option<&str> {
+        self.retired.get().map(String::as_str)
+    }
+
+    /// Removes the WAL and the wal-index of an idle database, whose files the caller then drops. False if another
+    /// process has it open: a stock reader, or an app that has lost its connection to the node.
+    pub(in crate::db) fn close(&mut self) -> bool {
+        // The same as SQLite does when the last connection closes. No other process can open the database
+        // meanwhile.
+        match self.holder.exclude_readers() {
+            Ok(true) => {}
+            Ok(false) => return false,
+            Err(error) => {
+                warn!(database = self.name, "not closed: {error}");
+                return false;
+            }
+        }
+        if !self.has_empty_wal() {
+            self.holder.admit_readers();
+            return false;
+        }
+        let wal = wal_path(self.path());
+        // If it stays, it is emptied when the database is opened.
+        if let Err(error) = remove_if_there(&wal) {
+            warn!("{}: {error}", wal.display());
+        }
+        self.holder.remove_index();
+        debug!(database = self.name, "closed");
+        true
+    }
+
+    /// Whether all frames of the WAL are in the file.
+    fn has_empty_wal(&self) -> bool {
+        let Ok(region0) = self.holder.region(0) else { return false };
+        wal_index::read_header(region0)
+            .is_some_and(|header| wal_index::backfilled(region0) >= header.max_frame)
+    }
+}
+
+pub fn database_path(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("{name}.{}", quire_vfs::shim::vfs::EXTENSION))
+}

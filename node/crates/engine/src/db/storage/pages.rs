@@ -1,0 +1,155 @@
+//! Reads a database's pages past SQLite, from the WAL and the file, and has SQLite copy them from one to the other.
+
+use super::Storage;
+use super::stamp::Stamp;
+use super::wal::wal_path;
+use crate::db::{DbError, sql};
+use quire_node_util::text::hex;
+use quire_vfs::format::checksum::page_hash;
+use quire_vfs::format::wal::{FRAME_HEADER_SIZE, Salts, frame_offset};
+use quire_vfs::format::wal_index::{self, IndexHeader, Region, WalIndex};
+use quire_vfs::format::{FrameNo, PageNo, PageSize};
+use quire_vfs::holder::{Holder, IndexLock};
+use ring::digest::SHA256;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+
+/// The frames of the WAL that pages are read from.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct FrameRange {
+    /// The last frame that a checkpoint has copied. SQLite reads pages up to it from the file (`minFrame`), so
+    /// corruption there has to be found although the WAL still has them.
+    pub copied: FrameNo,
+    pub last: FrameNo,
+}
+
+impl Storage {
+    /// The header of the wal-index; `None` while it is being written, or if it is invalid.
+    pub(in crate::db) fn index_header(&self) -> Option<IndexHeader> {
+        self.holder.region(0).ok().and_then(wal_index::read_header)
+    }
+
+    /// The length of a WAL with this many frames.
+    pub(in crate::db) fn wal_bytes(&self, frames: FrameNo) -> u64 {
+        if frames.0 == 0 { 0 } else { frame_offset(FrameNo(frames.0 + 1), self.page_size) }
+    }
+
+    /// Whether there is a reader now: an app, a stock reader, a backup.
+    pub(in crate::db) fn has_readers(&self) -> bool {
+        match self.holder.try_lock(IndexLock::AllReaders) {
+            Ok(true) => {
+                self.holder.unlock(IndexLock::AllReaders);
+                false
+            }
+            Ok(false) => true,
+            Err(_) => false,
+        }
+    }
+
+    /// Reads consecutive pages without a lock or a wait. While others write or checkpoint, a page may be
+    /// older, newer or torn, which the caller has to check.
+    pub fn read_unlocked(&self, first: PageNo, out: &mut [u8]) -> Result<(), DbError> {
+        let region0 = self.holder.region(0)?;
+        let last = wal_index::read_header(region0).map_or(FrameNo(0), |header| header.max_frame);
+        let frames = FrameRange { last, ..FrameRange::default() };
+        let path = wal_path(self.path());
+        let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
+        for (n, page) in (0..).zip(out.chunks_exact_mut(self.page_size.bytes())) {
+            self.read_at(&wal, frames, PageNo(first.0.saturating_add(n)), page)?;
+        }
+        Ok(())
+    }
+
+    /// Reads a page from these frames of the WAL, or else from the file.
+    pub(in crate::db) fn read_at(
+        &self,
+        wal: &File,
+        frames: FrameRange,
+        page: PageNo,
+        out: &mut [u8],
+    ) -> Result<(), DbError> {
+        let newest = wal_index::find(&self.holder, page, frames.last).map_err(DbError::index(self.path()))?;
+        match newest.filter(|frame| *frame > frames.copied) {
+            None => Ok(self.holder.read_page(page, self.page_size, out)?),
+            Some(frame) => {
+                let at = frame_offset(frame, self.page_size) + FRAME_HEADER_SIZE as u64;
+                let read = wal.read_exact_at(out, at);
+                read.map_err(DbError::io(&wal_path(self.path()), "reading a frame"))
+            }
+        }
+    }
+
+    /// Reads a page from the database file. False: it isn't the one that the checkpoint wrote.
+    pub(crate) fn read_stored(&self, page: PageNo, out: &mut [u8]) -> Result<bool, DbError> {
+        self.holder.read_page(page, self.page_size, out)?;
+        let hash = self.files().read_hash(page)?;
+        Ok(hash == page_hash(page, out))
+    }
+
+    /// The database file's present stamp.
+    pub(in crate::db) fn stamp(&self) -> Result<Stamp, DbError> {
+        stamp_of(&self.holder, self.page_size)
+    }
+
+    /// SHA-256 of the database file as it is.
+    pub(in crate::db) fn hash_file(&self) -> Result<String, DbError> {
+        let pages = self.holder.file_size()? / u64::from(self.page_size.get());
+        let mut page = vec![0; self.page_size.bytes()];
+        let mut hash = ring::digest::Context::new(&SHA256);
+        for number in (1..).take(pages as usize) {
+            self.holder.read_page(PageNo(number), self.page_size, &mut page)?;
+            hash.update(&page);
+        }
+        Ok(hex(hash.finish().as_ref()))
+    }
+
+    /// Lets SQLite copy the WAL into the database file. False if some frames up to this one are missing.
+    pub(in crate::db) fn copy_wal(&self, salts: Salts, frame: FrameNo) -> Result<bool, DbError> {
+        let writer = sql::checkpointer(self.path())?;
+        self.ensure_present()?;
+        let error = sql::error(self.path(), "checkpointing it");
+        let is_busy: bool =
+            writer.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |row| row.get(0)).map_err(error)?;
+        Ok(!is_busy && is_copied(self.holder.region(0)?, salts, frame))
+    }
+}
+
+/// Whether the database file has all frames of a WAL up to this one. False while a writer publishes, or after
+/// one has died doing that, as the header doesn't identify the WAL then.
+fn is_copied(region0: &Region, salts: Salts, frame: FrameNo) -> bool {
+    // The WAL can only have restarted after all of it was copied.
+    wal_index::read_header(region0)
+        .is_some_and(|header| header.salts != salts || wal_index::backfilled(region0) >= frame)
+}
+
+/// The present stamp of a database file.
+pub(crate) fn stamp_of(holder: &Holder, page_size: PageSize) -> Result<Stamp, DbError> {
+    let mut page = vec![0; page_size.bytes()];
+    holder.read_page(PageNo(1), page_size, &mut page)?;
+    Stamp::of(holder.path(), &page)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quire_vfs::format::wal_index::REGION_SIZE;
+    use std::sync::atomic::{AtomicU32, Ordering};
+    /// A header whose copies differ counted as "all was copied", so that pages counted as durable which were in the WAL
+    /// alone.
+    #[test]
+    fn a_checkpoint_beside_a_writer_that_publishes_is_not_taken_for_complete() {
+        let region: Box<Region> = Box::new([const { AtomicU32::new(0) }; REGION_SIZE / 4]);
+        let of = |salts: u8, frame| IndexHeader {
+            salts: Salts([salts; 8]),
+            max_frame: FrameNo(frame),
+            ..IndexHeader::empty()
+        };
+        let is_copied = |frame| is_copied(&region, Salts([7; 8]), FrameNo(frame));
+        wal_index::publish(&region, &of(7, 9));
+        assert!(!is_copied(9), "nothing was copied");
+        region[0].fetch_xor(1, Ordering::SeqCst);
+        assert!(!is_copied(9), "the header does not say of which WAL it is");
+        wal_index::publish(&region, &of(8, 2));
+        assert!(is_copied(9), "the next WAL has begun");
+    }
+}

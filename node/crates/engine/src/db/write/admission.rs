@@ -1,0 +1,490 @@
+//! Decides which app on this node may write. Apps come through [`crate::gate::session`], one session for each
+//! connection.
+//!
+//! ```text
+//! app ──acquire──► waits ──request──► lessor, here ([`super::lessor`]) or on the leader ([`crate::cluster::leases`])
+//!                                        │ lease: token, term, head
+//!     admitted ◄── the replica has the head, and nobody publishes ◄── received
+//! ```
+//!
+//! The lease orders writers in the whole cluster. This node admits an app once its replica has everything up to the
+//! lease's head, and returns a lease that it can't use.
+
+use super::liveness::AppProcess;
+use super::prefetch::{Prefetch, RESERVATION_TTL};
+use super::{ProposalError, Transition, WriteAction};
+use quire_node_core::lease::{Lease, SessionId, Who};
+use quire_vfs::format::PageSize;
+use quire_vfs::gate::Grant;
+use quire_vfs::gate::proto::{Refusal, RefusalCode};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tracing::trace;
+
+/// An app that takes longer than this to publish is stalled: other apps of this node return their leases
+/// instead of waiting.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node whose replica is this many entries behind requests no lease, as other writers would wait for it.
+const MAX_BEHIND: usize = 256;
+/// How much longer than requested a session waits for the leader's response, as the leader may be far away.
+/// Apps wait longer than that for their node (`vfs/src/gate/client.rs`).
+const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How much longer a session waits when it has the lease but this node still uses the files, for a checkpoint,
+/// say. An app that writes alone may have no busy timeout, and would never find a lock with plain SQLite.
+pub(super) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+
+/// The apps of this node that have a database open.
+#[derive(Debug, Default)]
+pub(super) struct Writers {
+    pub last_ticket: u64,
+    /// Sessions that wait to be admitted.
+    pub waiters: BTreeMap<SessionId, WaitingSession>,
+    received: Option<ReceivedLease>,
+    admitted: Option<Admitted>,
+    /// The next lease of a session that writes one transaction after the other.
+    pub prefetch: Option<Prefetch>,
+    pub processes: BTreeMap<SessionId, AppProcess>,
+    /// The processor time of the app that was probed last, in ticks.
+    pub probed_ticks: u64,
+}
+
+/// A session that waits for its turn.
+#[derive(Debug)]
+pub(super) struct WaitingSession {
+    /// Identifies the current attempt.
+    pub ticket: u64,
+    /// Failed attempts before this one.
+    attempts: u32,
+    deadline: Instant,
+    /// Whether a request is on its way to the leader, whose response then ends the wait.
+    pub is_requested: bool,
+    pub reply: oneshot::Sender<Result<Grant, Refusal>>,
+    /// Why it still waits, unless another writer simply has the lease.
+    refusal: Option<Refusal>,
+    /// Whether it requests no lease yet, as an app here is stalled, or the replica lags.
+    pub is_parked: bool,
+    /// Whether the session reads first. Then it only reserves its turn, without the right to write
+    /// ([`super::prefetch`]).
+    reserves: bool,
+}
+
+/// A lease that was granted to a waiting session, until the replica is ready.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReceivedLease {
+    pub session: SessionId,
+    pub ticket: u64,
+    pub route: Route,
+}
+
+/// The app that may write.
+#[derive(Debug)]
+pub(super) struct Admitted {
+    pub session: SessionId,
+    route: Route,
+    /// Whether its lease has ended before its transaction.
+    is_revoked: bool,
+    pub since: Instant,
+}
+
+/// How a transaction, or a part of one, gets to Raft: through the node that granted its lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Route {
+    /// The node that granted the lease.
+    pub lessor: u64,
+    pub lease: Lease,
+}
+
+/// The result of requesting the lease from this node.
+#[derive(Debug)]
+pub(crate) enum LocalRequest {
+    /// The session waits in this node's queue, or no longer waits.
+    Handled,
+    /// This node can't grant leases; the refusal says why.
+    NotLessor(Refusal),
+}
+
+impl Writers {
+    pub(crate) fn new(first_ticket: u64) -> Writers {
+        Writers { last_ticket: first_ticket, ..Writers::default() }
+    }
+
+    /// Whether no app writes or wants to.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.waiters.is_empty()
+            && self.received.is_none()
+            && self.admitted.is_none()
+            && self.prefetch.is_none()
+    }
+
+    /// A waiting session, if this is still its current attempt.
+    fn waiter(&mut self, session: SessionId, ticket: u64) -> Option<&mut WaitingSession> {
+        self.waiters.get_mut(&session).filter(|waiter| waiter.ticket == ticket)
+    }
+
+    /// Notes that the lease of an app here has ended before its transaction.
+    pub(crate) fn revoke(&mut self, session: SessionId) {
+        if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.session == session) {
+            admitted.is_revoked = true;
+        }
+    }
+}
+
+/// Events of this node's sessions.
+impl Transition<'_> {
+    /// Registers a session that has opened the database.
+    pub(crate) fn connect(&mut self, session: SessionId, app: AppProcess) {
+        self.writers.processes.insert(session, app);
+    }
+
+    /// Queues a session that wants to write, after this many failed `attempts`. The receiver gets the grant
+    /// or a refusal. The caller must [`poll`](Self::poll) once the timeout has passed.
+    ///
+    /// With `reserves`, the session reads first and may write then. The grant keeps others from writing for
+    /// [`RESERVATION_TTL`]. To write, the session has to acquire the lease in that time.
+    pub(crate) fn acquire(
+        &mut self,
+        session: SessionId,
+        timeout: Duration,
+        attempts: u32,
+        reserves: bool,
+    ) -> oneshot::Receiver<Result<Grant, Refusal>> {
+        let (reply, grant) = oneshot::channel();
+        if let Some(refusal) = self.unwritable() {
+            self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
+            return grant;
+        }
+        // An app without a busy timeout would fail, though the other app has only read so far.
+        let min_timeout = if self.writers.is_reserved() { 10 * RESERVATION_TTL } else { Duration::ZERO };
+        let deadline = self.now + timeout.max(min_timeout);
+        let (ticket, is_requested, refusal, is_parked) = (0, false, None, false);
+        let waiter =
+            WaitingSession { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
+        self.writers.waiters.insert(session, waiter);
+        self.request_lease(session);
+        self.poll();
+        grant
+    }
+
+    /// Checks that a session may send a transaction, or a part of one, now. Returns the route of its entry.
+    pub(crate) fn route(
+        &self,
+        session: SessionId,
+        token: u64,
+        page_size: PageSize,
+    ) -> Result<Route, ProposalError> {
+        let expected = self.database.page_size;
+        if page_size != expected {
+            return Err(ProposalError::WrongPageSize { found: page_size, expected });
+        }
+        if let Some(refusal) = self.unwritable() {
+            return Err(ProposalError::Unavailable(refusal));
+        }
+        let admitted = self.writers.admitted.as_ref();
+        let admitted = admitted.filter(|it| it.route.lease.token == token && it.session == session);
+        let admitted = admitted.ok_or_else(|| self.lease_expired())?;
+        let lease = admitted.route.lease;
+        if admitted.is_revoked || self.replica.last != lease.head {
+            return Err(self.lease_expired());
+        }
+        if self.cluster.applied_term() > lease.term {
+            return Err(ProposalError::LeaderChanged);
+        }
+        if self.pending.is_some() || self.replica.publisher.is_some() {
+            return Err(ProposalError::InProgress);
+        }
+        Ok(admitted.route)
+    }
+
+    /// Takes back a session's lease. The caller polls once it has ended the session's publication.
+    pub(crate) fn release(&mut self, session: SessionId, token: u64, linger: bool) {
+        // Only its holder returns a lease, even if another session knows the token.
+        let is_holder = |it: &mut Admitted| it.session == session && it.route.lease.token == token;
+        if let Some(admitted) = self.writers.admitted.take_if(is_holder) {
+            self.end_turn(&admitted, linger);
+        }
+        self.cancel_prefetch(|prefetch| prefetch.session == session && prefetch.has_token(token));
+    }
+
+    /// Forgets a session whose connection has ended. True if it was admitted, and so may have died within a write.
+    /// The caller polls once it has ended the session's publication.
+    pub(crate) fn disconnect(&mut self, session: SessionId) -> bool {
+        self.writers.waiters.remove(&session);
+        self.writers.processes.remove(&session);
+        let gone = Who { node: self.node, session };
+        self.lessor.leases.forget(|who| who == gone);
+        self.cancel_prefetch(|prefetch| prefetch.session == session);
+        let admitted = self.writers.admitted.take_if(|admitted| admitted.session == session);
+        if let Some(admitted) = &admitted {
+            self.end_turn(admitted, false);
+        }
+        if let Some(pending) = self.pending.as_mut().filter(|pending| pending.session == session) {
+            pending.waiter = None;
+        }
+        admitted.is_some()
+    }
+
+    /// Requests the lease for sessions that had to wait for a stalled app or a lagging replica.
+    pub(crate) fn unpark(&mut self) {
+        let parked = self.writers.waiters.iter().filter(|(_, waiter)| waiter.is_parked);
+        for session in parked.map(|(session, _)| *session).collect::<Vec<_>>() {
+            self.request_lease(session);
+        }
+    }
+}
+
+/// Events of a [`WriteAction::RequestLease`] in progress.
+impl Transition<'_> {
+    /// Requests the lease from this node, if it leads by now and the session still waits in this attempt.
+    pub(crate) fn request_locally(&mut self, session: SessionId, ticket: u64) -> LocalRequest {
+        let Some(&mut WaitingSession { attempts, deadline, .. }) = self.writers.waiter(session, ticket)
+        else {
+            return LocalRequest::Handled;
+        };
+        match self.queue_request(Who { node: self.node, session }, (ticket, attempts), deadline) {
+            Err(refusal) if refusal.code == RefusalCode::Busy => {
+                self.set_refusal(session, ticket, refusal);
+                return LocalRequest::Handled;
+            }
+            Err(refusal) => return LocalRequest::NotLessor(refusal),
+            Ok(None) => {}
+            Ok(Some(lease)) => self.take_local_lease(session, ticket, lease),
+        }
+        self.poll();
+        LocalRequest::Handled
+    }
+
+    /// Notes that a session's request is on its way to the leader.
+    pub(crate) fn record_request(&mut self, session: SessionId, ticket: u64) {
+        if let Some(waiter) = self.writers.waiter(session, ticket) {
+            waiter.is_requested = true;
+        }
+    }
+
+    /// Notes why a session hasn't got the lease yet. Once its deadline has passed, it gets this refusal.
+    pub(crate) fn record_refusal(&mut self, session: SessionId, ticket: u64, refusal: Refusal) {
+        let Some(waiter) = self.writers.waiter(session, ticket) else { return };
+        (waiter.refusal, waiter.is_requested) = (Some(refusal), false);
+        if waiter.deadline <= self.now {
+            self.refuse_waiter(session);
+        }
+    }
+
+    /// Takes the lease that the leader has granted to a session of this node.
+    pub(crate) fn receive_lease(&mut self, session: SessionId, ticket: u64, lease: Lease, lessor: u64) {
+        self.take_lease(ReceivedLease { session, ticket, route: Route { lessor, lease } });
+        self.poll();
+    }
+}
+
+impl Transition<'_> {
+    /// Why this database can't be written on this node, if so.
+    pub(super) fn unwritable(&self) -> Option<Refusal> {
+        let name = &self.database.name;
+        if self.replica.is_dropped {
+            return Some(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped; close it")));
+        }
+        if let Some(why) = self.replica.retired {
+            return Some(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
+        }
+        let why = self.replica.fenced.as_ref()?;
+        Some(Refusal::new(RefusalCode::Fenced, format!("{name} is fenced on this node: {why}")))
+    }
+
+    /// When the admitted app was told "committed", which ended its lease.
+    fn committed_since(&self) -> Option<Instant> {
+        let (admitted, (publisher, since)) = (self.writers.admitted.as_ref()?, self.replica.publisher?);
+        (admitted.session == publisher).then_some(since)
+    }
+
+    /// The app that is writing: it was admitted, and has a valid lease.
+    pub(super) fn writing(&self) -> Option<&Admitted> {
+        self.writers.admitted.as_ref().filter(|it| !it.is_revoked && self.committed_since().is_none())
+    }
+
+    /// The admitted app, if it is stalled, so that others shouldn't wait for it.
+    fn stalled(&self) -> Option<&Admitted> {
+        let is_slow = self.committed_since().is_some_and(|since| self.elapsed(since) > PUBLISH_TIMEOUT);
+        self.writers.admitted.as_ref().filter(|admitted| admitted.is_revoked || is_slow)
+    }
+
+    /// Whether the session with this lease was admitted; `None` if the session doesn't have the lease.
+    pub(super) fn is_admitted(&self, session: SessionId, token: u64) -> Option<bool> {
+        let matches = |of: SessionId, route: Route| of == session && route.lease.token == token;
+        if self.writing().is_some_and(|admitted| matches(admitted.session, admitted.route)) {
+            return Some(true);
+        }
+        self.writers
+            .received
+            .is_some_and(|received| matches(received.session, received.route))
+            .then_some(false)
+    }
+
+    /// Requests the lease on behalf of a waiting session, in a new attempt.
+    pub(super) fn request_lease(&mut self, session: SessionId) {
+        if self.use_prefetch(session) {
+            return;
+        }
+        let stalled = self.stalled().map(|admitted| self.local_writer(admitted.session, admitted.since));
+        let Some(waiter) = self.writers.waiters.get_mut(&session) else { return };
+        self.writers.last_ticket += 1;
+        waiter.ticket = self.writers.last_ticket;
+        waiter.is_parked = stalled.is_some() || self.replica.queued > MAX_BEHIND;
+        waiter.is_requested = false;
+        if waiter.is_parked {
+            let cause = match stalled {
+                Some(app) => format!("an app on this node has stopped in the middle of a transaction: {app}"),
+                None => "this node's replica lags".into(),
+            };
+            let why = format!("waiting for another writer to finish: {cause}");
+            waiter.refusal = Some(Refusal::new(RefusalCode::Busy, why));
+            if waiter.reserves {
+                self.refuse_waiter(session); // It can read meanwhile.
+            }
+            return;
+        }
+        let (ticket, attempts, deadline) = (waiter.ticket, waiter.attempts, waiter.deadline);
+        match self.queue_request(Who { node: self.node, session }, (ticket, attempts), deadline) {
+            Ok(None) => {}
+            Ok(Some(lease)) => self.take_local_lease(session, ticket, lease),
+            Err(refusal) if refusal.code == RefusalCode::Busy => self.set_refusal(session, ticket, refusal),
+            Err(_) => self.actions.push(WriteAction::RequestLease { session, ticket, attempts, deadline }),
+        }
+    }
+
+    fn set_refusal(&mut self, session: SessionId, ticket: u64, refusal: Refusal) {
+        if let Some(waiter) = self.writers.waiter(session, ticket) {
+            waiter.refusal = Some(refusal);
+        }
+    }
+
+    /// Takes a lease that this node has granted to one of its own sessions.
+    pub(super) fn take_local_lease(&mut self, session: SessionId, ticket: u64, lease: Lease) {
+        self.take_lease(ReceivedLease { session, ticket, route: Route { lessor: self.node, lease } });
+    }
+
+    /// Keeps a granted lease until its session can be admitted, or returns it if nobody waits for it.
+    pub(super) fn take_lease(&mut self, received: ReceivedLease) {
+        let ReceivedLease { session, ticket, route } = received;
+        let admitted = self.writers.admitted.as_ref();
+        if admitted.is_some_and(|it| it.session == session && it.route.lease == route.lease) {
+            return; // A duplicate response.
+        }
+        if self.writers.waiter(session, ticket).is_none() {
+            return self.return_lease(route, false);
+        }
+        // There is only one lease, so an older one of an app here has ended.
+        self.cancel_prefetch(|prefetch| prefetch.route.is_some());
+        if self.committed_since().is_none()
+            && let Some(admitted) = self.writers.admitted.as_mut()
+            && !self.pending.as_ref().is_some_and(|it| it.session == admitted.session && it.is_commit())
+        {
+            admitted.is_revoked = true;
+        }
+        let previous = self.writers.received.replace(received);
+        if let Some(previous) = previous.filter(|previous| previous.session != session) {
+            self.request_lease(previous.session);
+        }
+    }
+
+    /// Returns a lease to the node that granted it.
+    pub(super) fn return_lease(&mut self, Route { lessor, lease }: Route, linger: bool) {
+        if lessor == self.node {
+            self.lessor.leases.release(lease.token, linger, self.now);
+        } else {
+            self.actions.push(WriteAction::ReturnLease { lessor, token: lease.token, linger });
+        }
+    }
+
+    /// Admits the session that has received the lease, if the replica is ready. True if the lease was returned
+    /// instead, so that others may get their turn.
+    pub(super) fn admit(&mut self) -> bool {
+        let Some(received) = self.writers.received else { return false };
+        let ReceivedLease { session, ticket, route } = received;
+        let is_wanted = self.writers.waiter(session, ticket).is_some();
+        let (last, lease) = (self.replica.last, route.lease);
+        if let Some(why) = self.replica.divergence.take() {
+            self.report_unpublishable();
+            self.replica.fenced = Some(why.clone().into());
+            self.actions.push(WriteAction::Fence(why));
+        }
+        if is_wanted && let Some(refusal) = self.unwritable() {
+            self.writers.received = None;
+            if let Some(waiter) = self.writers.waiters.remove(&session) {
+                self.actions.push(WriteAction::SendGrant(waiter.reply, Err(refusal)));
+            }
+        } else if !is_wanted || last > lease.head || self.stalled().is_some() {
+            // The session is gone, others have written since, or an app here is stalled.
+            self.writers.received = None;
+            self.return_lease(route, false);
+            if is_wanted {
+                self.request_lease(session);
+            }
+            return true;
+        } else {
+            let is_busy = !self.replica.is_idle || self.pending.is_some() || self.writers.admitted.is_some();
+            if is_busy || last < lease.head || self.replica.is_unproven {
+                return false;
+            }
+            self.writers.received = None;
+            trace!(database = self.database.name, session, token = lease.token, "admitted");
+            // A session that ends after this check returns the lease when it disconnects.
+            if let Some(waiter) = self.writers.waiters.remove(&session).filter(|it| !it.reply.is_closed()) {
+                let grant = Grant { token: lease.token, base: last, pages: self.replica.pages };
+                self.actions.push(WriteAction::SendGrant(waiter.reply, Ok(grant)));
+                if waiter.reserves {
+                    self.reserve(received);
+                } else {
+                    self.writers.admitted =
+                        Some(Admitted { session, route, is_revoked: false, since: self.now });
+                }
+                return false;
+            }
+        }
+        self.return_lease(route, false);
+        true
+    }
+
+    /// Ends the turn of the admitted app. Sessions that only waited for that request the lease now.
+    fn end_turn(&mut self, admitted: &Admitted, linger: bool) {
+        // A committed transaction has already ended its lease.
+        if self.replica.publisher.is_none_or(|(publisher, _)| publisher != admitted.session) {
+            self.return_lease(admitted.route, linger);
+        }
+        self.unpark();
+    }
+
+    /// Refuses the sessions whose deadline has passed. True if there were any.
+    pub(super) fn expire_waiters(&mut self) -> bool {
+        // There is no grace period while the replica lags, as writers on other nodes would have to wait.
+        let next = self.writers.received.filter(|received| received.route.lease.head == self.replica.last);
+        let next = next.map(|received| received.session);
+        let is_expired = |(session, waiter): &(&SessionId, &WaitingSession)| {
+            let grace_period = match (next == Some(**session), waiter.is_requested) {
+                (true, _) => ADMISSION_GRACE_PERIOD,
+                (false, true) => RESPONSE_GRACE_PERIOD,
+                (false, false) => Duration::ZERO,
+            };
+            waiter.deadline + grace_period <= self.now
+        };
+        let expired: Vec<_> =
+            self.writers.waiters.iter().filter(is_expired).map(|(session, _)| *session).collect();
+        for session in &expired {
+            self.refuse_waiter(*session);
+        }
+        !expired.is_empty()
+    }
+
+    fn refuse_waiter(&mut self, session: SessionId) {
+        if let Some(WaitingSession { reply, refusal, .. }) = self.writers.waiters.remove(&session) {
+            let refusal = refusal.unwrap_or_else(|| self.busy());
+            self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
+        }
+    }
+
+    /// The ticket of the last attempt.
+    #[cfg(test)]
+    pub(crate) fn last_ticket(&self) -> u64 {
+        self.writers.last_ticket
+    }
+}

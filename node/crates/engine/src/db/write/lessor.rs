@@ -1,0 +1,434 @@
+//! The lessor: serves all writers of a database on the leader, whichever node they are on. It grants the lease
+//! ([`quire_node_core::lease`]), and accepts the proposals of its holder for Raft.
+//!
+//! The lessor doesn't wait for this node's own replica: it grants leases by the log's last entry
+//! ([`quire_node_core::head`]). At most one proposal of a database is in *flight*: from when the lessor accepts
+//! it until its entry is dispatched, or will certainly never be. Meanwhile no lease is granted, as its
+//! writer would only collide.
+//!
+//! A lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
+
+use super::liveness::ProbedHolder;
+use super::{ProposalError, Transition, WriteAction, WritePath};
+use crate::runtime::holds;
+use bytes::Bytes;
+use quire_node_core::command::{Command, DbId, TransactionHead};
+use quire_node_core::head::UNVERIFIED;
+use quire_node_core::lease::{Action, GrantCondition, Lease, LeaseTable, LeaseTimeouts, Who};
+use quire_vfs::format::transaction::{Transaction, TxnId};
+use quire_vfs::gate::proto::{Refusal, RefusalCode};
+use std::collections::HashMap;
+use std::time::Instant;
+use tokio::sync::oneshot;
+use tracing::{trace, warn};
+
+/// The writers of a database, as the leader knows them.
+#[derive(Debug, Default)]
+pub(super) struct Lessor {
+    /// The queue of writers on all nodes.
+    pub leases: LeaseTable,
+    /// The holder, as its node describes it.
+    pub probed: Option<ProbedHolder>,
+    /// Whether the caller is probing the holder.
+    pub is_probing: bool,
+    /// Sessions of other nodes that wait for the lease.
+    remote_waiters: HashMap<Who, oneshot::Sender<Result<Lease, Refusal>>>,
+    /// When the timer for a lingering writer ends.
+    linger_timer: Option<Instant>,
+    in_flight: Option<Proposal>,
+    last_proposal: u64,
+    /// The token of the lease under which the last part was written.
+    run_token: Option<u64>,
+}
+
+/// A proposal whose fate is not known yet.
+#[derive(Debug)]
+struct Proposal {
+    /// Its number, as a transaction in parts has several proposals.
+    number: u64,
+    id: TxnId,
+    term: u64,
+    token: u64,
+    /// Whether Raft has it, so that later proposals come after it.
+    is_sent: bool,
+    /// Dropped when Raft has it, or when it has ended.
+    watchers: Vec<oneshot::Sender<()>>,
+}
+
+/// What the log has made of a proposal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LoggedAs {
+    Part,
+    Commit,
+    Skipped,
+}
+
+/// The writer of an open run, as the lessor knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RunWriter {
+    /// Its lease has ended.
+    Gone,
+    /// Its next entry is in flight, or it has the lease on this node.
+    Active,
+    /// It has the lease with this token, on another node.
+    Remote(Who, u64),
+}
+
+/// The fields of a proposed entry that the lessor checks against the lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ProposalHeader {
+    pub id: TxnId,
+    /// The entry that it was written on.
+    pub(super) base: u64,
+    pub(super) term: u64,
+    /// The node that it comes from.
+    pub(super) origin: u64,
+}
+
+impl ProposalHeader {
+    /// Reads it from an entry; fails if the entry can't come from a holder of this database's lease.
+    pub(crate) fn decode(command: &Bytes, expected: DbId) -> Result<ProposalHeader, ProposalError> {
+        let (Command::Transaction { head, body } | Command::Part { head, body }) = Command::decode(command)?
+        else {
+            return Err(ProposalError::NotATransaction);
+        };
+        let TransactionHead { database, base, lease_term: term, origin, .. } = head;
+        let id = Transaction::decode(&body)?.id();
+        if database != expected {
+            return Err(ProposalError::WrongDatabase);
+        }
+        Ok(ProposalHeader { id, base, term, origin })
+    }
+}
+
+impl Lessor {
+    pub(crate) fn new(first_token: u64, timeouts: LeaseTimeouts) -> Lessor {
+        Lessor { leases: LeaseTable::new(first_token, timeouts), ..Lessor::default() }
+    }
+
+    /// Whether nobody has the lease or waits for it.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.remote_waiters.is_empty()
+            && self.in_flight.is_none()
+            && self.leases.holder().is_none()
+            && self.leases.waiting() == 0
+    }
+
+    /// Notes the first entry of a term: older proposals that aren't in the log never will be.
+    pub(crate) fn end_proposals_before(&mut self, term: u64) {
+        self.in_flight.take_if(|proposal| proposal.term < term);
+    }
+
+    /// Resolves once Raft has the proposal in flight. `None` if none that `matches` is on its way to Raft.
+    fn watch_unsent(&mut self, matches: impl Fn(&Proposal) -> bool) -> Option<oneshot::Receiver<()>> {
+        let proposal = self.in_flight.as_mut().filter(|proposal| matches(proposal) && !proposal.is_sent)?;
+        let (watcher, sent) = oneshot::channel();
+        proposal.watchers.push(watcher);
+        Some(sent)
+    }
+
+    /// Ends the leases and requests of a node's earlier processes, whose sessions are below its `incarnation`.
+    fn forget_before(&mut self, node: u64, incarnation: u64) {
+        for who in self.leases.forget(|who| who.node == node && who.session < incarnation) {
+            self.remote_waiters.remove(&who);
+        }
+    }
+}
+
+impl WritePath {
+    /// Whether an accepted proposal may still be on its way to Raft.
+    pub(crate) fn has_unsent_proposal(&self) -> bool {
+        self.lessor.in_flight.as_ref().is_some_and(|proposal| !proposal.is_sent)
+    }
+}
+
+/// Requests of other nodes.
+impl Transition<'_> {
+    /// Queues a writer of another node, with its ticket and the number of earlier attempts. The receiver gets the
+    /// lease, or a refusal.
+    pub(crate) fn acquire_remote(
+        &mut self,
+        who: Who,
+        attempt: (u64, u32),
+        incarnation: u64,
+        deadline: Instant,
+    ) -> oneshot::Receiver<Result<Lease, Refusal>> {
+        let (reply, lease) = oneshot::channel();
+        self.lessor.forget_before(who.node, incarnation);
+        match self.queue_request(who, attempt, deadline).transpose() {
+            Some(response) => self.actions.push(WriteAction::SendLease(reply, response)),
+            None => {
+                self.lessor.remote_waiters.insert(who, reply);
+                self.poll();
+            }
+        }
+        lease
+    }
+
+    /// Grants a writer of another node, whose transaction is decided, its next lease, unless another writer waits.
+    pub(crate) fn grant_prefetch(&mut self, who: Who, ticket: u64) -> Option<Lease> {
+        let condition = self.grant_condition().ok().filter(|_| self.lessor.in_flight.is_none())?;
+        self.lessor.leases.grant_ahead(who, ticket, condition, self.now)
+    }
+
+    /// Takes back a lease from another node.
+    pub(crate) fn release_remote(&mut self, node: u64, token: u64, linger: bool) {
+        if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
+            self.lessor.leases.release(token, linger, self.now);
+            self.poll();
+        }
+    }
+
+    /// Bars a transaction, as a node asks for its outcome: from now on, no proposal is accepted under this
+    /// token, from an earlier process of the node, or for that transaction. The receiver, if there is one,
+    /// resolves once Raft has what was accepted before.
+    pub(crate) fn bar(
+        &mut self,
+        node: u64,
+        incarnation: u64,
+        token: u64,
+        id: TxnId,
+    ) -> Option<oneshot::Receiver<()>> {
+        self.lessor.forget_before(node, incarnation);
+        if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
+            self.lessor.leases.release(token, false, self.now);
+        }
+        // The asking node may not know the token.
+        let id = if holds!(Bar) { id } else { TxnId::default() };
+        self.lessor.leases.bar(id);
+        self.poll();
+        self.lessor.watch_unsent(|proposal| proposal.id == id)
+    }
+
+    /// Ends the lease that a node has now. The receiver, if there is one, resolves once Raft has what was
+    /// accepted before.
+    pub(crate) fn revoke_lease(&mut self, node: u64) -> Option<oneshot::Receiver<()>> {
+        if let Some((who, lease)) = self.lessor.leases.holder().filter(|(who, _)| who.node == node) {
+            self.lessor.leases.release(lease.token, false, self.now);
+            if node == self.node {
+                self.writers.revoke(who.session);
+            }
+            self.poll();
+        }
+        self.lessor.watch_unsent(|_| true)
+    }
+}
+
+/// The proposal in flight.
+impl Transition<'_> {
+    /// Accepts an entry of the lease's holder for Raft.
+    pub(crate) fn accept_proposal(
+        &mut self,
+        from: u64,
+        token: u64,
+        header: ProposalHeader,
+    ) -> Result<(), ProposalError> {
+        let ProposalHeader { id, base, term, origin } = header;
+        let condition = self.grant_condition().map_err(ProposalError::Unavailable)?;
+        if term != condition.term {
+            return Err(ProposalError::WrongTerm { lease: term, leader: condition.term });
+        }
+        if !holds!(Lease) {
+            return Ok(());
+        }
+        let holder =
+            self.lessor.leases.holder().filter(|(who, lease)| who.node == from && lease.token == token);
+        if holder.is_none() || origin != from {
+            return Err(self.lease_expired());
+        }
+        if self.lessor.leases.is_barred(id) {
+            return Err(ProposalError::Barred);
+        }
+        if self.lessor.in_flight.is_some() {
+            return Err(ProposalError::InProgress);
+        }
+        if base != condition.head {
+            return Err(ProposalError::Conflict);
+        }
+        self.lessor.leases.progress(token, self.now);
+        trace!(database = self.database.name, from, transaction = %id, "proposal accepted");
+        self.lessor.last_proposal += 1;
+        let number = self.lessor.last_proposal;
+        self.lessor.in_flight =
+            Some(Proposal { number, id, term, token, is_sent: false, watchers: Vec::new() });
+        Ok(())
+    }
+
+    /// The number of the proposal in flight, if that is of this transaction or of a part of it.
+    pub(crate) fn proposal_of(&self, id: TxnId) -> Option<u64> {
+        self.lessor.in_flight.as_ref().filter(|proposal| proposal.id == id).map(|proposal| proposal.number)
+    }
+
+    pub(crate) fn is_in_flight(&self, number: u64) -> bool {
+        self.lessor.in_flight.as_ref().is_some_and(|proposal| proposal.number == number)
+    }
+
+    /// Notes that Raft has a proposal whose fate is open.
+    pub(crate) fn mark_sent(&mut self, number: u64) {
+        if let Some(proposal) = self.lessor.in_flight.as_mut().filter(|proposal| proposal.number == number) {
+            proposal.is_sent = true;
+            proposal.watchers.clear();
+        }
+    }
+
+    /// Ends a proposal that was not appended, or whose entry would have been dispatched by now. The writer returns
+    /// the lease itself.
+    pub(crate) fn end_proposal(&mut self, number: u64) {
+        if self.lessor.in_flight.take_if(|proposal| proposal.number == number).is_some() {
+            self.poll();
+        }
+    }
+
+    /// Ends a transaction's proposal, as every entry that could contain it was dispatched.
+    pub(crate) fn end_proposal_of(&mut self, id: TxnId) {
+        if let Some(number) = self.proposal_of(id) {
+            self.end_proposal(number);
+        }
+    }
+
+    /// Who writes the open run.
+    pub(crate) fn run_writer(&self) -> RunWriter {
+        match self.lessor.leases.holder().filter(|(_, lease)| Some(lease.token) == self.lessor.run_token) {
+            _ if self.lessor.in_flight.is_some() => RunWriter::Active,
+            None => RunWriter::Gone,
+            Some((who, _)) if who.node == self.node => RunWriter::Active,
+            Some((who, lease)) => RunWriter::Remote(who, lease.token),
+        }
+    }
+
+    /// Ends the flight of a proposal whose entry was dispatched. A commit ends its lease.
+    pub(super) fn complete_proposal(&mut self, id: TxnId, logged: LoggedAs) {
+        let Some(Proposal { token, .. }) = self.lessor.in_flight.take_if(|proposal| proposal.id == id) else {
+            return;
+        };
+        trace!(database = self.database.name, transaction = %id, ?logged, "decided");
+        if logged == LoggedAs::Commit {
+            self.lessor.leases.release(token, false, self.now);
+            return;
+        }
+        if logged == LoggedAs::Part {
+            self.lessor.run_token = Some(token);
+        }
+        self.lessor.leases.progress(token, self.now);
+    }
+
+    /// Puts an unsent proposal with the number 1 in flight, without a lease.
+    #[cfg(test)]
+    pub(crate) fn insert_proposal(&mut self, id: TxnId) {
+        let watchers = Vec::new();
+        self.lessor.in_flight = Some(Proposal { number: 1, id, term: 1, token: 1, is_sent: false, watchers });
+    }
+}
+
+impl Transition<'_> {
+    /// The term and the last entry with which this node may grant leases.
+    pub(super) fn grant_condition(&self) -> Result<GrantCondition, Refusal> {
+        let name = &self.database.name;
+        if self.replica.is_dropped {
+            return Err(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped")));
+        }
+        if self.replica.retired.is_some() {
+            let why = format!("{name} gets new files on the leader; try again");
+            return Err(Refusal::new(RefusalCode::Unavailable, why));
+        }
+        let term = self.cluster.leader_term()?;
+        let why = match self.replica.head {
+            Some(at) if at.head.is_verified() => return Ok(GrantCondition { term, head: at.head.last }),
+            Some(_) => format!("on the leader, {name} {UNVERIFIED}; try again"),
+            None => format!("the leader lacks entries of {name} and is getting them; try again"),
+        };
+        Err(Refusal::new(RefusalCode::Unavailable, why))
+    }
+
+    /// Queues a writer for the lease, if this node leads. Returns the lease if the writer has it already.
+    pub(super) fn queue_request(
+        &mut self,
+        who: Who,
+        attempt: (u64, u32),
+        deadline: Instant,
+    ) -> Result<Option<Lease>, Refusal> {
+        let condition = self.grant_condition()?;
+        let queued = self.lessor.leases.request(who, attempt, condition.head, deadline, self.now);
+        queued.map_err(|why| Refusal::new(RefusalCode::Busy, format!("{}: {why}", self.database.name)))
+    }
+
+    /// Grants, expires and refuses leases as far as the log allows.
+    pub(super) fn grant_leases(&mut self) {
+        if self.lessor.leases.waiting() == 0 {
+            return;
+        }
+        loop {
+            let condition = match self.grant_condition() {
+                Ok(condition) => self.lessor.in_flight.is_none().then_some(condition),
+                Err(refusal) => return self.step_down(&refusal),
+            };
+            let (node, cluster) = (self.node, self.cluster);
+            let is_up = |other, since| other == node || cluster.is_reachable(other, since);
+            self.lessor.leases.set_timeouts(cluster.lease_timeouts());
+            let mut is_lease_free = false;
+            for action in self.lessor.leases.poll(self.now, condition, is_up) {
+                is_lease_free |= self.deliver(action);
+            }
+            if !is_lease_free {
+                break;
+            }
+        }
+        self.start_probing();
+        // Others get their turn if the lingering writer isn't back in time.
+        let until = self.lessor.leases.lingers_until().filter(|_| self.lessor.leases.waiting() > 0);
+        if let Some(until) = until.filter(|_| until != self.lessor.linger_timer) {
+            self.lessor.linger_timer = Some(until);
+            self.actions.push(WriteAction::PollAt(until));
+        }
+    }
+
+    /// Empties the lease table, as this node can't grant leases. Its own sessions turn to the next leader.
+    fn step_down(&mut self, refusal: &Refusal) {
+        for who in self.lessor.leases.close() {
+            if who.node == self.node {
+                self.request_lease(who.session);
+            } else if let Some(reply) = self.lessor.remote_waiters.remove(&who) {
+                self.actions.push(WriteAction::SendLease(reply, Err(refusal.clone())));
+            }
+        }
+    }
+
+    /// Passes a decision of the lease table on to its writer. True if it was a grant that nobody waits for any more,
+    /// so that the lease is free again.
+    fn deliver(&mut self, action: Action) -> bool {
+        trace!(database = self.database.name, ?action, "lease");
+        match action {
+            Action::Grant { who, ticket, lease } if who.node == self.node => {
+                self.take_local_lease(who.session, ticket, lease);
+            }
+            Action::Grant { who, lease, .. } => {
+                match self.lessor.remote_waiters.remove(&who).filter(|reply| !reply.is_closed()) {
+                    Some(reply) => self.actions.push(WriteAction::SendLease(reply, Ok(lease))),
+                    None => return self.lessor.leases.release(lease.token, false, self.now),
+                }
+            }
+            Action::Expire(who) => {
+                if let Some(reply) = self.lessor.remote_waiters.remove(&who) {
+                    self.actions.push(WriteAction::SendLease(reply, Err(self.busy())));
+                }
+            }
+            Action::GaveWay(who) => {
+                warn!(
+                    database = self.database.name,
+                    node = who.node,
+                    session = who.session,
+                    "an app that has a transaction open is stopped, out of reach or at its limit, and others \
+                     wait; its lease has ended, and its COMMIT will be refused"
+                );
+                if who.node == self.node {
+                    self.writers.revoke(who.session);
+                }
+            }
+        }
+        false
+    }
+
+    pub(super) fn lease_expired(&self) -> ProposalError {
+        ProposalError::LeaseExpired(self.cluster.lease_timeouts())
+    }
+}

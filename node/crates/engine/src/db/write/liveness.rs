@@ -1,0 +1,155 @@
+//! Decides when to probe the writer that others wait for. While it is alive it keeps its lease, however long its
+//! transaction takes, as in plain SQLite.
+//!
+//! ```text
+//! leader, each second while others wait ──probe: session, token──► the writer's node ── its process: stopped?
+//!         └──◄────────────── reply: process id, is it running ────────┘
+//! ```
+//!
+//! A stopped app fails the probe, and so does one whose lease was lost with a message. It loses the lease after a
+//! while ([`quire_node_core::lease::LeaseTimeouts`]). So does an app on a node of an earlier version, which doesn't know
+//! the request. When an app ends, its connection ends, too.
+//!
+//! Waiting apps and `/status` show the writer.
+
+use super::{Transition, WriteAction};
+use crate::runtime::clock::rfc3339;
+use quire_node_core::lease::{ProbeReply, SLOW_WRITER_THRESHOLD, SessionId, Who};
+use quire_vfs::gate::proto::{Refusal, RefusalCode, SINCE};
+use std::fmt;
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+/// The app at the other end of a session.
+#[derive(Clone, Copy, Debug)]
+pub struct AppProcess {
+    /// Its process, as this node sees it. `None`: it is in a container that this node can't see into.
+    pub(crate) visible: Option<u32>,
+    /// The process id that the app has sent.
+    pub(crate) reported: u32,
+}
+
+/// A writer that has had the lease for a while.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct LongWriter {
+    pub node: u64,
+    /// Its process there; 0: unknown.
+    pub pid: u32,
+    /// Since when, in seconds since 1970.
+    pub since: u64,
+}
+
+/// The leader's record of the writer that has the lease.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ProbedHolder {
+    token: u64,
+    writer: LongWriter,
+}
+
+impl fmt::Display for LongWriter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.pid {
+            0 => f.write_str("an app")?,
+            pid => write!(f, "process {pid}")?,
+        }
+        write!(f, " on node {}{SINCE}{}", self.node, rfc3339(self.since))
+    }
+}
+
+/// On the leader.
+impl Transition<'_> {
+    /// Has the holder of the lease probed, for as long as it has the lease and others wait.
+    pub(super) fn start_probing(&mut self) {
+        let lessor = &mut *self.lessor;
+        if !lessor.is_probing && lessor.leases.waiting() > 0 && lessor.leases.holder().is_some() {
+            lessor.is_probing = true;
+            self.actions.push(WriteAction::StartProbing);
+        }
+    }
+
+    /// The holder and its token, if a probe is due. Breaks once no writer is left to probe.
+    pub(crate) fn next_probe(&mut self) -> ControlFlow<(), Option<(Who, u64)>> {
+        let term = self.grant_condition().ok().map(|condition| condition.term);
+        let lessor = &mut *self.lessor;
+        let holder = lessor.leases.holder().filter(|(_, lease)| Some(lease.term) == term);
+        let suspect = holder.and_then(|_| lessor.leases.suspect(self.now));
+        lessor.is_probing = suspect.is_some() || holder.is_some() && lessor.leases.waiting() > 0;
+        if lessor.is_probing { ControlFlow::Continue(suspect) } else { ControlFlow::Break(()) }
+    }
+
+    /// Takes the reply of the holder's node; `None` if it doesn't know the holder, or didn't reply.
+    pub(crate) fn record_probe(&mut self, token: u64, reply: Option<ProbeReply>) {
+        let Some((who, _)) = self.lessor.leases.holder().filter(|(_, lease)| lease.token == token) else {
+            return;
+        };
+        if reply.is_some_and(|reply| reply.is_alive) {
+            self.lessor.leases.record_alive(token, self.now);
+        }
+        let previous = self.lessor.probed.filter(|probed| probed.token == token);
+        let since = self.lessor.leases.held_since().map_or(0, |since| self.cluster.unix_time(since));
+        // The same description as before, which waiting apps have got already.
+        let mut writer = previous.map_or(LongWriter { node: who.node, pid: 0, since }, |it| it.writer);
+        writer.pid = reply.map(|reply| reply.pid).filter(|pid| *pid != 0).unwrap_or(writer.pid);
+        self.lessor.probed = Some(ProbedHolder { token, writer });
+        self.poll();
+    }
+}
+
+/// On the holder's node.
+impl Transition<'_> {
+    /// The process id to report for the session with this lease, and the process to inspect, if any: until the
+    /// session is admitted, it only waits for this node. `None` if it doesn't have the lease.
+    pub(crate) fn probe_target(&self, session: SessionId, token: u64) -> Option<(u32, Option<u32>)> {
+        let is_admitted = self.is_admitted(session, token)?;
+        let visible = self.writers.processes.get(&session).and_then(|app| app.visible);
+        Some((self.pid(session), visible.filter(|_| is_admitted)))
+    }
+
+    /// Records the processor time of the probed app. True if it differs from that of the last probe.
+    pub(crate) fn record_cpu_time(&mut self, ticks: u64) -> bool {
+        std::mem::replace(&mut self.writers.probed_ticks, ticks) != ticks
+    }
+}
+
+impl Transition<'_> {
+    /// The writer that has held its lease for a while: on the leader that of any node, otherwise only an app
+    /// of this node.
+    pub(crate) fn long_writer(&self) -> Option<LongWriter> {
+        let (Who { node, session }, since, probed) = match self.lessor.leases.holder() {
+            Some((who, lease)) if self.grant_condition().is_ok_and(|it| it.term == lease.term) => {
+                let probed = self.lessor.probed.filter(|probed| probed.token == lease.token);
+                (who, self.lessor.leases.held_since()?, probed)
+            }
+            _ => {
+                let admitted = self.writing()?;
+                (Who { node: self.node, session: admitted.session }, admitted.since, None)
+            }
+        };
+        if let Some(probed) = probed {
+            return Some(probed.writer);
+        }
+        let pid = if node == self.node { self.pid(session) } else { 0 };
+        (self.elapsed(since) >= SLOW_WRITER_THRESHOLD).then(|| LongWriter {
+            node,
+            pid,
+            since: self.cluster.unix_time(since),
+        })
+    }
+
+    /// Describes an app of this node that was admitted at that time.
+    pub(super) fn local_writer(&self, session: SessionId, since: Instant) -> LongWriter {
+        LongWriter { node: self.node, pid: self.pid(session), since: self.cluster.unix_time(since) }
+    }
+
+    /// The refusal for a writer that has timed out, which names the current one.
+    pub(super) fn busy(&self) -> Refusal {
+        let token = self.lessor.leases.holder().map(|(_, lease)| lease.token);
+        let probed = self.lessor.probed.filter(|probed| Some(probed.token) == token);
+        let who = probed.map_or_else(String::new, |probed| format!(": {}", probed.writer));
+        Refusal::new(RefusalCode::Busy, format!("waiting for another writer to finish{who}"))
+    }
+
+    fn pid(&self, session: SessionId) -> u32 {
+        self.writers.processes.get(&session).map_or(0, |app| app.visible.unwrap_or(app.reported))
+    }
+}

@@ -1,0 +1,203 @@
+//! The write path of one database: a state machine without I/O that decides which app may write, which proposal may go
+//! to Raft, and what outcome an app is told.
+//!
+//! ```text
+//! event, replica's position, time ──► WritePath ──► actions: replies, messages to the leader, timers
+//! ```
+//!
+//! | module | state | decides |
+//! |---|---|---|
+//! | `admission`, [`prefetch`] | the sessions of this node | which of them may write now |
+//! | `lessor` | on the leader: the lease, and the proposal in flight | whose turn it is, on all nodes |
+//! | `pending` | the transaction that an app here has sent | its outcome |
+//! | `liveness` | | whether the holder of the lease has to be probed, and how to name it |
+//!
+//! The caller begins a [`Transition`] with the present [`ReplicaPosition`], applies events to it, and performs the
+//! resulting actions in order before it releases the database's lock. The machine reads no clock, touches no file and
+//! starts no task. It keeps the reply channels of those who wait, and hands each back in an action with its reply.
+//!
+//! At most one app is admitted, at most one transaction is *pending* (proposed, outcome unknown), and at most one is
+//! *publishing* (committed, its app is writing the commit frame). No app is admitted while a transaction is pending or
+//! publishing, or an entry waits to be applied.
+
+mod admission;
+mod error;
+mod lessor;
+mod liveness;
+mod pending;
+pub(crate) mod prefetch;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use admission::{LocalRequest, Route};
+pub(crate) use error::ProposalError;
+pub(crate) use lessor::{ProposalHeader, RunWriter};
+pub use liveness::{AppProcess, LongWriter};
+pub(crate) use pending::{PendingPiece, PreparedProposal, Resolution};
+
+use admission::Writers;
+use lessor::Lessor;
+use pending::Pending;
+use quire_node_core::command::{DbId, Described};
+use quire_node_core::heads::{Fate, HeadAt};
+use quire_node_core::lease::{Lease, LeaseTimeouts, SessionId};
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::Grant;
+use quire_vfs::gate::proto::{Outcome, Refusal};
+use std::borrow::Cow;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// The writers of one database, as this node knows them.
+#[derive(Debug)]
+pub(crate) struct WritePath {
+    database: Described,
+    node: u64,
+    writers: Writers,
+    lessor: Lessor,
+    pending: Option<Pending>,
+}
+
+/// Where this node's replica stands. It is all that the write path knows of the files and of the apply queue.
+#[derive(Debug, Default)]
+pub(crate) struct ReplicaPosition<'a> {
+    /// The last applied entry: the base of the next transaction.
+    pub last: u64,
+    /// The database's size after that entry.
+    pub pages: u32,
+    /// The head after the last dispatched entry; `None` while a replay hasn't reached it.
+    pub head: Option<HeadAt>,
+    /// The length of the apply queue.
+    pub queued: usize,
+    /// Whether nothing waits to be applied or is being published.
+    pub is_idle: bool,
+    /// The session that is publishing its committed transaction, and since when.
+    pub publisher: Option<(SessionId, Instant)>,
+    /// Whether its pages have yet to be verified.
+    pub is_unproven: bool,
+    /// Why it is fenced.
+    pub fenced: Option<Cow<'a, str>>,
+    /// Why it has to be fenced before it serves a writer: it is idle, and differs from the head.
+    pub divergence: Option<String>,
+    pub is_dropped: bool,
+    /// Why its files were replaced.
+    pub retired: Option<&'a str>,
+}
+
+/// Read-only queries about the cluster. They are made on demand, as most events need none.
+pub(crate) trait ClusterView {
+    /// The term in which this node leads and may grant leases.
+    fn leader_term(&self) -> Result<u64, Refusal>;
+    /// Raft's current term, once it has started.
+    fn current_term(&self) -> Option<u64>;
+    /// The highest term of a dispatched entry.
+    fn applied_term(&self) -> u64;
+    /// Whether a node that was last active at this time is up, as far as this leader knows.
+    fn is_reachable(&self, node: u64, since: Instant) -> bool;
+    fn lease_timeouts(&self) -> LeaseTimeouts;
+    /// The entry that has committed a transaction, if this node remembers one.
+    fn commit_index(&self, database: DbId, id: TxnId) -> Option<u64>;
+    /// What the log proves about a transaction on `base`. It is absent only if all entries since are remembered.
+    fn proven_fate(&self, database: DbId, id: TxnId, base: u64) -> Option<Fate>;
+    /// An instant in seconds since 1970.
+    fn unix_time(&self, at: Instant) -> u64;
+}
+
+/// What the caller has to do after a transition.
+#[derive(Debug)]
+pub(crate) enum WriteAction {
+    /// Answer a session of this node that wants to write.
+    SendGrant(oneshot::Sender<Result<Grant, Refusal>>, Result<Grant, Refusal>),
+    /// Answer another node's request for the lease.
+    SendLease(oneshot::Sender<Result<Lease, Refusal>>, Result<Lease, Refusal>),
+    /// Tell an app the outcome of its transaction.
+    SendOutcome(oneshot::Sender<Outcome>, Outcome),
+    /// Request the lease from the leader until the deadline.
+    RequestLease { session: SessionId, ticket: u64, attempts: u32, deadline: Instant },
+    /// Return a lease to the node that granted it.
+    ReturnLease { lessor: u64, token: u64, linger: bool },
+    /// Call [`Transition::poll`] at this time.
+    PollAt(Instant),
+    /// Call [`Transition::expire_prefetch`] after this time.
+    ExpirePrefetch { ticket: u64, after: Duration },
+    /// Call [`Transition::next_probe`] regularly, until it says to stop.
+    StartProbing,
+    /// Fence the replica for this reason.
+    Fence(String),
+}
+
+/// The write path at one instant and one position of the replica. Its public methods are the events.
+pub(crate) struct Transition<'a> {
+    database: &'a Described,
+    node: u64,
+    writers: &'a mut Writers,
+    lessor: &'a mut Lessor,
+    pending: &'a mut Option<Pending>,
+    replica: ReplicaPosition<'a>,
+    cluster: &'a dyn ClusterView,
+    now: Instant,
+    actions: Vec<WriteAction>,
+}
+
+impl WritePath {
+    /// A write path without writers, whose tokens and tickets begin after `first_token`.
+    pub(crate) fn new(
+        database: Described,
+        node: u64,
+        first_token: u64,
+        timeouts: LeaseTimeouts,
+    ) -> WritePath {
+        let (writers, lessor) = (Writers::new(first_token), Lessor::new(first_token, timeouts));
+        WritePath { database, node, writers, lessor, pending: None }
+    }
+
+    /// Applies events, and returns their result and the actions that are due.
+    #[must_use]
+    pub(crate) fn step<T>(
+        &mut self,
+        replica: ReplicaPosition<'_>,
+        cluster: &dyn ClusterView,
+        now: Instant,
+        events: impl FnOnce(&mut Transition<'_>) -> T,
+    ) -> (T, Vec<WriteAction>) {
+        let WritePath { database, node, writers, lessor, pending } = self;
+        let (node, actions) = (*node, Vec::new());
+        let mut transition =
+            Transition { database, node, writers, lessor, pending, replica, cluster, now, actions };
+        (events(&mut transition), transition.actions)
+    }
+
+    /// Whether nobody writes or wants to, on any node that this one knows of.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.pending.is_none() && self.writers.is_idle() && self.lessor.is_idle()
+    }
+
+    /// The number of waiting writers: on the leader those of all nodes, otherwise those of this node.
+    pub(crate) fn waiting(&self) -> usize {
+        self.lessor.leases.waiting().max(self.writers.waiters.len())
+    }
+}
+
+impl Transition<'_> {
+    /// Answers all waiting sessions that can be answered now. One whose deadline has passed is refused only if it can't
+    /// be admitted: the node may not have run meanwhile.
+    pub(crate) fn poll(&mut self) {
+        if (self.replica.is_dropped || self.replica.retired.is_some())
+            && let Some(refusal) = self.unwritable()
+        {
+            for waiter in std::mem::take(&mut self.writers.waiters).into_values() {
+                self.actions.push(WriteAction::SendGrant(waiter.reply, Err(refusal.clone())));
+            }
+        }
+        loop {
+            self.grant_leases();
+            if !self.admit() && !self.expire_waiters() {
+                return;
+            }
+        }
+    }
+
+    fn elapsed(&self, since: Instant) -> Duration {
+        self.now.saturating_duration_since(since)
+    }
+}

@@ -1,0 +1,311 @@
+//! Tracks an app's transaction, or a part of a large one, from the proposal until the outcome is known. A
+//! database has at most one at a time, and admits no other app until then.
+//!
+//! The outcome comes from the log ([`quire_node_core::heads`]), never from what this replica has applied: a replica
+//! that is fenced, or was restarted or repaired, misses commits. "Refused" lets the app repeat the transaction, so it
+//! takes proof; without that, the outcome is unknown.
+
+use super::lessor::LoggedAs;
+use super::{ProposalError, ProposalHeader, Route, Transition, WriteAction, WritePath};
+use quire_node_core::command::TransactionHead;
+use quire_node_core::head::{Decision, Rejection};
+use quire_node_core::heads::Fate;
+use quire_node_core::lease::{Lease, SessionId};
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::{DbChecksum, HashDelta};
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::{Outcome, WalTarget};
+use tokio::sync::oneshot;
+use tracing::debug;
+
+/// The reason for an unknown outcome that this node's log doesn't show.
+const NOT_REMEMBERED: &str = "this node lacks entries that tell its outcome; ask another one with `quire tx`";
+
+/// A proposal whose outcome is unknown.
+#[derive(Debug)]
+pub(super) struct Pending {
+    id: TxnId,
+    piece: PendingPiece,
+    /// The term it was proposed in; unknown if it was proposed before this node was restarted.
+    term: Option<u64>,
+    base: u64,
+    pub session: SessionId,
+    /// The app's connection; `None` once the app has stopped waiting.
+    pub waiter: Option<oneshot::Sender<Outcome>>,
+}
+
+/// How much of a transaction a proposal is.
+#[derive(Debug)]
+pub(crate) enum PendingPiece {
+    /// A part, with its sequence. It takes no effect by itself: *committed* says that it is in the log and counts.
+    Part(u32),
+    /// All of it, or its last part.
+    Commit {
+        target: WalTarget,
+        /// Computed when it was proposed.
+        delta: Option<HashDelta>,
+    },
+}
+
+/// An app's transaction, or a part of one, that is ready to be proposed.
+#[derive(Debug)]
+pub(crate) struct PreparedProposal {
+    /// The fixed part of its entry.
+    pub head: TransactionHead,
+    pub route: Route,
+    /// The outcome, once it is known.
+    pub outcome: oneshot::Receiver<Outcome>,
+    /// Pages that the database has already as they are sent: they need not be in the entry.
+    pub known: Vec<PageNo>,
+}
+
+/// An app that waits for its committed transaction, and will publish it.
+#[derive(Debug)]
+pub(crate) struct Committer {
+    pub session: SessionId,
+    /// Where its commit frame goes.
+    pub target: WalTarget,
+    pub reply: oneshot::Sender<Outcome>,
+}
+
+/// The response to an app that asks for a transaction's outcome.
+#[derive(Debug)]
+pub(crate) enum Resolution {
+    /// The outcome is known.
+    Known(Outcome),
+    /// The transaction is pending in this process.
+    Pending(oneshot::Receiver<Outcome>),
+    /// This process doesn't know it, and has to wait for a barrier to be certain.
+    Unproven(oneshot::Receiver<Outcome>),
+}
+
+impl Pending {
+    /// Whether it is a transaction, and not only a part of one.
+    pub(crate) fn is_commit(&self) -> bool {
+        matches!(self.piece, PendingPiece::Commit { .. })
+    }
+
+    /// Whether it is all of this transaction, or its last part.
+    fn commits(&self, id: TxnId) -> bool {
+        self.id == id && self.is_commit()
+    }
+}
+
+/// The hand-over of a committed transaction to whoever publishes it.
+impl WritePath {
+    /// Whether this transaction is pending, and not only a part of it.
+    pub(crate) fn is_commit_pending(&self, id: TxnId) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.commits(id))
+    }
+
+    /// Whether an app waits for this transaction to be committed.
+    pub(crate) fn is_awaited(&self, id: TxnId) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.commits(id) && pending.waiter.is_some())
+    }
+
+    /// Takes the page hashes that were computed when this transaction was proposed.
+    pub(crate) fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
+        match &mut self.pending.as_mut().filter(|pending| pending.id == id)?.piece {
+            PendingPiece::Commit { delta, .. } => delta.take(),
+            PendingPiece::Part(_) => None,
+        }
+    }
+
+    /// Ends a pending transaction that the replica has applied. Returns its app, if that still waits. The caller
+    /// replies, as the publication has to be recorded first.
+    pub(crate) fn take_committer(&mut self, id: TxnId) -> Option<Committer> {
+        let Pending { piece, session, waiter, .. } = self.pending.take_if(|pending| pending.commits(id))?;
+        let PendingPiece::Commit { target, .. } = piece else { return None };
+        Some(Committer { session, target, reply: waiter? })
+    }
+}
+
+/// Events of the app and of its proposal.
+impl Transition<'_> {
+    /// Makes a transaction, or a part of one, pending. `route` is the result of [`route`](Self::route), and the
+    /// database will have this `checksum`. If this node is the lessor, the proposal is in flight from now on;
+    /// otherwise once the lessor accepts it.
+    pub(crate) fn prepare(
+        &mut self,
+        session: SessionId,
+        route: Route,
+        (id, piece): (TxnId, PendingPiece),
+        (checksum, known): (DbChecksum, Vec<PageNo>),
+    ) -> Result<PreparedProposal, ProposalError> {
+        let (origin, Lease { token, term, head: base }) = (self.node, route.lease);
+        if route.lessor == origin {
+            self.accept_proposal(origin, token, ProposalHeader { id, base, term, origin })?;
+        }
+        let head = TransactionHead { database: self.database.id, base, lease_term: term, checksum, origin };
+        let (waiter, outcome) = oneshot::channel();
+        *self.pending = Some(Pending { id, piece, term: Some(term), base, session, waiter: Some(waiter) });
+        Ok(PreparedProposal { head, route, outcome, known })
+    }
+
+    /// Whether this transaction, or a part of it, is pending.
+    pub(crate) fn is_pending(&self, id: TxnId) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.id == id)
+    }
+
+    /// Refuses this transaction, if it is pending, as it was definitely not proposed.
+    pub(crate) fn abort(&mut self, id: TxnId, why: &str) {
+        if self.is_pending(id) {
+            self.refuse_pending(why);
+        }
+        self.poll();
+    }
+
+    /// Ends this transaction, if it is pending, as every entry that could contain it has been processed.
+    pub(crate) fn conclude(&mut self, id: TxnId) {
+        if self.is_pending(id) {
+            self.conclude_pending("it is not in the log");
+        }
+        self.poll();
+    }
+
+    /// Notes that the app has stopped waiting for this transaction; the proposal continues.
+    pub(crate) fn abandon(&mut self, id: TxnId) {
+        if let Some(pending) = self.pending.as_mut().filter(|pending| pending.id == id) {
+            pending.waiter = None;
+        }
+    }
+
+    /// Answers an app that asks for its transaction, as it lost its connection within COMMIT. `published` is the
+    /// transaction's entry if the replica has a record of it, and `processed` the replica's last processed entry.
+    pub(crate) fn resolve(
+        &mut self,
+        session: SessionId,
+        (id, base, target): (TxnId, u64, WalTarget),
+        published: Option<u64>,
+        processed: u64,
+    ) -> Resolution {
+        let is_past = |index: &u64| *index <= processed || self.replica.fenced.is_some();
+        if let Some(index) = published.or_else(|| self.commit_index(id).filter(is_past)) {
+            // Only the applier can have published it, after the app had released the lock.
+            return Resolution::Known(committed_without_app(index));
+        }
+        let (waiter, outcome) = oneshot::channel();
+        match &mut *self.pending {
+            Some(pending) if pending.commits(id) => {
+                (pending.session, pending.waiter) = (session, Some(waiter));
+                Resolution::Pending(outcome)
+            }
+            Some(_) => Resolution::Known(self.final_outcome(id, base, "another transaction took its place")),
+            None => {
+                // Its term is unknown, but can't be later than the present one.
+                let term = self.cluster.current_term();
+                let piece = PendingPiece::Commit { target, delta: None };
+                *self.pending = Some(Pending { id, piece, term, base, session, waiter: Some(waiter) });
+                Resolution::Unproven(outcome)
+            }
+        }
+    }
+}
+
+/// Events of the log and of the replica. The caller polls once the replica has taken the entry, too.
+impl Transition<'_> {
+    /// Takes the entry that commits a transaction on `base`. If that is the pending one, it stays pending until the
+    /// replica has applied it ([`WritePath::take_committer`]).
+    pub(crate) fn on_commit(&mut self, id: TxnId, base: u64) {
+        self.complete_proposal(id, LoggedAs::Commit);
+        if self.pending.as_ref().is_some_and(|pending| pending.id != id && pending.base == base) {
+            self.refuse_pending(&Rejection::Conflict.to_string());
+        }
+        if self.replica.fenced.is_some() {
+            self.report_unpublishable();
+        }
+    }
+
+    /// Takes the entry of an accepted part.
+    pub(crate) fn on_part(&mut self, index: u64, id: TxnId, sequence: u32) {
+        self.complete_proposal(id, LoggedAs::Part);
+        let pending = self.pending.as_ref().filter(|pending| pending.id == id);
+        if pending.is_some_and(|pending| matches!(pending.piece, PendingPiece::Part(it) if it == sequence)) {
+            self.finish_pending(match &self.replica.fenced {
+                Some(why) => {
+                    Outcome::Refused(format!("{} is fenced on this node: {why}", self.database.name))
+                }
+                None => Outcome::Committed(index),
+            });
+        }
+    }
+
+    /// Takes the entry of a transaction or a part that wasn't accepted.
+    pub(crate) fn on_skipped(&mut self, index: u64, id: TxnId, is_part: bool, decision: Decision) {
+        self.complete_proposal(id, LoggedAs::Skipped);
+        debug!(database = self.database.name, index, transaction = %id, is_part, ?decision, "skipped");
+        if self.pending.as_ref().is_some_and(|pending| pending.id == id && pending.is_commit() != is_part) {
+            match decision {
+                Decision::Rejected(why) => self.refuse_pending(&why.to_string()),
+                _ => self.report_unknown(NOT_REMEMBERED),
+            }
+        }
+    }
+
+    /// Takes the first entry of a term: older proposals that aren't in the log by now never will be.
+    pub(crate) fn on_term(&mut self, term: u64) {
+        self.lessor.end_proposals_before(term);
+        let pending = self.pending.as_ref().filter(|pending| pending.term.is_some_and(|it| it < term));
+        // The worker answers a transaction that has committed.
+        if pending.is_some_and(|pending| self.commit_index(pending.id).is_none()) {
+            self.conclude_pending("the leader changed before it committed");
+        }
+    }
+
+    /// Answers the pending transaction of a fenced replica if it has committed: its app must not publish it.
+    pub(crate) fn report_unpublishable(&mut self) {
+        let pending = self.pending.as_ref().filter(|pending| pending.is_commit());
+        if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
+            let name = &self.database.name;
+            self.report_unknown(&format!(
+                "it is committed at index {index}, but {name} is fenced on this node"
+            ));
+        }
+    }
+
+    /// Ends the pending transaction, as this node won't learn its outcome.
+    pub(crate) fn report_unknown(&mut self, why: &str) {
+        self.finish_pending(Outcome::Unknown(why.to_owned()));
+    }
+
+    /// Refuses the pending transaction, which has no effect.
+    pub(crate) fn refuse_pending(&mut self, why: &str) {
+        self.finish_pending(Outcome::Refused(why.to_owned()));
+    }
+}
+
+impl Transition<'_> {
+    fn finish_pending(&mut self, outcome: Outcome) {
+        if let Some(waiter) = self.pending.take().and_then(|pending| pending.waiter) {
+            self.actions.push(WriteAction::SendOutcome(waiter, outcome));
+        }
+    }
+
+    /// Ends the pending transaction, which no later entry can commit, with the outcome that the log shows.
+    fn conclude_pending(&mut self, why: &str) {
+        match &*self.pending {
+            Some(pending) if pending.is_commit() => {
+                self.finish_pending(self.final_outcome(pending.id, pending.base, why));
+            }
+            _ => self.refuse_pending(why),
+        }
+    }
+
+    /// The outcome of a transaction that no later entry can commit, for an app that can't publish it any more.
+    fn final_outcome(&self, id: TxnId, base: u64, why: &str) -> Outcome {
+        match self.cluster.proven_fate(self.database.id, id, base) {
+            Some(Fate::Committed(index)) => committed_without_app(index),
+            Some(Fate::Refused(_) | Fate::Absent(_)) => Outcome::Refused(why.to_owned()),
+            None => Outcome::Unknown(NOT_REMEMBERED.into()),
+        }
+    }
+
+    fn commit_index(&self, id: TxnId) -> Option<u64> {
+        self.cluster.commit_index(self.database.id, id)
+    }
+}
+
+/// The outcome for an app whose transaction has committed, and must not be published a second time.
+fn committed_without_app(index: u64) -> Outcome {
+    Outcome::Unknown(format!("it is committed at index {index} and its node publishes it"))
+}

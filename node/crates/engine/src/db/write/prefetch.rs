@@ -1,0 +1,132 @@
+//! Requests a lease before the app does. An app that writes one transaction after the other, away from the leader,
+//! saves a round trip for each: its node requests the next lease with the proposal of a transaction, and the leader
+//! grants it with the response, unless another writer waits.
+//!
+//! The node returns the lease when another app here wants to write, or after its [`ttl`]: an unused lease delays a
+//! writer on another node no longer than that.
+//!
+//! An app that reads before it writes can *reserve* its turn: it gets the lease before it reads, so that no other
+//! commit makes its snapshot stale. As it may never write, it has no gate lock. Its lease is kept like a prefetched
+//! one, for [`RESERVATION_TTL`] at most, even if others want to write. When the app acquires it, it becomes an ordinary
+//! lease.
+
+use super::admission::{ReceivedLease, Route, Writers};
+use super::{Transition, WriteAction};
+use quire_node_core::lease::{Lease, SessionId};
+use std::time::Duration;
+
+/// How long a prefetched lease is kept. An app that asks for the lease within the same time after a commit writes one
+/// transaction after the other.
+pub(crate) fn ttl(is_leader_far: bool) -> Duration {
+    Duration::from_millis(if is_leader_far { 10 } else { 2 })
+}
+
+/// How long a turn is reserved for an app that reads first. That is enough between the first read and the
+/// first write if the app only computes. If it waits for something else, others may write.
+pub(crate) const RESERVATION_TTL: Duration = Duration::from_millis(50);
+
+/// The next lease of a session.
+#[derive(Debug)]
+pub(super) struct Prefetch {
+    pub session: SessionId,
+    /// The attempt that it belongs to.
+    ticket: u64,
+    /// The term of the leader that it was requested from.
+    term: u64,
+    ttl: Duration,
+    /// The lease, once it has arrived.
+    pub route: Option<Route>,
+    /// Whether the session has its grant, and is reading.
+    is_reserved: bool,
+}
+
+impl Prefetch {
+    pub(crate) fn has_token(&self, token: u64) -> bool {
+        self.route.is_some_and(|route| route.lease.token == token)
+    }
+}
+
+impl Writers {
+    /// Whether an app here has its turn reserved.
+    pub(crate) fn is_reserved(&self) -> bool {
+        self.prefetch.as_ref().is_some_and(|prefetch| prefetch.is_reserved)
+    }
+}
+
+impl Transition<'_> {
+    /// Notes that a session's next lease is being requested. Returns the ticket of that attempt.
+    pub(crate) fn begin_prefetch(&mut self, session: SessionId, ttl: Duration) -> u64 {
+        let term = self.cluster.applied_term();
+        self.cancel_prefetch(|_| true);
+        self.writers.last_ticket += 1;
+        let ticket = self.writers.last_ticket;
+        self.writers.prefetch =
+            Some(Prefetch { session, ticket, term, ttl, route: None, is_reserved: false });
+        ticket
+    }
+
+    /// Takes the leader's response, with the lease or without it.
+    pub(crate) fn finish_prefetch(&mut self, ticket: u64, lease: Option<Lease>, lessor: u64) {
+        let prefetch = self.writers.prefetch.take_if(|prefetch| prefetch.ticket == ticket);
+        let waiter = self.writers.waiters.iter().find(|(_, waiter)| waiter.ticket == ticket);
+        let waiter = waiter.map(|(session, _)| *session);
+        match (lease.map(|lease| Route { lessor, lease }), waiter, prefetch) {
+            (Some(route), Some(session), _) => self.take_lease(ReceivedLease { session, ticket, route }),
+            (None, Some(session), _) => self.request_lease(session),
+            (Some(route), None, Some(prefetch)) if self.writers.waiters.is_empty() => {
+                self.keep_prefetch(Prefetch { route: Some(route), ..prefetch });
+            }
+            (Some(route), None, _) => self.return_lease(route, false),
+            (None, None, _) => {}
+        }
+        self.poll();
+    }
+
+    /// Returns a prefetched or reserved lease that is still unused after its time to live.
+    pub(crate) fn expire_prefetch(&mut self, ticket: u64) {
+        self.cancel_prefetch(|prefetch| prefetch.ticket == ticket);
+        self.poll();
+    }
+
+    fn keep_prefetch(&mut self, prefetch: Prefetch) {
+        self.actions.push(WriteAction::ExpirePrefetch { ticket: prefetch.ticket, after: prefetch.ttl });
+        self.writers.prefetch = Some(prefetch);
+    }
+
+    /// Reserves the turn of a session that reads first.
+    pub(super) fn reserve(&mut self, ReceivedLease { session, ticket, route }: ReceivedLease) {
+        let (term, route) = (self.cluster.applied_term(), Some(route));
+        self.keep_prefetch(Prefetch {
+            session,
+            ticket,
+            term,
+            ttl: RESERVATION_TTL,
+            route,
+            is_reserved: true,
+        });
+    }
+
+    /// Serves a waiting session from its prefetch, which has arrived or is on its way. False if it has none.
+    pub(super) fn use_prefetch(&mut self, session: SessionId) -> bool {
+        let term = self.cluster.applied_term();
+        let is_usable = |prefetch: &mut Prefetch| prefetch.session == session && prefetch.term == term;
+        let Some(prefetch) = self.writers.prefetch.take_if(is_usable) else {
+            self.cancel_prefetch(|it| it.route.is_some() && (it.session == session || !it.is_reserved));
+            return false;
+        };
+        let Some(waiter) = self.writers.waiters.get_mut(&session) else { return false };
+        (waiter.ticket, waiter.is_requested, waiter.is_parked) = (prefetch.ticket, true, false);
+        match prefetch.route {
+            Some(route) => self.take_lease(ReceivedLease { session, ticket: prefetch.ticket, route }),
+            None => self.writers.prefetch = Some(prefetch),
+        }
+        true
+    }
+
+    /// Returns the prefetched lease if it `matches`. One that hasn't arrived yet is returned on arrival.
+    pub(super) fn cancel_prefetch(&mut self, matches: impl Fn(&Prefetch) -> bool) {
+        if let Some(route) = self.writers.prefetch.take_if(|it| matches(it)).and_then(|it| it.route) {
+            self.return_lease(route, false);
+        }
+    }
+}

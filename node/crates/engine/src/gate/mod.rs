@@ -1,0 +1,23 @@
+//! The gate's server: apps' connections over the unix socket `DIR/db/quire.sock`.
+//!
+//! | module | what it is |
+//! |---|---|
+//! | [`server`] | the socket: who may connect, and how many |
+//! | [`own`] | the node's own writers, which need no socket |
+//! | `parts` | large transactions in a session |
+//! | [`historical`] | read-only connections to a database as of an earlier time |
+//! | [`reads`] | reads that are to find what is committed elsewhere |
+//! | `report` | what `quire run` reports of its app |
+//! | [`session`] | one connection, from Hello to its end |
+//! | `takeover` | what was done to a database file while no node ran becomes a transaction |
+//! | `wire` | the socket of one connection |
+
+pub mod historical;
+pub mod own;
+mod parts;
+pub(crate) mod reads;
+mod report;
+pub mod server;
+pub(crate) mod session;
+pub mod takeover;
+mod wire;

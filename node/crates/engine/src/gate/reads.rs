@@ -1,0 +1,128 @@
+//! Answers apps that want fresh reads (`node/confirmed.rs`), or the node's status.
+
+use super::session::{MAX_WAIT, Session, SessionError};
+use crate::cluster::read_index;
+use crate::db::database::Database;
+use crate::node::Node;
+use crate::node::confirmed::{self, Confirmed};
+use crate::node::leader;
+use quire_node_core::head::UNVERIFIED;
+use quire_vfs::gate::proto::{NodeStatus, ReadGoal, Refusal, RefusalCode, Response};
+use serde_json::json;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The longest reason for a fenced database, in characters.
+const MAX_REASON: usize = 300;
+
+impl Session {
+    /// Waits until this node's replica is fresh enough for a reader.
+    pub(super) async fn read(
+        &mut self,
+        database: &Arc<Database>,
+        goal: ReadGoal,
+        wait: Duration,
+    ) -> Result<Response, SessionError> {
+        let reached = reach(self.node.clone(), database.clone(), goal, wait.min(MAX_WAIT));
+        tokio::select! {
+            biased;
+            response = reached => Ok(response.unwrap_or_else(Response::Refused)),
+            // The app may only wait now.
+            message = self.inbox.next() => Err(match message? {
+                None => io::Error::from(io::ErrorKind::UnexpectedEof).into(),
+                Some(_) => SessionError::Order("a message while waiting for a read"),
+            }),
+        }
+    }
+}
+
+async fn reach(
+    node: Arc<Node>,
+    database: Arc<Database>,
+    goal: ReadGoal,
+    wait: Duration,
+) -> Result<Response, Refusal> {
+    let asked = Instant::now();
+    let deadline = asked + wait;
+    let late = |what: String| {
+        Refusal::new(RefusalCode::Unavailable, format!("{what} within {} ms", wait.as_millis()))
+    };
+    let since = match goal {
+        // A node that hasn't run for that long has no such old confirmation.
+        ReadGoal::Age(ms) => asked.checked_sub(Duration::from_millis(ms.into())).unwrap_or(asked),
+        ReadGoal::Index(_) | ReadGoal::Newest => asked,
+    };
+    let confirmed = match goal {
+        ReadGoal::Index(index) => match node.settings().cluster().borrow().lost(index) {
+            Some(why) => {
+                return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; drop this session token")));
+            }
+            None => Confirmed { at: asked, index },
+        },
+        ReadGoal::Age(_) | ReadGoal::Newest => {
+            // On the heap, as this future is large, and would be part of every session.
+            let got = Box::pin(confirmed::get(&node, read_index, since));
+            match timeout_at(deadline, got).await {
+                Ok(confirmed) => confirmed.map_err(|why| Refusal::new(RefusalCode::Unavailable, why))?,
+                Err(_) => return Err(late(node.confirmations.late())),
+            }
+        }
+    };
+    let index = confirmed.index;
+    let has_all = timeout_at(deadline, async {
+        node.wait_dispatched(index).await;
+        database.fresh().await;
+    });
+    let is_late = has_all.await.is_err();
+    if database.is_dropped() {
+        let text = format!("{} was dropped; close it", database.name);
+        return Err(Refusal::new(RefusalCode::NotFound, text));
+    }
+    // While the database gets new files, its entries wait elsewhere.
+    if let Some(why) = database.storage.retired() {
+        return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; close it, and open it again")));
+    }
+    if let Some(why) = database.fenced() {
+        let text = format!("{} is fenced on this node: {why}", database.name);
+        return Err(Refusal::new(RefusalCode::Fenced, text));
+    }
+    if is_late {
+        let (name, taken) = (&database.name, node.dispatched_index());
+        return Err(late(if taken < index {
+            format!("the log has not come here up to entry {index}, only up to {taken},")
+        } else if database.is_unverified() {
+            format!("{name} {UNVERIFIED}, and has not")
+        } else {
+            format!("{name} has not been brought up to entry {index} on this node")
+        }));
+    }
+    let age_ms = u32::try_from(confirmed.at.elapsed().as_millis() + 1).unwrap_or(u32::MAX);
+    Ok(Response::Reached { index, age_ms })
+}
+
+/// The state of the node and a database, for an app.
+pub(super) fn status(node: &Node, database: &Arc<Database>) -> NodeStatus {
+    let (raft, found) = (node.raft_status(), database.status());
+    let leader = leader::current(node).map(|(id, peer)| (id, peer.http_addr));
+    let fenced = found.fenced.map(|why| why.chars().take(MAX_REASON).collect::<String>());
+    let json = json!({
+        "node_id": raft.node_id,
+        "state": raft.state.as_str(),
+        "term": raft.term,
+        "leader": leader.as_ref().map(|(id, http_addr)| json!({ "node_id": id, "http_addr": http_addr })),
+        "voters": raft.voters.len(),
+        "commit_index": raft.committed_index,
+        "applied_index": node.dispatched_index(),
+        "database": found.name,
+        "page_size": found.page_size,
+        "pages": found.pages,
+        "index": found.index,
+        "durable_index": found.durable_index,
+        "checksum": found.checksum,
+        "queued": found.queued,
+        "fenced": fenced,
+    });
+    NodeStatus { index: found.index, leader, checksum: found.checksum, json: json.to_string() }
+}

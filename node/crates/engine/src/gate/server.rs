@@ -1,0 +1,83 @@
+//! The socket. Its mode is 0600 by default: only the node's own user may connect; with a group, 0660.
+
+use super::historical::ViewSource;
+use super::{session, wire};
+use crate::node::Node;
+use crate::node::access::{Access, AccessError};
+use quire_node_util::limits;
+use quire_vfs::gate::address::SocketPath;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio::net::UnixListener;
+use tokio::sync::Semaphore;
+use tracing::{debug, warn};
+
+/// Connections beyond this many are refused.
+const MAX_SESSIONS: usize = 10_000;
+
+/// The socket can't be set up.
+#[derive(Debug, thiserror::Error)]
+pub enum SocketError {
+    #[error("{}: {error}", path.display())]
+    Io { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Access(#[from] AccessError),
+}
+
+/// Binds the socket, and replaces one that a dead node has left: the lock on the data directory shows that no
+/// other node runs.
+pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
+    let io = |error: io::Error| SocketError::Io { path: path.to_owned(), error };
+    // Bound under another name first, so that nobody can connect before it has the right mode.
+    let hidden = path.with_extension("sock-new");
+    let _ = std::fs::remove_file(&hidden);
+    let listener = UnixListener::bind(SocketPath::new(&hidden).map_err(io)?.as_path()).map_err(io)?;
+    access.share_socket(&hidden)?;
+    std::fs::rename(&hidden, path).map_err(io)?;
+    Ok(listener)
+}
+
+/// Serves connections until the node stops.
+pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewSource>) {
+    let places = Arc::new(Semaphore::new(MAX_SESSIONS));
+    let mut is_short = false;
+    loop {
+        let stream = match listener.accept().await {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                warn!("gate socket: {error}");
+                tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        let was_short = std::mem::replace(&mut is_short, !limits::leaves_descriptors(&stream, 4));
+        if is_short {
+            if !was_short {
+                warn!(
+                    "refusing apps' connections, as file descriptors are running out: does an app leak connections?"
+                );
+            }
+            continue;
+        }
+        let Ok(place) = places.clone().try_acquire_owned() else {
+            warn!("more than {MAX_SESSIONS} connections to the gate; one refused");
+            continue;
+        };
+        let id = node.new_session();
+        let (node, views) = (node.clone(), views.clone());
+        tokio::spawn(async move {
+            // It is 0 or missing for an app in a container that the node can't see into.
+            let pid = stream.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
+            let pid = pid.filter(|pid| *pid != 0);
+            let result = match wire::split(stream) {
+                Ok(stream) => session::run(stream, (id, pid), node, views).await,
+                Err(error) => Err(error.into()),
+            };
+            if let Err(error) = result {
+                debug!(session = id, "{error}");
+            }
+            drop(place);
+        });
+    }
+}

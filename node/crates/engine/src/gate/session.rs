@@ -1,0 +1,508 @@
+//! One app connection: a strict dialogue of one message at a time, as [`quire_vfs::gate::proto`] describes
+//! it. A violation of the protocol ends only this connection.
+
+use super::historical::ViewSource;
+use super::parts::{Unfinished, leave_out};
+use super::reads;
+use crate::cluster::catalog::{self, OpenError};
+use crate::cluster::claims::{self, Claim};
+use crate::cluster::leases::{self, ProposalFate};
+use crate::db::database::Database;
+use crate::db::storage::growth;
+use crate::db::write::AppProcess;
+use crate::db::write::PreparedProposal;
+use crate::db::write::Resolution;
+use crate::node::Node;
+use bytes::BytesMut;
+use quire_node_core::lease::SessionId;
+use quire_node_util::process;
+use quire_vfs::format::FormatError;
+use quire_vfs::format::transaction::{self, HEADER_SIZE, Piece, TxnId};
+use quire_vfs::gate::proto::{
+    self, COMMIT_PREFIX, Hello, MAX_SMALL, Outcome, Refusal, RefusalCode, Request, Response, WalTarget,
+    Welcome,
+};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, SimplexStream};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tracing::{debug, trace, warn};
+
+/// The first message must come within this time.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// A message that has begun must be complete within this time.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A session that asks for the lease again within this time is retrying the same transaction.
+const RETRY_WINDOW: Duration = Duration::from_secs(1);
+/// How often a session whose time is over checks for a late answer of the leader.
+const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Bytes that are allocated for the next message; enough for most transactions.
+const BUFFER_CAPACITY: usize = 9 << 10;
+/// The longest wait in the queue.
+pub(super) const MAX_WAIT: Duration = Duration::from_secs(10);
+
+/// Why a connection ended.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SessionError {
+    #[error("connection: {0}")]
+    Io(#[from] io::Error),
+    #[error("protocol: {0}")]
+    Format(#[from] FormatError),
+    /// It sent a message at the wrong time.
+    #[error("protocol: {0}")]
+    Order(&'static str),
+    #[error("the app did not complete its message in time")]
+    Slow,
+    #[error("report: {0}")]
+    Report(serde_json::Error),
+}
+
+/// Reads messages; buffered, so that waiting for one can be interrupted.
+pub(super) struct Inbox {
+    stream: Box<dyn AsyncRead + Send + Sync + Unpin>,
+    buffer: BytesMut,
+    pub(super) max: usize,
+}
+
+impl Inbox {
+    /// The next message without its length; `None` at the end of the connection.
+    pub(super) async fn next(&mut self) -> Result<Option<BytesMut>, SessionError> {
+        loop {
+            if let Some(prefix) = self.buffer.first_chunk::<4>() {
+                let len = proto::message_length(*prefix, self.max)?;
+                if self.buffer.len() >= 4 + len {
+                    let _ = self.buffer.split_to(4);
+                    return Ok(Some(self.buffer.split_to(len)));
+                }
+                self.buffer.reserve(4 + len - self.buffer.len());
+            }
+            let is_idle = self.buffer.is_empty();
+            if is_idle {
+                self.buffer.reserve(BUFFER_CAPACITY);
+            }
+            let read = self.stream.read_buf(&mut self.buffer);
+            let n = if is_idle {
+                read.await?
+            } else {
+                timeout(MESSAGE_TIMEOUT, read).await.map_err(|_| SessionError::Slow)??
+            };
+            if n == 0 {
+                return Ok(None);
+            }
+        }
+    }
+}
+
+pub(super) struct Session {
+    pub(super) id: SessionId,
+    pub(super) node: Arc<Node>,
+    pub(super) inbox: Inbox,
+    out: Box<dyn AsyncWrite + Send + Sync + Unpin>,
+    /// Attempts to get the lease since it last committed, and when the last one ended.
+    attempts: (u32, Instant),
+    /// The entry that it last committed, and when.
+    committed: Option<(u64, Instant)>,
+    /// The time between that commit and its next request for the lease; `None` if another app has written in
+    /// between, or if this one runs on one node at a time.
+    pause: Option<Duration>,
+    /// Whether it has reserved its turn before it read. Then the pause lasts until that request.
+    has_reserved: bool,
+    pub(super) unfinished: Option<Unfinished>,
+}
+
+impl Session {
+    /// A new connection.
+    fn new(
+        id: SessionId,
+        node: Arc<Node>,
+        stream: impl AsyncRead + Send + Sync + Unpin + 'static,
+        out: impl AsyncWrite + Send + Sync + Unpin + 'static,
+    ) -> Session {
+        let inbox = Inbox { stream: Box::new(stream), buffer: BytesMut::new(), max: MAX_SMALL };
+        let attempts = (0, Instant::now());
+        Session {
+            id,
+            node,
+            inbox,
+            out: Box::new(out),
+            attempts,
+            committed: None,
+            pause: None,
+            has_reserved: false,
+            unfinished: None,
+        }
+    }
+
+    /// A session of the node's own, whose methods are called directly: it receives no message, and drops what is sent.
+    pub(super) fn of_node(node: Arc<Node>) -> Session {
+        Session::new(node.new_session(), node, SimplexStream::new_unsplit(1), tokio::io::sink())
+    }
+
+    /// Takes a lease back.
+    pub(super) fn release(&mut self, database: &Arc<Database>, token: u64, linger: bool) {
+        self.inbox.max = MAX_SMALL;
+        self.has_reserved = false;
+        database.release(self.id, token, linger);
+        self.forget_unfinished(database);
+    }
+
+    /// Gives up everything that the session has.
+    pub(super) fn end(&mut self, database: &Arc<Database>) {
+        database.disconnect(self.id);
+        self.node.claims.gone(self.id);
+        self.forget_unfinished(database);
+    }
+
+    /// What a writer has to know of its database and node.
+    pub(super) fn welcome(&self, database: &Database) -> Welcome {
+        let limits = self.node.limits();
+        Welcome {
+            page_size: database.page_size,
+            node_id: self.node.id(),
+            commit_deadline_ms: limits.commit_deadline.as_millis() as u32,
+            max_transaction: self.node.max_transaction(),
+            wal_limit: growth::wal_limit(database.context.settings.checkpoint_bytes),
+            part_bytes: self.node.part_bytes(),
+        }
+    }
+}
+
+/// Serves a connection, given by its two directions, to its end. `pid` is the app's process, if it is visible
+/// here.
+pub(crate) async fn run(
+    (stream, out): (
+        impl AsyncRead + Send + Sync + Unpin + 'static,
+        impl AsyncWrite + Send + Sync + Unpin + 'static,
+    ),
+    (id, pid): (SessionId, Option<u32>),
+    node: Arc<Node>,
+    views: Arc<dyn ViewSource>,
+) -> Result<(), SessionError> {
+    let mut session = Session::new(id, node, stream, out);
+    let first = timeout(HELLO_TIMEOUT, session.inbox.next()).await.map_err(|_| SessionError::Slow)?;
+    let hello = match first {
+        Ok(None) => return Ok(()),
+        Ok(Some(bytes)) => Request::decode(&bytes),
+        Err(error) => return Err(error),
+    };
+    let hello = match hello {
+        Ok(Request::Hello(hello)) => hello,
+        Ok(Request::Claim { app, address }) => return session.claim(app, address).await,
+        Ok(Request::Report(json)) => {
+            let result = session.serve_reports(json).await;
+            session.node.apps.remove(id);
+            return result;
+        }
+        Ok(Request::Historical { wait_ms, name, at }) => {
+            return session.past(&*views, &name, &at, Duration::from_millis(wait_ms.into())).await;
+        }
+        Ok(_) => return Err(SessionError::Order("the first message was not Hello")),
+        Err(error) => {
+            let refusal = Refusal::new(RefusalCode::Invalid, error.to_string());
+            session.send(&Response::Refused(refusal)).await?;
+            return Err(error.into());
+        }
+    };
+    let database = match session.open(&hello).await {
+        Ok(database) => database,
+        Err(refusal) => {
+            debug!(session = id, name = hello.name, pid = hello.pid, "open refused: {refusal}");
+            return session.send(&Response::Refused(refusal)).await;
+        }
+    };
+    debug!(session = id, database = database.name, pid = hello.pid, "opened");
+    let app = AppProcess { visible: pid.map(|peer| process::behind(peer, hello.pid)), reported: hello.pid };
+    database.write_path(|path| path.connect(id, app));
+    let result = session.serve(&database).await;
+    session.end(&database);
+    result
+}
+
+impl Session {
+    pub(super) async fn send(&mut self, response: &Response) -> Result<(), SessionError> {
+        let bytes = response.encode();
+        timeout(MESSAGE_TIMEOUT, self.out.write_all(&bytes)).await.map_err(|_| SessionError::Slow)??;
+        Ok(())
+    }
+
+    /// Serves a connection that wants to run an app which runs on one node at a time.
+    async fn claim(&mut self, app: String, address: String) -> Result<(), SessionError> {
+        let mut claim = Claim::new(self.node.clone(), self.id, app, address);
+        let mut state = claim.state();
+        let mut keeping = Box::pin(claim.keep());
+        let mut is_over = false;
+        loop {
+            let now = state.borrow_and_update().clone();
+            self.send(&Response::Claim(now)).await?;
+            if is_over {
+                return Ok(());
+            }
+            tokio::select! {
+                () = &mut keeping => is_over = true,
+                _ = state.changed() => {}
+                message = self.inbox.next() => return match message? {
+                    None => Ok(()),
+                    Some(_) => Err(SessionError::Order("a message after Claim")),
+                },
+            }
+        }
+    }
+
+    async fn open(&mut self, hello: &Hello) -> Result<Arc<Database>, Refusal> {
+        let invalid = |why: String| Refusal::new(RefusalCode::Invalid, why);
+        let ours = self.node.registry().directory_identity();
+        if ours.is_ok_and(|ours| ours != hello.directory) {
+            let directory = self.node.registry().directory().display().to_string();
+            return Err(invalid(format!("this node's databases are in {directory}; open the file there")));
+        }
+        quire_node_util::name::check(&hello.name).map_err(|why| invalid(why.to_string()))?;
+        let (name, create, page_size) = (&hello.name, hello.create, hello.page_size);
+        let opened = catalog::open_unless(&self.node, name, create, page_size, Database::displaced).await;
+        opened.map_err(|error| match error {
+            OpenError::NotFound(_) => Refusal::new(RefusalCode::NotFound, error.to_string()),
+            OpenError::Invalid(_) => invalid(error.to_string()),
+            OpenError::Unavailable(_) => Refusal::new(RefusalCode::Unavailable, error.to_string()),
+        })
+    }
+
+    async fn serve(&mut self, database: &Arc<Database>) -> Result<(), SessionError> {
+        let welcome = self.welcome(database);
+        let part_bytes = welcome.part_bytes;
+        self.send(&Response::Welcome(welcome)).await?;
+        while let Some(message) = self.inbox.next().await? {
+            let response = match Request::decode(&message)? {
+                Request::Hello(_)
+                | Request::Claim { .. }
+                | Request::Report(_)
+                | Request::Historical { .. }
+                | Request::Page { .. } => {
+                    return Err(SessionError::Order("what only a new connection may ask for"));
+                }
+                Request::UseClaim { claim } => {
+                    self.node.claims.bind(self.id, claim);
+                    continue;
+                }
+                Request::Acquire { wait_ms } => {
+                    let wait = Duration::from_millis(wait_ms.into());
+                    let response = self.queue_up(database, wait, false).await?;
+                    trace!(target: "quire_commit", "turn granted");
+                    // Only the holder of a lease may send long messages, and each database has one holder.
+                    if matches!(response, Response::Granted { .. }) {
+                        self.inbox.max = proto::max_message(part_bytes, database.page_size);
+                    }
+                    response
+                }
+                Request::Reserve { wait_ms } => {
+                    self.queue_up(database, Duration::from_millis(wait_ms.into()), true).await?
+                }
+                Request::Commit { token, target } => {
+                    trace!(target: "quire_commit", "transaction received");
+                    let outcome = self.commit(database, token, target, message).await?;
+                    self.send(&Response::Outcome(outcome)).await?;
+                    trace!(target: "quire_commit", "app told");
+                    continue;
+                }
+                Request::Part { token } => self.part(database, token, message).await?,
+                Request::Release { token, linger } => {
+                    self.release(database, token, linger);
+                    continue;
+                }
+                Request::Resolve { base, target, id } => {
+                    Response::Outcome(self.resolve(database, base, target, id).await)
+                }
+                Request::Read { goal, wait_ms } => {
+                    self.read(database, goal, Duration::from_millis(wait_ms.into())).await?
+                }
+                Request::Status => Response::Status(reads::status(&self.node, database)),
+            };
+            self.send(&response).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the app may write; with `reserves`, for one that reads first.
+    pub(super) async fn queue_up(
+        &mut self,
+        database: &Arc<Database>,
+        wait: Duration,
+        reserves: bool,
+    ) -> Result<Response, SessionError> {
+        if let Some(why) = self.node.disk_full() {
+            return Ok(Response::Refused(Refusal::new(RefusalCode::Full, why)));
+        }
+        // Its commit would hold the lease until it times out, while writers on healthy nodes wait.
+        if let Some(why) = self.node.disk_stalled() {
+            let why = format!("the disk of node {} is stalled: {why}", self.node.id());
+            return Ok(Response::Refused(Refusal::new(RefusalCode::Unavailable, why)));
+        }
+        let wait = wait.min(MAX_WAIT);
+        let claim = self.node.claims.of(self.id);
+        if claim.is_some_and(|claim| !self.node.claims.is_held(claim)) {
+            let why = "this app is to run on another node, or nowhere, by now (quire run --single); it can't write here";
+            return Ok(Response::Refused(Refusal::new(RefusalCode::Invalid, why)));
+        }
+        // An app under a claim has to ask each time whether the claim still counts.
+        let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
+        // A writer that gets BUSY, or finds its snapshot old, tries again after a pause. After a longer one
+        // it counts as new.
+        let before = if self.attempts.1.elapsed() < RETRY_WINDOW { self.attempts.0 } else { 0 };
+        let mut answer = database
+            .write_path(|path| path.acquire(self.id, wait, if reserves { 0 } else { before }, reserves));
+        let mut deadline = Instant::now() + wait;
+        let granted = loop {
+            tokio::select! {
+                biased;
+                granted = &mut answer => break granted,
+                () = tokio::time::sleep_until(deadline) => {
+                    database.poll_writers();
+                    // If the session still waits after this, the leader's answer is on its way.
+                    deadline = Instant::now() + RESPONSE_POLL_INTERVAL;
+                }
+                message = self.inbox.next() => {
+                    // The app must not send anything now. If the connection ends, its place in the queue is
+                    // free at once.
+                    return match message? {
+                        None => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+                        Some(_) => Err(SessionError::Order("a message while waiting for the lease")),
+                    };
+                }
+            }
+        };
+        if !reserves {
+            self.attempts = (before.saturating_add(1), Instant::now());
+        }
+        if !std::mem::replace(&mut self.has_reserved, reserves && matches!(granted, Ok(Ok(_)))) {
+            self.pause = match (&granted, last) {
+                (Ok(Ok(grant)), Some((index, pause))) if grant.base == index => Some(pause),
+                _ => None,
+            };
+        }
+        Ok(match granted {
+            // If another node leads, that one has checked the claim (`leases::serve`).
+            Ok(Ok(grant))
+                if self.node.leadership().leading().is_ok() && !claims::allows(&self.node, claim) =>
+            {
+                database.release(self.id, grant.token, false);
+                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NOT_HERE))
+            }
+            Ok(Ok(grant)) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
+            Ok(Err(refusal)) => Response::Refused(refusal),
+            Err(_) => Response::Refused(Refusal::new(RefusalCode::Busy, "another app is writing; try again")),
+        })
+    }
+
+    pub(super) async fn commit(
+        &mut self,
+        database: &Arc<Database>,
+        token: u64,
+        target: WalTarget,
+        mut message: BytesMut,
+    ) -> Result<Outcome, SessionError> {
+        if message.len() < COMMIT_PREFIX + HEADER_SIZE {
+            return Err(SessionError::Order("a Commit without a transaction"));
+        }
+        if let Some(large) = self.unfinished
+            && proto::commit_transaction(&message)?.id() == large.id
+        {
+            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.left_out);
+        }
+        let begun = {
+            let txn = proto::commit_transaction(&message)?;
+            if matches!(txn.piece(), Piece::Part { .. }) {
+                return Err(SessionError::Order("a Commit with a part that isn't the last"));
+            }
+            database.begin_commit(self.id, token, target, &txn).map(|begun| (txn.id(), begun))
+        };
+        let (id, begun) = match begun {
+            Ok(begun) => begun,
+            Err(error) => return Ok(Outcome::Refused(error.to_string())),
+        };
+        leave_out(&mut message, &begun.known)?;
+        let writer = self.pause.map(|pause| (self.id, pause));
+        let began = Instant::now();
+        let outcome = self.propose(database, id, begun, message, writer).await;
+        self.node.commit_latencies.record(began.elapsed());
+        if let Outcome::Committed(index) = outcome {
+            self.attempts.0 = 0;
+            self.committed = Some((index, Instant::now()));
+            self.unfinished = None;
+        }
+        Ok(outcome)
+    }
+
+    /// Proposes the transaction in a message, or the part of one, and waits for its outcome. That comes through the
+    /// database, unless the entry was certainly not appended. `writer` is a session that also wants the next lease.
+    pub(super) async fn propose(
+        &self,
+        database: &Arc<Database>,
+        id: TxnId,
+        PreparedProposal { head, route, outcome, .. }: PreparedProposal,
+        mut message: BytesMut,
+        writer: Option<(SessionId, Duration)>,
+    ) -> Outcome {
+        head.write_over(&mut message);
+        let (ours, node, command) = (database.clone(), self.node.clone(), message.freeze());
+        let proposal = async move {
+            match leases::propose(&node, &ours, route, id, command, writer).await {
+                ProposalFate::Decided => {}
+                ProposalFate::Unknown(reason) => {
+                    warn!(database = ours.name, transaction = %id, "fate of a proposal unknown: {reason}");
+                    leases::conclude(&node, &ours, id, Some(route.lease.token)).await;
+                }
+                ProposalFate::NotProposed(why) => {
+                    debug!(database = ours.name, transaction = %id, "not proposed: {why}");
+                    ours.write_path(|path| path.abort(id, &why));
+                }
+            }
+        };
+        self.outcome(database, id, outcome, proposal).await
+    }
+
+    /// Waits for the outcome while `work` runs.
+    async fn outcome(
+        &self,
+        database: &Arc<Database>,
+        id: TxnId,
+        mut outcome: oneshot::Receiver<Outcome>,
+        work: impl Future<Output = ()> + Send + 'static,
+    ) -> Outcome {
+        let mut work = Box::pin(work);
+        let deadline = Instant::now() + self.node.limits().commit_deadline;
+        let mut working = true;
+        let result = loop {
+            tokio::select! {
+                biased;
+                // First, as it mostly ends with the outcome, and then needs no task.
+                () = &mut work, if working => working = false,
+                result = &mut outcome => break result.ok(),
+                () = tokio::time::sleep_until(deadline) => {
+                    database.write_path(|path| path.abandon(id));
+                    // The outcome may have just arrived.
+                    break match outcome.try_recv() {
+                        Ok(result) => Some(result),
+                        Err(_) => Some(Outcome::Unknown("the commit deadline passed".into())),
+                    };
+                }
+            }
+        };
+        if working {
+            // The proposal continues even if the app ends.
+            self.node.spawn(work);
+        }
+        result.unwrap_or_else(|| Outcome::Unknown("this node has stopped waiting for it".into()))
+    }
+
+    async fn resolve(&self, database: &Arc<Database>, base: u64, target: WalTarget, id: TxnId) -> Outcome {
+        match database.resolve(self.id, base, target, id) {
+            Resolution::Known(outcome) => outcome,
+            Resolution::Pending(outcome) => self.outcome(database, id, outcome, std::future::pending()).await,
+            Resolution::Unproven(outcome) => {
+                let (node, ours) = (self.node.clone(), database.clone());
+                let conclude = async move { leases::conclude(&node, &ours, id, None).await };
+                self.outcome(database, id, outcome, conclude).await
+            }
+        }
+    }
+}

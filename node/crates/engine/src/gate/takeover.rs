@@ -1,0 +1,210 @@
+//! Takes over changes that were made to a database file while no node ran (`crate::db::repair::offline`): as one new
+//! transaction, on all nodes, if they were provably made on top of the last commit. Otherwise the node sets the
+//! changed file aside, and repairs its replica.
+//!
+//! A session of the node's own writes the transaction, as an app would. The applier publishes it, as for an
+//! app that ends before it could.
+
+use super::session::{Session, SessionError};
+use crate::cluster;
+use crate::db::DbError;
+use crate::db::apply::applied::Applied;
+use crate::db::database::Database;
+use crate::db::repair::offline::FileChange;
+use crate::db::repair::offline::kept::KeptFile;
+use crate::db::write::AppProcess;
+use crate::node::Node;
+use crate::node::confirmed::Confirmation;
+use bytes::BytesMut;
+use quire_node_core::command::DbId;
+use quire_vfs::format::transaction::{self, Before, Piece, TxnId};
+use quire_vfs::format::wal::Salts;
+use quire_vfs::format::{FrameNo, PageNo};
+use quire_vfs::gate::proto::{self, COMMIT_PREFIX, Outcome, Response, WalTarget};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+/// How long one attempt waits for the lease.
+const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay between attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+enum Attempt {
+    Done,
+    /// Why the changes can't be taken over.
+    Impossible(String),
+    /// Not now.
+    Later(String),
+}
+
+/// Serves databases whose file was or may have been changed, for as long as the node runs.
+pub async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<DbId>) {
+    while let Some(id) = changed.recv().await {
+        let ours = node.clone();
+        node.spawn(async move {
+            // The log comes first, as its entries may explain the changes.
+            ours.wait_ready().await;
+            // It may have been opened just now for an app.
+            let database = loop {
+                match ours.registry().open(id).await {
+                    Ok(Some(database)) => break database,
+                    Ok(None) => return,
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+                }
+            };
+            while database.may_be_ahead() && !database.is_dropped() {
+                if let Confirmation::Confirmed(index) = cluster::read_index(ours.clone()).await {
+                    ours.wait_dispatched(index).await;
+                    break;
+                }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            database.settled().await;
+            database.prove().await;
+            take_over(&ours, &database).await;
+        });
+    }
+}
+
+async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
+    if !database.has_offline_change() {
+        return;
+    }
+    let ours = database.clone();
+    match database.context.on_thread(move || ours.is_offline_change_intact()).await {
+        Ok(Ok(true)) => {}
+        Ok(Ok(false)) => return set_aside(database, "it fails the integrity check").await,
+        Ok(Err(error)) => return database.reject_offline_change(&format!("it can't be checked: {error}")),
+        Err(_) => return,
+    }
+    let mut said = String::new();
+    while database.has_offline_change() && !database.is_dropped() {
+        let why = match attempt(node, database).await {
+            Ok(Attempt::Done) => break,
+            Ok(Attempt::Impossible(why)) => return set_aside(database, &why).await,
+            Ok(Attempt::Later(why)) => why,
+            Err(error) => error.to_string(),
+        };
+        if why != said {
+            warn!(database = database.name, "what was changed in its file is not taken over yet: {why}");
+            said = why;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Keeps a copy of the changed file, and fences the database. If that fails, the repair tries again before it
+/// overwrites anything.
+async fn set_aside(database: &Arc<Database>, why: &str) {
+    let ours = database.clone();
+    let outcome = match database.context.on_thread(move || ours.keep_offline_change()).await {
+        Ok(Ok(Some(path))) => KeptFile::new(&path).to_string(),
+        Ok(Ok(None)) => "SQLite finds it damaged".to_owned(),
+        Ok(Err(error)) => format!("it can't be kept: {error}"),
+        Err(_) => return,
+    };
+    database.reject_offline_change(&format!("{why}; {outcome}"));
+}
+
+async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, SessionError> {
+    let mut session = Session::of_node(node.clone());
+    let pid = std::process::id();
+    database.write_path(|path| path.connect(session.id, AppProcess { visible: Some(pid), reported: pid }));
+    let result = write(&mut session, database).await;
+    session.end(database);
+    database.settled().await;
+    result
+}
+
+async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attempt, SessionError> {
+    let token = match session.queue_up(database, LEASE_TIMEOUT, false).await? {
+        Response::Granted { token, .. } => token,
+        Response::Refused(refusal) => return Ok(Attempt::Later(refusal.to_string())),
+        _ => return Err(SessionError::Order("no answer to Acquire")),
+    };
+    // Under the lease, this replica has everything that was committed.
+    let (pages, db_size) = match database.with_applied(Applied::decide_offline_change) {
+        FileChange::Known => return Ok(Attempt::Done),
+        FileChange::Doubtful(why) => return Ok(Attempt::Impossible(why.into())),
+        FileChange::Pages(pages, db_size) => (pages, db_size),
+    };
+    let (bytes, most) =
+        (pages.len() as u64 * u64::from(database.page_size.get()), session.node.max_transaction());
+    if bytes > most {
+        return Ok(Attempt::Impossible(format!(
+            "the change takes {bytes} bytes, the node takes at most {most} (--max-transaction-mib)"
+        )));
+    }
+    let ours = database.clone();
+    match database.context.on_thread(move || ours.record_proposal()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => return Ok(Attempt::Later(error.to_string())),
+        Err(_) => return Ok(Attempt::Later("the node stops".into())),
+    }
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).map_err(io::Error::other)?;
+    let id = TxnId(random);
+    let per_piece = proto::part_pages(session.node.part_bytes(), database.page_size);
+    let mut pieces = pages.chunks(per_piece).peekable();
+    let mut before = Before::default();
+    while let Some(piece) = pieces.next() {
+        let kind = match (pieces.peek(), before.parts) {
+            (Some(_), sequence) => Piece::Part { sequence },
+            (None, 0) => Piece::Whole,
+            (None, _) => Piece::Last(before),
+        };
+        let (ours, numbers) = (database.clone(), piece.to_vec());
+        let message = database.context.on_thread(move || encode(&ours, kind, id, db_size, &numbers)).await;
+        let message = match message {
+            Ok(Ok(message)) => message,
+            Ok(Err(error)) => return Ok(Attempt::Later(error.to_string())),
+            Err(_) => return Ok(Attempt::Later("the node stops".into())),
+        };
+        if pieces.peek().is_some() {
+            before.parts += 1;
+            before.pages += piece.len() as u32;
+            match session.part(database, token, message).await? {
+                Response::PartAccepted { .. } => continue,
+                Response::Outcome(Outcome::Refused(why)) => return Ok(Attempt::Later(why)),
+                _ => return Err(SessionError::Order("no answer to Part")),
+            }
+        }
+        // No WAL has these salts, so the applier publishes the transaction.
+        let salts = random.first_chunk().copied().unwrap_or_default();
+        let target = WalTarget { salts: Salts(salts), frame: FrameNo(1) };
+        return Ok(match session.commit(database, token, target, message).await? {
+            Outcome::Committed(index) => {
+                info!(
+                    database = database.name,
+                    index,
+                    pages = pages.len(),
+                    "took over what was changed in its file while the node was down"
+                );
+                Attempt::Done
+            }
+            Outcome::Refused(why) | Outcome::Unknown(why) => Attempt::Later(why),
+        });
+    }
+    Ok(Attempt::Later("nothing differs".into()))
+}
+
+fn encode(
+    database: &Database,
+    kind: Piece,
+    id: TxnId,
+    db_size: u32,
+    pages: &[PageNo],
+) -> Result<BytesMut, DbError> {
+    let size = database.page_size;
+    let mut message = vec![0; COMMIT_PREFIX];
+    transaction::encode_piece(&mut message, kind, id, size, db_size, pages, 0);
+    for page in pages {
+        let start = message.len();
+        message.resize(start + size.bytes(), 0);
+        database.read_changed_page(*page, &mut message[start..])?;
+    }
+    Ok(BytesMut::from(&message[..]))
+}

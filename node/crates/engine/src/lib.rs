@@ -1,0 +1,34 @@
+//! The replication engine of a Quire node: its databases, the gate through which apps write them, and its part in the
+//! cluster. It knows neither HTTP nor SQL requests.
+//!
+//! The life of a commit continues here after [`quire_vfs::capture`]: `gate/session.rs` takes the transaction from the
+//! app and proposes it; Raft logs and replicates it; `node/machine.rs` hands it to its database;
+//! `db/database/worker.rs` verifies it, and `db/apply/applier.rs` publishes it on the nodes where no app does.
+//!
+//! Each module imports only from the rows below its own.
+//!
+//! | module | what it holds |
+//! |---|---|
+//! | [`tasks`] | the background tasks that both a real and a simulated node run |
+//! | [`gate`] | the node's end of an app's connection |
+//! | [`maintenance`] | checkpoints, scrubs, repairs and log compaction; full and stalled disks; lagging and dead members |
+//! | [`cluster`] | requests between nodes: leases, proposals, membership, the catalog of databases |
+//! | [`node`] | a running node: its handle, its state machine, its data directory |
+//! | [`transfer`] | streams a database's pages to another node |
+//! | [`config`] | a node's flags, and the validated configuration |
+//! | [`db`] | the databases: write path, apply, storage, repair, registry |
+//! | [`runtime`] | clocks, blocking threads and Raft, as the simulation can replace them |
+
+pub mod cluster;
+pub mod config;
+pub mod db;
+pub mod gate;
+#[cfg(test)]
+mod golden;
+pub mod maintenance;
+pub mod node;
+pub mod runtime;
+#[cfg(test)]
+mod sim;
+pub mod tasks;
+pub mod transfer;

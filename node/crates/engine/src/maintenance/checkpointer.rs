@@ -1,0 +1,263 @@
+//! Checkpoints databases: those with a long WAL, or whose changes keep the manifest from moving; idle ones;
+//! regularly all that have changed; and all at once when a restart would have to read much of the log. After each
+//! round, this module stores the manifest, and purges the log up to it.
+//!
+//! A checkpoint that couldn't begin is retried after a delay. One that failed isn't tried earlier, even
+//! on request, as a full disk doesn't change that fast.
+
+use crate::db::DbError;
+use crate::db::database::Database;
+use crate::node::Node;
+use crate::runtime::clock;
+use quire_node_core::command::DbId;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+use tracing::{error, info, warn};
+
+/// Databases that changed are checkpointed this often even if their WAL is short.
+const CHECKPOINT_ALL_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the node checks the size of its log, and looks for readers that prevent checkpoints.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of idle databases that are checkpointed at each of these checks, which bounds their share of the disk.
+const MAX_IDLE: usize = 8;
+/// If a restart would have to read more log than this, in bytes, all changed databases are checkpointed at
+/// once.
+const MAX_REPLAY: u64 = 256 << 20;
+/// The delay after a checkpoint that a reader or another checkpoint has prevented.
+const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay after a checkpoint that failed: a full disk is not emptied in a second.
+const FAILED_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// How long checkpoints on request wait for readers and other checkpoints, for all databases together.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum bytes of log that are kept for the change feed.
+const MAX_FEED: u64 = 1 << 30;
+
+/// Checkpoints a database if necessary. False if something has prevented that.
+pub fn checkpoint(database: &Arc<Database>) -> Result<bool, DbError> {
+    database.checkpoint().inspect_err(|error| warn!(database = database.name, "checkpoint: {error}"))
+}
+
+/// The databases that need a checkpoint.
+#[derive(Debug)]
+struct Due {
+    asked: mpsc::UnboundedReceiver<DbId>,
+    /// Databases whose last checkpoint was prevented or has failed.
+    again: BTreeMap<DbId, Pause>,
+}
+
+/// When to try such a checkpoint again.
+#[derive(Debug)]
+struct Pause {
+    until: Instant,
+    /// Whether to ignore requests until then.
+    at_any_rate: bool,
+}
+
+impl Due {
+    /// Waits for databases that are due. `None` when the node stops. Can be dropped at any time.
+    async fn next(&mut self) -> Option<BTreeSet<DbId>> {
+        let mut ids = Vec::new();
+        loop {
+            let first = self.again.values().map(|pause| pause.until).min();
+            let pause = async {
+                match first {
+                    Some(at) => tokio::time::sleep_until(at).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                count = self.asked.recv_many(&mut ids, usize::MAX) => if count == 0 {
+                    return None;
+                },
+                () = pause => {}
+            }
+            let rests = |id: &DbId| self.again.get(id).is_some_and(|pause| pause.at_any_rate);
+            let mut due: BTreeSet<_> = ids.drain(..).filter(|id| !rests(id)).collect();
+            let now = Instant::now();
+            due.extend(self.again.iter().filter(|(_, pause)| pause.until <= now).map(|(id, _)| *id));
+            self.again.retain(|id, _| !due.contains(id));
+            if !due.is_empty() {
+                return Some(due);
+            }
+        }
+    }
+
+    fn tried(&mut self, id: DbId, result: &Result<bool, DbError>) {
+        let (pause, at_any_rate) = match result {
+            Ok(true) => {
+                self.again.remove(&id);
+                return;
+            }
+            Ok(false) => (BLOCKED_RETRY_DELAY, false),
+            Err(_) => (FAILED_RETRY_DELAY, true),
+        };
+        self.again.insert(id, Pause { until: Instant::now() + pause, at_any_rate });
+    }
+}
+
+/// Checkpoints databases for as long as the node runs.
+pub async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
+    let mut due = Due { asked, again: BTreeMap::new() };
+    let mut all = tokio::time::interval(CHECKPOINT_ALL_INTERVAL);
+    let mut poll = tokio::time::interval(POLL_INTERVAL);
+    loop {
+        let databases = tokio::select! {
+            ids = due.next() => match ids {
+                // A dropped database: the manifest has to be stored without it.
+                Some(ids) => ids.into_iter().filter_map(|id| node.registry().get(id)).collect(),
+                None => return,
+            },
+            _ = all.tick() => node.registry().open_databases(),
+            _ = poll.tick() => {
+                for database in node.registry().open_databases() {
+                    database.watch_readers();
+                    database.watch_recovery(node.dispatched_index());
+                }
+                let durable = node.machine().durable().map_or(0, |position| position.index);
+                let mut due = node.registry().open_databases();
+                if node.raft().bytes_after(durable) <= MAX_REPLAY {
+                    due = due.into_iter().filter(|database| database.needs_idle_checkpoint()).take(MAX_IDLE).collect();
+                }
+                if due.is_empty() {
+                    continue;
+                }
+                due
+            }
+        };
+        let ours = node.clone();
+        let work = spawn_blocking(move || {
+            let tried: Vec<_> =
+                databases.iter().map(|database| (database.id, checkpoint(database))).collect();
+            store_manifest(&ours);
+            tried
+        });
+        match work.await {
+            Ok(tried) => tried.iter().for_each(|(id, result)| due.tried(*id, result)),
+            Err(error) => error!("the checkpointer failed: {error}"),
+        }
+        purge_log(&node).await;
+    }
+}
+
+/// Moves the manifest forward to what all databases have in their files.
+pub fn store_manifest(node: &Node) {
+    if let Err(error) = node.machine().store_manifest() {
+        error!("can't write the manifest: {error}");
+    }
+}
+
+/// Purges the log entries that neither a restart nor a lagging member needs.
+pub async fn purge_log(node: &Node) {
+    let Some(durable) = node.machine().durable() else { return };
+    let last = durable.index.min(read(node));
+    let Some(upto) = node.raft().purge_point(last, node.config().log_retain_bytes) else { return };
+    match node.raft().purge(upto).await {
+        Ok(()) => info!(upto, log_bytes = node.raft().log_bytes(), "log purged"),
+        Err(error) => warn!(upto, "log not purged: {error}"),
+    }
+}
+
+/// The last entry that neither the archive nor the change feed needs any more.
+fn read(node: &Node) -> u64 {
+    let up_to = |reader, index, most| {
+        if node.raft().bytes_after(index) <= most {
+            return index;
+        }
+        warn!(index, "{reader} is too far behind: the log is purged past what it has");
+        u64::MAX
+    };
+    let most = node.config().archive_log_bytes;
+    let archived = node.archive().status().map(|status| up_to("the archive", status.recorded, most));
+    let fed = node.context().fed.get().map(|fed| up_to("the change feed", fed.synced(), MAX_FEED));
+    archived.into_iter().chain(fed).min().unwrap_or(u64::MAX)
+}
+
+/// Checkpoints all databases, and stores the manifest. Waits for readers and other checkpoints until the deadline.
+/// The error names the first database that was left out. Blocks.
+pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Result<(), String> {
+    let mut result = Ok(());
+    for database in node.registry().open_databases() {
+        let name = &database.name;
+        result = result.and(match database.checkpoint_by(deadline) {
+            Ok(true) => Ok(()),
+            Ok(false) => {
+                Err(format!("{name} can't be checkpointed now: a long read may be in the way; try again"))
+            }
+            Err(error) => {
+                warn!(database = name, "checkpoint: {error}");
+                Err(format!("the checkpoint of {name} failed: {error}"))
+            }
+        });
+    }
+    store_manifest(node);
+    result
+}
+
+/// Checkpoints all databases, and purges the log entries that they no longer need, except for the last
+/// `trailing` ones. False if there is nothing to purge.
+pub async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, String> {
+    let (ours, deadline) = (node.clone(), clock::now() + REQUEST_TIMEOUT);
+    let done = spawn_blocking(move || checkpoint_all(&ours, deadline)).await;
+    done.map_err(|_| "the checkpoint failed; the node's log says why")??;
+    let durable = node.machine().durable().map_or(0, |position| position.index);
+    let upto = node.raft().purgeable(durable.min(read(node))).saturating_sub(trailing);
+    if upto <= node.raft_status().purged_index.unwrap_or(0) {
+        return Ok(false);
+    }
+    node.raft().purge(upto).await.map_err(|why| why.to_string())?;
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failed() -> Result<bool, DbError> {
+        let error = std::io::Error::from(std::io::ErrorKind::StorageFull);
+        Err(DbError::Io { path: "app.db".into(), what: "writing it", error })
+    }
+
+    /// How often a database is tried within 100 s, if each try ends like this.
+    async fn tries(
+        due: &mut Due,
+        ask: Option<&mpsc::UnboundedSender<DbId>>,
+        result: &Result<bool, DbError>,
+    ) -> usize {
+        let mut tries = 0;
+        for _ in 0..100 {
+            // As many as there are who ask: its worker, an installed state, what leaves.
+            ask.iter().for_each(|ask| (0..3).for_each(|_| ask.send(DbId(7)).unwrap()));
+            let second = Instant::now() + Duration::from_secs(1);
+            while let Ok(ids) = tokio::time::timeout_at(second, due.next()).await {
+                assert_eq!(ids, Some(BTreeSet::from([DbId(7)])));
+                tries += 1;
+                due.tried(DbId(7), result);
+            }
+        }
+        tries
+    }
+
+    /// Each try that failed had asked for one more, whoever had asked for it: on a full disk there were ever more, until
+    /// they took a whole core.
+    #[tokio::test(start_paused = true)]
+    async fn a_checkpoint_that_fails_is_tried_once_per_pause() {
+        let (ask, asked) = mpsc::unbounded_channel();
+        let mut due = Due { asked, again: BTreeMap::new() };
+        let on_a_full_disk = tries(&mut due, Some(&ask), &failed()).await;
+        assert!((9..=11).contains(&on_a_full_disk), "{on_a_full_disk}");
+        // With a reader in the way, whoever asks is heard, and it is tried again without that.
+        let held_up = tries(&mut due, Some(&ask), &Ok(false)).await;
+        assert!((90..=201).contains(&held_up), "{held_up}");
+        let held_up = tries(&mut due, None, &Ok(false)).await;
+        assert!((99..=101).contains(&held_up), "{held_up}");
+        // One that comes about is over, and nothing is tried that nobody asks for.
+        assert!(tries(&mut due, None, &Ok(true)).await <= 1);
+        assert_eq!(tries(&mut due, Some(&ask), &Ok(true)).await, 100);
+        drop(ask);
+        assert_eq!(due.next().await, None);
+    }
+}

@@ -1,0 +1,144 @@
+//! Monitors a node's disks. While one is full or stalled, the node admits no writers and isn't ready. A leader hands
+//! over to a voter whose disks work, and stays a member that lags until its own do.
+//!
+//! The log and the databases may be on different disks. The log reports by itself whether it has free space
+//! ([`quire_raft::Raft::log_growth_error`]; purged segments count as free space), and which batch it is writing. The
+//! databases' disk is probed. A disk is *stalled* while the same batch or probe is unfinished for too many checks in a
+//! row. Unlike a clock, that count doesn't advance while the process is paused.
+
+use crate::cluster::{self, PeerRequest, PeerResponse};
+use crate::node::Node;
+use quire_raft::{NodeId, ServerState};
+use std::fs::{File, FileTimes};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
+
+/// How often a node checks its disks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A disk is stalled after half of the commit timeout, so that a commit outlasts the failover, but not before this.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between probes of the databases' disk.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for a voter to answer whether it has free space.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Free bytes below which the databases' disk counts as full.
+const MIN_FREE_BYTES: u64 = 1 << 20;
+
+/// Counts the checks that have found the same operation unfinished.
+#[derive(Debug, Default)]
+struct Unfinished {
+    operation: Option<u64>,
+    checks: u32,
+}
+
+impl Unfinished {
+    /// Returns for how long this operation has been seen.
+    fn observe(&mut self, operation: Option<u64>) -> Duration {
+        let is_same = operation.is_some() && operation == self.operation;
+        *self = Unfinished { operation, checks: if is_same { self.checks.saturating_add(1) } else { 0 } };
+        CHECK_INTERVAL * self.checks
+    }
+}
+
+/// Returns why the databases in a directory have no free space. Blocks while their file system takes no writes.
+fn probe(databases: &Path) -> Option<String> {
+    // The smallest write: it needs no space and no sync. The operations that matter report their own errors.
+    let _ =
+        File::open(databases).and_then(|dir| dir.set_times(FileTimes::new().set_accessed(SystemTime::now())));
+    let left = quire_node_util::limits::free(databases).ok()?;
+    (left < MIN_FREE_BYTES)
+        .then(|| format!("{left} bytes are left for the databases in {}", databases.display()))
+}
+
+/// Checks the disks for as long as the node runs.
+pub async fn watch(node: Arc<Node>) {
+    let (probing, probe_in_flight) = tokio::sync::watch::channel(None);
+    let probes = async {
+        for number in 0.. {
+            let databases = node.registry().directory().to_owned();
+            probing.send_replace(Some(number));
+            node.set_space_error(spawn_blocking(move || probe(&databases)).await.ok().flatten());
+            probing.send_replace(None);
+            sleep(PROBE_INTERVAL).await;
+        }
+    };
+    tokio::join!(probes, detect_stalls(&node, || *probe_in_flight.borrow()), hand_over_on_faults(&node));
+}
+
+async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
+    let limit = (node.limits().commit_deadline / 2).max(MIN_STALL_TIMEOUT);
+    let (mut batch, mut probe) = (Unfinished::default(), Unfinished::default());
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let waits =
+            [("raft", batch.observe(node.raft().log_batch())), ("db", probe.observe(probe_in_flight()))];
+        let why = waits.into_iter().find(|(_, waited)| *waited >= limit).map(|(dir, waited)| {
+            let (dir, seconds) = (node.config().data_dir.join(dir), waited.as_secs());
+            format!("a write to {} has not finished in {seconds} s", dir.display())
+        });
+        match (node.disk_stalled(), &why) {
+            (None, Some(why)) => warn!("the disk is stalled: {why}"),
+            (Some(_), None) => info!("the disk works again"),
+            _ => {}
+        }
+        node.set_disk_stalled(why);
+    }
+}
+
+async fn hand_over_on_faults(node: &Arc<Node>) {
+    let mut said = false;
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let leads = node.raft_status().state == ServerState::Leader;
+        // Small transactions may still fit in, when larger ones are refused.
+        let Some(why) = node.disk_fault().filter(|_| leads) else {
+            said = false;
+            continue;
+        };
+        match with_free_space(node).await {
+            Some(to) => {
+                warn!(to, "handing the lead over: this node's {why}");
+                if let Err(error) = node.raft().hand_over(Some(to)).await {
+                    warn!(to, "not handed over: {error}");
+                }
+            }
+            None if !said => {
+                said = true;
+                warn!("no other voter can lead, so writes are refused: this node's {why}");
+            }
+            None => {}
+        }
+    }
+}
+
+/// The voter with the longest log of those that answer and whose disks work.
+async fn with_free_space(node: &Arc<Node>) -> Option<NodeId> {
+    let status = node.raft_status();
+    let mut voters: Vec<_> = status.voters.iter().filter(|id| **id != node.id()).copied().collect();
+    voters.retain(|id| node.raft().is_responsive(*id));
+    voters.sort_by_key(|id| std::cmp::Reverse(status.replication.get(id).copied()));
+    for id in voters {
+        match cluster::ask(node, id, &PeerRequest::HasRoom, REQUEST_TIMEOUT).await {
+            PeerResponse::Index(_) => return Some(id),
+            other => debug!(peer = id, ?other, "can't lead"),
+        }
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_same_operation_counts_as_a_stall() {
+        let mut unfinished = Unfinished::default();
+        let seen = [None, None, Some(1), Some(3), Some(3), Some(3), None, Some(5)];
+        let expected = [0, 0, 0, 0, 1, 2, 0, 0].map(|checks| CHECK_INTERVAL * checks);
+        assert_eq!(seen.map(|operation| unfinished.observe(operation)), expected);
+    }
+}

@@ -1,0 +1,61 @@
+//! On the leader: monitors how far the other members are behind, and removes dead ones if the cluster is set to.
+
+use crate::cluster::membership::remove_other;
+use crate::node::Node;
+use crate::node::log_times::LogTimes;
+use quire_node_util::lock::lock;
+use quire_raft::{NodeId, ServerState};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// With fewer, no voter may fail either way, and a dead one might still come back. And a learner may be one of two
+/// voters that has lent its vote.
+const MIN_VOTERS: usize = 3;
+
+/// Samples the log's progress, for as long as the node runs.
+pub async fn sample_log(node: Arc<Node>) {
+    loop {
+        let status = node.raft_status();
+        match status.replication.values().min().filter(|_| status.state == ServerState::Leader) {
+            Some(all) => {
+                lock(&node.log_times).sample(status.last_log_index.unwrap_or(0), *all, Instant::now())
+            }
+            None => *lock(&node.log_times) = LogTimes::default(),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Removes members that have been silent for `remove-dead-after-s` while this node led with a quorum. It counts polls,
+/// so that a pause of this process doesn't count against other members.
+pub async fn remove_dead(node: Arc<Node>) {
+    let mut silent = BTreeMap::<NodeId, Duration>::new();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let limit = node.settings().get(|shared| shared.remove_dead_after);
+        let Some(limit) = limit.filter(|_| node.leadership().leading().is_ok()) else {
+            silent.clear();
+            continue;
+        };
+        let status = node.raft_status();
+        let now = status.replication.keys().filter(|id| !node.raft().is_responsive(**id));
+        silent = now
+            .map(|id| (*id, silent.get(id).map_or(Duration::ZERO, |time| *time + POLL_INTERVAL)))
+            .collect();
+        let may_go = |id| status.voters.iter().filter(|voter| *voter != id).count() >= MIN_VOTERS;
+        if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && may_go(*id)) {
+            match remove_other(&node, id).await {
+                Ok(()) => warn!(
+                    node = id,
+                    name = node.names.get(id),
+                    "removed a member that was silent for {limit:?}"
+                ),
+                Err(why) => debug!(node = id, "not removed yet: {why}"),
+            }
+        }
+    }
+}

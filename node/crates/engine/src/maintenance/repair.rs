@@ -1,0 +1,454 @@
+//! Repairs databases, and scrubs them to find corruption in pages that nobody reads. A database that was fenced on this
+//! node gets its state from another one. A database whose files were deleted or replaced gets new ones
+//! (`db/repair/rebuild.rs`).
+//!
+//! A repair reads the whole database as it is here, asks the leader (or else any other member) for the pages
+//! that differ, and installs them as one transaction. Entries that arrive meanwhile wait, up to a bound.
+
+use crate::db::DbError;
+use crate::db::database::Database;
+use crate::db::database::scrub::{self, PIECE_BYTES};
+use crate::db::registry::Scrubbable;
+use crate::db::repair::Health;
+use crate::db::repair::fence::Fence;
+use crate::db::repair::install::InstallError;
+use crate::db::storage::side_file::ScrubMark;
+use crate::node::Node;
+use crate::transfer::{self, Purpose, TransferError};
+use quire_node_core::command::DbId;
+use quire_node_util::lock::lock;
+use quire_raft::ServerState;
+use quire_vfs::format::PageNo;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tracing::{debug, error, info, warn};
+
+/// Bounds of the backoff between repair attempts.
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+/// How long a leader's replica may be unusable before another node leads.
+const HANDOVER_DELAY: Duration = Duration::from_secs(2);
+/// Shortest time between two such changes of leadership.
+const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the node checks whether other programs have changed the files.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest interval between checks for databases that are due for a scrub.
+const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// A scrub records its progress after this many pieces.
+const RECORD_EVERY: u32 = 4;
+
+/// An attempt at a repair failed.
+#[derive(Debug, thiserror::Error)]
+enum RepairError {
+    #[error("there is no other node to get its pages from")]
+    Alone,
+    #[error("no other node gives its pages: {0}")]
+    Failed(String, Obstacle),
+    #[error("this node can't take its pages: {0}")]
+    Files(DbError),
+}
+
+/// Why other nodes don't send a database. The last one of several reasons counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    Refused,
+    /// They can't be reached.
+    Network,
+    /// The next attempt may succeed.
+    Time,
+}
+
+impl RepairError {
+    /// The reason with its remedy. `was_disk_full` says that the database needs a repair because of a full
+    /// disk. The text only recommends a backup when no node has the pages, as it replaces the database on all
+    /// nodes.
+    fn remedy(&self, name: &str, directory: &Path, was_disk_full: bool) -> String {
+        let backup = format!("restore a backup: quire restore FILE --db {name} --force");
+        let disk = directory.display();
+        match self {
+            RepairError::Files(error) if error.is_disk_full() => {
+                format!("{self}; make room on the disk of {disk}: the node goes on by itself")
+            }
+            RepairError::Files(DbError::Io { error, .. }) if error.kind() == ErrorKind::ResourceBusy => {
+                format!("{self}; end long reads of {name} on this node: the node goes on by itself")
+            }
+            RepairError::Files(_) => format!("{self}; see to the disk of {disk}: the node goes on by itself"),
+            _ if was_disk_full => format!(
+                "{self}. Nothing is lost: make room on the disk of {disk}, and restart the node, whose log has the rest"
+            ),
+            RepairError::Alone => format!("{self}; {backup}"),
+            RepairError::Failed(_, Obstacle::Time) => format!("{self}; the node tries again"),
+            RepairError::Failed(_, Obstacle::Network) => {
+                format!(
+                    "{self}; start the others: the node goes on by itself. If they are lost for good, {backup}"
+                )
+            }
+            RepairError::Failed(_, Obstacle::Refused) => format!("{self}; if none has them, {backup}"),
+        }
+    }
+}
+
+impl Obstacle {
+    fn of(error: &TransferError) -> Obstacle {
+        match error {
+            TransferError::Network(_) => Obstacle::Network,
+            TransferError::Refused { .. } | TransferError::Malformed { .. } => Obstacle::Refused,
+            _ => Obstacle::Time,
+        }
+    }
+}
+
+/// Repairs databases as they are fenced, and gives new files to those that have lost theirs, until the node stops.
+pub async fn repair(node: Arc<Node>, mut asked: mpsc::UnboundedReceiver<DbId>) {
+    let under_repair: Arc<Mutex<BTreeSet<DbId>>> = Arc::default();
+    let lead = Arc::new(Lead::default());
+    while let Some(id) = asked.recv().await {
+        // Fenced databases are always open.
+        if node.registry().get(id).is_none() || !lock(&under_repair).insert(id) {
+            continue;
+        }
+        let (node, under_repair, lead) = (node.clone(), under_repair.clone(), lead.clone());
+        node.clone().spawn(async move {
+            repair_one(&node, id, &lead).await;
+            lock(&under_repair).remove(&id);
+            // It was fenced again just now, before its message was read.
+            if let Some(database) = node.registry().get(id).filter(needs_repair) {
+                database.storage.request_repair();
+            }
+        });
+    }
+}
+
+fn needs_repair(database: &Arc<Database>) -> bool {
+    database.fenced().is_some() && !database.is_dropped()
+}
+
+/// Repairs a database, in as many attempts as necessary.
+async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
+    let mut pause = MIN_BACKOFF;
+    let mut said = String::new();
+    while let Some(database) = node.registry().get(id) {
+        let ours = database.clone();
+        if !matches!(node.context().on_thread(move || ours.displaced()).await, Ok(None))
+            && !database.is_dropped()
+        {
+            drop(database);
+            let registry = node.registry().clone();
+            let renewed = node.context().on_thread(move || registry.rebuild(id));
+            if let Err(error) = lead.unless_soon(node, None, renewed).await {
+                error!(%id, "new files: {error}");
+            }
+            // The program that removed the files may still be running.
+            sleep(MIN_BACKOFF).await;
+            continue;
+        }
+        if !needs_repair(&database) {
+            return;
+        }
+        // No state can be installed while an app is stalled in the database.
+        let has_let_go = async {
+            while database.is_blocked_by_app() && !database.is_dropped() {
+                sleep(MIN_BACKOFF).await;
+            }
+        };
+        lead.unless_soon(node, None, has_let_go).await;
+        match attempt(node, &database, lead).await {
+            Ok(peer) => {
+                info!(database = database.name, peer, "repaired");
+            }
+            Err(error) => {
+                let why = error.to_string();
+                if said != why {
+                    warn!(database = database.name, "not repaired yet: {why}");
+                    said = why;
+                }
+                let remedy = error.remedy(
+                    &database.name,
+                    node.registry().directory(),
+                    database.with_health(|health| health.fence().is_some_and(Fence::is_disk_full)),
+                );
+                database.set_unrepaired(format!("not repaired yet: {remedy}"));
+                drop(database);
+                match error {
+                    // The repair may wait for a member that needs a snapshot, which this node can't send.
+                    RepairError::Failed(_, Obstacle::Time) => {
+                        lead.unless_soon(node, None, sleep(pause)).await
+                    }
+                    _ => sleep(pause).await,
+                }
+                pause = (pause * 2).min(MAX_BACKOFF);
+            }
+        }
+    }
+}
+
+/// When this node last handed over the lead for a database. HTTP writes go through the leader's replica, so
+/// another node leads while that is repaired, if the repair takes longer than an election. It doesn't happen
+/// again soon, as the lead would move forever if all replicas were corrupt.
+#[derive(Debug, Default)]
+struct Lead {
+    given: Mutex<Option<Instant>>,
+}
+
+impl Lead {
+    fn may_give(&self) -> bool {
+        let mut given = lock(&self.given);
+        let may = given.is_none_or(|at| at.elapsed() >= MIN_HANDOVER_INTERVAL);
+        *given = if may { Some(Instant::now()) } else { *given };
+        may
+    }
+
+    /// Waits for a repair of this node's replica. If that takes long, `to` gets the lead, or else the voter with
+    /// the longest log of those that answer.
+    async fn unless_soon<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        if let Ok(done) = timeout(HANDOVER_DELAY, &mut work).await {
+            return done;
+        }
+        let status = node.raft_status();
+        let is_voter =
+            |id: &u64| *id != node.id() && status.voters.contains(id) && node.consensus().is_responsive(*id);
+        let to = match to {
+            Some(to) => Some(to).filter(is_voter),
+            None => status
+                .voters
+                .iter()
+                .copied()
+                .filter(is_voter)
+                .min_by_key(|id| Reverse(status.replication.get(id))),
+        };
+        if status.state == ServerState::Leader
+            && let Some(to) = to.filter(|_| self.may_give())
+        {
+            warn!(to, "handing the lead over: a database of this node can't be used");
+            if let Err(error) = node.consensus().hand_over(Some(to)).await {
+                warn!(to, "not handed over: {error}");
+            }
+        }
+        work.await
+    }
+}
+
+/// Makes one attempt, at each other member in turn. Returns the member that sent the state.
+async fn attempt(node: &Arc<Node>, database: &Arc<Database>, lead: &Lead) -> Result<u64, RepairError> {
+    let status = node.raft_status();
+    let mut peers: Vec<u64> = status.peers.keys().copied().filter(|id| *id != node.id()).collect();
+    peers.sort_by_key(|id| Some(*id) != status.leader);
+    let (mut failed, mut obstacle) = (Vec::new(), Obstacle::Refused);
+    for peer in peers {
+        let got = transfer::get(node.consensus(), database, peer, node.dispatched_index(), Purpose::Repair);
+        match lead.unless_soon(node, Some(peer), got).await {
+            Ok(_) => return Ok(peer),
+            Err(TransferError::Db(error) | TransferError::Install(InstallError::Db(error))) => {
+                return Err(RepairError::Files(error));
+            }
+            Err(error) => {
+                debug!(database = database.name, peer, "repair: {error}");
+                obstacle = obstacle.max(Obstacle::of(&error));
+                failed.push(match error {
+                    TransferError::Refused { .. } => error.to_string(),
+                    _ => format!("node {peer}: {error}"),
+                });
+            }
+        }
+    }
+    Err(match failed.is_empty() {
+        true => RepairError::Alone,
+        false => RepairError::Failed(failed.join("; "), obstacle),
+    })
+}
+
+/// Checks every few seconds whether another program has changed the databases' files.
+pub async fn watch(node: Arc<Node>) {
+    let mut poll = interval(WATCH_INTERVAL);
+    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        poll.tick().await;
+        let registry = node.registry().clone();
+        let looked = node.context().on_thread(move || {
+            registry.open_databases().iter().for_each(|database| database.watch_files());
+            registry.check_closed();
+        });
+        if let Err(error) = looked.await {
+            error!("looking at the databases' files: {error}");
+        }
+    }
+}
+
+/// Reads all databases, piece by piece, at the configured rate, again and again. It opens a closed database
+/// only for its scrub, and closes it again, so that databases in use stay open.
+pub async fn scrub(node: Arc<Node>) {
+    let rate = node.config().scrub_bytes_per_second;
+    if rate == 0 {
+        return;
+    }
+    let pace = Duration::from_secs_f64(PIECE_BYTES as f64 / rate as f64);
+    let pause = node.config().scrub_pause;
+    // Databases whose scrub was prevented, until the next attempt.
+    let mut later: BTreeMap<DbId, Instant> = BTreeMap::new();
+    loop {
+        later.retain(|_, until| *until > Instant::now());
+        let mut all = node.registry().scrubbable();
+        let closed = all.iter().filter(|it| it.is_closed).count();
+        all.retain(|it| !later.contains_key(&it.id));
+        for Scrubbable { id, is_closed, .. } in due(all, now(), pause) {
+            if is_closed {
+                sleep(between(pause, closed)).await;
+            }
+            let database = match node.registry().open_for_scrub(id).await {
+                Ok(Some(database)) => database,
+                Ok(None) => continue,
+                Err(why) => {
+                    warn!(%id, "scrub: {why}");
+                    later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
+                    continue;
+                }
+            };
+            match scrub_one(&database, pace, pause).await {
+                Ok(true) => {}
+                Ok(false) => _ = later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL),
+                Err(why) => {
+                    warn!(database = database.name, "scrub: {why}; it goes on there later");
+                    later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
+                }
+            }
+            let registry = node.registry().clone();
+            if let Err(error) = spawn_blocking(move || registry.put_back(database)).await {
+                warn!(%id, "scrub: {error}");
+            }
+        }
+        sleep(pause.clamp(Duration::from_secs(1), SCRUB_POLL_INTERVAL)).await;
+    }
+}
+
+/// The time, in seconds since 1970.
+fn now() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
+}
+
+/// Databases that are due, in order: first interrupted scrubs, then the longest ago.
+fn due(mut all: Vec<Scrubbable>, now: u64, pause: Duration) -> Vec<Scrubbable> {
+    all.retain(|it| begins(it.mark, now, pause).is_some());
+    all.sort_by_key(|it| (it.mark.next.is_none(), it.mark.ended, it.id));
+    all
+}
+
+/// The delay before a closed database is opened for its scrub. All of them together take half of the time
+/// between two scrubs, or a second each.
+fn between(pause: Duration, closed: usize) -> Duration {
+    const MAX_DELAY: Duration = Duration::from_secs(1);
+    (pause / 2 / u32::try_from(closed.max(1)).unwrap_or(u32::MAX)).min(MAX_DELAY)
+}
+
+/// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart.
+/// False: it continues later, after a repair.
+async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) -> Result<bool, String> {
+    let mark = database.with_health(Health::scrub_mark);
+    let Some(mut from) = begins(mark, now(), pause) else { return Ok(true) };
+    if database.has_offline_change() || database.is_unproven() {
+        return Ok(false);
+    }
+    let record = async |mark| {
+        let ours = database.clone();
+        let recorded = spawn_blocking(move || ours.set_scrub_mark(mark)).await;
+        recorded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+    };
+    debug!(database = database.name, from = from.0, "scrub");
+    let mut pieces = 0;
+    loop {
+        sleep(pace).await;
+        // After corruption, the scrub continues when the repair has ended.
+        let next = scrub::piece(database, from).await.map_err(|error| error.to_string())?;
+        let next = next.filter(|_| database.fenced().is_none());
+        let Some(next) = next else {
+            let is_read = database.fenced().is_none() && !database.is_dropped();
+            if is_read {
+                record(ScrubMark { next: None, ended: now() }).await?;
+            }
+            return Ok(is_read);
+        };
+        from = next;
+        pieces += 1;
+        if pieces % RECORD_EVERY == 0 {
+            record(ScrubMark { next: Some(from), ..mark }).await?;
+        }
+    }
+}
+
+/// Where a scrub begins now, if it is time for one.
+fn begins(mark: ScrubMark, now: u64, pause: Duration) -> Option<PageNo> {
+    // If the clock was set back, the scrub is due now.
+    let is_due = mark.ended > now || now - mark.ended >= pause.as_secs();
+    mark.next.or(is_due.then_some(PageNo(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// With a full disk, the advice was to replace the valid replicas of all nodes by a backup.
+    #[test]
+    fn a_backup_is_advised_only_where_no_node_may_have_the_pages() {
+        let failed = |obstacle| RepairError::Failed("node 2: …".into(), obstacle);
+        let files = |kind: ErrorKind| {
+            RepairError::Files(DbError::Io { path: "app.db-wal".into(), what: "writing", error: kind.into() })
+        };
+        let full = ErrorKind::StorageFull;
+        let remedy =
+            |error: &RepairError, was_disk_full| error.remedy("app", Path::new("/db"), was_disk_full);
+        for (error, was_disk_full, advice) in [
+            (RepairError::Alone, false, "no other node to get its pages from; restore a backup"),
+            (RepairError::Alone, true, "make room on the disk of /db, and restart the node"),
+            (failed(Obstacle::Refused), true, "make room on the disk of /db, and restart the node"),
+            (files(full), true, "make room on the disk of /db: the node goes on by itself"),
+            (files(full), false, "make room on the disk of /db"),
+            (files(ErrorKind::PermissionDenied), false, "see to the disk of /db"),
+            (files(ErrorKind::ResourceBusy), false, "end long reads of app"),
+            (failed(Obstacle::Refused), false, "if none has them, restore a backup"),
+            (failed(Obstacle::Network), false, "start the others"),
+            (failed(Obstacle::Time), false, "the node tries again"),
+        ] {
+            let said = remedy(&error, was_disk_full);
+            assert!(said.contains(advice), "{said}");
+            assert!(!was_disk_full || !said.contains("restore"), "{said}");
+        }
+    }
+
+    #[test]
+    fn a_scrub_resumes_and_begins_when_due() {
+        let pause = 3600;
+        let at = |next, ended, now| begins(ScrubMark { next, ended }, now, Duration::from_secs(pause));
+        assert_eq!(at(None, 0, 1 << 40), Some(PageNo(1)), "never before");
+        assert_eq!(at(Some(PageNo(77)), 1000, 1001), Some(PageNo(77)), "cut short");
+        assert_eq!(at(None, 1000, 1000 + pause - 1), None, "just now");
+        assert_eq!(at(None, 1000, 1000 + pause), Some(PageNo(1)), "long ago");
+        assert_eq!(at(None, 1000, 999), Some(PageNo(1)), "by another clock");
+    }
+
+    #[test]
+    fn a_scrub_begins_with_what_was_cut_short_or_is_oldest() {
+        let of = |id, next: u32, ended| Scrubbable {
+            id: DbId(id),
+            is_closed: true,
+            mark: ScrubMark { next: (next > 0).then_some(PageNo(next)), ended },
+        };
+        let all = vec![of(1, 0, 9000), of(2, 0, 3000), of(3, 0, 0), of(4, 8, 5000), of(5, 0, 2000)];
+        let order: Vec<_> = due(all, 10_000, Duration::from_secs(3600)).iter().map(|it| it.id.0).collect();
+        assert_eq!(order, [4, 3, 5, 2]);
+    }
+
+    #[test]
+    fn closed_databases_are_not_opened_all_at_once() {
+        let hour = Duration::from_secs(3600);
+        assert_eq!(between(hour, 3), Duration::from_secs(1));
+        assert_eq!(between(hour, 18_000), Duration::from_millis(100));
+        assert_eq!(between(Duration::ZERO, 0), Duration::ZERO);
+    }
+}

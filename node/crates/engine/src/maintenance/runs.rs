@@ -1,0 +1,56 @@
+//! Voids large transactions that will never end, on the leader. Every node keeps the log from the first part of
+//! an open run on. The writer's node voids the run when its app gives up, but that node may be gone.
+
+use crate::cluster::leases;
+use crate::db::write::RunWriter;
+use crate::node::Node;
+use crate::runtime::clock;
+use crate::runtime::holds;
+use quire_node_core::command::{Command, DbId};
+use quire_node_core::run::Run;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tracing::{debug, info};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Voids abandoned runs for as long as the node runs.
+pub(crate) async fn void_abandoned(node: Arc<Node>) {
+    // Each open run, and since when it has got no part.
+    let mut idle: BTreeMap<DbId, (Run, Instant)> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let before = std::mem::take(&mut idle);
+        if node.leadership().leading().is_err() || !holds!(Abandoned) {
+            continue;
+        }
+        let open = node.context().heads().open_runs();
+        for (id, run) in open {
+            let since = before.get(&id).filter(|(known, _)| *known == run).map(|(_, since)| *since);
+            idle.insert(id, (run, since.unwrap_or_else(clock::now)));
+            if let Some(since) = since
+                && is_abandoned(&node, id, clock::since(since)).await
+            {
+                info!(database = %id, transaction = %run.id, "voiding a large transaction whose writer is gone");
+                let void = Command::Void { database: id, transaction: run.id };
+                if let Err(error) = node.consensus().propose(void.encode()).await {
+                    debug!(database = %id, "not voided: {error}");
+                }
+            }
+        }
+    }
+}
+
+/// Whether the lease of an open run has ended, or its holder's node doesn't vouch for it any more.
+async fn is_abandoned(node: &Node, id: DbId, idle: Duration) -> bool {
+    let Ok(Some(database)) = node.registry().open(id).await else { return false };
+    match database.write_path(|path| path.run_writer()) {
+        RunWriter::Gone => true,
+        RunWriter::Active => false,
+        RunWriter::Remote(who, token) => {
+            idle >= node.context().settings.lease_timeout.silence
+                && leases::probe(node, id, who, token).await.is_none()
+        }
+    }
+}

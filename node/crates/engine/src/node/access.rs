@@ -1,0 +1,237 @@
+//! Sets the access rights to a node's files: for its own user, and with `--socket-group` for the members of a
+//! group, who may then open the databases. New files get the right mode by the umask, as SQLite creates some
+//! of them. With a group, the umask permits access to the file's group, so files that aren't a database's get
+//! their mode explicitly.
+
+use nix::errno::Errno;
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{AccessFlags, Gid, Group, access, chown, geteuid};
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+/// The node's own files in its data directory, beside the databases.
+const NODE_FILES: [&str; 11] = [
+    "lock",
+    "identity",
+    "flags",
+    "flags.new",
+    "manifest",
+    "manifest.new",
+    "names",
+    "names.new",
+    "raft",
+    "restore",
+    "staging",
+];
+
+/// The access rights can't be set.
+#[derive(Debug, thiserror::Error)]
+pub enum AccessError {
+    #[error("{}: {error}", path.display())]
+    Io { path: PathBuf, error: io::Error },
+    #[error("{}: its mode {mode:04o} lets others than its owner change what is in it; run: chmod {cure} {}", path.display(), path.display())]
+    Loose { path: PathBuf, mode: u32, cure: &'static str },
+    #[error("{}: it belongs to user {owner}, but this node runs as {user}; run the node as its owner, or: chown -R {user} {}", path.display(), path.display())]
+    Owner { path: PathBuf, owner: u32, user: u32 },
+    #[error(
+        "{}: it belongs to user {owner}, and this node runs as root: what it writes there, that user could not open \
+         afterwards. Start it as that user (`setpriv --reuid {owner} --regid {group} --init-groups quire node …`), or give \
+         the directory to root: chown -R root {}", path.display(), path.display()
+    )]
+    Root { path: PathBuf, owner: u32, group: u32 },
+    #[error(
+        "{}: it belongs to root, and this node runs as user {user}, who may not open it; run as root: chown -R {user} {}",
+        file.display(), data_dir.display()
+    )]
+    Left { file: PathBuf, data_dir: PathBuf, user: u32 },
+    #[error("{}: a file is in the way; name a directory that is the node's alone", .0.display())]
+    File(PathBuf),
+    #[error("{}: this user may not make it: {error}; make it as root, and run: chown {user} {}", path.display(), path.display())]
+    Unmade { path: PathBuf, user: u32, error: io::Error },
+    #[error("--socket-group {0}: there is no such group on this machine")]
+    Group(String),
+}
+
+/// The group that may open databases, if any.
+#[derive(Clone, Copy, Debug)]
+pub struct Access {
+    group: Option<Gid>,
+}
+
+impl Access {
+    /// Looks up the group, and sets this process's umask: new files are for the user, or for the user and the
+    /// group.
+    pub fn new(group: Option<&str>) -> Result<Access, AccessError> {
+        let group = match group {
+            None => None,
+            Some(name) => {
+                let found = Group::from_name(name).map_err(failed(Path::new("/etc/group")))?;
+                Some(found.ok_or_else(|| AccessError::Group(name.to_owned()))?.gid)
+            }
+        };
+        umask(if group.is_some() { Mode::S_IRWXO } else { Mode::S_IRWXG | Mode::S_IRWXO });
+        Ok(Access { group })
+    }
+
+    /// Creates a missing directory, for the node's user only.
+    pub fn make(path: &Path) -> Result<(), AccessError> {
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
+        made.map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => AccessError::File(path.to_owned()),
+            io::ErrorKind::PermissionDenied => {
+                AccessError::Unmade { path: path.to_owned(), user: geteuid().as_raw(), error }
+            }
+            _ => failed(path)(error),
+        })
+    }
+
+    /// Removes others' rights to the node's own files in `data_dir`: with `--socket-group`, earlier versions
+    /// permitted access to the user's group.
+    pub fn close(data_dir: &Path) -> Result<(), AccessError> {
+        for name in NODE_FILES {
+            let path = data_dir.join(name);
+            let mode = match std::fs::symlink_metadata(&path) {
+                Ok(metadata) if metadata.is_symlink() => continue,
+                Ok(metadata) => metadata.mode() & 0o7777,
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                Err(error) => return Err(AccessError::Io { path, error }),
+            };
+            if mode & 0o077 != 0 {
+                set_mode(&path, mode & 0o700)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a directory is meant for its whole group, as Kubernetes' `fsGroup` sets up a volume: it is
+    /// set-group-ID and writable for that group. Its owner is root then.
+    pub fn is_group_volume(path: &Path) -> bool {
+        std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o2070 == 0o2070)
+            && access(path, AccessFlags::W_OK).is_ok()
+    }
+
+    /// Refuses a directory in which others could replace the node's files. The files' own modes decide who
+    /// can read them.
+    pub fn check(path: &Path, group_may_write: bool) -> Result<(), AccessError> {
+        let metadata = std::fs::metadata(path).map_err(failed(path))?;
+        let (mode, owner, user) = (metadata.mode() & 0o7777, metadata.uid(), geteuid().as_raw());
+        if owner != user && user != 0 && !(owner == 0 && Access::is_group_volume(path)) {
+            return Err(AccessError::Owner { path: path.to_owned(), owner, user });
+        }
+        let (loose, cure) = if group_may_write { (0o002, "o-w") } else { (0o022, "go-w") };
+        if mode & loose != 0 {
+            return Err(AccessError::Loose { path: path.to_owned(), mode, cure });
+        }
+        Ok(())
+    }
+
+    /// Refuses a data directory of another user, if one of the two is root, as each would leave files that
+    /// the other can't open. If root has always run the node, the directory is root's, whoever owns it.
+    pub fn check_user(data_dir: &Path) -> Result<(), AccessError> {
+        let directory = std::fs::metadata(data_dir).map_err(failed(data_dir))?;
+        let user = geteuid();
+        if user.is_root() {
+            let identity = std::fs::metadata(data_dir.join("identity"));
+            let is_roots = directory.uid() == 0 || identity.is_ok_and(|identity| identity.uid() == 0);
+            let (path, owner, group) = (data_dir.to_owned(), directory.uid(), directory.gid());
+            return if is_roots { Ok(()) } else { Err(AccessError::Root { path, owner, group }) };
+        }
+        let mut files: Vec<_> = NODE_FILES.iter().chain(&["db"]).map(|name| data_dir.join(name)).collect();
+        while let Some(file) = files.pop() {
+            // Some don't exist, or are created and removed while apps use databases.
+            let Ok(metadata) = std::fs::symlink_metadata(&file) else { continue };
+            let needs = AccessFlags::R_OK | AccessFlags::W_OK;
+            if metadata.uid() == 0 && !metadata.is_symlink() && access(&file, needs) == Err(Errno::EACCES) {
+                let (data_dir, user) = (data_dir.to_owned(), user.as_raw());
+                return Err(AccessError::Left { file, data_dir, user });
+            }
+            if metadata.is_dir() {
+                let entries = std::fs::read_dir(&file).map_err(failed(&file))?;
+                files.extend(entries.filter_map(|entry| Some(entry.ok()?.path())));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the group access to the databases: it may pass through `data_dir`, and new files in `db_dir`
+    /// belong to it.
+    pub fn share(&self, data_dir: &Path, db_dir: &Path) -> Result<(), AccessError> {
+        let Some(gid) = self.group else { return Ok(()) };
+        if !Access::is_group_volume(data_dir) {
+            set_mode(data_dir, 0o711)?;
+        }
+        chown(db_dir, None, Some(gid)).map_err(failed(db_dir))?;
+        set_mode(db_dir, 0o2770)
+    }
+
+    /// Gives a socket its owner's mode, or the group's.
+    pub(crate) fn share_socket(&self, socket: &Path) -> Result<(), AccessError> {
+        if let Some(gid) = self.group {
+            chown(socket, None, Some(gid)).map_err(failed(socket))?;
+        }
+        set_mode(socket, if self.group.is_some() { 0o660 } else { 0o600 })
+    }
+}
+
+fn set_mode(path: &Path, mode: u32) -> Result<(), AccessError> {
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).map_err(failed(path))
+}
+
+/// Converts an error of the operating system.
+fn failed<E: Into<io::Error>>(path: &Path) -> impl FnOnce(E) -> AccessError {
+    let path = path.to_owned();
+    move |error| AccessError::Io { path, error: error.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_the_nodes_own_is_closed_to_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o7777;
+        let data = dir.path().join("a/b");
+        Access::make(&data).unwrap();
+        assert_eq!(mode(&data), 0o700);
+        // Whatever the umask is, which belongs to the process.
+        quire_node_util::files::replace_file(&data.join("identity"), b"x").unwrap();
+        assert_eq!(mode(&data.join("identity")), 0o600);
+        Access::make(&data.join("raft")).unwrap();
+        Access::make(&data.join("db")).unwrap();
+        std::fs::write(data.join("manifest"), "x").unwrap();
+        let was = [("raft", 0o770), ("manifest", 0o664), ("db", 0o2770)];
+        was.iter().for_each(|(name, open)| set_mode(&data.join(name), *open).unwrap());
+        Access::close(&data).unwrap();
+        assert_eq!(was.map(|(name, _)| mode(&data.join(name))), [0o700, 0o600, 0o2770]);
+    }
+
+    #[test]
+    fn directories_that_others_may_change_are_refused_with_the_cure() {
+        let dir = tempfile::tempdir().unwrap();
+        for (mode, alone, shared) in [
+            (0o700, true, true),
+            (0o755, true, true),
+            (0o711, true, true),
+            (0o770, false, true),
+            (0o2770, false, true),
+            (0o777, false, false),
+            (0o1777, false, false),
+            (0o702, false, false),
+        ] {
+            set_mode(dir.path(), mode).unwrap();
+            for (group, fine) in [(false, alone), (true, shared)] {
+                match Access::check(dir.path(), group) {
+                    Ok(()) => assert!(fine, "{mode:04o} {group}"),
+                    Err(why) => {
+                        let why = why.to_string();
+                        let cure = if group { "chmod o-w" } else { "chmod go-w" };
+                        assert!(!fine && why.contains(&format!("{mode:04o}")) && why.contains(cure), "{why}");
+                    }
+                }
+            }
+        }
+    }
+}

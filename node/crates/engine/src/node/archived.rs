@@ -1,0 +1,542 @@
+//! Tracks the state of the archive: which entries the log must keep for it, and what `/status` shows.
+//!
+//! The leader uploads, and the other nodes ask for its state every few seconds, so that all show the same.
+
+use crate::runtime::clock::{rfc3339, unix_millis};
+use quire_node_core::uncertain::UncertainPeriod;
+use quire_node_util::files::replace_file;
+use quire_node_util::lock::lock;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tracing::warn;
+
+/// Uploads count as stalled if a transaction has waited this long without any upload. One part may take
+/// minutes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How long the delay of the last upload is shown.
+const DELAY_REPORT_WINDOW: Duration = Duration::from_secs(60);
+
+/// The state of the archive.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct ArchiveStatus {
+    pub url: String,
+    pub uploads: bool,
+    /// The archive has everything up to this entry.
+    pub index: Option<u64>,
+    /// The last entry in the archive's own record. The next leader continues there, so the log must keep what follows.
+    pub recorded: u64,
+    /// By the archive's record, as this node last read or wrote it: it has all that was committed before this time, in
+    /// milliseconds since 1970.
+    pub complete_until: Option<u64>,
+    /// Commit time of the oldest transaction that the archive lacks, in milliseconds since 1970.
+    pub waits_since: Option<u64>,
+    /// The archive's delay: how long the oldest transaction has waited, or had waited at the last upload.
+    pub delay_ms: u64,
+    /// Bytes that this node has uploaded.
+    pub(crate) bytes: u64,
+    pub size: u64,
+    /// Its oldest point in time, in milliseconds since 1970.
+    pub oldest: Option<u64>,
+    /// The fault, from the first failure until everything that was committed by then is archived.
+    pub error: Option<String>,
+    /// The node that has found the fault.
+    pub(crate) failed_on: Option<u64>,
+    /// Whether the archive has another history than the cluster. No past state is read from it then.
+    pub foreign: bool,
+    /// The latest commit time that this node has found in the archive, in milliseconds since 1970.
+    #[serde(skip)]
+    pub newest_time: u64,
+    /// How often states were lost: the log was purged before the archive had it, or the archive's files are
+    /// gone.
+    pub gaps: u64,
+    /// The present number of gaps in the states of databases.
+    pub holes: usize,
+    /// Since when the archive lacks the first pages of a database, in milliseconds since 1970.
+    #[serde(skip)]
+    lacks_since: Option<u64>,
+    #[serde(skip)]
+    fault: Option<Fault>,
+    #[serde(skip)]
+    backlog: Option<Backlog>,
+    /// A database that can't be read, with the reason.
+    #[serde(skip)]
+    pub delayed: Option<String>,
+    /// When this node, as a follower, began its last successful read of the record.
+    #[serde(skip)]
+    pub read_at: Option<Instant>,
+    /// The leader's report.
+    #[serde(skip)]
+    leader_fault: Option<(u64, String)>,
+    /// When the last upload succeeded, and how many attempts have failed since.
+    #[serde(skip)]
+    moved: Option<Instant>,
+    #[serde(skip)]
+    failures: u64,
+}
+
+/// Commits that this node had applied at one time, and that the archive's record has lacked ever since.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Backlog {
+    /// The last entry and the name of each database, by its id.
+    databases: BTreeMap<u64, (u64, String)>,
+    /// That time, in seconds since 1970.
+    since: u64,
+    deadline: Instant,
+}
+
+/// An attempt that failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Fault {
+    why: String,
+    /// The last entry at that time. Once it is archived, the fault is over.
+    until: u64,
+    /// Whether something was written to the archive since.
+    is_over: bool,
+    /// When attempts began to fail.
+    since: Instant,
+}
+
+/// The part of the leader's [`ArchiveStatus`] that the other nodes get.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct LeaderReport {
+    waits_since: Option<u64>,
+    delay_ms: u64,
+    error: Option<String>,
+    foreign: bool,
+    gaps: u64,
+    holes: usize,
+}
+
+impl ArchiveStatus {
+    /// Counts bytes that this node has uploaded.
+    pub fn uploaded(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        self.size += bytes;
+        if bytes > 0 {
+            self.written();
+        }
+    }
+
+    pub fn written(&mut self) {
+        self.moved = Some(Instant::now());
+        self.fault.iter_mut().for_each(|fault| fault.is_over = true);
+    }
+
+    /// Notes that the archive has everything up to this entry, if this node uploads; `None`: it lacks the
+    /// first pages of a database.
+    pub fn reached(&mut self, index: Option<u64>) {
+        self.index = index.or(self.index);
+        let since = self.lacks_since.unwrap_or_else(unix_millis);
+        self.lacks_since = index.is_none().then_some(since);
+        self.fault.take_if(|fault| fault.is_over && index >= Some(fault.until));
+    }
+
+    /// Notes that this node could read the archive's record.
+    pub fn record_followed(&mut self, index: Option<u64>) {
+        (self.index, self.fault, self.delayed, self.lacks_since) = (index, None, None, None);
+    }
+
+    /// Compares the archive's record with this node's own log, so that it needn't trust the leader. `archived` returns
+    /// the last entry of a database in the record, and `missing` has the databases with later ones.
+    pub fn audit(
+        &mut self,
+        archived: impl Fn(u64) -> u64,
+        missing: BTreeMap<u64, (u64, String)>,
+        timeout: Duration,
+    ) {
+        if let Some(backlog) = &mut self.backlog {
+            backlog.databases.retain(|id, (last, _)| missing.contains_key(id) && archived(*id) < *last);
+        }
+        if self.backlog.as_ref().is_none_or(|backlog| backlog.databases.is_empty()) {
+            let (since, deadline) = (unix_millis() / 1000, Instant::now() + timeout);
+            self.backlog = Some(Backlog { databases: missing, since, deadline });
+        }
+    }
+
+    /// What has been missing for too long.
+    fn overdue(&self) -> Option<String> {
+        let backlog = self.backlog.as_ref().filter(|backlog| Instant::now() >= backlog.deadline)?;
+        let (last, name) = backlog.databases.values().next()?;
+        let others = match backlog.databases.len() - 1 {
+            0 => String::new(),
+            others => format!(" and commits of {others} more databases"),
+        };
+        Some(format!("it has lacked entry {last} of {name}{others} since {}", rfc3339(backlog.since)))
+    }
+
+    /// Records the leader's report.
+    pub fn record_report(&mut self, leader: u64, report: LeaderReport) {
+        (self.waits_since, self.delay_ms) = (report.waits_since, report.delay_ms);
+        (self.gaps, self.holes, self.foreign) = (report.gaps, report.holes, report.foreign);
+        self.leader_fault = report.error.map(|why| (leader, why));
+    }
+
+    /// Whether an attempt has failed, and the archive still lacks what waited then.
+    pub fn has_failed(&self) -> bool {
+        self.fault.is_some()
+    }
+
+    /// Since when all attempts have failed.
+    pub fn failing_since(&self) -> Option<Instant> {
+        self.fault.as_ref().filter(|fault| !fault.is_over).map(|fault| fault.since)
+    }
+
+    /// The fault, and the node that has found it; `node` is this one.
+    fn fault(&self, node: u64) -> Option<(u64, String)> {
+        let own = self.fault.as_ref().map(|fault| &fault.why).or(self.delayed.as_ref());
+        let stalled = || {
+            let is_idle = self.moved.is_none_or(|moved| moved.elapsed() > STALL_TIMEOUT);
+            // Uploading all pages of a large database takes long.
+            let is_uploading = self.uploads && self.waits_since.is_some() && self.lacks_since.is_none();
+            let is_late = is_uploading && is_idle && self.delay_ms > STALL_TIMEOUT.as_millis() as u64;
+            is_late.then(|| {
+                format!("nothing has got there for {} s, and transactions wait", self.delay_ms / 1000)
+            })
+        };
+        let found =
+            own.cloned().or_else(stalled).map(|why| (node, why)).or_else(|| self.leader_fault.clone());
+        found.or_else(|| Some((node, self.overdue()?)))
+    }
+}
+
+/// How long this node waits for a missing archive, whose disk may return, before it begins a new one.
+const MISSING_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The progress of this node's stop. The last node of a cluster to stop uploads the rest, as no other leader
+/// will.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Ending {
+    /// It doesn't stop, or isn't the last one.
+    #[default]
+    No,
+    /// It will stop soon, and uploads everything at once.
+    Soon,
+    /// No more transactions will be committed here.
+    Now,
+    /// Everything is archived, or this is the reason why not.
+    Over(Result<(), String>),
+}
+
+/// The state of a node's archive, if it has one.
+#[derive(Debug, Default)]
+pub struct ArchiveState {
+    node: u64,
+    /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
+    /// restart if it is gone.
+    directory: PathBuf,
+    status: watch::Sender<Option<ArchiveStatus>>,
+    /// The last entry that a client has waited for.
+    awaited: watch::Sender<u64>,
+    seen: Mutex<Seen>,
+    /// The last entry of each database in the archive's record, by its id.
+    recorded: Mutex<Arc<BTreeMap<u64, u64>>>,
+    uncertain: Mutex<Vec<UncertainPeriod>>,
+    ending: watch::Sender<Ending>,
+}
+
+/// What this node knows of the archive's own record.
+#[derive(Debug, Default)]
+struct Seen {
+    /// It was there.
+    is_known: bool,
+    /// Since when it is missing.
+    gone: Option<Instant>,
+}
+
+impl Seen {
+    fn may_begin(&self) -> bool {
+        !self.is_known || self.gone.is_some_and(|since| since.elapsed() >= MISSING_TIMEOUT)
+    }
+}
+
+/// Whether the node of a directory has seen this archive before.
+pub(crate) fn is_known(directory: &Path, url: &str) -> bool {
+    std::fs::read_to_string(note(directory)).is_ok_and(|noted| noted.trim_end() == url)
+}
+
+fn note(directory: &Path) -> PathBuf {
+    directory.join("archive")
+}
+
+impl ArchiveState {
+    pub(crate) fn new(node: u64, directory: &Path) -> ArchiveState {
+        ArchiveState { node, directory: directory.to_owned(), ..ArchiveState::default() }
+    }
+
+    /// Switches to another archive, or to none.
+    pub fn reset(&self, url: Option<String>) {
+        let is_known = url.as_ref().is_some_and(|url| is_known(&self.directory, url));
+        *lock(&self.seen) = Seen { is_known, gone: None };
+        self.set_recorded(BTreeMap::new());
+        self.uncertain().clear();
+        self.status.send_replace(url.map(|url| ArchiveStatus { url, ..ArchiveStatus::default() }));
+    }
+
+    /// The periods for the archive's record: those that it had, and those that this node has noticed.
+    pub fn uncertain(&self) -> MutexGuard<'_, Vec<UncertainPeriod>> {
+        lock(&self.uncertain)
+    }
+
+    pub fn recorded(&self) -> Arc<BTreeMap<u64, u64>> {
+        lock(&self.recorded).clone()
+    }
+
+    pub fn set_recorded(&self, databases: BTreeMap<u64, u64>) {
+        *lock(&self.recorded) = Arc::new(databases);
+    }
+
+    /// The archive's URL, if there is one.
+    pub fn url(&self) -> Option<String> {
+        self.status.borrow().as_ref().map(|status| status.url.clone())
+    }
+
+    pub fn status(&self) -> Option<ArchiveStatus> {
+        let mut status = self.status.borrow().clone()?;
+        status.waits_since = status.waits_since.into_iter().chain(status.lacks_since).min();
+        status.delay_ms = match status.waits_since {
+            Some(since) => unix_millis().saturating_sub(since),
+            None if status.moved.is_none_or(|moved| moved.elapsed() < DELAY_REPORT_WINDOW) => status.delay_ms,
+            None => 0,
+        };
+        (status.failed_on, status.error) = status.fault(self.node).unzip();
+        Some(status)
+    }
+
+    /// Its faults, for users of this node.
+    pub fn fault(&self) -> Option<String> {
+        let status = self.status()?;
+        let (why, on) = (status.error?, status.failed_on?);
+        Some(if on == self.node { why } else { format!("node {on}: {why}") })
+    }
+
+    pub fn update(&self, change: impl FnOnce(&mut ArchiveStatus)) {
+        self.status.send_modify(|status| _ = status.as_mut().map(change));
+    }
+
+    /// Notes that a part of a large upload has succeeded.
+    pub fn record_progress(&self) {
+        self.update(|status| status.moved = Some(Instant::now()));
+    }
+
+    /// Notes a failed attempt. `dispatched` is the last committed entry, and `waits` the commit time of the first
+    /// one that the archive lacks.
+    pub fn failed(&self, why: String, dispatched: u64, waits: Option<u64>) {
+        self.update(|status| {
+            status.failures += 1;
+            status.waits_since = status.waits_since.or(waits);
+            let since = status.failing_since().unwrap_or_else(Instant::now);
+            status.fault = Some(Fault { why, until: dispatched, is_over: false, since });
+        });
+    }
+
+    /// Notes that this node uploads from now on. Earlier faults stay until they are over.
+    pub fn take_over(&self, dispatched: u64) {
+        self.update(|status| {
+            status.moved = Some(Instant::now());
+            if let Some((node, why)) = status.leader_fault.take() {
+                let why = format!("node {node}: {why}");
+                status.fault.get_or_insert(Fault {
+                    why,
+                    until: dispatched,
+                    is_over: false,
+                    since: Instant::now(),
+                });
+            }
+        });
+    }
+
+    /// Takes the entry in the archive's own record, or that there is none. False: there was one, which may
+    /// return.
+    pub fn found(&self, index: Option<u64>) -> bool {
+        let mut seen = lock(&self.seen);
+        match index {
+            Some(_) => _ = self.record_seen(&mut seen),
+            None if seen.is_known => _ = seen.gone.get_or_insert_with(Instant::now),
+            None => {}
+        }
+        let is_away = index.is_none() && !seen.may_begin();
+        drop(seen);
+        // From now on, the log keeps all later entries.
+        self.update(|status| status.recorded = index.unwrap_or_default());
+        !is_away
+    }
+
+    /// Notes that the archive exists. Returns whether it was known.
+    fn record_seen(&self, seen: &mut Seen) -> bool {
+        let before = std::mem::replace(seen, Seen { is_known: true, gone: None });
+        if !before.is_known {
+            let url = self.url().unwrap_or_default();
+            let note = note(&self.directory);
+            // On another thread, as Raft's must not wait for a sync.
+            tokio::task::spawn_blocking(move || {
+                if let Err(error) = replace_file(&note, format!("{url}\n").as_bytes()) {
+                    let note = note.display();
+                    warn!("{note}: {error}; after a restart, this node won't miss an archive that is away");
+                }
+            });
+        }
+        before.is_known
+    }
+
+    /// Whether a new archive may begin in place of a missing one.
+    pub fn may_begin(&self) -> bool {
+        lock(&self.seen).may_begin()
+    }
+
+    /// Notes that a new archive has begun. True: there was one before.
+    pub fn record_new_archive(&self) -> bool {
+        self.record_seen(&mut lock(&self.seen))
+    }
+
+    /// Whether everything up to an entry is archived.
+    pub fn has(&self, index: u64) -> bool {
+        self.status.borrow().as_ref().is_some_and(|status| status.index >= Some(index))
+    }
+
+    /// The last entry that a client waits for. Entries up to there are uploaded at once.
+    pub fn awaited(&self) -> u64 {
+        *self.awaited.borrow()
+    }
+
+    /// The same, as it moves.
+    pub fn watch_awaited(&self) -> watch::Receiver<u64> {
+        self.awaited.subscribe()
+    }
+
+    /// Waits until everything up to an entry is archived, which is uploaded at once if this node uploads.
+    /// False: it wasn't in time.
+    pub async fn wait(&self, index: u64, timeout: Duration) -> bool {
+        self.request_upload(index);
+        self.wait_for(timeout, |status| status.index >= Some(index)).await
+    }
+
+    /// Requests that everything up to an entry is uploaded at once.
+    fn request_upload(&self, index: u64) {
+        self.awaited.send_if_modified(|awaited| {
+            let is_later = *awaited < index;
+            *awaited = index.max(*awaited);
+            is_later
+        });
+    }
+
+    /// The same, but no longer than until the next attempt fails.
+    pub async fn wait_once(&self, index: u64, timeout: Duration) -> bool {
+        self.request_upload(index);
+        let failures = self.status.borrow().as_ref().map_or(0, |status| status.failures);
+        let is_settled = |status: &ArchiveStatus| status.index >= Some(index) || status.failures > failures;
+        self.wait_for(timeout, is_settled).await && self.has(index)
+    }
+
+    async fn wait_for(&self, timeout: Duration, is_met: impl Fn(&ArchiveStatus) -> bool) -> bool {
+        let mut status = self.status.subscribe();
+        let waited = status.wait_for(|status| status.as_ref().is_some_and(&is_met));
+        tokio::time::timeout(timeout, waited).await.is_ok_and(|waited| waited.is_ok())
+    }
+
+    pub fn ending(&self) -> Ending {
+        self.ending.borrow().clone()
+    }
+
+    /// Notes the next step of a stop.
+    pub fn end(&self, ending: Ending) {
+        self.ending.send_replace(ending);
+    }
+
+    /// Waits for the next step of a stop.
+    pub async fn ends(&self, from: &Ending) {
+        let _ = self.ending.subscribe().wait_for(|ending| ending != from).await;
+    }
+
+    /// Waits until the rest is uploaded, after [`Ending::Now`]. Fails with the reason if it can't be.
+    pub async fn over(&self, timeout: Duration) -> Result<(), String> {
+        let mut ending = self.ending.subscribe();
+        let over = ending.wait_for(|ending| matches!(ending, Ending::Over(_)));
+        match tokio::time::timeout(timeout, over).await {
+            Ok(Ok(ending)) => match &*ending {
+                Ending::Over(done) => done.clone(),
+                _ => Ok(()),
+            },
+            _ => Err("it took longer than --archive-stop-s allows".into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn archive() -> ArchiveState {
+        let archive = ArchiveState::new(1, Path::new("/nowhere"));
+        archive.reset(Some("file:///archive".into()));
+        archive
+    }
+
+    /// Every check was green while a leader without `--archive` uploaded nothing.
+    #[test]
+    fn a_commit_that_stays_out_of_the_record_is_a_fault_without_the_leaders_word() {
+        let archive = archive();
+        let audit = |archived: u64, last: u64, timeout| {
+            let missing = (archived < last).then(|| (4, (last, "app".to_owned()))).into_iter().collect();
+            archive.update(|status| status.audit(|_| archived, missing, timeout));
+            archive.fault()
+        };
+        assert_eq!(audit(10, 20, Duration::from_secs(600)), None);
+        // The record has reached what was missing, so the time starts again.
+        assert!(audit(20, 30, Duration::ZERO).unwrap().starts_with("it has lacked entry 30 of app since"));
+        assert!(audit(29, 40, Duration::from_secs(600)).unwrap().contains("entry 30"));
+        assert_eq!(audit(30, 40, Duration::from_secs(600)), None);
+        assert_eq!(audit(40, 40, Duration::ZERO), None);
+    }
+
+    /// It was well again between two attempts.
+    #[test]
+    fn a_failure_counts_until_what_waited_is_there() {
+        let archive = archive();
+        let reached = |index| archive.update(|status| status.reached(index));
+        archive.failed("denied".into(), 20, Some(1000));
+        assert_eq!(archive.status().unwrap().waits_since, Some(1000));
+        // Without a write, nothing shows that the archive can be written again.
+        reached(Some(25));
+        assert_eq!(archive.fault().as_deref(), Some("denied"));
+        archive.update(|status| status.uploaded(100));
+        for index in [Some(19), None] {
+            reached(index);
+            assert_eq!(archive.fault().as_deref(), Some("denied"), "{index:?}");
+        }
+        reached(Some(20));
+        assert_eq!(archive.fault(), None);
+    }
+
+    #[test]
+    fn followers_and_the_next_leader_report_the_leaders_fault() {
+        let archive = archive();
+        let report =
+            |error: Option<&str>| LeaderReport { error: error.map(str::to_owned), ..LeaderReport::default() };
+        let follow = |report: Option<(u64, LeaderReport)>| {
+            archive.update(|status| {
+                status.record_followed(Some(7));
+                report.into_iter().for_each(|(leader, report)| status.record_report(leader, report));
+            });
+        };
+        follow(Some((2, report(Some("denied")))));
+        assert_eq!(archive.fault().as_deref(), Some("node 2: denied"));
+        // The leader doesn't answer now.
+        follow(None);
+        let status = archive.status().unwrap();
+        assert_eq!((status.failed_on, status.error.as_deref()), (Some(2), Some("denied")));
+        archive.take_over(9);
+        assert_eq!(archive.status().unwrap().failed_on, Some(1));
+        archive.update(ArchiveStatus::written);
+        archive.update(|status| status.reached(Some(9)));
+        assert_eq!(archive.fault(), None);
+        follow(Some((3, report(Some("away")))));
+        follow(Some((3, report(None))));
+        assert_eq!(archive.fault(), None);
+    }
+}

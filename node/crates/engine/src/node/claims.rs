@@ -1,0 +1,68 @@
+//! Keeps the claims of apps that run on one node at a time: the leader's table ([`quire_node_core::claim`]), and
+//! the connections of apps that run here.
+
+use crate::runtime::clock;
+use quire_node_core::claim::{ClaimTable, EXPIRY};
+use quire_node_core::lease::SessionId;
+use quire_node_util::lock::lock;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+#[derive(Debug, Default)]
+pub(crate) struct Claims {
+    table: Mutex<ClaimTable>,
+    here: Mutex<Here>,
+}
+
+#[derive(Debug, Default)]
+struct Here {
+    /// Claims that this node has.
+    held: BTreeSet<u64>,
+    /// Connections that write under a claim.
+    sessions: HashMap<SessionId, u64>,
+}
+
+impl Claims {
+    /// Notes that this node leads in this term. If it is the only member, no other node can have a claim.
+    pub(crate) fn begin(&self, term: u64, is_alone: bool) {
+        let early = if is_alone { Duration::ZERO } else { EXPIRY };
+        lock(&self.table).begin(term, clock::now() + early);
+    }
+
+    /// The leader's table, in the term in which this node leads.
+    pub(crate) fn table(&self, term: u64) -> MutexGuard<'_, ClaimTable> {
+        let mut table = lock(&self.table);
+        table.begin(term, clock::now() + EXPIRY);
+        table
+    }
+
+    /// Notes a claim of this node.
+    pub(crate) fn hold(&self, number: u64) {
+        lock(&self.here).held.insert(number);
+    }
+
+    pub(crate) fn lose(&self, number: u64) {
+        lock(&self.here).held.remove(&number);
+    }
+
+    /// Whether this node has a claim, as far as it knows.
+    pub(crate) fn is_held(&self, number: u64) -> bool {
+        lock(&self.here).held.contains(&number)
+    }
+
+    /// Notes that a connection writes under this claim.
+    pub(crate) fn bind(&self, session: SessionId, number: u64) {
+        lock(&self.here).sessions.insert(session, number);
+    }
+
+    /// Notes the end of a connection.
+    pub(crate) fn gone(&self, session: SessionId) {
+        lock(&self.here).sessions.remove(&session);
+    }
+
+    /// The claim under which a connection writes, if it needs one.
+    pub(crate) fn of(&self, session: SessionId) -> Option<u64> {
+        lock(&self.here).sessions.get(&session).copied()
+    }
+}

@@ -1,0 +1,265 @@
+//! The commit clock: records when transactions were committed. Their entries have the time; those of earlier versions get the
+//! time at which this node reads them from the log.
+//!
+//! Times never go back, so a time that is a day ahead would stop the commit clock for a day. So the node follows
+//! its wall clock only while that runs evenly. A step counts once the clocks of other nodes confirm it
+//! (`cluster::clocks`).
+
+use crate::runtime::clock::{self, unix_millis};
+use quire_node_util::lock::lock;
+use std::collections::VecDeque;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use tracing::warn;
+
+/// How many times are remembered, and the shortest distance between them, in milliseconds.
+const MAX_SAMPLES: usize = 1 << 16;
+const SAMPLE_INTERVAL_MS: u64 = 50;
+/// Differences of clocks from which the log names them, in milliseconds, and how often it does.
+const SKEW_WARNING_MS: u64 = 5000;
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// A step of the wall clock from which it counts as set, in milliseconds.
+const STEP_THRESHOLD_MS: u64 = 500;
+
+/// The commit times of the latest transactions, in milliseconds since 1970. They never go back.
+#[derive(Debug, Default)]
+pub struct CommitClock(Mutex<Dates>);
+
+#[derive(Debug, Default)]
+struct Dates {
+    /// Entries with their times. Entries between them are up to [`SAMPLE_INTERVAL_MS`] later.
+    all: VecDeque<(u64, u64)>,
+    last: u64,
+    /// The log's time.
+    log: Option<SteadyClock>,
+    /// The time as of the last comparison with other nodes' clocks.
+    compared: Option<SteadyClock>,
+    /// How far this node's clock was behind most others by then, in milliseconds.
+    behind: i64,
+    warned: Option<Instant>,
+}
+
+impl Dates {
+    fn now(&self) -> u64 {
+        match (self.compared, self.log) {
+            (Some(compared), _) => compared.now(),
+            // The log's time continues until the first comparison.
+            (None, Some(log)) => unix_millis().min(log.now()),
+            (None, None) => unix_millis(),
+        }
+    }
+}
+
+/// A monotonic clock, in milliseconds since 1970. Setting the wall clock leaves it unchanged.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SteadyClock {
+    began: Instant,
+    time: u64,
+}
+
+impl SteadyClock {
+    fn starting_at(time: u64) -> SteadyClock {
+        SteadyClock { began: clock::now(), time }
+    }
+
+    /// This node's wall clock, read once, so that setting it doesn't spoil a comparison.
+    pub(crate) fn read() -> SteadyClock {
+        SteadyClock::starting_at(unix_millis())
+    }
+
+    fn now(self) -> u64 {
+        self.time + clock::since(self.began).as_millis() as u64
+    }
+
+    /// How far a time is ahead of this clock, in milliseconds.
+    pub(crate) fn until(self, time: u64) -> i64 {
+        time as i64 - self.now() as i64
+    }
+}
+
+impl CommitClock {
+    /// Records a transaction's time from the log.
+    pub(crate) fn record(&self, index: u64, date: Option<u64>) {
+        let mut dates = lock(&self.0);
+        let now = dates.now();
+        let time = date.unwrap_or(now).max(dates.last);
+        dates.last = time;
+        // Only if it is ahead, as each new start loses a fraction of a millisecond.
+        if dates.log.is_none_or(|log| log.now() < time) {
+            dates.log = Some(SteadyClock::starting_at(time));
+        }
+        // During a replay, `now` is the time of the previous entry.
+        let now = dates.compared.map_or_else(unix_millis, SteadyClock::now);
+        if time > now + SKEW_WARNING_MS && dates.warned.is_none_or(|at| clock::since(at) > WARNING_INTERVAL) {
+            dates.warned = Some(clock::now());
+            warn!(
+                seconds = (time - now) / 1000,
+                "the log is ahead of this node's clock: the clocks of nodes differ, or one was wrong; until they agree, the archive \
+                 can't tell transactions apart by their times"
+            );
+        }
+        if dates.all.back().is_none_or(|(_, before)| before + SAMPLE_INTERVAL_MS <= time) {
+            if dates.all.len() == MAX_SAMPLES {
+                dates.all.pop_front();
+            }
+            dates.all.push_back((index, time));
+        }
+    }
+
+    /// The correction of this node's clock, in milliseconds, if it was compared with others.
+    pub(crate) fn correction(&self, own: SteadyClock) -> Option<i64> {
+        let dates = lock(&self.0);
+        dates.compared.is_some().then(|| own.until(dates.now()))
+    }
+
+    /// The time of the last transaction, continued from when this node took it.
+    pub(crate) fn of_log(&self) -> Option<u64> {
+        lock(&self.0).log.map(SteadyClock::now)
+    }
+
+    /// Whether this node's clock has been compared with others, and wasn't set since then.
+    pub(crate) fn is_compared(&self) -> bool {
+        let dates = lock(&self.0);
+        let expected = unix_millis().saturating_add_signed(dates.behind);
+        dates.compared.is_some() && dates.now().abs_diff(expected) <= STEP_THRESHOLD_MS
+    }
+
+    /// Corrects this node's clock, which is this many milliseconds behind most others.
+    pub(crate) fn correct(&self, own: SteadyClock, behind: i64) {
+        let mut dates = lock(&self.0);
+        dates.compared = Some(SteadyClock::starting_at(own.now().saturating_add_signed(behind)));
+        let before = std::mem::replace(&mut dates.behind, behind);
+        drop(dates);
+        if before.abs_diff(behind) > SKEW_WARNING_MS {
+            let seconds = behind.abs() / 1000;
+            match behind / 1000 {
+                0 => warn!("this node's clock agrees with those of most nodes again"),
+                1.. => warn!(
+                    "this node's clock is {seconds} s behind those of most nodes; the log has their time"
+                ),
+                _ => warn!(
+                    "this node's clock is {seconds} s ahead of those of most nodes; the log has their time"
+                ),
+            }
+        }
+    }
+
+    /// The time for new transactions. It pauses instead of going back if clocks differ.
+    pub fn now(&self) -> u64 {
+        let dates = lock(&self.0);
+        dates.now().max(dates.last)
+    }
+
+    /// The corrected time of this node's clock.
+    pub fn clock(&self) -> u64 {
+        lock(&self.0).now()
+    }
+
+    /// When an entry was committed, or the oldest remembered time.
+    pub fn time(&self, index: u64) -> u64 {
+        let dates = lock(&self.0);
+        let after = dates.all.partition_point(|(sampled, _)| *sampled <= index);
+        let found = dates.all.get(after.saturating_sub(1)).map(|(_, time)| *time);
+        drop(dates);
+        found.unwrap_or_else(|| self.now())
+    }
+
+    /// An entry after which all transactions are later than this time; `None` if there is no later one.
+    pub fn last_by(&self, time: u64) -> Option<u64> {
+        let dates = lock(&self.0);
+        let after = dates.all.partition_point(|(_, at)| *at <= time);
+        dates.all.get(after).map(|(index, _)| index - 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A lone node said that the clocks of nodes differ, after every crash.
+    #[test]
+    fn a_replay_of_old_entries_raises_no_warning() {
+        let (commit_clock, now) = (CommitClock::default(), unix_millis());
+        commit_clock.record(1, Some(now - 20 * SKEW_WARNING_MS));
+        commit_clock.record(2, Some(now - 10 * SKEW_WARNING_MS));
+        assert!(lock(&commit_clock.0).warned.is_none());
+        commit_clock.record(3, Some(now + 1000 * SKEW_WARNING_MS));
+        assert!(lock(&commit_clock.0).warned.is_some());
+    }
+
+    #[test]
+    fn times_are_those_of_the_log_and_never_go_back() {
+        let commit_clock = CommitClock::default();
+        assert_eq!(commit_clock.last_by(1000), None);
+        for (index, date) in [(5, 1000), (6, 1010), (8, 1200), (9, 900), (12, 1300)] {
+            commit_clock.record(index, Some(date));
+        }
+        assert_eq!(
+            [4, 5, 6, 8, 9, 12, 99].map(|index| commit_clock.time(index)),
+            [1000, 1000, 1000, 1200, 1200, 1300, 1300]
+        );
+        assert_eq!(
+            [0, 999, 1000, 1199, 1200, 1299].map(|time| commit_clock.last_by(time)),
+            [4, 4, 7, 7, 11, 11].map(Some)
+        );
+        assert_eq!(commit_clock.last_by(1300), None);
+
+        let future = unix_millis() + 60_000;
+        commit_clock.record(13, Some(future));
+        assert_eq!(commit_clock.now(), future);
+        // One of an earlier version.
+        commit_clock.record(14, None);
+        assert_eq!(commit_clock.time(14), future);
+        commit_clock.correct(SteadyClock::read(), 300_000);
+        assert!((future + 200_000..future + 300_000).contains(&commit_clock.now()));
+    }
+
+    /// A clock that was a day ahead for some seconds held up the log's time for that day.
+    #[test]
+    fn a_clock_that_is_set_counts_once_others_confirm_it() {
+        let commit_clock = CommitClock::default();
+        let date = unix_millis() - 60_000;
+        commit_clock.record(1, Some(date));
+        assert!(commit_clock.now() < date + 1000, "of a restart, only the log's time is known");
+        commit_clock.correct(SteadyClock::read(), 0);
+        assert!(commit_clock.is_compared() && commit_clock.now() + 1000 > unix_millis());
+        // As if the clock had been set by a day.
+        lock(&commit_clock.0).compared = Some(SteadyClock::starting_at(unix_millis() - 86_400_000));
+        assert!(!commit_clock.is_compared() && commit_clock.now() + 50_000 < unix_millis());
+        commit_clock.correct(SteadyClock::read(), 0);
+        assert!(commit_clock.is_compared() && commit_clock.now() + 1000 > unix_millis());
+    }
+
+    /// The clock was set right while a comparison waited for a dead node. Its correction was then added to the new time,
+    /// which put the log two hours ahead.
+    #[test]
+    fn a_correction_applies_to_the_clock_that_was_compared() {
+        let commit_clock = CommitClock::default();
+        let compared = SteadyClock::starting_at(unix_millis() - 7_200_000);
+        commit_clock.correct(compared, 7_200_000);
+        assert!(commit_clock.now().abs_diff(unix_millis()) < 60_000);
+        assert!(!commit_clock.is_compared(), "the new clock is compared anew");
+    }
+
+    /// Many commits just after a node's start held up the log's time, and restores by time had some that came later.
+    #[tokio::test(start_paused = true)]
+    async fn commits_do_not_slow_down_the_time() {
+        let commit_clock = CommitClock::default();
+        let begin = unix_millis() - 60_000;
+        commit_clock.record(0, Some(begin));
+        for index in 1..=1000 {
+            tokio::time::advance(Duration::from_micros(400)).await;
+            commit_clock.record(index, Some(commit_clock.now()));
+        }
+        assert_eq!(commit_clock.now(), begin + 400);
+    }
+
+    #[test]
+    fn memory_is_bounded() {
+        let commit_clock = CommitClock::default();
+        let most = MAX_SAMPLES as u64;
+        (1..=most + 9).for_each(|index| commit_clock.record(index, Some(SAMPLE_INTERVAL_MS * index)));
+        assert_eq!(lock(&commit_clock.0).all.len(), MAX_SAMPLES);
+        assert_eq!((commit_clock.time(1), commit_clock.last_by(0)), (SAMPLE_INTERVAL_MS * 10, Some(9)));
+    }
+}

@@ -1,0 +1,69 @@
+//! The cluster key of a running node. A rotation ([`crate::cluster::rotation`]) stores it as `DIR/cluster.key`, also if
+//! `--cluster-key` names another file, which may be read-only and so outdated.
+
+use crate::node::Node;
+use quire_node_util::files::replace_file;
+use quire_node_util::lock::lock;
+use quire_node_util::text::hex;
+use quire_raft::{ClusterKey, KeyError, KeyPhase, KeySecret};
+use ring::hmac;
+use std::io::ErrorKind::NotFound;
+use std::path::Path;
+use tracing::info;
+
+/// The name of its file in a data directory.
+pub const KEY_FILE: &str = "cluster.key";
+
+/// The rotated key in a data directory, if that is of the same cluster as `given` and not older; else `given`. Fails
+/// if it can't be read, as `given` may be revoked.
+pub fn newest(data_dir: &Path, given: ClusterKey) -> Result<ClusterKey, KeyError> {
+    const UNROTATED_BYTES: u64 = 32;
+    let path = data_dir.join(KEY_FILE);
+    if path.metadata().map_or_else(|error| error.kind() == NotFound, |found| found.len() == UNROTATED_BYTES) {
+        return Ok(given);
+    }
+    let own = ClusterKey::load(path)?;
+    Ok(if own.cluster_id() == given.cluster_id() && own.generation() >= given.generation() {
+        own
+    } else {
+        given
+    })
+}
+
+impl Node {
+    /// The generation of the secret that this node signs with.
+    pub fn key_generation(&self) -> u64 {
+        lock(&self.parts.key).generation()
+    }
+
+    /// The latest generation that it trusts.
+    pub(crate) fn latest_key_generation(&self) -> u64 {
+        lock(&self.parts.key).secrets().map(|secret| secret.generation).max().unwrap_or_default()
+    }
+
+    /// Keys for the connections that `quire run --listen` forwards between machines: one per trusted secret, first that
+    /// of the one that signs. They reveal nothing of the secrets.
+    pub(crate) fn forwarding_keys(&self) -> Vec<String> {
+        let derive = |secret: &KeySecret| {
+            let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.bytes);
+            hex(hmac::sign(&key, b"quire run forwarding v1").as_ref())
+        };
+        lock(&self.parts.key).secrets().map(derive).collect()
+    }
+
+    /// Takes a phase of a rotation, durably. Blocks.
+    pub(crate) fn rotate_key(&self, secret: KeySecret, phase: KeyPhase) -> Result<(), String> {
+        // Not the key's own lock, which must not wait for a disk.
+        let _one = lock(&self.rotating);
+        let before = lock(&self.parts.key).clone();
+        let key = before.rotated(secret, phase).map_err(|error| error.to_string())?;
+        if key != before {
+            let path = self.config().data_dir.join(KEY_FILE);
+            replace_file(&path, &key.encode()).map_err(|error| format!("{}: {error}", path.display()))?;
+            self.raft().set_key(&key).map_err(|error| error.to_string())?;
+            *lock(&self.parts.key) = key;
+            info!(generation = secret.generation, ?phase, "rotating the cluster key");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,43 @@
+//! Reports who leads, as far as this node knows, and how long requests should wait for a leader.
+//!
+//! Raft's status names a dead or unreachable leader until another one is elected, without a majority for
+//! ever. So clients get the leader from here.
+
+use crate::node::Node;
+use quire_raft::{NodeId, Peer};
+use std::time::Duration;
+
+/// How long a request waits for an election, after the leader counts as gone.
+const ELECTION_WAIT: Duration = Duration::from_secs(5);
+
+/// The leader. `None` if this node knows of none, or was removed from its cluster.
+pub fn current(node: &Node) -> Option<(NodeId, Peer)> {
+    node.leadership().removed().is_none().then_some(())?;
+    let id = node.raft().leader().ok()?;
+    Some((id, node.raft_status().peers.get(&id)?.clone()))
+}
+
+/// The leader, if it is another node.
+pub fn elsewhere(node: &Node) -> Option<(NodeId, Peer)> {
+    current(node).filter(|(id, _)| *id != node.id())
+}
+
+/// Whether there has been no leader for so long that requests shouldn't wait for one.
+pub fn is_given_up(node: &Node) -> bool {
+    left(node).is_zero()
+}
+
+/// Returns once [`is_given_up`].
+pub async fn given_up(node: &Node) {
+    loop {
+        match left(node) {
+            Duration::ZERO => return,
+            left => tokio::time::sleep(left).await,
+        }
+    }
+}
+
+fn left(node: &Node) -> Duration {
+    let most = ELECTION_WAIT + node.raft().liveness_timeout();
+    node.raft().leader().map_or_else(|silence| most.saturating_sub(silence), |_| most)
+}

@@ -1,0 +1,384 @@
+//! What happens to the databases that a Raft snapshot brings to this node. The snapshot is the manifest: it names them. Their
+//! pages come by [`crate::transfer`], from the leader, as they are by then.
+//!
+//! 1. Databases that it doesn't name are dropped. Those that it names, and that this node doesn't have yet, are *arriving*
+//!    from then on, as `/status` and `/readyz` say (`db/registry/arriving.rs`).
+//! 2. One after the other gets its state, and installs it as a repair does it (`db/database/install.rs`). For one that arrives,
+//!    files are created first. So a node that gets thousands of databases has no more of them open than any other.
+//! 3. With its state, a database is this node's: apps may open it, and entries are handed to it. Not before: they would find
+//!    it empty.
+//! 4. Once all are there, the snapshot is installed: what is installed then is the manifest, with the heads.
+//!
+//! If the snapshot comes to nothing after all, some databases are ahead of this node's log: what they have was committed, and
+//! it is in a synced file until it is in the database's own.
+//!
+//! One database doesn't delay the others, or this node's vote. If it can't get its state, because of a
+//! stalled app or of corruption, it is left behind: fenced, and repaired later (`db/database/lag.rs`).
+
+use super::Machine;
+use crate::db::DbError;
+use crate::db::database::Database;
+use crate::db::repair::install::InstallError;
+use crate::db::storage::behind;
+use crate::db::storage::creation::RestoredFile;
+use crate::db::storage::database_path;
+use crate::node::manifest::Manifest;
+use crate::runtime::blocking;
+use crate::runtime::clock;
+use crate::runtime::consensus::Consensus;
+use crate::transfer::{self, TransferError};
+use bytes::Bytes;
+use quire_node_core::command::{DbId, Described};
+use quire_node_core::head::Head;
+use quire_node_core::head_table::HeadTable;
+use quire_node_core::settings::{ClusterSettings, Epoch};
+use quire_node_util::lock::lock;
+use quire_raft::{AppliedState, LogPosition, NodeId};
+use quire_vfs::fault;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+use tracing::{info, warn};
+
+/// A snapshot leaves a database behind that couldn't get its state for this long.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often the node checks for an app that prevents an installation.
+const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The results of fetching databases' states.
+#[derive(Debug, Default)]
+pub(super) struct Fetches {
+    /// Databases that have their state for a snapshot that isn't installed yet, and the entry up to which
+    /// they are complete.
+    pub(super) done: BTreeMap<DbId, u64>,
+    /// Since when databases can't get their state for a snapshot.
+    failing: BTreeMap<DbId, Instant>,
+}
+
+impl Fetches {
+    fn has(&self, id: DbId, at: u64) -> bool {
+        self.done.get(&id).is_some_and(|as_of| *as_of >= at)
+    }
+}
+
+/// Why a database didn't get its state for a snapshot.
+#[derive(Debug)]
+enum FetchError {
+    /// The other node is gone, or this one stops.
+    Lost(String),
+    /// The other node can't send it, or this one can't install it.
+    Failed(String),
+}
+
+impl From<TransferError> for FetchError {
+    fn from(error: TransferError) -> FetchError {
+        let why = error.to_string();
+        match error {
+            TransferError::Network(_) | TransferError::Stopping => FetchError::Lost(why),
+            _ => FetchError::Failed(why),
+        }
+    }
+}
+
+impl Machine {
+    /// Fetches the parts of a snapshot's state that this node lacks from another node.
+    pub(super) async fn fetch_all(self: &Arc<Self>, from: NodeId, snapshot: &Bytes) -> io::Result<()> {
+        let consensus = self.consensus.get().and_then(Weak::upgrade);
+        let consensus = consensus.ok_or_else(|| io::Error::other("the node is starting or stopping"))?;
+        let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
+        let position = manifest.position.ok_or_else(|| io::Error::other("the snapshot is of nothing"))?;
+        // Databases that it doesn't name were dropped by an entry that this node won't get.
+        let named = manifest.ids();
+        self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
+        let (machine, databases) = (self.clone(), manifest.databases.clone());
+        let expected = self.context.on_thread(move || machine.expect(&databases, position.index));
+        expected.await.map_err(io::Error::other)??;
+        for database in &manifest.databases {
+            let (id, at) = (database.id, position.index);
+            // The log is applied while earlier databases are fetched.
+            self.refuse_dropped(database, at)?;
+            // One that it has got before still has at least that state.
+            if !self.registry.contains(id) || !lock(&self.fetches).has(id, at) {
+                let got = self.get_one(&consensus, from, at, database).await;
+                self.settle(id, &database.name, at, got).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the databases arrive that a snapshot as of `at` names, and that this node lacks. Blocks.
+    fn expect(&self, named: &[Described], at: u64) -> io::Result<()> {
+        self.registry.expect(named).map_err(io::Error::other)?;
+        // Only now, as the log is applied concurrently. What it drops later isn't arriving.
+        if let Err(error) = named.iter().try_for_each(|database| self.refuse_dropped(database, at)) {
+            self.registry.expect(&[]).map_err(io::Error::other)?;
+            return Err(error);
+        }
+        // Another one may have their names.
+        self.registry.wait_dropped();
+        Ok(())
+    }
+
+    /// Fails if this node's log has passed a snapshot as of `at`, and has dropped a database that the snapshot names.
+    fn refuse_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
+        // With the lock, no batch of entries is half applied.
+        let state = lock(&self.state);
+        let is_passed = state.dispatched.is_some_and(|dispatched| dispatched.index >= at);
+        if is_passed && !self.registry.contains(named.id) {
+            return Err(io::Error::other(format!(
+                "this node has later entries, which dropped {}",
+                named.name
+            )));
+        }
+        Ok(())
+    }
+
+    /// Handles the result of fetching a database's state as of `at`: the database has it, is left behind, or
+    /// is tried again.
+    async fn settle(&self, id: DbId, name: &str, at: u64, got: Result<u64, FetchError>) -> io::Result<()> {
+        let as_of = match got {
+            Ok(as_of) => as_of,
+            // The next leader's snapshot brings it.
+            Err(FetchError::Lost(why)) => return Err(io::Error::other(format!("{name}: {why}"))),
+            Err(FetchError::Failed(why)) => {
+                let since = *lock(&self.fetches).failing.entry(id).or_insert_with(clock::now);
+                if clock::since(since) < FETCH_TIMEOUT {
+                    return Err(io::Error::other(format!("{name}: {why}")));
+                }
+                self.leave_behind(id, name, at, &why).await?;
+                at
+            }
+        };
+        // From now on, apps and requests may open the database.
+        self.registry.admit(id);
+        // A database that was fenced earlier asks for its repair again.
+        if let Some(database) = self.registry.get(id).filter(|database| database.fenced().is_some()) {
+            database.storage.request_repair();
+        }
+        let mut fetches = lock(&self.fetches);
+        fetches.failing.remove(&id);
+        fetches.done.insert(id, as_of);
+        Ok(())
+    }
+
+    /// Fetches a database's state as of `at_least` or later, and installs it. Returns the entry up to which
+    /// the database is complete then.
+    async fn get_one(
+        self: &Arc<Self>,
+        consensus: &Arc<dyn Consensus>,
+        from: NodeId,
+        at_least: u64,
+        described: &Described,
+    ) -> Result<u64, FetchError> {
+        let known =
+            self.registry.open(described.id).await.map_err(|error| FetchError::Failed(error.to_string()))?;
+        let database = match known {
+            Some(database) => database,
+            None => {
+                let (registry, described) = (self.registry.clone(), described.clone());
+                let prepared = self.context.on_thread(move || registry.prepare(&described)).await;
+                let prepared = prepared.map_err(|_| FetchError::Lost("the node is shutting down".into()))?;
+                prepared.map_err(|error| FetchError::Failed(error.to_string()))?
+            }
+        };
+        let (machine, consensus, theirs) = (self.clone(), consensus.clone(), database.clone());
+        // On a task of its own: this function doesn't wait for a stalled app, but the installation must end.
+        let mut getting = self
+            .context
+            .spawn(async move { machine.install_one(&*consensus, &theirs, from, at_least).await });
+        loop {
+            tokio::select! {
+                got = &mut getting => {
+                    return got.unwrap_or_else(|_| Err(FetchError::Lost("the node is shutting down".into())));
+                }
+                () = tokio::time::sleep(BLOCKED_POLL_INTERVAL) => {}
+            }
+            if database.has_stalled_app() {
+                let why = "an app on this node has stopped in the middle of a transaction; its state comes from another node when the \
+                           app goes on, or is ended";
+                let left = database.leave_behind(at_least, why.into()).await;
+                return left.map(|()| at_least).map_err(|error| FetchError::Failed(error.to_string()));
+            }
+        }
+    }
+
+    /// Fetches a state and installs it. If entries were applied meanwhile, fetches the rest of a newer one.
+    /// Returns the entry up to which the database is complete then.
+    async fn install_one(
+        &self,
+        consensus: &dyn Consensus,
+        database: &Arc<Database>,
+        from: NodeId,
+        at_least: u64,
+    ) -> Result<u64, FetchError> {
+        const MAX_ATTEMPTS: usize = 20;
+        for _ in 0..MAX_ATTEMPTS {
+            let at_least = at_least.max(database.processed_index());
+            match transfer::get(consensus, database, from, at_least, transfer::Purpose::Snapshot).await {
+                Ok(as_of) => {
+                    // So that the database can be closed, and needs no second installation.
+                    let ours = database.clone();
+                    if !matches!(database.context.on_thread(move || ours.checkpoint()).await, Ok(Ok(true))) {
+                        let _ = self.context.checkpoints.send(database.id);
+                    }
+                    return Ok(as_of);
+                }
+                Err(TransferError::Install(error)) if !matches!(error, InstallError::Db(_)) => {
+                    info!(database = database.name, "not installed: {error}");
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(FetchError::Failed("it moved on each time before the state was installed".into()))
+    }
+
+    /// Continues without a database's state up to `last`: the database is fenced, also after a restart, until
+    /// a repair has fetched it.
+    async fn leave_behind(&self, id: DbId, name: &str, last: u64, why: &str) -> io::Result<()> {
+        warn!(database = name, "it gets no state with this snapshot; the other databases go on: {why}");
+        if let Some(database) = self.registry.prepared(id).or_else(|| self.registry.get(id)) {
+            let why = format!("it got no state with a snapshot ({why}); a repair gets it");
+            return database.leave_behind(last, why).await.map_err(io::Error::other);
+        }
+        // It can't be opened, and is fenced when it can.
+        let path = database_path(self.registry.directory(), name);
+        let recorded = self.context.on_thread(move || behind::record(&path)).await;
+        recorded.map_err(io::Error::other)?
+    }
+
+    /// Drops the databases that a snapshot as of this entry doesn't name.
+    fn drop_unnamed(&self, at: u64, named: &BTreeSet<DbId>) -> Result<(), DbError> {
+        let gone = |id: &DbId| id.0 <= at && !named.contains(id);
+        self.registry.ids().into_iter().filter(gone).try_for_each(|id| self.drop_early(id))
+    }
+
+    /// Opens databases whose files were restored as of `position`, in place of a fetch. Returns the snapshot that
+    /// names them. Blocks.
+    pub fn open_restored(
+        &self,
+        position: LogPosition,
+        databases: &[(Described, RestoredFile)],
+        epochs: Vec<Epoch>,
+    ) -> Bytes {
+        let LogPosition { term, index, .. } = position;
+        let mut table = HeadTable { term, decided: index, since: index, ..HeadTable::default() };
+        for (database, file) in databases {
+            self.registry.start(database);
+            lock(&self.fetches).done.insert(database.id, index);
+            table.heads.insert(database.id, Head::created(index, file.checksum));
+        }
+        let manifest = Manifest {
+            position: Some(position),
+            databases: databases.iter().map(|(database, _)| database.clone()).collect(),
+            heads: Some(table),
+            settings: ClusterSettings { index, epochs, ..ClusterSettings::default() },
+            ..Manifest::default()
+        };
+        manifest.encode().into()
+    }
+
+    /// Installs the fetched state.
+    pub(super) async fn install_all(
+        self: &Arc<Self>,
+        state: AppliedState,
+        snapshot: &Bytes,
+    ) -> io::Result<()> {
+        let at = state.position.map_or(0, |position| position.index);
+        let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
+        let lacks = |id: &&DbId| !lock(&self.fetches).has(**id, at) || !self.registry.contains(**id);
+        if let Some(id) = manifest.ids().iter().find(lacks) {
+            let why = format!("the snapshot's databases were not all received: {id} was not");
+            return Err(io::Error::other(why));
+        }
+        let machine = self.clone();
+        let adopt = move || machine.adopt(state, manifest);
+        self.context.on_thread(adopt).await.map_err(io::Error::other)?
+    }
+
+    /// All databases have at least the state of a snapshot: so has the manifest.
+    pub(super) fn adopt(&self, applied: AppliedState, of: Manifest) -> io::Result<()> {
+        // The log may have created databases meanwhile, and this node skips the entries that drop them.
+        let at = applied.position.map_or(0, |position| position.index);
+        self.drop_unnamed(at, &of.ids()).map_err(io::Error::other)?;
+        // It names no dropped database.
+        self.registry.wait_dropped();
+        let _one = blocking::lock(&self.storing);
+        let databases = self.registry.known();
+        let removed = of.removed.union(&lock(&self.state).removed).copied().collect();
+        let manifest = Manifest {
+            position: applied.position,
+            membership: applied.membership.map(|bytes| bytes.to_vec()).unwrap_or_default(),
+            databases: databases.into_iter().map(|db| db.database).collect(),
+            dropped: of.dropped,
+            removed,
+            ahead: true,
+            heads: Some(of.heads.unwrap_or_else(|| self.seeds(applied.position))),
+            settings: std::cmp::max_by_key(of.settings, self.settings.borrow().clone(), |settings| {
+                settings.index
+            }),
+        };
+        manifest.store(&self.manifest_path)?;
+        self.registry.prune_tombstones(&manifest.ids());
+        fault::point("install.stored");
+        let mut state = lock(&self.state);
+        state.dispatched = manifest.position;
+        state.memberships.clear();
+        state.dropped.clone_from(&manifest.dropped);
+        state.removed.clone_from(&manifest.removed);
+        self.settings.send_replace(manifest.settings.clone());
+        state.manifest = manifest;
+        self.restore_heads(&state);
+        self.dispatched.send_replace(state.dispatched.map(|p| p.index));
+        state.dispatched.iter().for_each(|at| self.begin_term(at.term));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{apply, create, drop_of, machine};
+    use super::*;
+    use quire_raft::LogPosition;
+    use quire_vfs::format::PageSize;
+
+    /// The log dropped a database just as a snapshot that names it came. The node expected it forever, and was never ready.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_database_that_the_log_has_dropped_does_not_arrive() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = machine(dir.path());
+        let named = [Described { id: DbId(1), name: "x".into(), page_size: PageSize::DEFAULT }];
+        apply(&machine, &[(1, create())]);
+        machine.expect(&named, 1).unwrap();
+        apply(&machine, &[(2, drop_of(1))]);
+        machine.registry.wait_dropped();
+        assert!(machine.registry.prepare(&named[0]).is_err(), "dropped after the snapshot came");
+        assert!(machine.expect(&named, 1).is_err(), "dropped before");
+        assert!(machine.registry.arriving().is_empty());
+    }
+
+    /// The files of a new database could not be opened. It was left behind again and again, but never became this node's: so no
+    /// snapshot was installed, and the node had no vote.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_new_database_that_cannot_be_opened_does_not_keep_a_snapshot_from_being_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let machine = Arc::new(machine(dir.path()));
+        let (id, obstacle) = (DbId(3), dir.path().join("db/x.db-gate"));
+        std::fs::create_dir(&obstacle).unwrap();
+        let position = Some(LogPosition { term: 1, leader: 1, index: 5 });
+        let database = Described { id, name: "x".into(), page_size: PageSize::DEFAULT };
+        let manifest = Manifest { position, databases: vec![database.clone()], ..Manifest::default() };
+        machine.registry.expect(&manifest.databases).unwrap();
+        let why = machine.registry.prepare(&database).unwrap_err().to_string();
+        assert!(machine.settle(id, "x", 5, Err(FetchError::Failed(why.clone()))).await.is_err(), "at first");
+        lock(&machine.fetches).failing.insert(id, clock::now() - FETCH_TIMEOUT);
+        machine.settle(id, "x", 5, Err(FetchError::Failed(why))).await.unwrap();
+        machine.install_all(manifest.applied(), &manifest.encode().into()).await.unwrap();
+        assert_eq!(machine.durable(), position);
+        assert!(machine.registry.open(id).await.is_err());
+        // The way is free: it is fenced, and a repair gets its state.
+        std::fs::remove_dir(&obstacle).unwrap();
+        let database = machine.registry.open(id).await.unwrap().unwrap();
+        assert!(database.fenced().is_some());
+    }
+}

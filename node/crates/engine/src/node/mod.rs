@@ -1,0 +1,310 @@
+//! A running node: a handle to its parts. What starts and stops them is in [`quire_node_server::start`].
+
+pub mod access;
+pub(crate) mod apps;
+pub mod archived;
+pub(crate) mod claims;
+pub(crate) mod commit_clock;
+pub mod confirmed;
+pub mod identity;
+pub mod key;
+pub mod leader;
+pub(crate) mod log_times;
+pub mod machine;
+pub mod manifest;
+pub(crate) mod names;
+pub mod settings;
+
+use crate::config::{Config, Limits};
+use crate::db::context::Context;
+use crate::db::registry::Registry;
+use crate::node::access::Access;
+use crate::node::apps::LocalApps;
+use crate::node::archived::ArchiveState;
+use crate::node::claims::Claims;
+use crate::node::confirmed::Confirmations;
+use crate::node::log_times::LogTimes;
+use crate::node::machine::Machine;
+use crate::node::names::MemberNames;
+use crate::node::settings::NodeSettings;
+use crate::runtime::consensus::Consensus;
+use crate::runtime::leadership::Leadership;
+use nix::fcntl::Flock;
+use quire_node_core::head::Decision;
+use quire_node_core::lease::SessionId;
+use quire_node_util::lock::lock;
+use quire_node_util::text::hex;
+use quire_raft::{ClusterKey, Latencies, NodeId, Peer, Raft, RaftStatus};
+use quire_vfs::shim::vfs::SOCKET;
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::{Semaphore, watch};
+
+/// Maximum number of lease requests that a node sends to the leader at a time; more wait here. They are fewer than a
+/// connection's streams, which proposals need, too.
+const MAX_LEASE_REQUESTS: usize = 160;
+
+/// Bytes of pages in an entry between near nodes.
+const SHORT_PART: u32 = 1 << 20;
+
+/// What a node is made of.
+#[derive(Debug)]
+pub struct Parts {
+    pub config: Config,
+    pub access: Access,
+    pub key: Mutex<ClusterKey>,
+    pub context: Arc<Context>,
+    pub registry: Arc<Registry>,
+    pub machine: Arc<Machine>,
+    pub settings: NodeSettings,
+    /// `None` in a simulated node.
+    pub raft: Option<Raft>,
+    pub consensus: Arc<dyn Consensus>,
+    /// The lock of the data directory.
+    pub _lock: Flock<File>,
+}
+
+#[derive(Debug)]
+pub struct Node {
+    parts: Parts,
+    /// This node's addresses.
+    pub peer: Peer,
+    pub names: MemberNames,
+    /// Confirmed positions of the leader.
+    pub(crate) confirmations: Confirmations,
+    /// The claims of apps that run on one node at a time.
+    pub(crate) claims: Claims,
+    pub(crate) apps: LocalApps,
+    archive: ArchiveState,
+    /// Whether everything that the log had at the start was applied.
+    pub(crate) ready: watch::Sender<bool>,
+    /// What a new cluster's first node waits for or does, until it has restored its archive.
+    pub restoring: watch::Sender<Option<String>>,
+    pub commit_latencies: Latencies,
+    pub log_times: Mutex<LogTimes>,
+    /// Why the node has to stop.
+    pub fatal: watch::Sender<Option<String>>,
+    /// Held from the check of a removal to its end.
+    pub(crate) removing: tokio::sync::Mutex<()>,
+    /// Held while the cluster key is stored.
+    rotating: Mutex<()>,
+    stopping: AtomicBool,
+    started: SystemTime,
+    started_at: Instant,
+    /// Why the databases' disk is full ([`crate::maintenance::disk`]).
+    space_error: Mutex<Option<String>>,
+    /// Which write has not finished, while a disk is stalled.
+    disk_stalled: Mutex<Option<String>>,
+    /// The first session id of this process. Lower ids are of earlier processes.
+    pub(crate) incarnation: u64,
+    /// The next session's id.
+    sessions: AtomicU64,
+    /// Permits for requests to the leader that wait for a lease there.
+    pub(crate) lease_permits: Semaphore,
+}
+
+impl Node {
+    /// Makes a node of these running parts.
+    pub fn new(parts: Parts) -> Arc<Node> {
+        let Config { raft_adv_addr, http_adv_addr, data_dir, node_id, node_name, .. } = &parts.config;
+        parts.settings.refresh();
+        let archive = ArchiveState::new(parts.config.node_id, &parts.config.data_dir);
+        archive.reset(parts.settings.get(|shared| shared.archive.clone()));
+        let incarnation = parts.context.first_token();
+        parts.machine.attach(Arc::downgrade(&parts.consensus));
+        Arc::new(Node {
+            peer: Peer { raft_addr: raft_adv_addr.clone(), http_addr: http_adv_addr.clone() },
+            names: MemberNames::load(data_dir, (*node_id, node_name.clone())),
+            parts,
+            confirmations: Confirmations::default(),
+            claims: Claims::default(),
+            apps: LocalApps::default(),
+            archive,
+            ready: watch::Sender::new(false),
+            restoring: watch::Sender::default(),
+            commit_latencies: Latencies::default(),
+            log_times: Mutex::default(),
+            fatal: watch::Sender::default(),
+            removing: tokio::sync::Mutex::default(),
+            rotating: Mutex::default(),
+            stopping: AtomicBool::new(false),
+            started: SystemTime::now(),
+            started_at: Instant::now(),
+            space_error: Mutex::default(),
+            disk_stalled: Mutex::default(),
+            incarnation,
+            sessions: AtomicU64::new(incarnation),
+            lease_permits: Semaphore::new(MAX_LEASE_REQUESTS),
+        })
+    }
+
+    pub fn id(&self) -> u64 {
+        self.parts.config.node_id
+    }
+
+    /// The access rights to its files.
+    pub fn access(&self) -> &Access {
+        &self.parts.access
+    }
+
+    pub fn config(&self) -> &Config {
+        &self.parts.config
+    }
+
+    /// In hexadecimal.
+    pub fn cluster_id(&self) -> String {
+        hex(&lock(&self.parts.key).cluster_id())
+    }
+
+    /// Bounds on transactions.
+    pub(crate) fn limits(&self) -> Limits {
+        self.parts.config.limits
+    }
+
+    /// The settings that all nodes share.
+    pub fn settings(&self) -> &NodeSettings {
+        &self.parts.settings
+    }
+
+    /// The largest transaction, in bytes of pages.
+    pub fn max_transaction(&self) -> u64 {
+        self.settings().get(|shared| shared.max_transaction).unwrap_or(u64::MAX)
+    }
+
+    /// Bytes of pages in one message of an app, and thus in one log entry. Commits of other databases wait
+    /// behind each entry, so it is short, unless a voter is far away: there, a large transaction would need
+    /// many round trips.
+    pub(crate) fn part_bytes(&self) -> u32 {
+        let most = if self.is_far(|_| true) { u32::MAX } else { SHORT_PART };
+        self.limits().part_bytes.min(most)
+    }
+
+    /// See [`Raft::is_far`]. Simulated nodes, which don't measure distances, count as far.
+    pub(crate) fn is_far(&self, is_meant: impl Fn(NodeId) -> bool) -> bool {
+        self.parts.raft.as_ref().is_none_or(|raft| raft.is_far(is_meant))
+    }
+
+    pub fn registry(&self) -> &Arc<Registry> {
+        &self.parts.registry
+    }
+
+    pub fn machine(&self) -> &Arc<Machine> {
+        &self.parts.machine
+    }
+
+    /// The context that its databases share.
+    pub fn context(&self) -> &Context {
+        &self.parts.context
+    }
+
+    /// Whether this node may grant leases now.
+    pub fn leadership(&self) -> &Leadership {
+        &self.parts.context.leadership
+    }
+
+    pub fn archive(&self) -> &ArchiveState {
+        &self.archive
+    }
+
+    /// Its start time, and how long it has been running.
+    pub fn started(&self) -> (SystemTime, Duration) {
+        (self.started, self.started_at.elapsed())
+    }
+
+    pub(crate) fn new_session(&self) -> SessionId {
+        self.sessions.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Waits until everything that the log had at the start was applied.
+    pub async fn wait_ready(&self) {
+        let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
+    }
+
+    /// Whether everything that the log had at the start was applied.
+    pub fn is_ready(&self) -> bool {
+        *self.ready.borrow()
+    }
+
+    pub fn set_stopping(&self) {
+        self.stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Relaxed)
+    }
+
+    #[allow(clippy::expect_used, reason = "a simulated node runs nothing that asks for it")]
+    pub fn raft(&self) -> &Raft {
+        self.parts.raft.as_ref().expect("this node is no simulated one")
+    }
+
+    /// The part of Raft that leases and commits use.
+    pub fn consensus(&self) -> &dyn Consensus {
+        &*self.parts.consensus
+    }
+
+    pub(crate) fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> tokio::task::JoinHandle<T> {
+        self.parts.context.spawn(task)
+    }
+
+    pub fn raft_status(&self) -> RaftStatus {
+        self.parts.consensus.status()
+    }
+
+    /// Why writes are refused, if the disk of the log or of the databases is full.
+    pub fn disk_full(&self) -> Option<String> {
+        self.parts.consensus.disk_full().or_else(|| self.space_error())
+    }
+
+    /// Why writes are refused, if one of the two is stalled.
+    pub fn disk_stalled(&self) -> Option<String> {
+        lock(&self.disk_stalled).clone()
+    }
+
+    pub(crate) fn set_disk_stalled(&self, why: Option<String>) {
+        *lock(&self.disk_stalled) = why;
+    }
+
+    /// Why another node should lead: "disk is full: …", or "disk is stalled: …".
+    pub(crate) fn disk_fault(&self) -> Option<String> {
+        let full = self.raft().log_growth_error().or_else(|| self.space_error());
+        full.map(|why| format!("disk is full: {why}"))
+            .or_else(|| Some(format!("disk is stalled: {}", self.disk_stalled()?)))
+    }
+
+    /// Why the databases' disk is full, as of the last check.
+    pub(crate) fn space_error(&self) -> Option<String> {
+        lock(&self.space_error).clone()
+    }
+
+    /// Records whether the databases' disk has free space.
+    pub(crate) fn set_space_error(&self, why: Option<String>) {
+        *lock(&self.space_error) = why;
+    }
+
+    pub fn socket_path(&self) -> PathBuf {
+        self.parts.registry.directory().join(SOCKET)
+    }
+
+    /// Waits until an entry has been handed to the databases' queues.
+    pub async fn wait_dispatched(&self, index: u64) {
+        let mut dispatched = self.parts.machine.watch_dispatched();
+        let _ = dispatched.wait_for(|at| at.is_some_and(|at| at >= index)).await;
+    }
+
+    /// What was decided about the transaction or part at an entry that has been handed over.
+    pub fn decision(&self, index: u64) -> Decision {
+        self.parts.context.heads().table().decision(index)
+    }
+
+    /// The last entry that has been handed to the databases' queues.
+    pub fn dispatched_index(&self) -> u64 {
+        self.parts.machine.watch_dispatched().borrow().unwrap_or_default()
+    }
+}

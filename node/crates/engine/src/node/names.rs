@@ -1,0 +1,59 @@
+//! The names of a cluster's members, as this node has learned them from each ([`crate::cluster::names`]).
+//!
+//! `DIR/names` has them as a JSON object by id, so that a node still knows the name of a member that is down after a
+//! restart. It is a cache: if it can't be read, the names are learned again.
+
+use crate::config::check_node_name;
+use quire_node_util::files::replace_file;
+use quire_node_util::lock::lock;
+use quire_raft::NodeId;
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use tracing::info;
+
+#[derive(Debug)]
+pub struct MemberNames {
+    path: PathBuf,
+    own: (NodeId, String),
+    others: Mutex<BTreeMap<NodeId, String>>,
+}
+
+impl MemberNames {
+    pub(crate) fn load(directory: &Path, own: (NodeId, String)) -> MemberNames {
+        let path = directory.join("names");
+        let stored = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        MemberNames { path, own, others: Mutex::new(stored.unwrap_or_default()) }
+    }
+
+    pub fn get(&self, id: NodeId) -> Option<String> {
+        if id == self.own.0 { Some(self.own.1.clone()) } else { lock(&self.others).get(&id).cloned() }
+    }
+
+    /// Those of these members that have this name.
+    pub(crate) fn find(&self, name: &str, members: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
+        members.into_iter().filter(|id| self.get(*id).as_deref() == Some(name)).collect()
+    }
+
+    /// Takes the name that another node has given itself, if it is valid.
+    pub(crate) fn set(&self, id: NodeId, name: &str) {
+        if check_node_name(name).is_ok()
+            && lock(&self.others).insert(id, name.into()).as_deref() != Some(name)
+        {
+            info!(node = id, name, "met a node");
+        }
+    }
+
+    /// The known names of these nodes, without this one's.
+    pub(crate) fn of(&self, is_member: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, String> {
+        let mut others = lock(&self.others).clone();
+        others.retain(|id, _| is_member(*id));
+        others
+    }
+
+    /// Blocks.
+    pub(crate) fn store(&self, names: &BTreeMap<NodeId, String>) -> io::Result<()> {
+        replace_file(&self.path, &serde_json::to_vec(names)?)
+    }
+}

@@ -1,0 +1,169 @@
+//! Resolves the settings that are in effect on this node, from the cluster's and from its own flags.
+//!
+//! | the flag | the value in effect |
+//! |---|---|
+//! | has changed since this node's last start | the flag's, which becomes the cluster's |
+//! | is unchanged or new, and the cluster has no value | the flag's, which becomes the cluster's |
+//! | is unchanged or new, and the cluster has a value, or has unset it | the cluster's; a difference is reported |
+//!
+//! `DIR/flags` has each flag's last value, as a JSON object. It is written once the log has those that changed.
+
+use crate::config::shared::{SettingValues, SharedSettings};
+use quire_node_core::settings::{ClusterSettings, SettingChange};
+use quire_node_util::files::replace_file;
+use quire_node_util::lock::lock;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use tokio::sync::{RwLock, watch};
+
+#[derive(Debug)]
+pub struct NodeSettings {
+    path: PathBuf,
+    flags: SettingValues,
+    /// Flags that have changed, until the log has them.
+    changed: Mutex<SettingValues>,
+    cluster: watch::Receiver<ClusterSettings>,
+    effective: watch::Sender<SharedSettings>,
+    /// Read while a node joins, and written while the first entry with settings is proposed. So no node of an
+    /// earlier version, which can't read such entries, joins between the check of the members and that entry.
+    pub(crate) first_entry: RwLock<()>,
+}
+
+fn read(path: &Path) -> Option<SettingValues> {
+    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+}
+
+impl NodeSettings {
+    pub fn new(
+        directory: &Path,
+        flags: SettingValues,
+        cluster: watch::Receiver<ClusterSettings>,
+    ) -> NodeSettings {
+        let path = directory.join("flags");
+        let before = read(&path).unwrap_or_else(|| flags.clone());
+        let mut changed = flags.clone();
+        changed.retain(|key, value| before.get(key) != Some(value));
+        let (effective, first_entry) = Default::default();
+        let settings =
+            NodeSettings { path, flags, changed: Mutex::new(changed), cluster, effective, first_entry };
+        settings.refresh();
+        settings
+    }
+
+    /// The cluster's settings, as they change.
+    pub fn cluster(&self) -> watch::Receiver<ClusterSettings> {
+        self.cluster.clone()
+    }
+
+    /// The values in effect.
+    pub fn values(&self) -> SettingValues {
+        let mut values = self.flags.clone();
+        for (key, value) in &self.cluster.borrow().values {
+            match value {
+                Some(value) => values.insert(key.clone(), value.clone()),
+                None => values.remove(key),
+            };
+        }
+        values.extend(lock(&self.changed).clone());
+        values
+    }
+
+    /// Reads the parsed values.
+    pub fn get<T>(&self, read: impl FnOnce(&SharedSettings) -> T) -> T {
+        read(&self.effective.borrow())
+    }
+
+    /// The parsed values, as they change.
+    pub fn watch(&self) -> watch::Receiver<SharedSettings> {
+        self.effective.subscribe()
+    }
+
+    /// Takes a change of the cluster's settings.
+    pub(crate) fn refresh(&self) {
+        let now = SharedSettings::of(&self.values());
+        self.effective.send_if_modified(|effective| std::mem::replace(effective, now.clone()) != now);
+    }
+
+    /// The next flag that the log has to get.
+    pub(crate) fn next_change(&self) -> Option<SettingChange> {
+        if let Some((key, value)) = lock(&self.changed).first_key_value() {
+            return Some(SettingChange::Set { key: key.clone(), value: Some(value.clone()) });
+        }
+        let cluster = self.cluster.borrow();
+        let (key, value) = self.flags.iter().find(|(key, _)| !cluster.values.contains_key(*key))?;
+        Some(SettingChange::Default { key: key.clone(), value: value.clone() })
+    }
+
+    /// Notes that this node has applied one of those changes.
+    pub(crate) fn applied(&self, change: &SettingChange) {
+        if let SettingChange::Set { key, .. } = change {
+            lock(&self.changed).remove(key);
+        }
+        self.refresh();
+    }
+
+    /// Stores the flags, unless the log lacks a change. Blocks.
+    pub(crate) fn store(&self) -> io::Result<()> {
+        let before = read(&self.path);
+        // A start without a flag doesn't make its old value count as a change.
+        let mut flags = before.clone().unwrap_or_default();
+        flags.extend(self.flags.clone());
+        if !lock(&self.changed).is_empty() || before.as_ref() == Some(&flags) {
+            return Ok(());
+        }
+        replace_file(&self.path, &serde_json::to_vec(&flags)?)
+    }
+
+    /// Describes each flag that has no effect.
+    pub fn ignored(&self) -> Vec<String> {
+        let values = self.values();
+        let ignored = self.flags.iter().filter(|(key, value)| values.get(*key) != Some(value));
+        let describe = |(key, value): (&String, &String)| {
+            let has = values.get(key).map_or("has unset it".to_owned(), |value| format!("has {value}"));
+            format!(
+                "--{key} {value} is ignored, as the cluster {has}. Change the flag, or the setting with \
+                 `quire config set {key}`"
+            )
+        };
+        ignored.map(describe).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_changed_flag_overrides_the_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let values = [("changes".to_owned(), Some("a".to_owned()))].into();
+        let cluster = watch::Sender::new(ClusterSettings { index: 1, values, epochs: Vec::new() });
+        let start = |flag: &str| {
+            let flags = [("changes".to_owned(), flag.to_owned())].into();
+            let settings = NodeSettings::new(dir.path(), flags, cluster.subscribe());
+            settings.store().unwrap();
+            settings
+        };
+        let state = |it: &NodeSettings| {
+            (it.get(|shared| shared.changes.concat()), it.ignored().len(), it.next_change())
+        };
+        // A new node, and its restart.
+        for _ in 0..2 {
+            assert_eq!(state(&start("b")), ("a".to_owned(), 1, None));
+        }
+        // The change stays due until the log has it.
+        let change = SettingChange::Set { key: "changes".into(), value: Some("c".into()) };
+        start("c");
+        let settings = start("c");
+        assert_eq!(state(&settings), ("c".to_owned(), 0, Some(change.clone())));
+        cluster.send_modify(|cluster| cluster.apply(2, change.clone()));
+        settings.applied(&change);
+        settings.store().unwrap();
+        cluster.send_modify(|cluster| {
+            cluster.apply(3, SettingChange::Set { key: "changes".into(), value: None })
+        });
+        NodeSettings::new(dir.path(), SettingValues::new(), cluster.subscribe()).store().unwrap();
+        assert_eq!(state(&start("c")), (String::new(), 1, None));
+    }
+}

@@ -1,0 +1,100 @@
+//! Finds out whether the operating system has been running since the node last ran.
+//!
+//! If it has, other programs have seen everything that the node wrote, synced or not. Otherwise the power may
+//! have been cut, and only changes since the system's start can be another program's.
+
+use quire_vfs::fault;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The kernel's name for the time since it was started.
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
+/// The file with the last one, in the directory of databases.
+const FILE: &str = ".boot";
+
+/// Its content after a simulated power cut, before the time of the boot.
+#[cfg(test)]
+const CUT: &str = "cut ";
+
+/// The result of the comparison.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Boot {
+    last_run: LastRun,
+    began: SystemTime,
+}
+
+/// The boot in which the node last ran.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LastRun {
+    ThisBoot,
+    EarlierBoot,
+    Unknown,
+}
+
+impl Boot {
+    /// Compares this boot with that of the directory's last use.
+    pub(crate) fn of(directory: &Path) -> Boot {
+        let path = directory.join(FILE);
+        let (id, began) = now().unwrap_or_else(|| (String::new(), SystemTime::now()));
+        let before = std::fs::read_to_string(&path).unwrap_or_default();
+        let last_run = if id.is_empty() || before.is_empty() {
+            LastRun::Unknown
+        } else if before == id {
+            LastRun::ThisBoot
+        } else {
+            LastRun::EarlierBoot
+        };
+        #[cfg(test)]
+        let began = before
+            .strip_prefix(CUT)
+            .and_then(|at| at.parse().ok())
+            .map_or(began, |at| UNIX_EPOCH + Duration::from_secs(at));
+        if last_run != LastRun::ThisBoot {
+            // If the file can't be written, the next start doesn't know the boot, either.
+            let _ = std::fs::write(&path, id);
+        }
+        Boot { last_run, began }
+    }
+
+    /// Whether no write can have been lost.
+    pub(crate) fn is_same(&self) -> bool {
+        self.last_run == LastRun::ThisBoot
+    }
+
+    /// Whether the system has certainly been restarted, so that no process has outlived the node.
+    pub(crate) fn is_other(&self) -> bool {
+        self.last_run == LastRun::EarlierBoot
+    }
+
+    /// Whether a file may have been changed by another program than the node.
+    pub(crate) fn may_have_changed(&self, path: &Path) -> bool {
+        self.is_same()
+            || std::fs::metadata(path).is_ok_and(|metadata| {
+                let (seconds, nanoseconds) = (metadata.ctime().max(0) as u64, metadata.ctime_nsec() as u32);
+                UNIX_EPOCH + Duration::new(seconds, nanoseconds) >= self.began
+            })
+    }
+
+    /// Whether a file was written in this boot. A reader that runs as root only changes the ctime, by `fchown`.
+    pub(crate) fn was_written(&self, path: &Path) -> bool {
+        std::fs::metadata(path).and_then(|metadata| metadata.modified()).is_ok_and(|time| time >= self.began)
+    }
+
+    /// Simulates a power cut, after which the machine boots at this time, in seconds since 1970.
+    #[cfg(test)]
+    pub(crate) fn cut(directory: &Path, booted: i64) {
+        let _ = std::fs::write(directory.join(FILE), format!("{CUT}{booted}"));
+    }
+}
+
+/// Its name, and when it began.
+fn now() -> Option<(String, SystemTime)> {
+    if let Some(began) = fault::booted() {
+        return Some((format!("{began:?}"), began));
+    }
+    let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
+    let seconds: f64 = uptime.split(' ').next()?.parse().ok()?;
+    let began = SystemTime::now().checked_sub(Duration::try_from_secs_f64(seconds).ok()?)?;
+    Some((std::fs::read_to_string(BOOT_ID_PATH).ok()?, began))
+}

@@ -1,0 +1,111 @@
+//! Decides whether this node may grant leases, from Raft's status and the entries that the state machine has
+//! seen.
+
+use crate::runtime::clock;
+use quire_node_util::lock::lock;
+use quire_raft::{RaftStatus, ServerState};
+use quire_vfs::gate::proto::{Refusal, RefusalCode};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::Instant;
+use tokio::sync::watch;
+
+/// The reason that a leader without a quorum gives.
+pub const NO_QUORUM: &str = "the leader does not hear from a quorum";
+
+/// This node's view of who leads.
+#[derive(Debug, Default)]
+pub struct Leadership {
+    status: OnceLock<watch::Receiver<RaftStatus>>,
+    /// The highest term of an entry that was handed to the state machine.
+    applied_term: AtomicU64,
+    /// Why this node takes no part any more, if its cluster has removed it.
+    removed: Mutex<Option<String>>,
+}
+
+impl Leadership {
+    /// Called once Raft has started.
+    pub fn attach(&self, status: watch::Receiver<RaftStatus>) {
+        let _ = self.status.set(status);
+    }
+
+    /// Notes that this node was removed from its cluster, or that it is a member after all.
+    pub(crate) fn set_removed(&self, why: Option<String>) {
+        *lock(&self.removed) = why;
+    }
+
+    /// Why this node takes no part any more, if its cluster has removed it.
+    pub fn removed(&self) -> Option<String> {
+        lock(&self.removed).clone()
+    }
+
+    /// Notes that an entry of this term was handed over. True if it is the first of its term.
+    pub(crate) fn saw_term(&self, term: u64) -> bool {
+        self.applied_term.fetch_max(term, Ordering::SeqCst) < term
+    }
+
+    /// The highest term of an entry that was handed over.
+    pub(crate) fn applied_term(&self) -> u64 {
+        self.applied_term.load(Ordering::SeqCst)
+    }
+
+    /// Leader only: whether a member that was last active at this time is up, by its answers to heartbeats.
+    /// False for nodes that aren't members.
+    pub(crate) fn has_heard_from(&self, node: u64, since: Instant) -> bool {
+        let Some(status) = self.status.get() else { return false };
+        let status = status.borrow();
+        let last = status.heard.get(&node).map_or(since, |&heard| heard.max(since));
+        status.peers.contains_key(&node) && clock::since(last) <= status.liveness_timeout
+    }
+
+    /// Raft's status, once it has started.
+    pub(crate) fn status(&self) -> Option<RaftStatus> {
+        self.status.get().map(|status| status.borrow().clone())
+    }
+
+    /// Whether a quorum has answered this leader lately.
+    fn has_quorum(status: &RaftStatus) -> bool {
+        status.voters.len() < 2
+            || status.quorum_acked.is_none_or(|at| clock::since(at) <= status.liveness_timeout)
+    }
+
+    /// Whether this node leads without a quorum.
+    pub fn leads_alone(&self) -> bool {
+        let Some(status) = self.status.get() else { return false };
+        let status = status.borrow();
+        status.state == ServerState::Leader && !Self::has_quorum(&status)
+    }
+
+    /// The term in which this node leads, has a quorum, and has seen all entries of earlier terms.
+    pub fn leading(&self) -> Result<u64, Refusal> {
+        let unavailable = |why: &str| Refusal::new(RefusalCode::Unavailable, why);
+        let Some(status) = self.status.get() else { return Err(unavailable("the node is starting")) };
+        let status = status.borrow();
+        if let Err(why) = &status.running {
+            return Err(unavailable(&format!("the node's Raft has stopped: {why}")));
+        }
+        if let Some(why) = self.removed() {
+            return Err(unavailable(&why));
+        }
+        if status.state != ServerState::Leader {
+            let leader = status.leader.filter(|&id| id != status.node_id);
+            return Err(match leader.and_then(|id| Some((id, status.peers.get(&id)?))) {
+                Some((id, peer)) => Refusal::new(
+                    RefusalCode::NotLeader,
+                    format!(
+                        "node {} does not lead; the leader is node {id} at {}",
+                        status.node_id, peer.http_addr
+                    ),
+                ),
+                None => unavailable("there is no leader at present; try again"),
+            });
+        }
+        if !Self::has_quorum(&status) {
+            return Err(unavailable(&format!("{NO_QUORUM}; try again")));
+        }
+        if self.applied_term.load(Ordering::SeqCst) != status.term {
+            return Err(unavailable("the new leader is still applying entries; try again"));
+        }
+        Ok(status.term)
+    }
+}

@@ -1,0 +1,19 @@
+//! The engine's environment: clocks, blocking threads, the machine's boots, and Raft. The simulation replaces each.
+
+pub(crate) mod blocking;
+pub(crate) mod boot;
+pub mod clock;
+pub mod consensus;
+pub mod leadership;
+
+/// Whether a rule of the product holds: always, but where a simulation takes it away, to see that this is noticed.
+macro_rules! holds {
+    ($rule:ident) => {{
+        #[cfg(test)]
+        let holds = !crate::sim::is_broken(crate::sim::Rule::$rule);
+        #[cfg(not(test))]
+        let holds = true;
+        holds
+    }};
+}
+pub(crate) use holds;

@@ -1,0 +1,439 @@
+//! Apps: what SQLite and the VFS do for one, in their order, on the node's real files and with the real messages of the
+//! gate. At each step an app may die, or pause for a while.
+//! They write a [ledger].
+
+use super::Visit;
+use super::checker::Attempt;
+use super::files::Files;
+use super::ledger;
+use super::pairs::State;
+use super::world::{COMMIT_DEADLINE, World, note};
+use crate::runtime::clock;
+use quire_vfs::format::append::Appender;
+use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_piece};
+use quire_vfs::format::wal::Salts;
+use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
+use quire_vfs::format::{FrameNo, PageNo};
+use quire_vfs::gate::proto::{self, Hello, MAX_RESPONSE, Outcome, RefusalCode, Request, Response, WalTarget};
+use quire_vfs::holder::IndexLock;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::time::{sleep, timeout};
+
+/// How long an app waits for the lease.
+pub(super) const LEASE_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How much later than that, or than the commit's deadline, an answer may come.
+pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// How long opening a database may take.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Why an app goes no further.
+#[derive(Debug)]
+pub(super) enum End {
+    /// It has died.
+    Died,
+    /// Its connection broke.
+    Cut,
+    /// The node refused.
+    Refused(RefusalCode),
+}
+
+/// One app, which is started again whenever it dies.
+#[derive(Clone)]
+pub(crate) struct App {
+    pub(crate) world: Arc<World>,
+    pub(crate) node: u64,
+    pub(crate) slot: u64,
+    pub(crate) name: &'static str,
+}
+
+/// A transaction, as SQLite has it ready.
+struct Ready {
+    id: TxnId,
+    /// Whether it adds itself to the ledger.
+    is_listed: bool,
+    pages: Vec<(PageNo, Vec<u8>)>,
+    db_size: u32,
+    frames: Vec<(u64, Vec<u8>)>,
+    first: FrameNo,
+    header: IndexHeader,
+}
+
+impl App {
+    /// Runs, crashes and restarts until the checker ends the run.
+    pub(crate) async fn run(self) {
+        while !self.world.checker.is_over() {
+            let lived = tokio::select! {
+                biased;
+                () = self.world.apps_end(self.node) => Err(End::Died),
+                lived = self.live() => lived,
+            };
+            match lived {
+                Ok(()) => {}
+                Err(End::Died) => note!(self.world, "app {}.{} dies", self.node, self.slot),
+                Err(_) => {}
+            }
+            let pause = self.world.rng(|rng| rng.millis(20, 300));
+            sleep(pause).await;
+        }
+    }
+
+    /// Connects to its node, and opens the database.
+    pub(super) async fn open(&self) -> Result<Option<(DuplexStream, Files)>, End> {
+        let Some(stream) = self.greet().await? else { return Ok(None) };
+        let path = self.world.database_path(self.node, self.name);
+        Ok(Files::open(&self.world, path).map(|files| (stream, files)))
+    }
+
+    async fn live(&self) -> Result<(), End> {
+        let Some((stream, files)) = self.open().await? else { return Ok(()) };
+        let mut stream = Some(stream);
+        let mut attempts = 0;
+        while !self.world.checker.is_over() {
+            if self.world.is_lull() {
+                sleep(self.world.rng(|rng| rng.millis(20, 100))).await;
+                continue;
+            }
+            if stream.is_none() {
+                stream = self.greet().await.unwrap_or(None);
+                if files.is_replaced() {
+                    return Ok(());
+                }
+            }
+            let done = match &mut stream {
+                Some(open) => self.transact(open, &files).await,
+                None => Err(End::Cut),
+            };
+            attempts = if let Ok(true) = done { 0 } else { attempts + 1 };
+            match done {
+                Ok(_) => {}
+                Err(End::Cut) => stream = None,
+                Err(End::Refused(RefusalCode::NotFound)) => return Ok(()),
+                Err(End::Refused(_)) => {}
+                Err(End::Died) => return Err(End::Died),
+            }
+            let (busy, pause) = (attempts > 0, attempts.min(10) * 4);
+            sleep(self.world.rng(|rng| if busy { rng.millis(1, 2 + pause) } else { rng.millis(5, 400) }))
+                .await;
+        }
+        Ok(())
+    }
+
+    /// Something may happen to the app here.
+    async fn step(&self) -> Result<(), End> {
+        let weather = self.world.weather();
+        if self.world.rng(|rng| rng.chance(weather.dies)) {
+            return Err(End::Died);
+        }
+        if self.world.rng(|rng| rng.chance(weather.pauses)) {
+            let time = self
+                .world
+                .rng(|rng| if rng.chance(700) { rng.millis(1, 200) } else { rng.millis(200, 3000) });
+            note!(self.world, "app {}.{} stands still for {time:?}", self.node, self.slot);
+            let _stopped = self.world.stop(self.pid());
+            let _stalled = self.world.enter(self.node, self.name, State::StalledApp);
+            sleep(time).await;
+        }
+        Ok(())
+    }
+
+    /// Its process.
+    fn pid(&self) -> u32 {
+        (self.node * 1000 + self.slot * 2) as u32 + u32::from(self.name == super::OTHER)
+    }
+
+    async fn greet(&self) -> Result<Option<DuplexStream>, End> {
+        let Some(mut stream) = self.world.connect(self.node, self.pid()) else { return Ok(None) };
+        let path = self.world.database_path(self.node, self.name);
+        let Some(directory) = path.parent().and_then(|dir| std::fs::metadata(dir).ok()) else {
+            return Ok(None);
+        };
+        let hello = Hello {
+            create: false,
+            read_only: false,
+            pid: self.pid(),
+            page_size: None,
+            directory: (directory.dev(), directory.ino()),
+            name: self.name.into(),
+        };
+        match self.ask(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
+            Response::Welcome(_) => Ok(Some(stream)),
+            Response::Refused(refusal) => Err(End::Refused(refusal.code)),
+            other => self.odd("Hello", &other),
+        }
+    }
+
+    pub(super) fn odd<T>(&self, what: &str, answer: &Response) -> Result<T, End> {
+        self.world.fail(format!("{answer:?} in answer to {what}"));
+        Err(End::Died)
+    }
+
+    pub(super) async fn ask(
+        &self,
+        stream: &mut DuplexStream,
+        message: &[u8],
+        time_limit: Duration,
+        what: &str,
+    ) -> Result<Response, End> {
+        stream.write_all(message).await.map_err(|_| End::Cut)?;
+        self.answer(stream, time_limit, what).await
+    }
+
+    /// The answer; one that doesn't come within its time is a violation.
+    async fn answer(
+        &self,
+        stream: &mut DuplexStream,
+        time_limit: Duration,
+        what: &str,
+    ) -> Result<Response, End> {
+        let read = async {
+            let mut prefix = [0; 4];
+            stream.read_exact(&mut prefix).await?;
+            let len = proto::message_length(prefix, MAX_RESPONSE).map_err(std::io::Error::other)?;
+            let mut body = vec![0; len];
+            stream.read_exact(&mut body).await?;
+            std::io::Result::Ok(body)
+        };
+        match timeout(time_limit, read).await {
+            Ok(Ok(body)) => Ok(Response::decode(&body).expect("an answer that makes sense")),
+            Ok(Err(_)) => Err(End::Cut),
+            Err(_) => {
+                let (node, slot) = (self.node, self.slot);
+                self.world
+                    .fail(format!("app {node}.{slot} hangs: no answer to {what} within {time_limit:?}"));
+                Err(End::Cut)
+            }
+        }
+    }
+
+    async fn release(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        token: u64,
+        linger: bool,
+    ) -> Result<(), End> {
+        files.lock.unlock().unwrap();
+        self.step().await?;
+        let message = Request::Release { token, linger }.encode();
+        stream.write_all(&message).await.map_err(|_| End::Cut)
+    }
+
+    /// One transaction. True if it committed.
+    async fn transact(&self, stream: &mut DuplexStream, files: &Files) -> Result<bool, End> {
+        let region0 = files.holder.region(0).unwrap();
+        // Some have their turn reserved, and read first.
+        if self.world.rng(|rng| rng.chance(300)) {
+            let reserve = Request::Reserve { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
+            let token = match self
+                .ask(stream, &reserve, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Reserve")
+                .await?
+            {
+                Response::Granted { token, .. } => Some(token),
+                Response::Refused(_) => None,
+                other => return self.odd("Reserve", &other),
+            };
+            self.step().await?;
+            if let Some(token) = token.filter(|_| self.world.rng(|rng| rng.chance(300))) {
+                self.release(stream, files, token, false).await?;
+                return Ok(false);
+            }
+        }
+        let snapshot = wal_index::raw_header(region0);
+        let acquire = Request::Acquire { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
+        let (token, base, pages) =
+            match self.ask(stream, &acquire, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Acquire").await? {
+                Response::Granted { token, base, pages } => (token, base, pages),
+                Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
+                other => return self.odd("Acquire", &other),
+            };
+        self.step().await?;
+        if !files.lock.try_lock().unwrap() && !super::is_broken(super::Rule::GateLock) {
+            self.release(stream, files, token, false).await?;
+            return Ok(false);
+        }
+        let Some(header) = wal_index::read_header(region0) else {
+            self.release(stream, files, token, false).await?;
+            return Ok(false);
+        };
+        // SQLite says BUSY_SNAPSHOT, and tries again from the beginning.
+        if wal_index::raw_header(region0) != snapshot {
+            self.release(stream, files, token, true).await?;
+            return Ok(false);
+        }
+        if header.pages != pages && header.max_frame.0 > 0 {
+            self.world.fail(format!("granted on {pages} pages, the wal-index has {}", header.pages));
+        }
+        let ready = self.prepare(files, header, pages);
+        let target = WalTarget { salts: ready.header.salts, frame: ready.header.max_frame };
+        let (last, others) = ready.frames.split_last().expect("a commit frame");
+        for (offset, bytes) in others {
+            files.wal.write_all_at(bytes, *offset).unwrap();
+        }
+        self.step().await?;
+        let attempt = Attempt {
+            id: ready.id,
+            is_listed: ready.is_listed,
+            token,
+            base,
+            name: self.name,
+            app: (self.node, self.slot),
+            began: clock::now(),
+        };
+        self.world.checker.begin(attempt);
+        let outcome = self.commit(stream, files, &ready, token, base, target).await?;
+        note!(self.world, "app {}.{}: {} {outcome:?}", self.node, self.slot, ready.id);
+        self.world.checker.end(&self.world, ready.id, &outcome, (self.node, self.slot, self.name));
+        if matches!(&outcome, Outcome::Refused(why) if why.contains("lease has expired")) {
+            self.world.saw(Visit::GaveWay);
+        }
+        self.step().await?;
+        let committed = matches!(outcome, Outcome::Committed(_));
+        if committed {
+            files.wal.write_all_at(&last.1, last.0).unwrap();
+            self.step().await?;
+            wal_index::sweep(&files.holder, FrameNo(ready.first.0 - 1)).unwrap();
+            for (frame, (page, _)) in (ready.first.0..).zip(&ready.pages) {
+                wal_index::append(&files.holder, FrameNo(frame), *page).unwrap();
+            }
+            self.step().await?;
+            wal_index::publish(region0, &ready.header);
+            self.step().await?;
+        }
+        self.release(stream, files, token, false).await?;
+        Ok(committed)
+    }
+
+    /// Sends the transaction and waits for its outcome; over a restart of the node, if need be.
+    async fn commit(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        ready: &Ready,
+        token: u64,
+        base: u64,
+        target: WalTarget,
+    ) -> Result<Outcome, End> {
+        let encode = |piece, pages: &[(PageNo, Vec<u8>)]| {
+            let mut message = proto::commit_buffer(4096);
+            let numbers: Vec<_> = pages.iter().map(|(page, _)| *page).collect();
+            encode_piece(&mut message, piece, ready.id, files.size, ready.db_size, &numbers, 0);
+            pages.iter().for_each(|(_, image)| message.extend_from_slice(image));
+            message
+        };
+        // A large transaction is one in several parts; here they have a page or two.
+        let is_large = self.world.rng(|rng| rng.chance(self.world.how.large));
+        let per_part = if is_large { 1 + self.world.rng(|rng| rng.index(2)) } else { usize::MAX };
+        let (mut rest, mut before) = (&ready.pages[..], Before::default());
+        while rest.len() > per_part {
+            let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
+            match self
+                .ask(
+                    stream,
+                    &proto::finish_part(part, token),
+                    COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD,
+                    "Part",
+                )
+                .await
+            {
+                Ok(Response::PartAccepted { .. }) => {}
+                Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
+                Ok(other) => return self.odd("Part", &other),
+                Err(End::Cut) => return Ok(Outcome::Refused("its node ended before the last part".into())),
+                Err(end) => return Err(end),
+            }
+            (before.parts, before.pages) = (before.parts + 1, before.pages + per_part as u32);
+            rest = &rest[per_part..];
+            let most = if self.world.rng(|rng| rng.chance(150)) { 700 } else { 10 };
+            sleep(self.world.rng(|rng| rng.millis(0, most))).await;
+            self.step().await?;
+        }
+        let piece = if before.parts == 0 { Piece::Whole } else { Piece::Last(before) };
+        let message = proto::finish_commit(encode(piece, rest), token, &target);
+        let _committing = self.world.enter(self.node, self.name, State::Committing);
+        let deadline = clock::now() + COMMIT_DEADLINE;
+        if stream.write_all(&message).await.is_ok() {
+            self.step().await?;
+            match self.answer(stream, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Commit").await {
+                Ok(Response::Outcome(outcome)) => return Ok(outcome),
+                Ok(other) => return self.odd("Commit", &other),
+                Err(End::Cut) => {}
+                Err(end) => return Err(end),
+            }
+        }
+        note!(self.world, "app {}.{}: {} has lost its node", self.node, self.slot, ready.id);
+        let question = Request::Resolve { base, target, id: ready.id }.encode();
+        loop {
+            sleep(Duration::from_millis(50)).await;
+            self.step().await?;
+            if clock::now() >= deadline || files.is_replaced() {
+                return Ok(Outcome::Unknown("its node is gone".into()));
+            }
+            let Ok(Some(open)) = self.greet().await else { continue };
+            if files.is_replaced() {
+                return Ok(Outcome::Unknown("another database has taken its place".into()));
+            }
+            *stream = open;
+            match self.ask(stream, &question, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Resolve").await {
+                Ok(Response::Outcome(outcome)) => return Ok(outcome),
+                Ok(Response::Refused(_)) | Err(End::Cut) => {}
+                Ok(other) => return self.odd("Resolve", &other),
+                Err(end) => return Err(end),
+            }
+        }
+    }
+
+    /// The next entry of the ledger, as pages and as frames of the WAL.
+    fn prepare(&self, files: &Files, header: IndexHeader, pages: u32) -> Ready {
+        let read = |page| files.read(page, header.max_frame);
+        let known = ledger::read(read, pages);
+        let count = known.len() as u64;
+        let (word, noise) = self.world.rng(|rng| (rng.number() | 1, rng.number()));
+        let mut id = TxnId::default();
+        id.0[..8].copy_from_slice(&word.to_le_bytes());
+        id.0[8..].copy_from_slice(&count.to_le_bytes());
+        self.world.checker.saw(self.name, &known, &self.world);
+
+        let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.how.flags));
+        let pages =
+            if is_listed { ledger::append(read, pages, count, word, noise) } else { ledger::toggle(read) };
+        let pages: Vec<_> = pages.into_iter().collect();
+        let db_size = header.pages.max(pages.last().map_or(0, |(page, _)| page.0));
+
+        let mut header = self.restart(files, header);
+        let mut fresh = header.salts;
+        if header.max_frame.0 == 0 && fresh == Salts::default() {
+            fresh = Salts(self.world.rng(|rng| rng.number()).to_le_bytes());
+        }
+        let (mut appender, wal_header) = Appender::new(header, files.size, fresh, 0);
+        if let Some(bytes) = wal_header {
+            files.wal.write_all_at(&bytes, 0).unwrap();
+        }
+        let first = FrameNo(header.max_frame.0 + 1);
+        let last = pages.len() - 1;
+        let frames = pages.iter().enumerate().map(|(n, (page, image))| {
+            let frame = appender.frame(*page, image, if n == last { db_size } else { 0 });
+            (frame.offset, [&frame.header[..], image].concat())
+        });
+        let frames = frames.collect();
+        header = appender.finish(db_size);
+        Ready { id, is_listed, pages, db_size, frames, first, header }
+    }
+
+    /// Restarts the WAL if it is fully checkpointed and nobody reads it (`walRestartLog`).
+    fn restart(&self, files: &Files, header: IndexHeader) -> IndexHeader {
+        let region0 = files.holder.region(0).unwrap();
+        let is_filled = header.max_frame.0 > 0 && wal_index::backfilled(region0) == header.max_frame;
+        if !is_filled || !files.holder.try_lock(IndexLock::Readers).unwrap() {
+            return header;
+        }
+        let salts = header.salts.next(self.world.rng(|rng| rng.number()) as u32);
+        let restarted = IndexHeader { max_frame: FrameNo(0), salts, ..header };
+        wal_index::publish(region0, &restarted);
+        wal_index::reset_checkpoint_info(region0, FrameNo(0));
+        files.holder.unlock(IndexLock::Readers);
+        restarted
+    }
+}

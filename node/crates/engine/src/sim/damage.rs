@@ -1,0 +1,251 @@
+//! What disks, people and other programs do to the files of a database: flipped bits, removed files, and changes while the
+//! node is down.
+//!
+//! A majority of the nodes is always left intact, as nothing can repair a page that every copy has lost.
+
+use super::ledger::{PAGE, UNREAD};
+use super::model::{Version, checksum};
+use super::pairs::State;
+use super::world::{World, note};
+use super::{disk, times};
+use crate::db::database::scrub;
+use crate::db::storage::side_file::SideFile;
+use quire_node_core::command::DbId;
+use quire_node_util::files::beside;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::DbChecksum;
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, OpenFlags};
+use std::collections::BTreeSet;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+use std::sync::Arc;
+
+/// What was done to the files.
+#[derive(Debug, Default)]
+pub(super) struct Injuries {
+    /// By node and database, until that copy is seen to be intact again.
+    open: BTreeSet<(u64, DbId, State)>,
+    /// Nodes that ever had one.
+    nodes: BTreeSet<u64>,
+    /// Each corrupt page, with its node.
+    corrupt: Vec<(u64, Vec<u8>)>,
+    /// Corrupt copies that a scrub has found.
+    detected: BTreeSet<(u64, DbId)>,
+    /// The checksum of the database before and after each offline change.
+    edits: Vec<(DbChecksum, DbChecksum)>,
+}
+
+impl Injuries {
+    pub(super) fn add(&mut self, node: u64, id: DbId, state: State) {
+        self.open.insert((node, id, state));
+        if state == State::Corrupt {
+            self.detected.remove(&(node, id));
+        }
+        self.excuse(node);
+    }
+
+    /// From now on, the node may have to fence a copy.
+    pub(super) fn excuse(&mut self, node: u64) {
+        self.nodes.insert(node);
+    }
+
+    pub(super) fn heal(&mut self, node: u64, id: DbId) {
+        self.open.retain(|injury| (injury.0, injury.1) != (node, id));
+        self.detected.remove(&(node, id));
+    }
+
+    pub(super) fn retain(&mut self, exists: impl Fn(DbId) -> bool) {
+        self.open.retain(|injury| exists(injury.1));
+    }
+
+    pub(super) fn of(&self, node: u64, id: DbId) -> impl Iterator<Item = State> {
+        self.open.iter().filter(move |injury| (injury.0, injury.1) == (node, id)).map(|injury| injury.2)
+    }
+
+    pub(super) fn open(&self) -> BTreeSet<(u64, DbId, State)> {
+        self.open.clone()
+    }
+
+    /// Replaces the injuries of a node by those of an older copy of its directory.
+    pub(super) fn restore(&mut self, node: u64, then: &BTreeSet<(u64, DbId, State)>) {
+        self.open.retain(|injury| injury.0 != node);
+        self.open.extend(then.iter().filter(|injury| injury.0 == node));
+        self.detected.retain(|copy| copy.0 != node);
+    }
+
+    pub(super) fn was_injured(&self, node: u64) -> bool {
+        self.nodes.contains(&node)
+    }
+
+    pub(super) fn has_removed_files(&self, node: u64) -> bool {
+        self.open.iter().any(|injury| (injury.0, injury.2) == (node, State::Removed))
+    }
+
+    pub(super) fn is_corrupt(&self, node: u64, image: &[u8]) -> bool {
+        self.corrupt.iter().any(|(of, corrupt)| *of == node && corrupt == image)
+    }
+
+    /// Checks a transaction that no app has written: it must be offline changes that were made on the state before it.
+    pub(super) fn explain(&self, before: &Version, after: &Version) -> Result<(), &'static str> {
+        if self.corrupt.iter().any(|(_, image)| after.pages.contains(image)) {
+            return Err("commits a corrupt page");
+        }
+        let mut state = after.checksum;
+        for (from, to) in self.edits.iter().rev() {
+            if *to == state {
+                state = *from;
+                if state == before.checksum {
+                    return Ok(());
+                }
+            }
+        }
+        match state == after.checksum {
+            true => Err("commits a state that nobody has made"),
+            false => Err("commits an offline change of an older state, and undoes the commits since"),
+        }
+    }
+}
+
+impl World {
+    /// Whether a majority stays intact if this node doesn't.
+    pub(super) fn may_injure(&self, node: u64) -> bool {
+        let mut injured: BTreeSet<_> = self.injuries().open.iter().map(|injury| injury.0).collect();
+        let members = &self.inner().members;
+        injured.extend(
+            members.iter().filter(|(_, member)| member.replica.restored.is_some()).map(|(id, _)| *id),
+        );
+        injured.insert(node);
+        injured.len() <= members.len() / 2
+    }
+
+    /// The database that a node has under this name, if its files may be damaged now.
+    fn victim(&self, node: u64, name: &str) -> Option<DbId> {
+        let path = self.database_path(node, name);
+        let (id, _) = SideFile::identify(&path).ok()??;
+        (path.exists() && self.may_injure(node)).then_some(id)
+    }
+}
+
+/// Flips a bit in a database file, without a trace in its times.
+pub(super) fn corrupt(world: &World, node: u64, name: &str) {
+    let Some(id) = world.victim(node, name) else { return };
+    // Nothing can tell a flipped bit from a part of an offline change that the node has yet to see.
+    if world.injuries().of(node, id).any(|state| matches!(state, State::Edited | State::Removed)) {
+        return;
+    }
+    let path = world.database_path(node, name);
+    let page = world.rng(|rng| PageNo(UNREAD.start + rng.below(UNREAD.len() as u64) as u32));
+    if std::fs::metadata(&path).map_or(0, |found| found.len()) < u64::from(page.0 * PAGE) {
+        return;
+    }
+    let (mut image, at) = (vec![0; PAGE as usize], u64::from((page.0 - 1) * PAGE));
+    disk::unnoticed(|| {
+        let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
+        file.read_exact_at(&mut image, at).unwrap();
+        world.rng(|rng| image[rng.index(PAGE as usize)] ^= 1 << rng.below(8));
+        file.write_all_at(&image, at).unwrap();
+    });
+    note!(world, "node {node}: a bit flips in page {page} of {name}");
+    let mut injuries = world.injuries();
+    injuries.add(node, id, State::Corrupt);
+    injuries.corrupt.push((node, image));
+}
+
+/// Has a node scrub a database. True if it is fenced then.
+pub(super) async fn scrub(world: &Arc<World>, node: u64, id: DbId) -> bool {
+    let Some(live) = world.live(node) else { return false };
+    let (registry, world) = (live.node.registry().clone(), world.clone());
+    let scrubbing = live.context.spawn(async move {
+        let Ok(Some(database)) = registry.open(id).await else { return false };
+        if database.unreadable().is_some() {
+            return false;
+        }
+        let _ = scrub::piece(&database, PageNo(1)).await;
+        let Some(why) = database.fenced() else { return false };
+        note!(world, "node {node}: after a scrub, {} is fenced: {why}", database.name);
+        if why.contains("changed or damaged") {
+            world.injuries().detected.insert((node, id));
+        }
+        true
+    });
+    drop(live);
+    scrubbing.await.unwrap_or(false)
+}
+
+/// Removes one of the files of a database that its node has open.
+pub(super) fn remove(world: &World, node: u64, name: &str) {
+    let Some(id) = world.victim(node, name) else { return };
+    let Some(database) = world.live(node).and_then(|live| live.node.registry().get(id)) else { return };
+    let suffix = world.rng(|rng| rng.pick(&["-shm", "-shm", "-wal", "-quire", ""]));
+    if std::fs::remove_file(beside(database.path(), suffix)).is_ok() {
+        note!(world, "node {node}: {name}.db{suffix} is removed");
+        world.injuries().add(node, id, State::Removed);
+        // As when an app opens the database. Otherwise the node finds it by itself.
+        if world.rng(|rng| rng.chance(500)) {
+            database.storage.request_repair();
+        }
+    }
+}
+
+/// Changes the ctime of a database's files, as `chown -R` does.
+pub(super) fn touch(world: &World, node: u64, name: &str) {
+    let Some(id) = world.victim(node, name) else { return };
+    let path = world.database_path(node, name);
+    for suffix in ["", "-wal", "-quire"] {
+        std::fs::metadata(beside(&path, suffix)).iter().for_each(|found| times::touched(found.ino()));
+    }
+    note!(world, "node {node}: the ctime of {name} changes");
+    world.injuries().add(node, id, State::Touched);
+}
+
+/// Opens a stopped node's database with stock SQLite, which mostly changes it, and is sometimes killed before it closes it.
+pub(super) fn edit(world: &World, node: u64, name: &str) {
+    let path = world.database_path(node, name);
+    let Some(id) = world.victim(node, name).filter(|_| world.is_down(node) && !world.is_attached(&path))
+    else {
+        return;
+    };
+    if world.injuries().has_removed_files(node) {
+        return;
+    }
+    let Some(before) = stock_pages(world, &path) else { return };
+    {
+        // Nothing can tell corruption that no scrub has found from a part of the change.
+        let injuries = world.injuries();
+        if before.iter().any(|image| injuries.is_corrupt(node, image))
+            && !injuries.detected.contains(&(node, id))
+        {
+            return;
+        }
+    }
+    let (writes, is_killed, value) = world.rng(|rng| (rng.chance(850), rng.chance(300), rng.below(1 << 31)));
+    let edited = stock(&path).and_then(|connection| {
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, is_killed)?;
+        if writes { connection.pragma_update(None, "user_version", value as i32) } else { Ok(()) }
+    });
+    note!(world, "node {node}: stock SQLite opens {name}; writes: {writes}, killed: {is_killed}: {edited:?}");
+    let after = stock_pages(world, &path);
+    let mut injuries = world.injuries();
+    injuries.add(node, id, State::Edited);
+    injuries.edits.extend(after.map(|after| (checksum(&before), checksum(&after))));
+}
+
+fn stock(path: &Path) -> rusqlite::Result<Connection> {
+    let connection = Connection::open_with_flags_and_vfs(path, OpenFlags::SQLITE_OPEN_READ_WRITE, "unix")?;
+    connection.query_row("PRAGMA user_version", [], |_| Ok(()))?;
+    Ok(connection)
+}
+
+/// The pages that stock SQLite finds in a database file and its WAL. Reads a copy.
+fn stock_pages(world: &World, path: &Path) -> Option<Vec<Vec<u8>>> {
+    let scratch = tempfile::tempdir_in(world.node_dir(1).parent()?).ok()?;
+    let copy = scratch.path().join("copy.db");
+    for suffix in ["", "-wal"] {
+        if let Ok(bytes) = std::fs::read(beside(path, suffix)) {
+            std::fs::write(beside(&copy, suffix), bytes).ok()?;
+        }
+    }
+    drop(stock(&copy).ok()?);
+    Some(std::fs::read(&copy).ok()?.chunks(PAGE as usize).map(<[u8]>::to_vec).collect())
+}

@@ -1,0 +1,351 @@
+//! How a node starts, what runs on it, and how it crashes.
+
+use super::net::Seat;
+use super::world::{COMMIT_DEADLINE, Live, Member, World, note};
+use super::{Hooks, Visit, check, disk, feed, times, uploader};
+use crate::config::Config;
+use crate::config::args::NodeArgs;
+use crate::db::context::Context;
+use crate::db::registry::{Keep, Registry};
+use crate::db::storage::feed_watermark::FeedWatermark;
+use crate::db::storage::incoming::Incoming;
+use crate::db::storage::side_file::SideFile;
+use crate::gate::historical::ViewSource;
+use crate::gate::{session, takeover};
+use crate::maintenance::checkpointer::checkpoint_all;
+use crate::maintenance::repair;
+use crate::node::access::Access;
+use crate::node::machine::Machine;
+use crate::node::settings::NodeSettings;
+use crate::node::{Node, Parts};
+use crate::runtime::boot::Boot;
+use crate::runtime::clock;
+use crate::tasks;
+use futures_util::future::BoxFuture;
+use nix::fcntl::{Flock, FlockArg};
+use quire_node_archive::ArchiveError;
+use quire_node_archive::history::point_in_time::PointInTime;
+use quire_node_archive::history::view::HistoricalView;
+use quire_node_core::lease::LeaseTimeouts;
+use quire_raft::StateMachine;
+use std::fs::File;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::io::{DuplexStream, duplex};
+use tokio::sync::{mpsc, watch};
+
+/// All but one may be closed when it is not in use.
+const KEEP: Keep = Keep { most: 4, idle: Duration::ZERO };
+const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl World {
+    pub(crate) fn start(&self, id: u64) {
+        if !self.is_down(id) {
+            return;
+        }
+        let dir = self.node_dir(id);
+        std::fs::create_dir_all(&dir).unwrap();
+        // Clocks of machines differ, and may be set while a node is down.
+        super::set_wall_clock(
+            self.rng(|rng| rng.millis(3_000_000, 3_020_000)).as_micros() as u64,
+            self.start,
+        );
+        let live = match self.open(id, &dir) {
+            Ok(live) => Arc::new(live),
+            Err(why) => return self.fail(format!("node {id} does not start: {why}")),
+        };
+        let mut inner = self.inner();
+        if let Some(member) = inner.members.get_mut(&id) {
+            member.live = Some(live);
+            (member.applying, member.reporting, member.syncing) = (false, false, false);
+        }
+        drop(inner);
+        note!(self, "node {id} started");
+        check::step(self, id);
+        self.changed(id);
+    }
+
+    fn open(&self, id: u64, dir: &Path) -> Result<Live, String> {
+        let args = NodeArgs { data_dir: Some(dir.to_owned()), node_id: Some(id), ..NodeArgs::default() };
+        let mut config = Config::new(args).map_err(|error| error.to_string())?;
+        let progress = self.how.is_limited.then_some(LEASE_TIMEOUT);
+        config.databases.lease_timeout = LeaseTimeouts { silence: LEASE_TIMEOUT, progress };
+        config.limits.commit_deadline = COMMIT_DEADLINE;
+        config.databases.checkpoint_bytes = 64 << 10;
+        config.databases.checkpoint_idle = None;
+        let (mut context, asked) = Context::new(config.node_id, config.databases);
+        context.sim = Hooks::of(self.this(), id);
+        if self.how.has_feeds {
+            let _ = context.fed.set(FeedWatermark::new(vec!["*".into()]));
+        }
+        let context = Arc::new(context);
+        self.inspect_files(&dir.join("db"));
+        let text = |error: &dyn std::fmt::Display| error.to_string();
+        let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), KEEP).map_err(|e| text(&e))?);
+        let machine = Machine::open(dir, registry.clone(), context.clone()).map_err(|e| text(&e))?;
+        let machine = Arc::new(machine);
+        let applied = machine.applied().map_err(|e| text(&e))?;
+        let durable = applied.position.map_or(0, |at| at.index + 1);
+        let all = self.first(u64::MAX);
+        let (status, lives) = {
+            let mut inner = self.inner();
+            let member = inner.members.get_mut(&id).expect("a member");
+            if applied.ahead {
+                member.ahead = member.ahead.max(durable);
+                member.durable = member.durable.max(durable);
+            }
+            self.recover(id, member, &all)?;
+            machine.log_opened(member.log.as_ref().expect("a recovered log").commands());
+            let kept = member.replica.len();
+            if durable > kept {
+                return Err(format!("its state is that of {durable} entries, its log has {kept}"));
+            }
+            if !super::is_broken(super::Rule::Memory) {
+                self.remember(member, &machine)?;
+            }
+            self.rng(|rng| member.replica.restart(durable, clock::now(), rng));
+            member.lives += 1;
+            (watch::Sender::new(member.replica.status()), member.lives)
+        };
+        let flushed = watch::Sender::new(0);
+        context.leadership.attach(status.subscribe());
+        let _ = context.flushed.set(flushed.subscribe());
+        let consensus = Arc::new(Seat { world: self.this(), id, life: lives, watch: status.subscribe() });
+        let node = Node::new(Parts {
+            settings: NodeSettings::new(&config.data_dir, config.shared.clone(), machine.settings()),
+            config,
+            access: Access::new(None).map_err(|e| text(&e))?,
+            key: quire_raft::ClusterKey::from_bytes([0; 32]).into(),
+            context: context.clone(),
+            registry,
+            machine: machine.clone(),
+            raft: None,
+            consensus,
+            _lock: Flock::lock(
+                File::create(dir.join("lock")).map_err(|e| text(&e))?,
+                FlockArg::LockExclusiveNonblock,
+            )
+            .map_err(|(_, e)| text(&e))?,
+        });
+        tasks::start(&node);
+        for database in node.registry().open_databases() {
+            if let Some(why) = database.fenced() {
+                check::fence(self, id, &database, &why);
+            }
+        }
+        context.spawn(repair::repair(node.clone(), asked.repairs));
+        context.spawn(repair::watch(node.clone()));
+        context.spawn(takeover::run(node.clone(), asked.changed));
+        let (this, ours) = (self.this(), node.clone());
+        context.spawn(async move { this.watch(id, ours).await });
+        let this = self.this();
+        context.spawn(async move { this.checkpoints(id, asked.checkpoints).await });
+        if self.how.has_feeds {
+            context.spawn(feed::run(self.this(), id, node.clone(), dir.to_owned()));
+        }
+        if self.how.has_archive {
+            context.spawn(uploader::run(self.this(), node.clone()));
+        }
+        Ok(Live {
+            sessions: AtomicU64::new(node.incarnation),
+            is_receiving: AtomicBool::new(false),
+            node,
+            machine,
+            context,
+            status,
+            flushed,
+            life: lives,
+        })
+    }
+
+    /// What a node is about to find.
+    fn inspect_files(&self, dir: &Path) {
+        let entries =
+            std::fs::read_dir(dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
+        for path in entries.filter(|path| path.extension().is_some_and(|it| it == "db")) {
+            let Ok(Some((id, size))) = SideFile::identify(&path) else { continue };
+            if let Ok((durable, published, _)) = SideFile::read_summary(&path, id, size) {
+                if durable.target > durable.position.index {
+                    self.saw(Visit::Begun);
+                }
+                if published > durable.position.index {
+                    self.saw(Visit::Published);
+                }
+            }
+            if let Ok(Some(_)) = Incoming::find(&path, id, size) {
+                self.saw(Visit::Sealed);
+            }
+        }
+    }
+
+    /// As Raft does when it starts: what the state machine had applied is committed, though the log doesn't say so yet.
+    fn remember(&self, member: &mut Member, machine: &Machine) -> Result<(), String> {
+        let (Some(log), replica) = (&member.log, &mut member.replica) else { return Ok(()) };
+        let (first, next) = log.range();
+        let newer = |index: &u64| *index >= replica.commit && *index >= first && *index < next;
+        for index in machine.recently_applied().into_iter().filter(newer) {
+            let found = log.read(index, index + 1).map_err(|error| error.to_string())?;
+            if found.first().is_some_and(|entry| machine.has_applied(entry)) {
+                self.saw(Visit::Remembered);
+                replica.commit = index + 1;
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// What a node looks at now and then.
+    async fn watch(&self, id: u64, node: Arc<Node>) {
+        loop {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            for database in node.registry().open_databases() {
+                if let Some(why) = database.fenced() {
+                    check::fence(self, id, &database, &why);
+                }
+                database.watch_recovery(node.dispatched_index());
+            }
+        }
+    }
+
+    async fn checkpoints(&self, id: u64, mut asked: mpsc::UnboundedReceiver<quire_node_core::command::DbId>) {
+        while asked.recv().await.is_some() {
+            self.checkpoint(id);
+        }
+    }
+
+    /// Has a node checkpoint all that it has.
+    pub(crate) fn checkpoint(&self, id: u64) {
+        if let Some(live) = self.live(id) {
+            note!(self, "node {id} checkpoints");
+            let node = live.node.clone();
+            live.context.run_blocking(move || _ = checkpoint_all(&node, crate::runtime::clock::now()));
+        }
+    }
+
+    /// Has a node close what it does not need open.
+    pub(crate) fn close_idle(&self, id: u64) {
+        if let Some(live) = self.live(id) {
+            note!(self, "node {id} closes what is idle");
+            let registry = live.node.registry().clone();
+            live.context.run_blocking(move || registry.close_idle());
+        }
+    }
+
+    /// Ends a node without a word. After a power cut, nothing is left of what the system had not written.
+    pub(crate) async fn crash(&self, id: u64, power: bool) {
+        if let Some(gone) = self.fall(id, power) {
+            self.settle(id, power, gone).await;
+        }
+    }
+
+    /// Called when a node's work blocks or ends: crashes the node if its machine has lost power meanwhile.
+    pub(super) fn poll_power(&self) {
+        let Some(id) = disk::is_cut() else { return };
+        if let Some(gone) = self.fall(id, true) {
+            let this = self.this();
+            tokio::spawn(async move { this.settle(id, true, gone).await });
+        }
+    }
+
+    /// From now on a node does nothing any more.
+    fn fall(&self, id: u64, power: bool) -> Option<Weak<Node>> {
+        let live = self.live(id)?;
+        note!(self, "node {id} {}", if power { "loses power" } else { "is killed" });
+        {
+            let mut inner = self.inner();
+            let member = inner.members.get_mut(&id)?;
+            (member.live, member.is_ending) = (None, true);
+            member.pending.clear();
+            member.replica.crash();
+            self.leave(member, power);
+        }
+        live.context.sim.abort();
+        Some(Arc::downgrade(&live.node))
+    }
+
+    /// Waits until nothing is left of a node's process.
+    async fn settle(&self, id: u64, power: bool, gone: Weak<Node>) {
+        for _ in 0..10_000 {
+            if gone.strong_count() == 0 {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        if gone.strong_count() > 0 {
+            self.fail(format!("node {id} lives on in {} places", gone.strong_count()));
+        }
+        // Nodes and apps share one process here, so a new file can't be kept apart from the removed one that an app has open.
+        if power || self.injuries().has_removed_files(id) {
+            self.end_apps(id).await;
+        }
+        if power {
+            self.lose_caches(id);
+            Boot::cut(&self.node_dir(id).join("db"), times::now());
+        }
+        if let Some(member) = self.inner().members.get_mut(&id) {
+            member.is_ending = false;
+        }
+    }
+
+    /// Ends the apps of a machine. They are started again after a while.
+    pub(super) async fn end_apps(&self, id: u64) {
+        self.power.send_replace(id);
+        tokio::task::yield_now().await;
+    }
+
+    /// Resolves when the apps of a machine end.
+    pub(crate) async fn apps_end(&self, id: u64) {
+        let mut power = self.power.subscribe();
+        while power.changed().await.is_ok() && *power.borrow_and_update() != id {}
+    }
+
+    /// What a power cut makes of files: of wal-indexes, which nobody syncs, and of what was not synced yet.
+    fn lose_caches(&self, id: u64) {
+        let dir = self.node_dir(id).join("db");
+        self.rng(|rng| disk::lose_power(id, &dir, rng));
+        let Ok(entries) = std::fs::read_dir(&dir) else { return };
+        let mut paths: Vec<_> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
+        paths.sort();
+        for path in paths {
+            let name = path.to_string_lossy().into_owned();
+            if name.ends_with("-shm") {
+                let _ = std::fs::remove_file(&path);
+            } else if name.ends_with("-wal") {
+                let (inode, len) = std::fs::metadata(&path).map_or((0, 0), |m| (m.ino(), m.len()));
+                let left = self.rng(|rng| rng.below(len + 1)).max(disk::synced_prefix(inode).min(len));
+                let file = std::fs::OpenOptions::new().write(true).open(&path).unwrap();
+                file.set_len(left).unwrap();
+            }
+        }
+    }
+
+    /// A connection of an app to its node.
+    pub(crate) fn connect(&self, id: u64, pid: u32) -> Option<DuplexStream> {
+        let live = self.live(id)?;
+        let (ours, theirs) = duplex(1 << 20);
+        let session = live.sessions.fetch_add(1, Ordering::Relaxed);
+        let node = live.node.clone();
+        live.context.spawn(async move {
+            session::run(tokio::io::split(theirs), (session, Some(pid)), node, Arc::new(NoHistory)).await
+        });
+        Some(ours)
+    }
+}
+
+/// Simulated apps read only the current state.
+struct NoHistory;
+
+impl ViewSource for NoHistory {
+    fn view<'a>(
+        &'a self,
+        _: &'a Arc<Node>,
+        database: &'a str,
+        _: PointInTime,
+        _: Duration,
+    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, ArchiveError>> {
+        Box::pin(async { Err(ArchiveError::Empty(database.to_owned())) })
+    }
+}

@@ -1,0 +1,553 @@
+//! A deterministic simulation of the core: whole nodes, as far as leases, commits and databases go, in one thread, over
+//! a simulated Raft, network and clock. A seed decides everything that happens, and repeats it.
+//! `docs/testing.md` says how to run it.
+//!
+//! | module | what it is |
+//! |---|---|
+//! | [`world`] | the nodes, and all that a run keeps track of |
+//! | [`lifecycle`] | how they start and how they crash |
+//! | [`net`] | what connects them |
+//! | [`raft`] | a small Raft, as adverse as Raft may be |
+//! | [`app`] | what SQLite and the VFS do for an app, with faults |
+//! | [`readers`] | apps that only read, or ask for outcomes |
+//! | [`files`] | the files that an app has open |
+//! | [`ledger`] | what apps write |
+//! | [`nemesis`] | faults of nodes and of the network |
+//! | [`damage`] | corruption, removed files, and changes while a node is down |
+//! | [`restore`] | directories that are restored from older copies |
+//! | [`model`] | what each database must contain after each entry |
+//! | [`check`] | what must be true after each step |
+//! | [`checker`] | what must be true of the outcomes, and at the end of a run |
+//! | [`pairs`] | which rare states occurred together |
+//! | [`logs`] | the log store of each node, on a disk in memory |
+//! | [`disk`] | what a power cut leaves of the files of databases |
+//! | [`times`] | the times of files |
+//! | [`follower`] | how the archive and the feed find the transactions of a database |
+//! | [`uploader`] | the leader's uploads to the archive |
+//! | [`feed`] | a change feed, which checkpoints wait for |
+//! | [`transfer`] | snapshots, and the streams that databases' states come by |
+//! | [`idle`] | nodes that recover while nobody writes |
+//! | [`rest`] | whether the nodes have settled |
+//! | [`random`] | random numbers of the system |
+//! | [`threads`] | threads that block, one at a time |
+//!
+//! Each run draws which faults happen, and how often. At its end all faults are healed and the cluster has to settle. Then
+//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides what [`checker`]
+//! says of the databases, this must hold:
+//!
+//! - Every request of an app is answered within its deadline. After healing, each app can write again within a minute, and all
+//!   nodes reach the same state.
+//! - Every node can apply and restart. No node fences a database, unless its files were damaged, or it couldn't
+//!   receive a state. Damage is repaired, and abandoned large transactions are voided, without a write.
+//! - Once a quorum runs, each database can be opened on each node within a minute, although no app writes.
+//! - After a crash a log opens with everything that was reported as synced, the vote, and nothing that was never written.
+//! - Nothing panics, nothing keeps a crashed node in memory, and a seed runs twice the same.
+
+mod app;
+mod check;
+mod checker;
+mod damage;
+mod disk;
+mod feed;
+mod files;
+mod follower;
+mod idle;
+mod ledger;
+mod lifecycle;
+mod logs;
+mod model;
+mod nemesis;
+mod net;
+mod pairs;
+mod raft;
+mod random;
+mod readers;
+mod rest;
+mod restore;
+mod tests;
+pub(crate) mod threads;
+mod times;
+mod transfer;
+mod uploader;
+mod world;
+
+use crate::runtime::clock;
+use app::App;
+use checker::Sum;
+use nemesis::{Fault, Nemesis};
+use quire_node_core::rule::{Checks, SIMULATED_CHECKS};
+use quire_raft::rng::Rng;
+use std::cell::{Cell, RefCell};
+use std::path::Path;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+use tokio::task::AbortHandle;
+use world::{How, Weather, World};
+
+pub(crate) use world::note;
+
+/// The database that is never dropped.
+const MAIN: &str = "main";
+/// The one that comes and goes.
+const OTHER: &str = "other";
+
+/// What a context of a simulated node has besides.
+#[derive(Debug, Default)]
+pub(crate) struct Hooks(OnceLock<Simulated>);
+
+#[derive(Debug)]
+struct Simulated {
+    world: Arc<World>,
+    node: u64,
+    tasks: Mutex<Vec<AbortHandle>>,
+}
+
+impl Hooks {
+    fn of(world: Arc<World>, node: u64) -> Hooks {
+        Hooks(OnceLock::from(Simulated { world, node, tasks: Mutex::default() }))
+    }
+
+    pub(crate) fn is_simulated(&self) -> bool {
+        self.0.get().is_some()
+    }
+
+    /// A task of the node was started.
+    pub(crate) fn started(&self, task: AbortHandle) {
+        let Some(simulated) = self.0.get() else { return };
+        let mut tasks = simulated.tasks.lock().unwrap();
+        if tasks.len() == tasks.capacity() {
+            tasks.retain(|task| !task.is_finished());
+        }
+        tasks.push(task);
+    }
+
+    /// Runs what may block.
+    pub(crate) fn run(&self, work: Box<dyn FnOnce() + Send>) {
+        let Some(simulated) = self.0.get() else { return };
+        let (world, node) = (simulated.world.clone(), simulated.node);
+        let slow = world.weather().slow_work;
+        let delay = world.rng(|rng| if rng.chance(slow) { rng.millis(2, 200) } else { rng.micros(1, 300) });
+        self.started(
+            tokio::runtime::Handle::current()
+                .spawn(async move {
+                    tokio::time::sleep(delay).await;
+                    let waits = || {
+                        world.poll_power();
+                        check::step(&world, node);
+                    };
+                    threads::drive(work, waits).await;
+                })
+                .abort_handle(),
+        );
+    }
+
+    /// Waits on a thread that may block, for a moment also where there is nothing to wait for: others go on meanwhile, as they do
+    /// beside a real thread.
+    pub(crate) fn wait_for(&self, time_limit: Duration, holds: impl Fn() -> bool) -> bool {
+        let Some(simulated) = self.0.get().filter(|_| threads::is_simulated()) else { return holds() };
+        let deadline = clock::now() + time_limit;
+        threads::sleep(
+            simulated.world.rng(|rng| if rng.chance(500) { rng.micros(1, 100) } else { rng.millis(0, 30) }),
+        );
+        while !holds() {
+            if clock::now() >= deadline {
+                return false;
+            }
+            threads::sleep(Duration::from_millis(1));
+        }
+        true
+    }
+
+    /// Ends all tasks of the node where they wait.
+    fn abort(&self) {
+        let Some(simulated) = self.0.get() else { return };
+        simulated.tasks.lock().unwrap().drain(..).for_each(|task| task.abort());
+    }
+
+    /// Whether an app stands still.
+    pub(crate) fn is_stopped(&self, pid: u32) -> Option<bool> {
+        self.0.get().map(|simulated| simulated.world.is_stopped(pid))
+    }
+
+    /// Whether an app has the database open.
+    pub(crate) fn is_attached(&self, path: &Path) -> bool {
+        self.0.get().is_some_and(|simulated| simulated.world.is_attached(path))
+    }
+}
+
+/// A rule of the product that a test takes away, to see that this is noticed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Rule {
+    /// Only the holder of the lease may send a transaction, and only on the last entry.
+    Lease,
+    /// An entry changes a database only if its base is the last entry.
+    Base,
+    /// An entry counts only in the term of its lease.
+    Term,
+    /// What was said not to be in the log is not let through later.
+    Bar,
+    /// Once a WAL is dropped, the records of what was published in it are void.
+    Void,
+    /// Who touches the WAL holds the gate lock.
+    GateLock,
+    /// What the disk says that it has, it has.
+    Sync,
+    /// What a checkpoint has copied is on the disk before it is put on record as durable.
+    Checkpoint,
+    /// What was published is known to be committed after a restart.
+    Memory,
+    /// A checkpoint takes away nothing that the change feed has yet to read.
+    Fed,
+    /// A copy that differs from its database's head is fenced.
+    Head,
+    /// The leader voids a large transaction whose writer is gone.
+    Abandoned,
+    /// An offline change is adopted only if it was made on the last entry.
+    Proof,
+}
+
+impl Rule {
+    const ALL: [Rule; 13] = [
+        Rule::Lease,
+        Rule::Base,
+        Rule::Term,
+        Rule::Bar,
+        Rule::Void,
+        Rule::GateLock,
+        Rule::Sync,
+        Rule::Checkpoint,
+        Rule::Memory,
+        Rule::Fed,
+        Rule::Head,
+        Rule::Abandoned,
+        Rule::Proof,
+    ];
+
+    /// Those that are named.
+    fn named(names: &str) -> Vec<Rule> {
+        Rule::ALL
+            .into_iter()
+            .filter(|rule| names.split(',').any(|name| name == format!("{rule:?}")))
+            .collect()
+    }
+}
+
+thread_local! {
+    static BROKEN: RefCell<Vec<Rule>> = const { RefCell::new(Vec::new()) };
+    static WALL: Cell<Option<(u64, Instant)>> = const { Cell::new(None) };
+    static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Whether a rule is taken away in this thread's simulation.
+pub(crate) fn is_broken(rule: Rule) -> bool {
+    BROKEN.with_borrow(|broken| broken.contains(&rule))
+}
+
+fn set_wall_clock(micros: u64, start: Instant) {
+    WALL.set(Some((micros, start)));
+}
+
+/// Microseconds on the wall clock of the node that was started last.
+pub(crate) fn wall_clock() -> Option<u64> {
+    let (micros, start) = WALL.get()?;
+    Some(micros + clock::since(start).as_micros() as u64)
+}
+
+/// What a run should come by, at least in some seeds: the states of a database that recovers (`db/database/recovering.rs`), the ways
+/// out of them, and writers that lose their lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Visit {
+    /// A node is started, and a checkpoint had begun.
+    Begun,
+    /// A node is started, and its files may lack what was published.
+    Published,
+    /// A node is started, and a state of another node waits to be installed.
+    Sealed,
+    /// A node's log didn't say that what its databases need is committed.
+    Remembered,
+    /// A node has got a snapshot.
+    Snapshot,
+    /// A node can't read a database while nobody writes.
+    Idle,
+    /// A writer that stood still, or was cut off, was refused.
+    GaveWay,
+    /// A node has committed an offline change.
+    Adopted,
+    /// The archive has got all pages of a database.
+    Archived,
+    /// A node refuses a snapshot that is older than its log, and names a database that was dropped since.
+    LateSnapshot,
+    /// All nodes were restarted, and lack the last entries alike until they have a leader.
+    LackingAlike,
+}
+
+impl Visit {
+    const ALL: [Visit; 11] = [
+        Visit::Begun,
+        Visit::Published,
+        Visit::Sealed,
+        Visit::Remembered,
+        Visit::Snapshot,
+        Visit::Idle,
+        Visit::GaveWay,
+        Visit::Adopted,
+        Visit::Archived,
+        Visit::LateSnapshot,
+        Visit::LackingAlike,
+    ];
+}
+
+/// What a run is to be like, beyond its seed.
+#[derive(Clone, Debug)]
+pub(crate) struct Options {
+    pub(crate) broken: Vec<Rule>,
+    /// Only these faults; if there are none, the seed chooses.
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) verbose: bool,
+    /// See [`How::checks_at_end`].
+    pub(crate) checks_at_end: bool,
+    /// No more faults than this.
+    pub(crate) steps: u64,
+}
+
+impl Default for Options {
+    fn default() -> Options {
+        Options {
+            broken: Vec::new(),
+            faults: Vec::new(),
+            verbose: false,
+            checks_at_end: false,
+            steps: u64::MAX,
+        }
+    }
+}
+
+/// What a run came to.
+#[derive(Debug)]
+pub(crate) struct Report {
+    pub(crate) failure: Option<String>,
+    pub(crate) fingerprint: u64,
+    pub(crate) sum: Sum,
+    /// Faults that happened.
+    pub(crate) steps: u64,
+    pub(crate) visits: Vec<Visit>,
+    /// The combinations of rare states that copies were in.
+    pub(crate) combinations: Vec<u32>,
+    pub(crate) virtual_time: Duration,
+}
+
+/// Runs a seed.
+pub(crate) fn run(seed: u64, options: &Options) -> Report {
+    crate::db::sql::register().expect("the VFS");
+    BROKEN.set(options.broken.clone());
+    let checks =
+        SIMULATED_CHECKS.replace(Checks { base: !is_broken(Rule::Base), term: !is_broken(Rule::Term) });
+    let dir = tempfile::Builder::new()
+        .prefix(&format!("quire-sim-{}-", std::process::id()))
+        .tempdir_in("/dev/shm")
+        .expect("a directory in memory");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    let runtime = runtime.expect("a runtime");
+    let hook = std::panic::take_hook();
+    std::panic::set_hook(Box::new(|panic| {
+        // A panic of the main task leaves no report.
+        eprintln!("{panic}");
+        PANICS.with_borrow_mut(|panics| panics.push(panic.to_string()));
+    }));
+    disk::begin(dir.path());
+    let mut report = runtime.block_on(simulate(seed, options, dir.path()));
+    runtime.shutdown_timeout(Duration::ZERO);
+    disk::end();
+    std::panic::set_hook(hook);
+    if let Some(panic) = PANICS.take().into_iter().next() {
+        report.failure.get_or_insert(panic);
+    }
+    BROKEN.take();
+    SIMULATED_CHECKS.set(checks);
+    WALL.set(None);
+    report
+}
+
+async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
+    let start = clock::now();
+    let mut rng = Rng::new(seed);
+    let nodes = if rng.chance(850) { 3 } else { 5 };
+    let calm = rng.chance(100);
+    let mut some = |most: u64| if calm || rng.chance(300) { 0 } else { rng.below(most) };
+    let mut weather = Weather {
+        drop: some(60),
+        twice: some(60),
+        slow: some(60),
+        slow_sync: some(100),
+        slow_work: some(200),
+        dies: some(25),
+        pauses: some(25),
+        hasty: some(1000),
+    };
+    // In some runs, and to find what a missing rule does, everything happens all the time.
+    let is_storm = !options.broken.is_empty() || seed.is_multiple_of(4);
+    if is_storm {
+        weather = Weather {
+            drop: 60,
+            twice: 60,
+            slow: 150,
+            slow_sync: 150,
+            slow_work: 0,
+            dies: 15,
+            pauses: 50,
+            hasty: 300,
+        };
+    }
+    let is_swarm = !is_storm && !seed.is_multiple_of(10);
+    let nemesis = Nemesis::new(&mut rng, options, is_storm, is_swarm);
+    // Writers give way to others after a while, or only if they stand still.
+    let is_limited = !options.broken.is_empty() || seed.is_multiple_of(2);
+    // Not where another rule is missing: what that does to feeds says nothing of it.
+    let has_feeds = options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::Fed];
+    let how = How {
+        has_feeds,
+        has_archive: options.broken.is_empty() && rng.chance(500),
+        is_limited,
+        large: rng.pick(&[0, 100, 400, 900]),
+        flags: rng.pick(&[0, 0, 300, 700]),
+        verbose: options.verbose,
+        checks_at_end: options.checks_at_end,
+    };
+    let world = World::new(dir, nodes, rng, how);
+    note!(
+        world,
+        "seed {seed}: {nodes} nodes, {weather:?}, {} large and {} flags of 1000",
+        how.large,
+        how.flags
+    );
+    let checker = &world.checker;
+    let mut sum = Sum::default();
+    let mut steps = 0;
+    {
+        let run = async {
+            play(&world, nemesis, weather, &mut steps).await;
+            if world.failure().is_none() {
+                sum = checker.verify(&world);
+            }
+        };
+        tokio::pin!(run);
+        tokio::select! {
+            biased;
+            () = &mut run => {}
+            () = world.until_failed() => {}
+        }
+    }
+    checker.finish();
+    let virtual_time = clock::since(start);
+    let (failure, fingerprint) = (world.failure(), world.fingerprint());
+    for id in world.nodes() {
+        world.crash(id, false).await;
+    }
+    if failure.is_none() {
+        world.check_logs();
+    }
+    let visits = world.visits();
+    let combinations = world.combinations.lock().unwrap().iter().copied().collect();
+    Report {
+        failure: failure.or(world.failure()),
+        fingerprint,
+        sum,
+        steps,
+        visits,
+        combinations,
+        virtual_time,
+    }
+}
+
+/// A run: a cluster comes up, has apps and faults, and must settle.
+async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
+    const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
+    let (ids, checker) = (world.nodes(), &world.checker);
+    ids.iter().for_each(|id| world.start(*id));
+    tokio::spawn(world.clone().tick());
+    tokio::spawn(check::audit(world.clone()));
+    until(world, HEAL_TIMEOUT, "there is no leader", || world.leader().is_some()).await;
+    for name in [MAIN, OTHER] {
+        nemesis::create(world, name);
+    }
+    let mut apps = Vec::new();
+    for node in &ids {
+        for (slot, name) in [MAIN, MAIN, OTHER].into_iter().enumerate() {
+            if ids.len() == 3 || slot > 0 {
+                apps.push(App { world: world.clone(), node: *node, slot: slot as u64, name });
+            }
+        }
+    }
+    let names: Vec<_> = apps.iter().map(|app| (app.node, app.slot, app.name)).collect();
+    tokio::spawn(readers::ask(world.clone()));
+    for node in &ids {
+        tokio::spawn(readers::read(world.clone(), *node));
+        let name = if world.rng(|rng| rng.chance(800)) { MAIN } else { OTHER };
+        tokio::spawn(App { world: world.clone(), node: *node, slot: 3, name }.read_fresh());
+    }
+    let running: Vec<_> = apps.into_iter().map(|app| tokio::spawn(app.run())).collect();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+    *world.weather.lock().unwrap() = weather;
+    nemesis.rage(world, steps).await;
+
+    note!(world, "all is well again");
+    *world.weather.lock().unwrap() = Weather::default();
+    world.cut([]);
+    ids.iter().for_each(|id| world.start(*id));
+    if world.rng(|rng| rng.chance(500)) {
+        world.lull(10 * HEAL_TIMEOUT);
+        // No later write comes that would end it.
+        let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
+        until(world, HEAL_TIMEOUT, "an abandoned large transaction is not voided", is_void).await;
+    }
+    heal(world, HEAL_TIMEOUT).await;
+    world.end_lull();
+    // Everybody can write again, and nobody has to be told of it.
+    let before: Vec<_> = names.iter().map(|app| checker.commits(*app)).collect();
+    let moved = |n: usize| names[n].2 != MAIN || checker.commits(names[n]) > before[n];
+    until(world, HEAL_TIMEOUT, "an app can't write", || (0..names.len()).all(moved)).await;
+    idle::fall_asleep(world).await;
+    checker.finish();
+    for app in running {
+        if tokio::time::timeout(HEAL_TIMEOUT, app).await.is_err() {
+            world.fail("an app does not end");
+        }
+    }
+    idle::recover(world).await;
+    rest::open_all(world).await;
+    until(world, HEAL_TIMEOUT, "nodes do not come to the same state", || rest::is_at_rest(world)).await;
+}
+
+/// Scrubs the damaged copies until all are repaired, and restored nodes have caught up.
+async fn heal(world: &Arc<World>, timeout: Duration) {
+    let deadline = clock::now() + timeout;
+    loop {
+        let injuries = world.injuries().open();
+        let is_restored = world.inner().members.values().any(|member| member.replica.restored.is_some());
+        if injuries.is_empty() && !is_restored || world.failure().is_some() {
+            return;
+        }
+        if clock::now() >= deadline {
+            rest::describe(world);
+            return world.fail(format!(
+                "not repaired {timeout:?} after all is well: {injuries:?}, restored: {is_restored}"
+            ));
+        }
+        for (node, id, _) in injuries {
+            damage::scrub(world, node, id).await;
+        }
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
+}
+
+/// Waits for something that must come.
+async fn until(world: &Arc<World>, time_limit: Duration, what: &str, holds: impl Fn() -> bool) {
+    let deadline = clock::now() + time_limit;
+    while !holds() && world.failure().is_none() {
+        if clock::now() >= deadline {
+            rest::describe(world);
+            return world.fail(format!("{what}, {time_limit:?} after all is well"));
+        }
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}

@@ -1,0 +1,186 @@
+//! What each database must contain after each entry. The model reads the committed log by the words of the design, and uses
+//! none of the product's rules.
+//!
+//! - A transaction takes effect if its base is the database's last entry, and it was appended in the term of its lease.
+//! - A part changes nothing. It must pass the same test. Part 0 begins a run; each further one must have the run's id and
+//!   database size, the next sequence number, and higher pages.
+//! - A run is void once one of its parts breaks that, another transaction takes effect, another run begins, an entry of a
+//!   later term commits, or an entry declares it void.
+//! - A last part takes effect only if it completes the open run, and then with the pages of all its parts.
+
+use quire_node_core::command::{Command, DbId, TransactionHead};
+use quire_raft::{LogPosition, Payload};
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::{DbChecksum, page_hash};
+use quire_vfs::format::database::empty_database;
+use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use std::collections::BTreeMap;
+
+/// A database after an entry that changed it.
+#[derive(Debug)]
+pub(super) struct Version {
+    pub(super) index: u64,
+    position: LogPosition,
+    /// `None` for the entry that created the database.
+    pub(super) txn: Option<TxnId>,
+    /// The entries with the earlier parts of that transaction.
+    pub(super) parts: Vec<u64>,
+    pub(super) pages: Vec<Vec<u8>>,
+    pub(super) checksum: DbChecksum,
+}
+
+#[derive(Debug)]
+struct OpenRun {
+    id: TxnId,
+    db_size: u32,
+    parts: Vec<u64>,
+    pages: Vec<(PageNo, Vec<u8>)>,
+}
+
+/// All versions of a database.
+#[derive(Debug)]
+pub(super) struct History {
+    pub(super) name: String,
+    pub(super) is_dropped: bool,
+    versions: Vec<Version>,
+    run: Option<OpenRun>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Model {
+    term: u64,
+    databases: BTreeMap<DbId, History>,
+    /// The entry at which each transaction took effect.
+    indexes: BTreeMap<[u8; 16], u64>,
+}
+
+pub(super) fn checksum(pages: &[Vec<u8>]) -> DbChecksum {
+    DbChecksum((1..).zip(pages).fold(0, |sum, (page, image)| sum ^ page_hash(PageNo(page), image)))
+}
+
+impl Model {
+    /// Takes the next committed entry. Returns the database that it changes, if any, or what is wrong with it.
+    pub(super) fn take(&mut self, at: LogPosition, payload: &Payload) -> Result<Option<DbId>, String> {
+        if std::mem::replace(&mut self.term, at.term) != at.term {
+            self.databases.values_mut().for_each(|history| history.run = None);
+        }
+        let Payload::Command(bytes) = payload else { return Ok(None) };
+        match Command::decode(bytes).expect("a command") {
+            Command::CreateDatabase { name, page_size } if self.id_of(&name).is_none() => {
+                let first = Version::new(at, None, Vec::new(), vec![empty_database(page_size)]);
+                let history = History { name, is_dropped: false, versions: vec![first], run: None };
+                self.databases.insert(DbId(at.index), history);
+            }
+            Command::DropDatabase { database } => {
+                if let Some(history) = self.databases.get_mut(&database) {
+                    (history.is_dropped, history.run) = (true, None);
+                }
+            }
+            Command::Void { database, transaction } => {
+                if let Some(history) = self.databases.get_mut(&database) {
+                    history.run.take_if(|run| run.id == transaction);
+                }
+            }
+            Command::Transaction { head, body } | Command::Part { head, body } => {
+                let txn = Transaction::decode(&body).expect("a transaction");
+                let history = self.databases.get_mut(&head.database).filter(|history| !history.is_dropped);
+                let Some(version) = history.and_then(|history| history.take(at, &head, &txn)) else {
+                    return Ok(None);
+                };
+                if self.indexes.insert(txn.id().0, at.index).is_some() {
+                    return Err(format!("transaction {} took effect twice", txn.id()));
+                }
+                if version.checksum != head.checksum {
+                    return Err(format!("DIFFERENT: {at} names another checksum than its database has then"));
+                }
+                return Ok(Some(head.database));
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+
+    pub(super) fn history(&self, id: DbId) -> &History {
+        self.databases.get(&id).expect("a database that the log has created")
+    }
+
+    pub(super) fn histories(&self) -> impl Iterator<Item = (DbId, &History)> {
+        self.databases.iter().map(|(id, history)| (*id, history))
+    }
+
+    /// The database that has this name now.
+    pub(super) fn id_of(&self, name: &str) -> Option<DbId> {
+        self.histories().find(|(_, history)| !history.is_dropped && history.name == name).map(|(id, _)| id)
+    }
+
+    /// The entry at which a transaction took effect.
+    pub(super) fn index_of(&self, id: TxnId) -> Option<u64> {
+        self.indexes.get(&id.0).copied()
+    }
+}
+
+impl History {
+    /// Takes a transaction or a part, and returns the version that it makes.
+    fn take(&mut self, at: LogPosition, head: &TransactionHead, txn: &Transaction<'_>) -> Option<&Version> {
+        if head.base != self.newest().index || head.lease_term != at.term {
+            return None;
+        }
+        let own = txn.pages().map(|(page, image)| (page, image.to_vec()));
+        let follows = |run: &OpenRun, parts: u32| {
+            (run.id, run.db_size, run.parts.len()) == (txn.id(), txn.db_size(), parts as usize)
+                && run.pages.last().is_none_or(|(page, _)| *page < txn.bounds().0)
+        };
+        let new = OpenRun { id: txn.id(), db_size: txn.db_size(), parts: Vec::new(), pages: Vec::new() };
+        let run = match txn.piece() {
+            Piece::Part { sequence } => {
+                let run = if sequence == 0 { new } else { self.run.take_if(|run| run.id == txn.id())? };
+                self.run = Some(run).filter(|run| follows(run, sequence));
+                let run = self.run.as_mut()?;
+                run.parts.push(at.index);
+                run.pages.extend(own);
+                return None;
+            }
+            Piece::Last(before) => self
+                .run
+                .take_if(|run| follows(run, before.parts) && run.pages.len() == before.pages as usize)?,
+            Piece::Whole => new,
+        };
+        self.run = None;
+        let mut pages = self.newest().pages.clone();
+        pages.resize(txn.db_size() as usize, Vec::new());
+        for (page, image) in run.pages.into_iter().chain(own) {
+            pages[page.0 as usize - 1] = image;
+        }
+        self.versions.push(Version::new(at, Some(txn.id()), run.parts, pages));
+        self.versions.last()
+    }
+
+    pub(super) fn newest(&self) -> &Version {
+        self.versions.last().expect("at least the empty database")
+    }
+
+    /// The version that the database has after this entry of the log, and all later ones.
+    pub(super) fn since(&self, index: u64) -> &[Version] {
+        &self.versions[self.versions.partition_point(|version| version.index <= index).saturating_sub(1)..]
+    }
+
+    /// The version that this entry has made.
+    pub(super) fn made_by(&self, index: u64) -> Option<&Version> {
+        self.since(index).first().filter(|version| version.index == index)
+    }
+
+    /// The transactions that took effect, in order.
+    pub(super) fn transactions(&self) -> impl Iterator<Item = (TxnId, LogPosition)> {
+        self.versions.iter().filter_map(|version| Some((version.txn?, version.position)))
+    }
+
+    pub(super) fn has_open_run(&self) -> bool {
+        self.run.is_some()
+    }
+}
+
+impl Version {
+    fn new(position: LogPosition, txn: Option<TxnId>, parts: Vec<u64>, pages: Vec<Vec<u8>>) -> Version {
+        Version { index: position.index, position, txn, parts, checksum: checksum(&pages), pages }
+    }
+}

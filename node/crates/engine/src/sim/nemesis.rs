@@ -1,0 +1,452 @@
+//! Faults: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go, damaged files.
+//!
+//! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: a fault
+//! often waits until some copy is in one of them, and then strikes there.
+
+use super::pairs::State;
+use super::world::{World, note};
+use super::{MAIN, OTHER, Options, Rule, check, damage, disk, is_broken, ledger};
+use crate::runtime::clock;
+use quire_node_core::command::Command;
+use quire_raft::rng::Rng;
+use quire_vfs::format::PageSize;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How long a fault waits for a rare state.
+const AIM_TIMEOUT: Duration = Duration::from_millis(700);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Kill,
+    PowerCut,
+    LeaderCrash,
+    Isolate,
+    Partition,
+    Reconnect,
+    Election,
+    Checkpoint,
+    DropOrCreate,
+    /// Apps stop writing for a while.
+    Lull,
+    /// A node is down while the others purge their logs.
+    FallBehind,
+    Corrupt,
+    Remove,
+    Edit,
+    Touch,
+    Restore,
+    /// Only the files of one database are restored.
+    Stale,
+    Upgrade,
+}
+
+impl Fault {
+    /// Those of processes and the network.
+    const PLAIN: [Fault; 9] = [
+        Fault::Kill,
+        Fault::PowerCut,
+        Fault::LeaderCrash,
+        Fault::Isolate,
+        Fault::Partition,
+        Fault::Reconnect,
+        Fault::Election,
+        Fault::Checkpoint,
+        Fault::DropOrCreate,
+    ];
+    const RARE: [Fault; 9] = [
+        Fault::Lull,
+        Fault::FallBehind,
+        Fault::Corrupt,
+        Fault::Remove,
+        Fault::Edit,
+        Fault::Touch,
+        Fault::Restore,
+        Fault::Stale,
+        Fault::Upgrade,
+    ];
+
+    pub(crate) fn named(names: &str) -> Vec<Fault> {
+        let all = || Fault::PLAIN.into_iter().chain(Fault::RARE);
+        names.split(',').filter_map(|name| all().find(|fault| name == format!("{fault:?}"))).collect()
+    }
+
+    /// Faults that make a pair of states likely.
+    pub(super) fn leading_to((a, b): (State, State)) -> Vec<Fault> {
+        let leads = |fault: &Fault| fault.states().iter().any(|state| [a, b].contains(state));
+        let rare = Fault::RARE.into_iter().filter(leads).flat_map(|fault| [fault; 2]);
+        rare.chain([Fault::Checkpoint, Fault::Election]).collect()
+    }
+
+    /// The rare states that it leads to.
+    fn states(self) -> &'static [State] {
+        match self {
+            Fault::FallBehind => &[State::Snapshot],
+            Fault::Corrupt => &[State::Corrupt, State::Fenced],
+            Fault::Remove => &[State::Removed],
+            Fault::Edit => &[State::Edited, State::Transfer],
+            Fault::Touch => &[State::Touched],
+            Fault::Restore => &[State::Restored],
+            Fault::Stale => &[State::Stale, State::Transfer],
+            Fault::Upgrade => &[State::Unverified],
+            _ => &[],
+        }
+    }
+
+    /// Whether it happens while a node is down.
+    fn is_offline(self) -> bool {
+        matches!(self, Fault::Edit | Fault::Touch | Fault::Restore | Fault::Stale | Fault::Upgrade)
+    }
+}
+
+/// The faults of a run. They have their own random generator, so a shorter run has a prefix of the same faults.
+#[derive(Debug)]
+pub(crate) struct Nemesis {
+    rng: Rng,
+    steps: u64,
+    /// Each kind as often as it is likely.
+    faults: Vec<Fault>,
+    aims: Vec<State>,
+    pause: u64,
+}
+
+pub(crate) fn create(world: &World, name: &str) {
+    let page_size = PageSize::new(ledger::PAGE).unwrap();
+    world.command(&Command::CreateDatabase { name: name.into(), page_size });
+}
+
+impl Nemesis {
+    /// A storm has all plain faults; a swarm has a few of all kinds.
+    pub(crate) fn new(rng: &mut Rng, options: &Options, is_storm: bool, is_swarm: bool) -> Nemesis {
+        let mut rng = Rng::new(rng.number());
+        let steps = (rng.below(25) + if is_storm { 15 } else { 5 * u64::from(is_swarm) }).min(options.steps);
+        let mut weights =
+            Fault::PLAIN.map(|_| if rng.chance(350) && !is_storm { 0 } else { 1 + rng.index(10) });
+        // Machines that lose power, and soon again: what is otherwise rare.
+        if is_broken(Rule::Void) {
+            weights = [1, 20, 2, 0, 0, 0, 1, 2, 0];
+        }
+        let mut faults: Vec<_> =
+            Fault::PLAIN.into_iter().zip(weights).flat_map(|(fault, n)| vec![fault; n]).collect();
+        let mut aims = Vec::new();
+        if is_swarm {
+            // Without checkpoints, database files have nothing that could be damaged.
+            faults = vec![Fault::Checkpoint];
+            for _ in 0..1 + rng.below(3) {
+                let rare = rng.pick(&Fault::RARE);
+                faults.extend([rare; 2]);
+                aims.extend(rare.states());
+                faults.push(rng.pick(&Fault::PLAIN));
+                aims.push(rng.pick(&[
+                    State::OpenRun,
+                    State::Committing,
+                    State::StalledApp,
+                    State::FreshRead,
+                    State::Leader,
+                    State::Election,
+                    State::Replaying,
+                ]));
+            }
+            if faults.contains(&Fault::Isolate) || faults.contains(&Fault::Partition) {
+                faults.push(Fault::Reconnect);
+            }
+        }
+        if !options.faults.is_empty() {
+            faults.clone_from(&options.faults);
+        }
+        let pause = 20 + rng.below(300);
+        Nemesis { rng, steps, faults, aims, pause }
+    }
+
+    /// Lets all of them happen, and counts them.
+    pub(crate) async fn rage(mut self, world: &Arc<World>, steps: &mut u64) {
+        note!(world, "faults: {:?}, aimed at {:?}", self.faults, self.aims);
+        for _ in 0..self.steps {
+            sleep(self.rng.millis(0, 2 * self.pause)).await;
+            let rng = Rng::new(self.rng.number());
+            *steps += 1;
+            self.strike(world, rng).await;
+        }
+        sleep(self.rng.millis(0, 500)).await;
+    }
+
+    /// Chooses a copy: often one that is in a rare state, else any.
+    async fn aim(&self, world: &World, rng: &mut Rng) -> (u64, &'static str) {
+        let mut nodes = world.nodes();
+        rng.shuffle(&mut nodes);
+        let name = if rng.chance(800) { MAIN } else { OTHER };
+        if !self.aims.is_empty() && rng.chance(600) {
+            let state = rng.pick(&self.aims);
+            if let Some(node) = wait_for(world, &nodes, name, state).await {
+                return (node, name);
+            }
+        }
+        // Only a minority may be damaged at a time, so more damage goes where there is some.
+        let injured = nodes.iter().find(|node| world.may_injure(**node)).filter(|_| rng.chance(500));
+        (*injured.unwrap_or(&nodes[0]), name)
+    }
+
+    async fn strike(&self, world: &Arc<World>, mut rng: Rng) {
+        if self.faults.is_empty() {
+            return;
+        }
+        let (fault, down) = (rng.pick(&self.faults), rng.millis(5, 1200));
+        let (node, name) = self.aim(world, &mut rng).await;
+        let nodes = world.nodes();
+        match fault {
+            Fault::Kill => crash(world, node, false, down).await,
+            Fault::PowerCut => crash(world, node, true, down).await,
+            Fault::LeaderCrash => {
+                if let Some(leader) = world.leader() {
+                    crash(world, leader, rng.chance(500), down).await;
+                }
+            }
+            Fault::Isolate => {
+                // Cut off: the leader or another, both ways or one.
+                let alone = world.leader().filter(|_| rng.chance(500)).unwrap_or(node);
+                let ways = rng.below(3);
+                let others = || nodes.iter().copied().filter(move |id| *id != alone);
+                let out = others().map(|id| (alone, id)).filter(|_| ways != 0);
+                let back = others().map(|id| (id, alone)).filter(|_| ways != 1);
+                world.cut(out.chain(back));
+            }
+            Fault::Partition => {
+                let sides = rng.number();
+                let side = |id: u64| sides >> id & 1;
+                let pairs = nodes.iter().flat_map(|a| nodes.iter().map(move |b| (*a, *b)));
+                world.cut(pairs.filter(|(a, b)| side(*a) != side(*b)));
+            }
+            Fault::Reconnect => world.cut([]),
+            Fault::Election => {
+                note!(world, "node {node} is impatient");
+                world.rush(if rng.chance(500) { node } else { world.leader().unwrap_or(node) });
+            }
+            Fault::Checkpoint if rng.chance(500) => world.close_idle(node),
+            Fault::Checkpoint => world.checkpoint(node),
+            Fault::DropOrCreate => {
+                let id_of = |id: u64| world.live(id)?.node.registry().id_of(OTHER);
+                match world.live_nodes().into_iter().find_map(id_of) {
+                    Some(database) => world.command(&Command::DropDatabase { database }),
+                    None => create(world, OTHER),
+                }
+                if rng.chance(500) {
+                    create(world, OTHER);
+                }
+            }
+            Fault::Lull => world.lull(down * 2),
+            Fault::FallBehind => {
+                end(world, node, End::random(world)).await;
+                sleep(down).await;
+                purge_all(world).await;
+                world.start(node);
+            }
+            Fault::Corrupt | Fault::Remove => {
+                // The next write would show what the damage has left behind.
+                let is_quiet = rng.chance(300);
+                if is_quiet {
+                    world.lull(Duration::from_secs(3));
+                }
+                match fault {
+                    Fault::Corrupt => self.corrupt(world, (node, name), &mut rng).await,
+                    _ => damage::remove(world, node, name),
+                }
+                if is_quiet && rng.chance(500) {
+                    sleep(down).await;
+                    restart_and_lead(world, node).await;
+                }
+            }
+            Fault::Edit | Fault::Touch | Fault::Restore | Fault::Stale | Fault::Upgrade => {
+                self.offline(world, (node, name), fault, &mut rng).await
+            }
+        }
+    }
+
+    /// Corrupts a page. Mostly the scrub finds it soon, and often the node or the leader changes just then.
+    async fn corrupt(&self, world: &Arc<World>, (node, name): (u64, &str), rng: &mut Rng) {
+        world.checkpoint(node);
+        sleep(rng.millis(1, 60)).await;
+        damage::corrupt(world, node, name);
+        let Some(id) = world.model().id_of(name).filter(|_| rng.chance(750)) else { return };
+        if rng.chance(600) {
+            let state = if rng.chance(500) || self.aims.is_empty() {
+                State::Committing
+            } else {
+                rng.pick(&self.aims)
+            };
+            wait_for(world, &[node], name, state).await;
+        }
+        if !damage::scrub(world, node, id).await {
+            return;
+        }
+        sleep(rng.micros(0, 8000)).await;
+        match rng.below(5) {
+            0 => crash(world, node, rng.chance(300), rng.millis(5, 600)).await,
+            1 => self.offline(world, (node, name), rng.pick(&[Fault::Edit, Fault::Touch]), rng).await,
+            2 | 3 => world.rush(rng.pick(&world.nodes())),
+            _ => {}
+        }
+    }
+
+    /// Stops a node and its apps, changes its files, and starts it again. Meanwhile the others write, or don't.
+    async fn offline(&self, world: &Arc<World>, (node, name): (u64, &str), fault: Fault, rng: &mut Rng) {
+        let needs_backup = matches!(fault, Fault::Restore | Fault::Stale) && !world.has_backup(node);
+        let other = world.nodes().into_iter().find(|id| needs_backup && world.has_backup(*id));
+        let node = other.filter(|_| rng.chance(700)).unwrap_or(node);
+        if rng.chance(300) {
+            world.lull(rng.millis(500, 3000));
+            sleep(rng.millis(0, 300)).await;
+        }
+        if rng.chance(500) {
+            world.checkpoint(node);
+            sleep(rng.millis(0, 60)).await;
+        }
+        end(world, node, if rng.chance(800) { End::Killed } else { End::random(world) }).await;
+        // Apps may outlive an upgrade of their node.
+        if fault != Fault::Upgrade || rng.chance(500) {
+            world.end_apps(node).await;
+        }
+        let more = (0..2).map(|_| rng.pick(&self.faults)).filter(|more| more.is_offline() && *more != fault);
+        for fault in [fault].into_iter().chain(more).collect::<Vec<_>>() {
+            match fault {
+                Fault::Edit => damage::edit(world, node, name),
+                Fault::Touch => {
+                    if rng.chance(400) {
+                        damage::corrupt(world, node, name);
+                    }
+                    damage::touch(world, node, name);
+                }
+                Fault::Upgrade => world.downgrade(node),
+                Fault::Restore => world.restore(node),
+                _ => {
+                    world.restore_database(node);
+                    // Earlier versions could leave a stale copy, and not notice.
+                    if rng.chance(500) {
+                        world.downgrade(node);
+                    }
+                }
+            }
+        }
+        if !world.has_backup(node) && rng.chance(700) {
+            world.back_up(node);
+        }
+        let (world, down) = (world.clone(), rng.millis(5, 1500));
+        let (purges, lull) = (rng.chance(300), rng.chance(400));
+        tokio::spawn(async move {
+            sleep(down).await;
+            if purges {
+                purge_all(&world).await;
+            }
+            if lull {
+                world.lull(Duration::from_secs(1));
+            }
+            world.start(node);
+        });
+    }
+}
+
+/// Restarts a node, which then stands for election, as in a rolling upgrade.
+async fn restart_and_lead(world: &Arc<World>, node: u64) {
+    world.checkpoint(node);
+    sleep(Duration::from_millis(100)).await;
+    end(world, node, End::Killed).await;
+    world.start(node);
+    sleep(Duration::from_millis(200)).await;
+    world.rush(node);
+}
+
+/// Waits for a while until the copy of one of these nodes is in a state, and returns that node.
+async fn wait_for(world: &World, nodes: &[u64], name: &str, state: State) -> Option<u64> {
+    let began = clock::now();
+    while clock::since(began) < AIM_TIMEOUT {
+        if let Some(node) = nodes.iter().find(|node| check::states(world, **node, name) & state.bit() != 0) {
+            return Some(*node);
+        }
+        sleep(Duration::from_millis(2)).await;
+    }
+    None
+}
+
+/// Has the running nodes purge their logs, whatever the others need.
+async fn purge_all(world: &World) {
+    world.live_nodes().into_iter().for_each(|id| world.checkpoint(id));
+    sleep(world.rng(|rng| rng.millis(10, 100))).await;
+    world.live_nodes().into_iter().for_each(|id| world.purge(id, 1000));
+}
+
+/// How a node ends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum End {
+    /// Its process is killed.
+    Killed,
+    /// Its machine loses power.
+    Power,
+    /// It does so after this many changes of its files, if there are so many soon.
+    Amid(u64),
+}
+
+impl End {
+    pub(crate) fn random(world: &World) -> End {
+        match world.rng(|rng| (rng.below(3), rng.below(4), rng.below(60))) {
+            (0, ..) => End::Killed,
+            (1, ..) => End::Power,
+            (_, 0, after) => End::Amid(after),
+            (_, _, after) => End::Amid(after / 6),
+        }
+    }
+}
+
+/// Ends a node.
+pub(crate) async fn end(world: &Arc<World>, node: u64, how: End) {
+    let Some(live) = world.live(node) else { return };
+    drop(live);
+    if let End::Amid(changes) = how {
+        disk::cut_after(Some((node, changes)));
+        world.checkpoint(node);
+        let time_limit = world.rng(|rng| rng.millis(1, 100));
+        let ended = async {
+            while world.live(node).is_some() {
+                sleep(Duration::from_micros(100)).await;
+            }
+        };
+        let _ = tokio::time::timeout(time_limit, ended).await;
+        disk::cut_after(None);
+    }
+    world.crash(node, !matches!(how, End::Killed)).await;
+    while !world.is_down(node) && world.failure().is_none() {
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+async fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration) {
+    if world.live(node).is_none() {
+        return;
+    }
+    let amid = world.rng(|rng| (rng.chance(500), rng.below(20)));
+    let how = match (power, amid) {
+        (false, _) => End::Killed,
+        (true, (false, _)) => End::Power,
+        (true, (true, after)) => End::Amid(after),
+    };
+    end(world, node, how).await;
+    let world = world.clone();
+    tokio::spawn(async move {
+        sleep(down).await;
+        if !world.is_down(node) || world.failure().is_some() {
+            return;
+        }
+        world.start(node);
+        // Now and then it doesn't get far.
+        let (likely, most) = if is_broken(Rule::Void) { (900, 15) } else { (300, 120) };
+        let (again, soon, later) =
+            world.rng(|rng| (rng.chance(likely), rng.millis(1, most), rng.millis(1, 300)));
+        if again {
+            sleep(soon).await;
+            world.crash(node, false).await;
+            sleep(later).await;
+            if world.is_down(node) && world.failure().is_none() {
+                world.start(node);
+            }
+        }
+    });
+}

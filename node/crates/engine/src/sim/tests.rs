@@ -1,0 +1,372 @@
+//! The simulation as a test. Each seed runs in a process of its own: this test program, told by the environment to run
+//! that one. So a seed that failed among thousands fails in the same way when it is run alone.
+
+use super::nemesis::Fault;
+use super::pairs::Coverage;
+use super::{Options, Rule, Visit, run, set_wall_clock};
+use crate::db::context::Context;
+use crate::runtime::clock;
+use std::process::Command;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::prelude::*;
+
+/// Seeds that run at the same time.
+const SIDE_BY_SIDE: usize = 2;
+/// Seeds of the short form.
+const FEW: u64 = 20;
+/// After this many seeds, every third one has only the faults that lead to an uncovered pair of states.
+const UNGUIDED: u64 = 300;
+/// How long the long form goes on.
+const LONG_RUN_DURATION: Duration = Duration::from_secs(600);
+
+/// Whether the long form is asked for, as for the end-to-end tests.
+fn is_long() -> bool {
+    let all = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
+    all || std::env::var_os("QUIRE_SIM").is_some_and(|form| form == "long")
+}
+
+fn variable(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+fn names(of: &[impl std::fmt::Debug]) -> String {
+    of.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(",")
+}
+
+/// The result that a seed's process reports.
+#[derive(Clone, Debug, Default)]
+struct SeedResult {
+    failure: Option<String>,
+    steps: u64,
+    committed: u64,
+    millis: u64,
+    fingerprint: String,
+    visits: String,
+    combinations: Vec<u32>,
+    /// All that it has printed.
+    text: String,
+}
+
+/// Runs a seed in a process of its own, with these faults at most; `verbose` for all that happens.
+fn run_seed(seed: u64, steps: Option<u64>, verbose: bool) -> SeedResult {
+    run_seed_with(seed, steps, (&[], &[]), verbose)
+}
+
+/// The same without some rules, and with only some faults.
+fn run_seed_with(
+    seed: u64,
+    steps: Option<u64>,
+    (broken, faults): (&[Rule], &[Fault]),
+    verbose: bool,
+) -> SeedResult {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", "sim::tests::seeds", "--nocapture"]).env("SEED", seed.to_string());
+    for (name, list) in [("SIM_BROKEN", names(broken)), ("SIM_FAULTS", names(faults))] {
+        if !list.is_empty() {
+            command.env(name, list);
+        }
+    }
+    if let Some(steps) = steps {
+        command.env("STEPS", steps.to_string());
+    }
+    if !verbose {
+        command.env("SIM_QUIET", "1");
+    }
+    let output = command.output().expect("this program");
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let word = |name: &str| {
+        let line = text.lines().find(|line| line.starts_with("SUM "))?;
+        line.split(' ').find_map(|word| word.strip_prefix(name)).map(str::to_owned)
+    };
+    let number = |name: &str| word(name).and_then(|word| word.parse().ok()).unwrap_or(0);
+    let failure = match (text.lines().find_map(|line| line.strip_prefix("FAILED: ")), output.status.success())
+    {
+        (Some(why), _) => Some(why.to_owned()),
+        (None, true) => None,
+        (None, false) => Some(String::from_utf8_lossy(&output.stderr).into_owned()),
+    };
+    let (steps, committed, millis) = (number("steps="), number("committed="), number("millis="));
+    let [fingerprint, visits] = ["fingerprint=", "visits="].map(|name| word(name).unwrap_or_default());
+    let combinations = word("states=").unwrap_or_default().split(',').flat_map(str::parse).collect();
+    SeedResult { failure, steps, committed, millis, fingerprint, visits, combinations, text }
+}
+
+/// Reports a failed seed, with the smallest number of faults that still shows a failure.
+fn explain(seed: u64, faults: &[Fault]) -> String {
+    let result = run_seed_with(seed, None, (&[], faults), true);
+    let (mut low, mut high, mut worst) = (0, result.steps, result);
+    // A shorter run has a prefix of the same faults, so binary search works.
+    while low < high {
+        let middle = (low + high) / 2;
+        let again = run_seed_with(seed, Some(middle), (&[], faults), true);
+        if again.failure.is_some() {
+            (high, worst) = (middle, again);
+        } else {
+            low = middle + 1;
+        }
+    }
+    let (text, why) = (worst.text, worst.failure.unwrap_or_default());
+    let replay = "cargo test -p quire-node --lib sim::tests::seeds -- --nocapture";
+    format!("{text}\n{why}\n\nreplay: SEED={seed} STEPS={high} SIM_FAULTS={} {replay}", names(faults))
+}
+
+/// This process's own seed.
+fn replay(seed: u64) {
+    let steps = variable("STEPS").unwrap_or(u64::MAX);
+    let broken = Rule::named(&std::env::var("SIM_BROKEN").unwrap_or_default());
+    let verbose = std::env::var_os("SIM_QUIET").is_none();
+    let faults = Fault::named(&std::env::var("SIM_FAULTS").unwrap_or_default());
+    if let Ok(filter) = std::env::var("SIM_LOG") {
+        // On another thread, as it draws random numbers, and those of this one decide the run.
+        let init = move || {
+            let targets: Targets = filter.parse().expect("a filter such as quire_node=debug");
+            let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
+            tracing_subscriber::registry().with(lines).with(targets).init();
+        };
+        std::thread::spawn(init).join().unwrap();
+    }
+    let checks_at_end = variable("SIM_AT_END").is_some();
+    let report = run(seed, &Options { steps, broken, faults, verbose, checks_at_end });
+    let (sum, millis) = (report.sum, report.virtual_time.as_millis());
+    // On a line of its own: with one thread, the test harness has already begun one.
+    println!(
+        "\nSUM committed={} refused={} unknown={} dead={} entries={} steps={} millis={millis} fingerprint={:x} visits={} states={}",
+        sum.committed,
+        sum.refused,
+        sum.unknown,
+        sum.dead,
+        sum.entries,
+        report.steps,
+        report.fingerprint,
+        names(&report.visits),
+        names(&report.combinations)
+    );
+    if let Some(why) = report.failure {
+        println!("FAILED: {why}");
+        panic!("seed {seed}: {why}");
+    }
+}
+
+/// Runs seeds until one fails; in the suite a few, which are always the same. `SEED=n` replays one and prints what happens,
+/// with `STEPS=m` only its first faults; `SIM_SECONDS=s` goes on for so long, `QUIRE_SIM=long` for ten minutes, from
+/// `SIM_FROM=n` on, with `SIM_GO_ON=1` also after failures. `SIM_AT_END=1` checks copies only at the end of a seed.
+#[test]
+fn seeds() {
+    if let Some(seed) = variable("SEED") {
+        return replay(seed);
+    }
+    let time_limit =
+        variable("SIM_SECONDS").map(Duration::from_secs).or(is_long().then_some(LONG_RUN_DURATION));
+    let (first, goes_on) = (variable("SIM_FROM").unwrap_or(1), variable("SIM_GO_ON").is_some());
+    let began = Instant::now();
+    let (next, ends) = (AtomicU64::new(first), AtomicBool::new(false));
+    let (all, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let uncovered = Mutex::new(Coverage::of([].into_iter()).unexpected());
+    let work = || {
+        while !ends.load(Ordering::Relaxed) {
+            let seed = next.fetch_add(1, Ordering::Relaxed);
+            if time_limit.map_or(seed >= first + FEW, |time_limit| began.elapsed() >= time_limit) {
+                return;
+            }
+            let pairs = uncovered.lock().unwrap().clone();
+            let is_guided = seed >= first + UNGUIDED && seed.is_multiple_of(3);
+            let target = pairs.get((seed / 3) as usize % pairs.len().max(1)).filter(|_| is_guided);
+            let faults = target.map(|pair| Fault::leading_to(*pair)).unwrap_or_default();
+            let result = run_seed_with(seed, None, (&[], &faults), false);
+            let missed = Coverage::of([&result.combinations[..]].into_iter()).unexpected();
+            uncovered.lock().unwrap().retain(|pair| missed.contains(pair));
+            if let Some(why) = &result.failure {
+                println!("SEED={seed} SIM_FAULTS={}: {why}", names(&faults));
+                failed.lock().unwrap().push((seed, faults));
+                ends.fetch_or(!goes_on, Ordering::Relaxed);
+            }
+            all.lock().unwrap().push((seed, result));
+        }
+    };
+    std::thread::scope(|scope| (0..SIDE_BY_SIDE).for_each(|_| drop(scope.spawn(work))));
+    let all = all.into_inner().unwrap();
+    let sum = |of: fn(&SeedResult) -> u64| all.iter().map(|(_, result)| of(result)).sum::<u64>();
+    let (n, took, committed) = (all.len() as u64, began.elapsed(), sum(|result| result.committed));
+    println!(
+        "{n} seeds from {first} in {took:.1?} ({:.0} a minute): {committed} acknowledged commits, {} accidents, {} s of \
+         virtual time",
+        n as f64 / took.as_secs_f64() * 60.0,
+        sum(|result| result.steps),
+        sum(|result| result.millis) / 1000,
+    );
+    let visits = Visit::ALL.map(|visit| {
+        let name = format!("{visit:?}");
+        let n = all.iter().filter(|(_, result)| result.visits.split(',').any(|it| it == name)).count();
+        (name, n)
+    });
+    println!("come by: {visits:?}");
+    let coverage = Coverage::of(all.iter().map(|(_, result)| &result.combinations[..]));
+    println!("{coverage}");
+    let failed = failed.into_inner().unwrap();
+    if let Some((seed, faults)) = failed.first() {
+        let seeds: Vec<_> = failed.iter().map(|(seed, _)| *seed).collect();
+        panic!("{seeds:?} failed. The first:\n{}", explain(*seed, faults));
+    }
+    assert!(committed > n, "hardly anything was written");
+    // The rarest are in about one seed of a thousand.
+    if n >= 5000 {
+        assert!(visits.iter().all(|(_, n)| *n > 0), "{visits:?}");
+        assert_eq!(
+            coverage.unexpected(),
+            [],
+            "pairs of states that are uncovered, or wrongly listed as impossible"
+        );
+    }
+}
+
+#[test]
+fn a_seed_repeats() {
+    for seed in [3, 14, 15] {
+        let [a, b] = [(); 2].map(|()| run_seed(seed, None, true));
+        if a.fingerprint != b.fingerprint || a.fingerprint.is_empty() {
+            let differs = a.text.lines().zip(b.text.lines()).find(|(a, b)| a != b);
+            panic!("seed {seed} differs: {differs:?}");
+        }
+    }
+}
+
+/// Demands that a seed with only these faults comes by something, and passes. `known` is tried first, as in [`notices`].
+fn passes_by(known: u64, faults: &[Fault], visit: Visit) {
+    for seed in candidates(known) {
+        let result = run_seed_with(seed, None, (&[], faults), false);
+        assert_eq!(result.failure, None, "SEED={seed} SIM_FAULTS={}", names(faults));
+        if result.visits.split(',').any(|name| name == format!("{visit:?}")) {
+            return println!("{visit:?}: seed {seed}");
+        }
+    }
+    panic!("no seed comes by {visit:?}");
+}
+
+fn candidates(known: u64) -> impl Iterator<Item = u64> {
+    std::iter::once(known).chain((1..=1000).filter(move |seed| *seed != known))
+}
+
+/// All nodes end after the last commit. Until they have a leader again, they lack it alike: such a run isn't at its end.
+#[test]
+fn nodes_without_a_leader_are_not_checked() {
+    passes_by(16, &[Fault::Checkpoint], Visit::LackingAlike);
+}
+
+/// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
+/// ready again.
+#[test]
+fn a_late_snapshot_brings_no_dropped_database() {
+    passes_by(8, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
+}
+
+/// After an upgrade, a fenced leader's repair waited for a majority of replicas to agree, and one of them for a snapshot
+/// from that leader.
+#[test]
+fn a_fenced_leader_whose_repair_has_to_wait_hands_over() {
+    assert_eq!(run_seed(10046, Some(22), false).failure, None);
+}
+
+/// A node was killed as it got a state without any differing page, and fenced its replica at the next start.
+#[test]
+fn an_interrupted_transfer_of_nothing_needs_no_repair() {
+    assert_eq!(run_seed(33772, None, false).failure, None);
+}
+
+/// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
+#[tokio::test(start_paused = true)]
+async fn tokens_rise_although_the_clock_steps_back() {
+    set_wall_clock(3_000_000, clock::now());
+    let context = Context::alone();
+    let first = context.first_token();
+    set_wall_clock(1_000_000, clock::now());
+    tokio::time::advance(Duration::from_millis(5)).await;
+    assert_eq!(context.first_token(), first + 5000);
+}
+
+/// Demands that one of some seeds fails without these rules; says which, and how. `known` did when this was written, and is
+/// tried first: whatever changes the simulation may make it pass, and then the search takes longer until the seed that is
+/// found takes its place.
+fn notices(known: u64, rules: &[Rule], says: &[&str]) {
+    notices_with(known, rules, (&[], None), says);
+}
+
+/// The same with only these faults, and no more than so many.
+fn notices_with(known: u64, rules: &[Rule], (faults, steps): (&[Fault], Option<u64>), says: &[&str]) {
+    for seed in candidates(known) {
+        if let Some(failure) = run_seed_with(seed, steps, (rules, faults), false).failure {
+            println!("without {rules:?}: seed {seed}: {failure}");
+            if says.iter().any(|what| failure.contains(what)) {
+                return;
+            }
+        }
+    }
+    panic!("no seed notices anything of {rules:?}");
+}
+
+#[test]
+fn the_simulation_notices_missing_lease_fencing() {
+    notices(8, &[Rule::Lease], &["told refused", "said of"]);
+}
+
+#[test]
+fn the_simulation_notices_a_missing_base_check() {
+    notices_with(
+        5,
+        &[Rule::Lease, Rule::Base],
+        (&[Fault::Reconnect], None),
+        &["LOST", "fenced", "DIFFERENT"],
+    );
+}
+
+#[test]
+fn the_simulation_notices_a_missing_term_check() {
+    notices(18, &[Rule::Term], &["LOST", "told refused", "DIFFERENT"]);
+}
+
+#[test]
+fn the_simulation_notices_acknowledgements_before_the_disk() {
+    notices(1, &[Rule::Sync], &["LOST", "lost", "applies", "its log has"]);
+}
+
+#[test]
+fn the_simulation_notices_a_late_transaction_that_is_let_through() {
+    notices(1, &[Rule::Bar], &["told refused", "said of"]);
+}
+
+#[test]
+fn the_simulation_notices_records_of_a_wal_that_is_gone() {
+    notices(2, &[Rule::Void], &["DIFFERENT", "another past", "not what its checksum", "fenced"]);
+}
+
+#[test]
+fn the_simulation_notices_writers_without_the_gate_lock() {
+    notices(6, &[Rule::GateLock], &["DIFFERENT", "another past", "not what its checksum", "fenced"]);
+}
+
+#[test]
+fn the_simulation_notices_checkpoints_that_are_not_on_the_disk() {
+    notices(14, &[Rule::Checkpoint], &["DIFFERENT", "not what its checksum", "fenced", "not read"]);
+}
+
+#[test]
+fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
+    notices(1, &[Rule::Fed], &["GAP"]);
+}
+
+#[test]
+fn the_simulation_notices_copies_that_are_not_compared_with_their_head() {
+    notices_with(1, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
+}
+
+#[test]
+fn the_simulation_notices_abandoned_large_transactions() {
+    notices_with(25, &[Rule::Abandoned], (&[Fault::Kill], Some(2)), &["is not voided"]);
+}
+
+#[test]
+fn the_simulation_notices_offline_changes_that_are_adopted_without_proof() {
+    notices_with(1, &[Rule::Proof], (&[Fault::Edit], None), &["undoes the commits"]);
+}

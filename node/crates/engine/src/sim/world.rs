@@ -1,0 +1,400 @@
+//! The world: nodes and what connects them. Real nodes, as far as leases, commits and databases go, over a simulated
+//! Raft, network and clock; their files are in memory (`/dev/shm`).
+
+use super::checker::Checker;
+use super::damage::Injuries;
+use super::model::Model;
+use super::pairs::State;
+use super::raft::{Entry, Replica, Role};
+use super::restore::Backup;
+use super::uploader::Archived;
+use super::{Visit, feed, logs};
+use crate::db::context::Context;
+use crate::node::Node;
+use crate::node::machine::Machine;
+use crate::runtime::clock;
+use quire_raft::rng::Rng;
+use quire_raft::simulation::{Disk, Log, membership};
+use quire_raft::{LogPosition, Payload, ProposeError, RaftStatus};
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::time::{Duration, Instant};
+use tokio::sync::{oneshot, watch};
+
+pub(crate) const COMMIT_DEADLINE: Duration = Duration::from_secs(4);
+
+/// What can go wrong in a run, in thousandths of chances.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Weather {
+    pub(crate) drop: u64,
+    pub(crate) twice: u64,
+    pub(crate) slow: u64,
+    pub(crate) slow_sync: u64,
+    /// That blocking work has to wait for a thread.
+    pub(crate) slow_work: u64,
+    /// Of an app at each step of a commit: that it dies, or pauses.
+    pub(crate) dies: u64,
+    pub(crate) pauses: u64,
+    /// That a log is purged of what other nodes may still need.
+    pub(crate) hasty: u64,
+}
+
+/// A node that runs.
+pub(crate) struct Live {
+    pub(crate) node: Arc<Node>,
+    pub(super) machine: Arc<Machine>,
+    pub(super) context: Arc<Context>,
+    pub(super) status: watch::Sender<RaftStatus>,
+    pub(super) flushed: watch::Sender<u64>,
+    pub(super) sessions: AtomicU64,
+    pub(super) is_receiving: AtomicBool,
+    pub(super) life: u64,
+}
+
+impl Live {
+    /// Whether it is getting a snapshot.
+    pub(super) fn is_receiving(&self) -> bool {
+        self.is_receiving.load(Ordering::Relaxed)
+    }
+}
+
+pub(super) struct Member {
+    pub(super) replica: Replica,
+    /// Its log while it runs, and what is left of that while it doesn't.
+    pub(super) log: Option<Log>,
+    pub(super) disk: Disk,
+    pub(super) live: Option<Arc<Live>>,
+    pub(super) lives: u64,
+    pub(super) applying: bool,
+    pub(super) reporting: bool,
+    pub(super) syncing: bool,
+    /// What is left of its last life is ending.
+    pub(super) is_ending: bool,
+    /// So many entries are durable in its databases.
+    pub(super) durable: u64,
+    /// It has got a snapshot with the effects of so many, of which its log may not know yet.
+    pub(super) ahead: u64,
+    /// A copy of its directory from an earlier stop.
+    pub(super) backup: Option<Backup>,
+    /// Proposals of this node whose entry is in its log: term, and who waits.
+    pub(super) pending: BTreeMap<u64, (u64, oneshot::Sender<Result<LogPosition, ProposeError>>)>,
+}
+
+#[derive(Default)]
+pub(super) struct Inner {
+    pub(super) members: BTreeMap<u64, Member>,
+    /// Pairs (from, to) between which nothing gets through.
+    pub(super) cut: BTreeSet<(u64, u64)>,
+    /// What was applied first at each index, with a hash of what it says.
+    pub(super) committed: Vec<(LogPosition, u64)>,
+    pub(super) commands: Vec<Payload>,
+    /// How many apps have a database file open, by its inode.
+    attached: BTreeMap<u64, usize>,
+    /// The rare states that apps are in, with their node and database.
+    pub(super) activities: Vec<Activity>,
+    /// Apps begin no transaction before this time.
+    lull: Option<Instant>,
+    /// Apps that stand still.
+    stopped: BTreeSet<u32>,
+}
+
+type Activity = (u64, &'static str, State);
+
+/// An app is in a rare state for as long as this is there.
+pub(crate) struct Active(Arc<World>, Activity);
+
+impl Drop for Active {
+    fn drop(&mut self) {
+        let activities = &mut self.0.inner().activities;
+        if let Some(at) = activities.iter().position(|activity| *activity == self.1) {
+            activities.swap_remove(at);
+        }
+    }
+}
+
+/// An app stands still for as long as this is there.
+pub(crate) struct Stopped(Arc<World>, u32);
+
+impl Drop for Stopped {
+    fn drop(&mut self) {
+        self.0.inner().stopped.remove(&self.1);
+    }
+}
+
+/// What a world is like.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct How {
+    /// It tells all that happens.
+    pub(crate) verbose: bool,
+    /// Writers give way to others after a while.
+    pub(crate) is_limited: bool,
+    /// Nodes have a change feed.
+    pub(crate) has_feeds: bool,
+    /// The leader uploads to an archive.
+    pub(crate) has_archive: bool,
+    /// Of a thousand transactions, so many are sent in parts.
+    pub(crate) large: u64,
+    /// Of a thousand transactions, so many only set or clear a flag.
+    pub(crate) flags: u64,
+    /// Copies and outcomes are only checked at the end, which shows how far a fault spreads.
+    pub(crate) checks_at_end: bool,
+}
+
+pub(crate) struct World {
+    this: Weak<World>,
+    pub(crate) weather: Mutex<Weather>,
+    rng: Mutex<Rng>,
+    dir: PathBuf,
+    pub(super) start: Instant,
+    pub(super) how: How,
+    pub(super) checker: Checker,
+    model: Mutex<Model>,
+    injuries: Mutex<Injuries>,
+    /// Each combination of rare states that a copy was in.
+    pub(super) combinations: Mutex<BTreeSet<u32>>,
+    pub(super) archive: Mutex<Archived>,
+    /// What the change feeds of the nodes have on their disks.
+    pub(super) feeds: Mutex<BTreeMap<u64, feed::Kept>>,
+    fingerprint: Mutex<u64>,
+    failure: Mutex<Option<String>>,
+    failed: watch::Sender<bool>,
+    /// Changes whenever the apps of a machine end, as by a power cut: which machine it was.
+    pub(super) power: watch::Sender<u64>,
+    visits: Mutex<BTreeSet<Visit>>,
+    inner: Mutex<Inner>,
+}
+
+impl std::fmt::Debug for World {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("World")
+    }
+}
+
+/// Writes a line of the trace.
+macro_rules! note {
+    ($world:expr, $($arg:tt)*) => { $world.note(format_args!($($arg)*)) };
+}
+pub(crate) use note;
+
+impl World {
+    pub(crate) fn new(dir: &Path, nodes: u64, rng: Rng, how: How) -> Arc<World> {
+        let now = clock::now();
+        let members: Vec<_> = (1..=nodes).collect();
+        let world = Arc::new_cyclic(|this| World {
+            this: this.clone(),
+            weather: Mutex::default(),
+            rng: Mutex::new(rng),
+            dir: dir.to_owned(),
+            start: now,
+            how,
+            checker: Checker::default(),
+            model: Mutex::default(),
+            injuries: Mutex::default(),
+            combinations: Mutex::default(),
+            archive: Mutex::default(),
+            feeds: Mutex::default(),
+            fingerprint: Mutex::default(),
+            failure: Mutex::default(),
+            failed: watch::Sender::new(false),
+            power: watch::Sender::new(0),
+            visits: Mutex::default(),
+            inner: Mutex::default(),
+        });
+        for id in &members {
+            let position = LogPosition::default();
+            let payload = Payload::Membership(membership(position, &members));
+            let first = Entry { position, payload };
+            let disk = logs::with(*id, &first);
+            let replica = Replica::new(*id, members.clone(), first, now);
+            let member = Member {
+                replica,
+                log: None,
+                disk,
+                live: None,
+                lives: 0,
+                applying: false,
+                reporting: false,
+                syncing: false,
+                is_ending: false,
+                durable: 0,
+                ahead: 0,
+                backup: None,
+                pending: BTreeMap::new(),
+            };
+            world.inner().members.insert(*id, member);
+        }
+        world
+    }
+
+    pub(super) fn inner(&self) -> MutexGuard<'_, Inner> {
+        self.inner.lock().unwrap()
+    }
+
+    pub(super) fn model(&self) -> MutexGuard<'_, Model> {
+        self.model.lock().unwrap()
+    }
+
+    pub(super) fn injuries(&self) -> MutexGuard<'_, Injuries> {
+        self.injuries.lock().unwrap()
+    }
+
+    pub(super) fn this(&self) -> Arc<World> {
+        self.this.upgrade().expect("the world goes on")
+    }
+
+    pub(crate) fn rng<T>(&self, draw: impl FnOnce(&mut Rng) -> T) -> T {
+        draw(&mut self.rng.lock().unwrap())
+    }
+
+    pub(crate) fn weather(&self) -> Weather {
+        *self.weather.lock().unwrap()
+    }
+
+    /// A line of the trace.
+    pub(crate) fn note(&self, what: std::fmt::Arguments<'_>) {
+        let at = clock::since(self.start);
+        let line = format!("{:>10.6} {what}", at.as_secs_f64());
+        // The directory has another name in each process.
+        let line = line.replace(&*self.dir.to_string_lossy(), "");
+        let mut fingerprint = self.fingerprint.lock().unwrap();
+        let mut hasher = DefaultHasher::new();
+        (*fingerprint, &line).hash(&mut hasher);
+        *fingerprint = hasher.finish();
+        if self.how.verbose {
+            println!("{line}");
+        }
+    }
+
+    /// The trace's hash: of two runs of a seed it is the same.
+    pub(crate) fn fingerprint(&self) -> u64 {
+        *self.fingerprint.lock().unwrap()
+    }
+
+    /// What must not happen has happened.
+    pub(crate) fn fail(&self, what: impl Into<String>) {
+        let what = what.into();
+        note!(self, "VIOLATION: {what}");
+        self.failure.lock().unwrap().get_or_insert(what);
+        self.failed.send_replace(true);
+    }
+
+    /// The same, found by a check that runs all the time.
+    pub(crate) fn fail_early(&self, what: impl Into<String>) {
+        if !self.how.checks_at_end {
+            self.fail(what);
+        }
+    }
+
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.failure.lock().unwrap().clone()
+    }
+
+    /// A run has come by this.
+    pub(crate) fn saw(&self, what: Visit) {
+        self.visits.lock().unwrap().insert(what);
+    }
+
+    pub(crate) fn visits(&self) -> Vec<Visit> {
+        self.visits.lock().unwrap().iter().copied().collect()
+    }
+
+    pub(crate) async fn until_failed(&self) {
+        let _ = self.failed.subscribe().wait_for(|failed| *failed).await;
+    }
+
+    pub(crate) fn nodes(&self) -> Vec<u64> {
+        self.inner().members.keys().copied().collect()
+    }
+
+    pub(crate) fn live(&self, id: u64) -> Option<Arc<Live>> {
+        self.inner().members.get(&id).and_then(|member| member.live.clone())
+    }
+
+    /// Whether a node may be started.
+    pub(crate) fn is_down(&self, id: u64) -> bool {
+        self.inner().members.get(&id).is_some_and(|member| member.live.is_none() && !member.is_ending)
+    }
+
+    pub(crate) fn live_nodes(&self) -> Vec<u64> {
+        let inner = self.inner();
+        inner.members.iter().filter(|(_, member)| member.live.is_some()).map(|(id, _)| *id).collect()
+    }
+
+    pub(crate) fn leader(&self) -> Option<u64> {
+        let inner = self.inner();
+        let leaders =
+            inner.members.iter().filter(|(_, m)| m.live.is_some() && m.replica.role == Role::Leader);
+        leaders.max_by_key(|(_, member)| member.replica.term).map(|(id, _)| *id)
+    }
+
+    /// Everything that was committed, in order, as far as a node has applied it.
+    pub(crate) fn committed(&self) -> Vec<(LogPosition, Payload)> {
+        let inner = self.inner();
+        inner.committed.iter().map(|(at, _)| *at).zip(inner.commands.iter().cloned()).collect()
+    }
+
+    /// Those of them from one on, up to another.
+    pub(super) fn entries(&self, from: u64, to: u64) -> Vec<(LogPosition, Payload)> {
+        let inner = self.inner();
+        let all = inner.committed.iter().map(|(at, _)| *at).zip(inner.commands.iter().cloned());
+        all.skip(from as usize).take((to + 1).saturating_sub(from) as usize).collect()
+    }
+
+    /// The index of the last of these entries.
+    pub(crate) fn last_committed(&self) -> Option<u64> {
+        self.inner().committed.last().map(|(at, _)| at.index)
+    }
+
+    pub(crate) fn database_path(&self, id: u64, name: &str) -> PathBuf {
+        crate::db::storage::database_path(&self.node_dir(id).join("db"), name)
+    }
+
+    pub(super) fn node_dir(&self, id: u64) -> PathBuf {
+        self.dir.join(format!("n{id}"))
+    }
+
+    /// An app has a database open, or no longer.
+    pub(crate) fn attach(&self, inode: u64, is_open: bool) {
+        let mut inner = self.inner();
+        let count = inner.attached.entry(inode).or_default();
+        *count = if is_open { *count + 1 } else { *count - 1 };
+    }
+
+    pub(crate) fn stop(&self, pid: u32) -> Stopped {
+        self.inner().stopped.insert(pid);
+        Stopped(self.this(), pid)
+    }
+
+    pub(crate) fn is_stopped(&self, pid: u32) -> bool {
+        self.inner().stopped.contains(&pid)
+    }
+
+    pub(crate) fn is_attached(&self, path: &Path) -> bool {
+        let Ok(found) = std::fs::metadata(path) else { return false };
+        self.inner().attached.get(&found.ino()).is_some_and(|count| *count > 0)
+    }
+
+    pub(super) fn enter(&self, node: u64, name: &'static str, state: State) -> Active {
+        self.inner().activities.push((node, name, state));
+        Active(self.this(), (node, name, state))
+    }
+
+    /// Keeps apps from beginning transactions for at least this long from now.
+    pub(super) fn lull(&self, time: Duration) {
+        note!(self, "nobody writes for {time:?}");
+        let lull = &mut self.inner().lull;
+        *lull = (*lull).max(Some(clock::now() + time));
+    }
+
+    pub(super) fn end_lull(&self) {
+        self.inner().lull = None;
+    }
+
+    pub(super) fn is_lull(&self) -> bool {
+        self.inner().lull.is_some_and(|until| clock::now() < until)
+    }
+}

@@ -1,0 +1,249 @@
+//! The receiver of a transfer.
+
+use super::frames::{Frame, Offer, TransferRequest, decode_pages, encode_hashes};
+use super::{MAX_HASHES_PER_FRAME, MAX_QUEUED_FRAMES, TransferError};
+use crate::db::DbError;
+use crate::db::apply::applied::Applied;
+use crate::db::database::Database;
+use crate::db::repair::Progress;
+use crate::db::repair::install::Received;
+use crate::db::storage::incoming::{Staging, Target};
+use crate::runtime::blocking;
+use crate::runtime::consensus::{Consensus, Frames};
+use bytes::Bytes;
+use quire_node_core::command::DbId;
+use quire_node_core::head::Head;
+use quire_raft::{NodeId, RequestError};
+use quire_vfs::fault;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+use tracing::{info, warn};
+
+/// How often progress is logged.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// For this node's log to come to the state that a source offers.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Repair,
+    /// This node's log hasn't reached the state yet, so it is checked against the head later.
+    Snapshot,
+}
+
+/// Asks `peer` for the state of its replica, as of the entry `at_least` or later, without its pages.
+pub(crate) async fn probe(
+    consensus: &dyn Consensus,
+    database: DbId,
+    peer: NodeId,
+    at_least: u64,
+) -> Result<Offer, TransferError> {
+    let mut stream = consensus.open_bulk(peer).await?;
+    request(&mut *stream, peer, database, at_least, &[]).await
+}
+
+/// Sends the hashes of the pages that this node has, and returns the source's offer.
+async fn request(
+    stream: &mut dyn Frames,
+    peer: NodeId,
+    database: DbId,
+    at_least: u64,
+    hashes: &[u64],
+) -> Result<Offer, TransferError> {
+    stream.send(vec![TransferRequest { hashes: hashes.len() as u32, database, at_least }.encode()]).await?;
+    for some in hashes.chunks(MAX_HASHES_PER_FRAME) {
+        stream.send(vec![encode_hashes(some)]).await?;
+    }
+    match next(stream, peer).await? {
+        Frame::Offer(offer) if offer.fits(hashes.len()) && offer.as_of >= at_least => Ok(offer),
+        _ => Err(TransferError::Malformed { peer, what: "state" }),
+    }
+}
+
+/// Fails unless the offered state is that of `head`, which the database had at the request, or a later one that the
+/// log has.
+async fn check(
+    database: &Database,
+    head: Head,
+    offer: &Offer,
+    (peer, purpose): (NodeId, Purpose),
+) -> Result<(), TransferError> {
+    let (index, heads) = (offer.position.index, || database.context.heads());
+    let is_valid = if index <= head.last {
+        (index, Some(offer.checksum)) == (head.last, head.checksum)
+    } else if purpose == Purpose::Snapshot {
+        true
+    } else {
+        let caught_up = async {
+            while heads().dispatched_index() < index {
+                tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up)
+            .await
+            .map_err(|_| TransferError::LogBehind(index))?;
+        heads().had_state(database.id, index, offer.checksum)
+    };
+    if is_valid {
+        return Ok(());
+    }
+    let (checksum, last) = (offer.checksum, head.last);
+    let why = format!(
+        "its replica (entry {index}, checksum {checksum}) is not what the log has since entry {last}"
+    );
+    Err(TransferError::Refused { peer, why })
+}
+
+/// Gets a database's state from `peer`, with at least the entry `at_least`. For a fenced database, this node
+/// hashes its files, and later entries wait; otherwise it uses the hashes in memory.
+pub(super) async fn receive(
+    consensus: &dyn Consensus,
+    database: &Arc<Database>,
+    peer: NodeId,
+    at_least: u64,
+    purpose: Purpose,
+) -> Result<Received, TransferError> {
+    let verified_head = || database.context.heads().get(database.id).filter(Head::is_verified);
+    if purpose == Purpose::Repair && verified_head().is_none() {
+        return Err(TransferError::Unverified);
+    }
+    let turn = database.transfers.clone().lock_owned().await;
+    let fenced = database.fenced().is_some();
+    let ours = database.clone();
+    let prepare = move || -> Result<(Staging, Vec<u64>, u64, bool), DbError> {
+        ours.flush_installed()?;
+        // The pages that will be overwritten may matter to their owner.
+        if let Some(kept) = ours.keep_offline_change()? {
+            warn!(
+                database = ours.name,
+                "its file was changed while the node was down; that state is kept as {}",
+                kept.display()
+            );
+        }
+        let staging = Staging::open(ours.path(), ours.id, ours.page_size)?;
+        let view = match ours.wait_view() {
+            Ok(view) => view,
+            // SQLite can't open the file, or a checkpoint was interrupted: all pages are needed.
+            Err(DbError::Sqlite { error, .. }) if ours.unreadable().is_some() => {
+                warn!(database = ours.name, "getting all pages: {error}");
+                return Ok((staging, Vec::new(), ours.with_applied(Applied::last), true));
+            }
+            Err(error) => return Err(error),
+        };
+        ours.keep_if_overruled(&view)?;
+        let read = fenced || !view.consistent;
+        let mut hashes = if read { view.read_hashes() } else { view.hashes.clone() };
+        // Pages that the file may not have as the view has them are to be sent again, so that what is sent leads to the new
+        // state from the file alone, too.
+        for page in &view.dirty {
+            hashes.get_mut(page.0 as usize - 1).into_iter().for_each(|hash| *hash = 0);
+        }
+        Ok((staging, hashes, view.position.index, read))
+    };
+    let prepared = database.context.on_thread(prepare).await.map_err(|_| TransferError::Stopping)?;
+    let (staging, hashes, since, read) = prepared?;
+    // After an interrupted checkpoint, the hashed file may have pages of later entries.
+    let base = since.max(database.with_applied(Applied::consistent_from));
+    // Begins only after the files were read, so that few entries have to wait.
+    let at_least = if fenced { at_least.max(database.hold_entries()) } else { at_least };
+    let resumed = staging.len();
+    let mut have = hashes.clone();
+    staging.overlay(&mut have);
+
+    let head = verified_head();
+    let at_least = at_least.max(head.map_or(0, |head| head.last));
+    let mut stream = consensus.open_bulk(peer).await?;
+    let stream = &mut *stream;
+    let offer = request(stream, peer, database.id, at_least, &have).await?;
+    drop(have);
+    if offer.page_size != database.page_size.get() {
+        return Err(TransferError::Malformed { peer, what: "state" });
+    }
+    match (head, purpose) {
+        (Some(head), _) => check(database, head, &offer, (peer, purpose)).await?,
+        (None, Purpose::Repair) => return Err(TransferError::Unverified),
+        (None, Purpose::Snapshot) => {}
+    }
+    let total = u64::from(offer.differing);
+    info!(
+        database = database.name,
+        peer,
+        index = offer.position.index,
+        pages = total,
+        resumed,
+        "receiving state"
+    );
+    let result = take(stream, peer, database, staging, (offer.pages, total)).await;
+    database.set_transfer(None);
+    let staging = result?;
+    let target = Target { position: offer.position, as_of: offer.as_of, base, checksum: offer.checksum };
+    let seal = database.context.on_thread(move || staging.seal(target, offer.pages, hashes));
+    let incoming = seal.await.map_err(|_| TransferError::Stopping)??;
+    Ok(Received { incoming, since, read, _turn: turn })
+}
+
+/// The next frame; fails on a refusal.
+async fn next(stream: &mut dyn Frames, peer: NodeId) -> Result<Frame, TransferError> {
+    let lost = || TransferError::Network(RequestError::Lost("the stream ended early".into()));
+    let frame = stream.recv().await?.ok_or_else(lost)?;
+    match Frame::decode(frame) {
+        Some(Frame::Refused(why)) => Err(TransferError::Refused { peer, why }),
+        Some(frame) => Ok(frame),
+        None => Err(TransferError::Malformed { peer, what: "frame" }),
+    }
+}
+
+/// Takes the pages; the disk is written on a thread of its own.
+async fn take(
+    stream: &mut dyn Frames,
+    peer: NodeId,
+    database: &Arc<Database>,
+    mut staging: Staging,
+    (pages, total): (u32, u64),
+) -> Result<Staging, TransferError> {
+    let (frames, mut staged) = mpsc::channel::<Bytes>(MAX_QUEUED_FRAMES);
+    let ours = database.clone();
+    let writing = database.context.on_thread(move || {
+        let (mut received, mut reported) = (0, Instant::now());
+        while let Some(frame) = blocking::next(&mut staged) {
+            let malformed = || TransferError::Malformed { peer, what: "page" };
+            for (page, image) in decode_pages(&frame, ours.page_size, pages).ok_or_else(malformed)? {
+                if received == total {
+                    return Err(malformed());
+                }
+                staging.stage(page, image)?;
+                received += 1;
+            }
+            fault::point("transfer.staged");
+            ours.set_transfer(Some(Progress { received, total }));
+            if reported.elapsed() >= PROGRESS_INTERVAL {
+                reported = Instant::now();
+                info!(database = ours.name, peer, received, total, "receiving state");
+            }
+        }
+        if received == total {
+            Ok(staging)
+        } else {
+            Err(TransferError::Malformed { peer, what: "count of pages" })
+        }
+    });
+    let received = async {
+        loop {
+            match next(stream, peer).await? {
+                Frame::Pages(pages) => {
+                    if frames.send(pages).await.is_err() {
+                        return Ok(()); // The writer has failed, and says why.
+                    }
+                }
+                Frame::Done => return Ok(()),
+                _ => return Err(TransferError::Malformed { peer, what: "frame" }),
+            }
+        }
+    };
+    let received = received.await;
+    drop(frames);
+    let staging = writing.await.map_err(|_| TransferError::Stopping)?;
+    received.and(staging)
+}

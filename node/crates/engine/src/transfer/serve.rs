@@ -1,0 +1,157 @@
+//! The source of a transfer.
+
+use super::frames::{DONE, Offer, TransferRequest, encode_refusal, pages_frame};
+use super::{MAX_HASHES_PER_FRAME, MAX_QUEUED_FRAMES, TransferError};
+use crate::db::database::Database;
+use crate::db::database::view::View;
+use crate::db::registry::Registry;
+use crate::runtime::blocking;
+use crate::runtime::consensus::Frames;
+use bytes::Bytes;
+use quire_raft::{NodeId, RequestError};
+use quire_vfs::fault;
+use quire_vfs::format::PageNo;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tracing::{debug, info};
+
+/// Approximate bytes of pages in one frame.
+const FRAME_BYTES: usize = 256 << 10;
+/// How long a source that lags may take to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Serves one transfer, which another node has requested by this frame. `taken` is the last entry that this
+/// node has handed to its databases.
+pub async fn serve(
+    registry: &Arc<Registry>,
+    taken: watch::Receiver<Option<u64>>,
+    peer: NodeId,
+    ask: Bytes,
+    mut stream: impl Frames,
+) {
+    match give(registry, taken, peer, ask, &mut stream).await {
+        Ok(()) => {}
+        Err(TransferError::Network(error)) => debug!(peer, "transfer: {error}"),
+        Err(error) => {
+            debug!(peer, "transfer refused: {error}");
+            let _ = stream.send(vec![encode_refusal(&error.to_string())]).await;
+        }
+    }
+    stream.finish();
+}
+
+async fn give(
+    registry: &Arc<Registry>,
+    mut taken: watch::Receiver<Option<u64>>,
+    peer: NodeId,
+    ask: Bytes,
+    stream: &mut dyn Frames,
+) -> Result<(), TransferError> {
+    let here = registry.node_id();
+    let refused = move |why: String| TransferError::Refused { peer: here, why };
+    let lost = || TransferError::Network(RequestError::Lost("the stream ended".into()));
+    let ask = TransferRequest::decode(ask).map_err(refused)?;
+    let database = registry.open(ask.database).await.map_err(|error| refused(error.to_string()))?;
+    let database = database.ok_or_else(|| refused(format!("it has no database {}", ask.database)))?;
+    // Hashes of pages that this node's replica doesn't have are ignored.
+    let ours = database.pages() as usize;
+    let (mut theirs, mut left) = (Vec::<u64>::new(), ask.hashes as usize);
+    while left > 0 {
+        let frame = stream.recv().await?.ok_or_else(lost)?;
+        if frame.is_empty() || frame.len() % 8 != 0 || frame.len() > 8 * MAX_HASHES_PER_FRAME {
+            return Err(refused("malformed list of page hashes".into()));
+        }
+        left = left.saturating_sub(frame.len() / 8);
+        let hashes = frame.chunks_exact(8).map(|b| b.first_chunk().map_or(0, |b| u64::from_le_bytes(*b)));
+        theirs.extend(hashes.take(ours - theirs.len().min(ours)));
+    }
+    let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, async {
+        let _ = taken.wait_for(|at| at.is_some_and(|at| at >= ask.at_least)).await;
+        let as_of = taken.borrow().unwrap_or_default();
+        database.settled().await;
+        as_of
+    });
+    let late = |_| refused(format!("it hasn't applied entry {} yet", ask.at_least));
+    let as_of = caught_up.await.map_err(late)?.max(ask.at_least);
+
+    let (frames, mut ready) = mpsc::channel(MAX_QUEUED_FRAMES);
+    let ours = database.clone();
+    let reading = ours.context.on_thread(move || {
+        if let Some(why) = database.fenced() {
+            return Err(refused(why));
+        }
+        let view = database.wait_view()?;
+        if !view.consistent {
+            // An offline change hides the pages, but not the replica's state, which is all that a probe asks for.
+            if ask.hashes == 0 && database.vote() == Some((view.position.index, view.checksum)) {
+                blocking::send(&frames, vec![offer(&view, as_of, view.pages).encode()]);
+            }
+            return Err(refused("it is reading its log again".into()));
+        }
+        read_out(&database, &view, as_of, &theirs, peer, &frames)
+    });
+    while let Some(frame) = ready.recv().await {
+        stream.send(frame).await?;
+    }
+    reading.await.unwrap_or(Err(TransferError::Stopping))
+}
+
+fn offer(view: &View, as_of: u64, differing: u32) -> Offer {
+    let &View { position, checksum, pages, .. } = view;
+    Offer {
+        page_size: view.page_size().get(),
+        position,
+        as_of: as_of.max(position.index),
+        checksum,
+        pages,
+        differing,
+    }
+}
+
+/// Reads the pages that differ, and sends them in frames.
+fn read_out(
+    database: &Arc<Database>,
+    view: &View,
+    as_of: u64,
+    theirs: &[u64],
+    peer: NodeId,
+    frames: &mpsc::Sender<Vec<Bytes>>,
+) -> Result<(), TransferError> {
+    let size = database.page_size;
+    let differs = |page: &PageNo| {
+        let at = page.0 as usize - 1;
+        theirs.get(at) != view.hashes.get(at)
+    };
+    let differing: Vec<PageNo> = (1..=view.pages).map(PageNo).filter(differs).collect();
+    let offer = offer(view, as_of, differing.len() as u32);
+    let index = view.position.index;
+    info!(
+        database = database.name,
+        peer,
+        index,
+        differing = differing.len(),
+        pages = view.pages,
+        "sending state"
+    );
+    let send = |frame| match blocking::send(frames, frame) {
+        true => Ok(()),
+        false => Err(TransferError::Network(RequestError::Lost("the receiver is gone".into()))),
+    };
+    send(vec![offer.encode()])?;
+    let mut image = vec![0; size.bytes()];
+    for pages in differing.chunks((FRAME_BYTES / size.bytes()).max(1)) {
+        let mut frame = pages_frame(pages, size);
+        for page in pages {
+            if !view.read_verified(*page, &mut image)? {
+                database.report_corrupt_page(*page, index);
+                let why = format!("its page {page} is damaged");
+                return Err(TransferError::Refused { peer: database.context.node_id, why });
+            }
+            frame.extend_from_slice(&image);
+        }
+        send(vec![frame.freeze()])?;
+        fault::point("transfer.sent");
+    }
+    send(vec![Bytes::from_static(DONE)])
+}

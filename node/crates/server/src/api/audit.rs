@@ -1,0 +1,61 @@
+//! The audit log: who requested to destroy data or change the cluster, from where, and with what result.
+
+use super::auth::Auth;
+use super::{Params, sender};
+use axum::http::request::Parts;
+use axum::http::{Method, StatusCode};
+use std::net::IpAddr;
+use tracing::info;
+
+const PATHS: [&str; 11] = [
+    "/boot",
+    "/config",
+    "/db/drop",
+    "/db/load",
+    "/db/load/rows",
+    "/db/revert",
+    "/db/revert/rows",
+    "/db/revert/tables",
+    "/leader",
+    "/remove",
+    "/rotate-key",
+];
+
+/// A request's line in the log. It is written on drop, so also if the client leaves before the response.
+pub(super) struct AuditRecord {
+    /// Set only if the password was correct.
+    user: Option<String>,
+    from: IpAddr,
+    path: &'static str,
+    database: Option<String>,
+    pub(super) status: Option<StatusCode>,
+}
+
+impl AuditRecord {
+    /// `None` for requests that aren't logged.
+    pub(super) async fn begin(auth: Option<&Auth>, request: &Parts) -> Option<AuditRecord> {
+        let path = PATHS.into_iter().find(|path| *path == request.uri.path())?;
+        if matches!(request.method, Method::GET | Method::HEAD) {
+            return None;
+        }
+        let params = Params::parse(request.uri.query().unwrap_or_default());
+        if params.flag("preview") && path.ends_with("/rows") {
+            return None;
+        }
+        let from = sender(&request.extensions);
+        let user = match auth {
+            Some(auth) => auth.rights(from, &request.headers).await.ok().and_then(|(user, _)| user),
+            None => None,
+        };
+        let database = path.starts_with("/db/").then(|| params.get("db").unwrap_or("main").to_owned());
+        Some(AuditRecord { user, from, path, database, status: None })
+    }
+}
+
+impl Drop for AuditRecord {
+    fn drop(&mut self) {
+        let AuditRecord { user, from, path, database, status } = &*self;
+        // The target is documented, and filters name it.
+        info!(target: "quire_node::api::audit", user, %from, path, database, status = status.map(|status| status.as_u16()), "audit");
+    }
+}

@@ -1,0 +1,398 @@
+//! `GET /db/backup`: a database as a file, or as an SQL script, while apps read and write. Any node sends it
+//! from its own replica, once that has everything that was committed before the request (`noleader`: at
+//! once).
+//!
+//! `docs/http.md` has the parameters.
+//!
+//! The headers `x-quire-size` (bytes before compression, where known), `x-quire-index` and `x-quire-checksum`
+//! describe the backup, and `x-quire-at` has the time of a past state. No backup is sent for longer than six
+//! hours. An incomplete body ends with a broken connection, so that the client notices.
+
+use super::Params;
+use super::common::{self, Api, ApiState};
+use super::refused::{HttpResult, Refused};
+use super::sink::{self, BodySink};
+use crate::backup::dump;
+use crate::backup::load;
+use crate::backup::stop::Stop;
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::response::IntoResponse;
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::history::point_in_time::{PointInTime, rfc3339};
+use quire_node_archive::history::view::HistoricalView;
+use quire_node_engine::cluster::catalog::{self, OpenError};
+use quire_node_engine::cluster::{self, PeerRequest};
+use quire_node_engine::db::DbError;
+use quire_node_engine::db::database::Database;
+use quire_node_engine::db::database::view::{ExportError, View};
+use quire_node_engine::db::sql;
+use quire_node_engine::node::leader;
+use quire_node_util::journal_mode::{JournalMode, set_journal};
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::{DbChecksum, page_hash};
+use rusqlite::Connection;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tempfile::TempDir;
+use tokio::task::spawn_blocking;
+use tracing::{info, warn};
+
+/// Timeout for the node to apply everything that was committed before the request.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Free disk space that a compacted copy leaves for the node's own writes.
+const DISK_RESERVE_BYTES: u64 = 64 << 20;
+
+#[derive(Debug, thiserror::Error)]
+enum BackupError {
+    #[error("there is no table {0}")]
+    NoSuchTable(String),
+    #[error(
+        "not enough room to pack it: {need} bytes are needed on this node's disk, {free} are free; free \
+         up space, or back up without vacuum"
+    )]
+    NoSpace { need: u64, free: u64 },
+    #[error("vacuum failed: {0}")]
+    Vacuum(rusqlite::Error),
+    #[error("{0} is replaying its log after a restart; try again")]
+    Replaying(String),
+    #[error("the archive: {0}")]
+    Archive(ArchiveError),
+    #[error("the archived state does not match the log at entry {0}: its checksum differs")]
+    ChecksumMismatch(u64),
+    #[error(transparent)]
+    Dump(#[from] dump::DumpError),
+    #[error(transparent)]
+    Database(#[from] DbError),
+    #[error(transparent)]
+    Export(#[from] ExportError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl From<BackupError> for Refused {
+    fn from(error: BackupError) -> Refused {
+        let status = match error {
+            BackupError::NoSuchTable(_) => StatusCode::BAD_REQUEST,
+            BackupError::NoSpace { .. } => StatusCode::INSUFFICIENT_STORAGE,
+            // The others may be transient.
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Refused(status, error.to_string())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct BackupOptions {
+    name: String,
+    format: Format,
+    vacuum: bool,
+    compress: bool,
+    grace: Duration,
+    at: Option<PointInTime>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Format {
+    File(JournalMode),
+    Sql(Vec<String>),
+}
+
+impl BackupOptions {
+    fn new(params: &Params) -> Result<BackupOptions, Refused> {
+        let tables = params.get("tables").map(|text| text.split(',').map(str::to_owned).collect::<Vec<_>>());
+        let format = match params.get("fmt").unwrap_or("binary") {
+            "binary" | "" => Format::File(JournalMode::Wal),
+            "delete" => Format::File(JournalMode::Delete),
+            "sql" => Format::Sql(tables.clone().unwrap_or_default()),
+            other => return Err(format!("fmt={other}: give binary, delete or sql").into()),
+        };
+        if tables.is_some() && !matches!(format, Format::Sql(_)) {
+            return Err("tables: requires fmt=sql".into());
+        }
+        let vacuum = params.flag("vacuum");
+        if vacuum && matches!(format, Format::Sql(_)) {
+            return Err("vacuum: does not apply to an SQL script".into());
+        }
+        let at = params.get("at").map(str::parse).transpose().map_err(|why| format!("at: {why}"))?;
+        Ok(BackupOptions {
+            name: common::database_name(params)?,
+            format,
+            vacuum,
+            compress: params.flag("compress"),
+            grace: params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE),
+            at,
+        })
+    }
+
+    fn file_name(&self) -> String {
+        let extension = if matches!(self.format, Format::Sql(_)) { "sql" } else { "db" };
+        format!("{}.{extension}{}", self.name, if self.compress { ".gz" } else { "" })
+    }
+}
+
+/// The requested state.
+#[derive(Clone)]
+enum Origin {
+    Current(Arc<Database>),
+    Historical(Arc<HistoricalView>),
+}
+
+impl Origin {
+    fn name(&self) -> &str {
+        match self {
+            Origin::Current(database) => &database.name,
+            Origin::Historical(view) => view.database(),
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        match self {
+            Origin::Current(database) => u64::from(database.pages()) * u64::from(database.page_size.get()),
+            Origin::Historical(view) => view.size(),
+        }
+    }
+
+    fn connect(&self) -> Result<Connection, BackupError> {
+        match self {
+            Origin::Current(database) => {
+                let connection = sql::checkpointer(database.path())?;
+                database.storage.ensure_present()?;
+                Ok(connection)
+            }
+            Origin::Historical(view) => Ok(view.connect().map_err(dump::DumpError::from)?),
+        }
+    }
+}
+
+/// The source of the body.
+enum Source {
+    View(Arc<Database>, Box<View>),
+    Historical(Arc<HistoricalView>),
+    /// A compacted copy, and its size.
+    Vacuumed(TempDir, File, u64),
+    /// A connection in a read transaction.
+    Sql(Connection, Vec<String>),
+}
+
+pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> HttpResult {
+    let options = BackupOptions::new(&params)?;
+    if params.flag("redirect")
+        && !params.flag("noleader")
+        && let Some((_, peer)) = leader::elsewhere(&api.node)
+    {
+        let to = format!("{}://{}{uri}", api.node.config().http_scheme(), peer.http_addr);
+        return Ok((StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, to)]).into_response());
+    }
+    let permit = api.backup_permit()?;
+    let origin = match options.at {
+        Some(point) => Origin::Historical(Box::pin(api.historical_view(&options.name, point)).await?),
+        None => Origin::Current(Box::pin(open_current(&api, &options.name, params.flag("noleader"))).await?),
+    };
+    let (owned_origin, owned_options, staging) = (origin.clone(), options.clone(), api.staging.clone());
+    let stop = Stop::after(sink::MAX_DURATION);
+    let cancel = stop.cancel_on_drop();
+    // The threads keep the permit, even if the client disconnects.
+    let opened = spawn_blocking(move || {
+        open(&owned_origin, &owned_options, &staging, &stop).map(|opened| (opened, permit))
+    })
+    .await;
+    drop(cancel);
+    let ((source, headers), permit) = match opened {
+        Ok(opened) => opened?,
+        Err(_) => return Err(Refused(StatusCode::INTERNAL_SERVER_ERROR, "the backup failed".into())),
+    };
+    let (sink, body) = sink::sink(options.grace);
+    spawn_blocking(move || {
+        match send(source, &options, sink) {
+            Ok(()) => info!(database = origin.name(), "backup sent"),
+            Err(why) => warn!(database = origin.name(), "backup not completed: {why}"),
+        }
+        drop(permit);
+    });
+    Ok((headers, body).into_response())
+}
+
+/// The database, with everything that was committed before the request.
+async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result<Arc<Database>, Refused> {
+    let node = &api.node;
+    if !skip_catch_up {
+        let up_to_date = Box::pin(async {
+            let index = cluster::ask_leader(node, PeerRequest::Barrier, CATCH_UP_TIMEOUT).await.ok()?;
+            node.wait_dispatched(index).await;
+            node.registry().find(name).await.ok()??.fresh().await;
+            Some(())
+        });
+        let known = node.registry().id_of(name).is_some();
+        let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, up_to_date).await;
+        if !matches!(caught_up, Ok(Some(()))) && known {
+            let why = "this node can't tell whether it has everything that is committed: leader not found, or it \
+                       lags; add noleader for its state as it is";
+            return Err(Refused::unavailable(why));
+        }
+    }
+    catalog::open(node, name, false, None).await.map_err(|why| match why {
+        OpenError::NotFound(_) => Refused(StatusCode::NOT_FOUND, why.to_string()),
+        _ => Refused::unavailable(why.to_string()),
+    })
+}
+
+/// Fails unless the disk has space for a vacuumed copy of a database of this size.
+fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
+    let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), load::free(staging)?);
+    if need <= free {
+        return Ok(());
+    }
+    Err(BackupError::NoSpace { need, free })
+}
+
+/// Takes the snapshot, and returns its description.
+fn open(
+    origin: &Origin,
+    options: &BackupOptions,
+    staging: &Path,
+    stop: &Stop,
+) -> Result<(Source, HeaderMap), BackupError> {
+    let mut headers = HeaderMap::new();
+    let mut put = |name: &'static str, value: &str| {
+        if let Ok(value) = HeaderValue::from_str(value) {
+            headers.insert(name, value);
+        }
+    };
+    let kind = match options.format {
+        _ if options.compress => "application/gzip",
+        Format::File(_) => "application/vnd.sqlite3",
+        Format::Sql(_) => "application/sql",
+    };
+    put("content-type", kind);
+    put("content-disposition", &format!("attachment; filename=\"{}\"", options.file_name()));
+    if let Origin::Historical(view) = origin {
+        put("x-quire-at", &rfc3339(view.time));
+    }
+    let source = match &options.format {
+        Format::Sql(tables) => {
+            let connection = origin.connect()?;
+            connection.execute_batch("BEGIN").map_err(dump::DumpError::from)?;
+            if let Some(table) = dump::missing(&connection, tables).map_err(dump::DumpError::from)? {
+                return Err(BackupError::NoSuchTable(table.clone()));
+            }
+            Source::Sql(connection, tables.clone())
+        }
+        Format::File(_) if options.vacuum => {
+            check_free_space(staging, origin.bytes())?;
+            let dir = tempfile::Builder::new().prefix("backup-").tempdir_in(staging)?;
+            let path = dir.path().join("packed");
+            let mut connection = origin.connect()?;
+            stop.watch(&mut connection).map_err(BackupError::Vacuum)?;
+            // Uses the default VFS, as ours would consider it a replicated database.
+            let into = format!("file:{}?vfs=unix", quire_node_util::files::uri_path(&path));
+            connection.execute("VACUUM INTO ?", [into]).map_err(BackupError::Vacuum)?;
+            let file = File::open(&path)?;
+            let size = file.metadata()?.len();
+            put("x-quire-size", &size.to_string());
+            Source::Vacuumed(dir, file, size)
+        }
+        Format::File(_) => match origin {
+            Origin::Current(database) => {
+                let view = database.wait_view()?;
+                if !view.consistent {
+                    return Err(BackupError::Replaying(database.name.clone()));
+                }
+                put("x-quire-size", &view.file_size().to_string());
+                put("x-quire-index", &view.position.index.to_string());
+                put("x-quire-checksum", &view.checksum.to_string());
+                Source::View(database.clone(), Box::new(view))
+            }
+            Origin::Historical(view) => {
+                put("x-quire-size", &view.size().to_string());
+                put("x-quire-index", &view.index.to_string());
+                Source::Historical(view.clone())
+            }
+        },
+    };
+    if let (false, Some(size)) = (options.compress, headers.get("x-quire-size").cloned()) {
+        headers.insert(header::CONTENT_LENGTH, size);
+    }
+    Ok((source, headers))
+}
+
+fn send(source: Source, options: &BackupOptions, mut sink: BodySink) -> Result<(), BackupError> {
+    let (sink, sent) = if options.compress {
+        let mut gzip = GzEncoder::new(sink, Compression::fast());
+        let written = write(source, options, &mut gzip);
+        (gzip.finish()?, written)
+    } else {
+        let written = write(source, options, &mut sink);
+        (sink, written)
+    };
+    match sent {
+        Ok(()) => Ok(sink.end()?),
+        Err(why) => {
+            sink.fail(&why.to_string());
+            Err(why)
+        }
+    }
+}
+
+fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Result<(), BackupError> {
+    let journal = if let Format::File(journal) = options.format { journal } else { JournalMode::Wal };
+    match source {
+        Source::Sql(connection, tables) => dump::dump(&connection, &tables, out)?,
+        Source::View(database, view) => view.write_file(&database, journal, out)?,
+        Source::Historical(view) => write_historical(&view, journal, out)?,
+        Source::Vacuumed(_dir, file, size) => {
+            let mut file = file.take(size);
+            let mut head = vec![0; 512];
+            file.read_exact(&mut head)?;
+            set_journal(&mut head, journal);
+            out.write_all(&head)?;
+            io::copy(&mut file, out)?;
+        }
+    }
+    Ok(())
+}
+
+/// Writes a past state. If its checksum is wrong, the body ends early.
+fn write_historical(
+    view: &HistoricalView,
+    journal: JournalMode,
+    out: &mut impl Write,
+) -> Result<(), BackupError> {
+    let mut sum = 0;
+    for page in (1..=view.pages()).map(PageNo) {
+        let mut image = view.image(page).map_err(BackupError::Archive)?.to_vec();
+        if page == PageNo(1) {
+            set_journal(&mut image, JournalMode::Wal);
+        }
+        sum ^= page_hash(page, &image);
+        if page == PageNo(1) {
+            set_journal(&mut image, journal);
+        }
+        if page.0 == view.pages() && view.checksum.is_some_and(|checksum| checksum != DbChecksum(sum)) {
+            return Err(BackupError::ChecksumMismatch(view.index));
+        }
+        out.write_all(&image)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vacuum_requires_free_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let free = load::free(dir.path()).unwrap();
+        check_free_space(dir.path(), 0).unwrap();
+        for bytes in [free, u64::MAX] {
+            let why = check_free_space(dir.path(), bytes).unwrap_err().to_string();
+            assert!(why.starts_with("not enough room to pack it"), "{why}");
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! `/console/`: a page to see the cluster, browse databases and run SQL. Its files are in the binary. It
+//! loads nothing from other sites, and uses this API like any client. `docs/console.md` says what it can do,
+//! `console/main.js` how it is made.
+//!
+//! **What a page may do** is in its Content-Security-Policy: scripts and styles of this node alone, none of them inline, no
+//! text that becomes markup (`trusted-types 'none'`), no frames, no forms. Pictures may also come from the page itself (`blob:`).
+//!
+//! **When the node dies**, the page continues at another one. It can't just send its requests there: for a
+//! browser, that is another site, so nodes would have to accept pages of other addresses with the user's
+//! password, and whoever gets the address of a former member could use all databases. So the page only finds
+//! out which member still responds: it may only request `/console/` there, without a password, and can't read
+//! the response. Then it opens that node's own console, and passes texts in the address behind `#`, which
+//! browsers don't send. The other console takes them only as text in an editor, and asks first unless they
+//! come from a member (`console/failover.js`).
+//!
+//! **A refused request** of the page gets no `WWW-Authenticate` if it came with a password: the browser would ask for
+//! another one each time that a user lacks a permission. `/console/session` tells the page what the user may do.
+
+use super::auth::Authorization;
+use super::common::ApiState;
+use super::{Params, body, error, sender};
+use axum::extract::{Path, Request, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Redirect, Response};
+use quire_node_engine::node::Node;
+use serde_json::json;
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; base-uri 'none'; \
+     form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'; connect-src 'self'";
+
+macro_rules! files {
+    ($($name:literal)*) => {
+        /// The files beside the page, by name.
+        const FILES: &[(&str, &str)] = &[$(($name, include_str!(concat!("../../../../console/", $name)))),*];
+    };
+}
+
+files! {
+    "api.js" "apps.js" "browse.js" "cell.js" "chart.js" "cluster.js" "complete.js" "csv.js" "databases.js"
+    "definition.js" "delete.js" "dialog.js" "differences.js" "dom.js" "editor.js" "edits.js" "failover.js" "feed.js"
+    "filters.js" "grid.js" "history.js" "icon.svg" "main.js" "members.js" "plan.js" "query.js" "references.js"
+    "response.js" "restore.js" "result.js" "save.js" "schema.js" "search.js" "snapshot.js" "split.js"
+    "spreadsheet.js" "sql.js" "store.js" "style.css" "table.js" "tree.js" "typing.js" "undo.js" "value.js"
+    "watch.js"
+}
+
+/// Whether a request is the console's, and has a name and a password.
+pub(super) fn sent(headers: &HeaderMap) -> bool {
+    headers.contains_key("x-quire-console") && headers.contains_key(header::AUTHORIZATION)
+}
+
+pub(super) async fn page(State(api): ApiState) -> Response {
+    let mut policy = POLICY.to_owned();
+    for address in addresses(&api.node) {
+        // Policies can't name IPv6 addresses, so the browser won't request those.
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | ':' | '/');
+        if address.chars().all(is_plain) {
+            policy += &format!(" {address}/console/");
+        }
+    }
+    let mut response = static_file("text/html", include_str!("../../../../console/index.html"));
+    if let Ok(policy) = HeaderValue::from_str(&policy) {
+        response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, policy);
+    }
+    response.headers_mut().insert(header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY"));
+    response
+}
+
+/// A script, the style sheet, the icon.
+pub(super) async fn file(Path(name): Path<String>) -> Response {
+    let Some((name, text)) = FILES.iter().find(|(known, _)| *known == name) else {
+        return error(StatusCode::NOT_FOUND, &format!("the console has no file {name}"));
+    };
+    let kind = match name.rsplit_once('.') {
+        Some((_, "js")) => "text/javascript",
+        Some((_, "css")) => "text/css",
+        _ => "image/svg+xml",
+    };
+    static_file(kind, text)
+}
+
+fn static_file(kind: &str, text: &'static str) -> Response {
+    let kind = format!("{kind}; charset=utf-8");
+    // After an upgrade the page must not run with scripts of two versions.
+    let headers = [(header::CONTENT_TYPE, kind.as_str()), (header::CACHE_CONTROL, "no-store")];
+    let mut response = (headers, text).into_response();
+    response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
+}
+
+/// The user of the page, their permissions, and the other nodes' addresses. `login` makes the browser ask for
+/// a name and a password, if everybody may see the page.
+pub(super) async fn session(State(api): ApiState, params: Params, request: Request) -> Response {
+    let (node, auth) = (&api.node, &api.auth);
+    let (user, permissions) = match auth {
+        None => (None, ["all".to_owned()].into()),
+        Some(auth) => match auth.rights(sender(request.extensions()), request.headers()).await {
+            Ok(rights) => rights,
+            Err(Authorization::Later(seconds)) => {
+                let retry = [(header::RETRY_AFTER, seconds.to_string())];
+                return (StatusCode::TOO_MANY_REQUESTS, retry).into_response();
+            }
+            Err(_) => return StatusCode::UNAUTHORIZED.into_response(),
+        },
+    };
+    if params.flag("login") && auth.is_some() && user.is_none() {
+        let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")];
+        return (StatusCode::UNAUTHORIZED, challenge).into_response();
+    }
+    let session = json!({
+        "node": node.id().to_string(),
+        "version": env!("CARGO_PKG_VERSION"),
+        "has_users": auth.is_some(),
+        "user": user,
+        "permissions": permissions,
+        "nodes": addresses(node),
+        "has_archive": node.archive().url().is_some(),
+    });
+    body(&session, params.flag("pretty"))
+}
+
+/// The members' HTTP addresses.
+fn addresses(node: &Node) -> Vec<String> {
+    let scheme = node.config().http_scheme();
+    node.raft_status().peers.values().map(|peer| format!("{scheme}://{}", peer.http_addr)).collect()
+}
+
+/// `/` leads there.
+pub(super) async fn root() -> Response {
+    Redirect::to("/console/").into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    /// A file that isn't listed would be missing in the browser alone.
+    #[test]
+    fn all_files_are_listed() {
+        // Tests run in their package.
+        let there = std::fs::read_dir("../../console")
+            .unwrap()
+            .map(|file| file.unwrap().file_name().into_string().unwrap());
+        let listed = FILES.iter().map(|(name, _)| (*name).to_owned()).chain(["index.html".into()]);
+        assert_eq!(there.collect::<BTreeSet<_>>(), listed.collect());
+    }
+
+    /// `tests/console/units.js` reads the same file.
+    #[test]
+    fn the_page_splits_texts_as_the_node_does() {
+        let vectors = include_str!("../../../../../tests/console/statements.json");
+        for vector in serde_json::from_str::<Vec<serde_json::Value>>(vectors).unwrap() {
+            let text = vector["text"].as_str().unwrap();
+            let found: Vec<&str> = crate::sql::splitter::split(text).collect();
+            assert_eq!(json!(found), vector["statements"], "{text:?}");
+        }
+    }
+}

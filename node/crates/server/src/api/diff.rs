@@ -1,0 +1,58 @@
+//! `GET /db/diff`: what differs between two points in time of a database, from the archive.
+//!
+//! `limit=1000`: the limit of rows for each table; one extra row signals that there are more. `paired`: each
+//! changed row once, with its values before and after, see [`Diff::paired`]; `tables` and `key` go with that.
+//!
+//! The response is `{"differences": [{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}, {KIND: NAME,
+//! "was": SQL, "is": SQL}]}`: rows with their values as SQL writes them, and each table, index, view and
+//! trigger whose SQL differs. With `paired`, it also has the points in time, `"from": {"index", "time"}` and
+//! `"to"`.
+
+use super::common::{self, ApiState};
+use super::refused::{HttpResult, Refused};
+use super::{Params, body};
+use crate::backup::stop::Stop;
+use axum::extract::State;
+use quire_node_archive::history::diff::Diff;
+use quire_node_archive::history::point_in_time::rfc3339;
+use quire_node_archive::history::view::HistoricalView;
+use serde_json::json;
+use tokio::task::spawn_blocking;
+
+/// Rows of each table: by default, and at most.
+const DEFAULT_LIMIT: usize = 1000;
+const MAX_LIMIT: usize = 1_000_000;
+
+pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
+    let name = common::database_name(&params)?;
+    let (from, to) = common::time_range(&params)?;
+    let limit = match params.get("limit") {
+        None => DEFAULT_LIMIT,
+        Some(text) => text.parse().map_err(|_| format!("limit={text}: give a non-negative integer"))?,
+    };
+    let timeout = common::operation_timeout(&params)?;
+    let permit = api.compare_permit()?;
+    let diff =
+        Diff::new(api.historical_view(&name, from).await?, api.historical_view(&name, to).await?).await?;
+    let stop = Stop::after(timeout);
+    let _cancel = stop.cancel_on_drop();
+    let filter = params.flag("paired").then(|| common::change_filter(&params));
+    let mut response = json!({});
+    if filter.is_some() {
+        let describe = |view: &HistoricalView| json!({ "index": view.index, "time": rfc3339(view.time) });
+        response = json!({ "from": describe(diff.from()), "to": describe(diff.to()) });
+    }
+    let compared = spawn_blocking(move || {
+        let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
+        let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
+        let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
+        let Some(filter) = filter else { return diff.differences(limit, &check_cancelled).map_err(failed) };
+        if let Some(table) = diff.missing_table(&filter.tables, &check_cancelled).map_err(failed)? {
+            return Err(format!("there is no table {table} in either state of {name}").into());
+        }
+        diff.paired(&filter, limit, &check_cancelled).map_err(failed)
+    });
+    let found = compared.await??;
+    response["differences"] = found.into();
+    Ok(body(&response, params.flag("pretty")))
+}

@@ -1,0 +1,494 @@
+//! `GET /db/changes` without `to`: the rows that transactions change, as it happens. The node needs a feed of
+//! the database (`--changes`).
+//!
+//! `from=INDEX` is the last entry that the reader has, 0 if it has none; without it, the response begins with
+//! the next change. The header `x-quire-epoch` names the history; a reader gives it back as `epoch`
+//! ([`super::position`]).
+//!
+//! The lines are those of [`super::changes`]. A line with `index` alone says that there is nothing more up to
+//! that entry. It comes when a reader has caught up after changes of other tables, and every ten seconds.
+//! With `Accept: text/event-stream` each is an event, whose `id` browsers send back as `Last-Event-ID`.
+//! Removed changes come from a member that still has them, or from the archive (`older`). If neither has
+//! them, the response is 410 with the entry after which all changes are stored: `{"oldest":900,"error":"…"}`.
+//!
+//! A line with `error` and `status` ends a stream that no node can continue: 400 for a table that doesn't exist, 410
+//! for a transaction that only the archive can give as requested ([`crate::feed::select`]).
+//!
+//! Readers don't delay the node, as each reads files. The connection of one that reads nothing for 30 s is
+//! closed.
+
+use super::Params;
+use super::common::{self, Api};
+use super::missing;
+use super::older::{ArchivedChanges, Older, OlderError};
+use super::position;
+use super::refused::Refused;
+use crate::feed::event;
+use crate::feed::segment::FeedRecord;
+use crate::feed::select::{FeedFilter, SelectError};
+use crate::feed::store::{EndReason, Feeds};
+use crate::feed::tail::{Tail, TailItem};
+use crate::feed::values::ValueFormat;
+use axum::Json;
+use axum::body::Body;
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use quire_node_core::command::DbId;
+use quire_node_engine::cluster::catalog;
+use quire_node_engine::node::leader;
+use serde_json::json;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until, timeout};
+
+/// A reader that reads nothing for this long is disconnected.
+const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// An idle stream gets a line with only an index this often.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+/// The same, while there are changes that the reader's filter skips.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long lines wait until this node's own readers see their changes.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Approximate bytes that are sent at once, and of a line.
+const CHUNK_BYTES: usize = 256 << 10;
+const MAX_LINE_BYTES: usize = 1 << 20;
+
+pub(super) async fn follow(
+    api: Arc<Api>,
+    params: &Params,
+    headers: &HeaderMap,
+    values: ValueFormat,
+) -> Response {
+    let accepts = headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
+    let framing = if accepts.contains("text/event-stream") { Framing::Events } else { Framing::Lines };
+    let (name, feeds, id, mut tail) = match begin(&api, params, headers).await {
+        Ok(begun) => begun,
+        Err(refused) => return refused.into_response(),
+    };
+    let epoch = match position::epoch(&api.node) {
+        Ok(epoch) => epoch.map(|id| [("x-quire-epoch", id)]),
+        Err(refused) => return refused.into_response(),
+    };
+    let filter = FeedFilter { tables: common::tables(params), values };
+    let missing = match missing_tables(&api, (&name, &feeds), &filter.tables, params, headers).await {
+        Ok(missing) => missing,
+        Err(refused) => return refused.into_response(),
+    };
+    let (from, mut older) = (tail.index(), None);
+    if let Some(oldest) = tail.gone() {
+        // Earlier entries can only be of another database with that name.
+        let found = match from < id.0 {
+            true => Err(OlderError::NoSource),
+            false => Older::find(&api, (&name, id), (from, oldest)).await,
+        };
+        match found {
+            Ok(found) => {
+                older = Some(found);
+                tail.skip_to(oldest);
+            }
+            Err(why) => {
+                let gone = gone(oldest, &why);
+                return (StatusCode::GONE, Json(json!({ "oldest": oldest, "error": gone }))).into_response();
+            }
+        }
+    }
+    let (chunks, mut ready) = mpsc::channel(1);
+    let lines = Lines {
+        framing,
+        filter,
+        missing,
+        has_failed: false,
+        open: None,
+        out: Vec::new(),
+        sent: from,
+        has_skipped: false,
+        in_transaction: false,
+    };
+    let follower = Follower { api, feeds, name, id, older, tail, lines, chunks, last: 0, last_sent_at: None };
+    tokio::spawn(follower.run());
+    let body = futures_util::stream::poll_fn(move |context| ready.poll_recv(context));
+    let kind = match framing {
+        Framing::Lines => "application/x-ndjson",
+        Framing::Events => "text/event-stream",
+    };
+    let headers = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-store")];
+    (headers, epoch, Body::from_stream(body)).into_response()
+}
+
+fn gone(oldest: u64, cause: &OlderError) -> String {
+    let message = format!("changes are kept after entry {oldest}: read all rows, and go on from there");
+    match cause {
+        OlderError::NoSource => message,
+        cause => format!("{message}; {cause}"),
+    }
+}
+
+/// The requested tables that don't exist now. They are an error, unless the reader's past changes mention them.
+async fn missing_tables(
+    api: &Api,
+    (name, feeds): (&str, &Feeds),
+    tables: &[String],
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<Vec<String>, Refused> {
+    // A browser may reconnect during a migration, between the drop of a table and the rename of its successor.
+    if params.flag("allow_missing") || headers.contains_key("last-event-id") {
+        return Ok(Vec::new());
+    }
+    let missing = missing::tables(api, name, tables).await?;
+    let Some(table) = missing.first() else { return Ok(missing) };
+    if params.get("from").is_none() {
+        return Err(missing::message(name, table).into());
+    }
+    // The feed must have the drop of such a table before the reader reaches its end.
+    let (now, mut position) = (api.node.dispatched_index(), feeds.position());
+    if !timeout(VISIBILITY_TIMEOUT, position.wait_for(|at| *at >= now)).await.is_ok_and(|read| read.is_ok()) {
+        return Err(Refused::unavailable(format!("the feed has yet to read entry {now}")));
+    }
+    Ok(missing)
+}
+
+async fn begin(
+    api: &Api,
+    params: &Params,
+    headers: &HeaderMap,
+) -> Result<(String, Arc<Feeds>, DbId, Tail), Refused> {
+    let name = common::database_name(params)?;
+    let node = api.node.clone();
+    let has_feed = node.context().fed.get().is_some_and(|fed| fed.has(&name));
+    let feeds = api.feeds.clone();
+    if !has_feed {
+        return Err(Refused(
+            StatusCode::CONFLICT,
+            format!(
+                "this node keeps no feed of {name}: start it with --changes {name}, or use `quire config set changes`; or add to=now for the changes up to now, from \
+                 the archive"
+            ),
+        ));
+    }
+    if params.get("key").is_some() {
+        return Err("key: needs to=now, as it is looked for in the archive".into());
+    }
+    let index = |text: &str| {
+        text.parse::<u64>().map_err(|_| "from: give the index of a log entry; other moments need to=now")
+    };
+    let from = params.get("from").map(index).transpose()?;
+    let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()).and_then(|id| id.parse().ok());
+    if let Some(from) = from.max(last) {
+        position::check(&node, from, params.get("epoch")).await?;
+    }
+    let now = node.dispatched_index();
+    let missing = || format!("there is no database {name}");
+    let id = catalog::find(&node, &name).await?.ok_or_else(missing)?;
+    // A database has no changes before the entry that has created it.
+    let from = match from.max(last) {
+        None => now.max(id.0),
+        Some(0) => id.0,
+        Some(from) => from,
+    };
+    let tail = Tail::open(&node, &feeds, id, from).await;
+    let tail = tail.map_err(|why| Refused::unavailable(format!("{name}: {why}")))?.ok_or_else(missing)?;
+    Ok((name, feeds, id, tail))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Framing {
+    Lines,
+    Events,
+}
+
+/// Formats stored changes as lines.
+struct Lines {
+    framing: Framing,
+    filter: FeedFilter,
+    /// Requested tables that don't exist, and that no record has mentioned so far.
+    missing: Vec<String>,
+    /// The last line was an error, and nothing may follow.
+    has_failed: bool,
+    /// The current line.
+    open: Option<Vec<u8>>,
+    out: Vec<u8>,
+    /// The last entry that the reader knows of.
+    sent: u64,
+    /// Whether the filter has skipped changes since.
+    has_skipped: bool,
+    /// Whether the current transaction has more parts.
+    in_transaction: bool,
+}
+
+impl Lines {
+    fn take(&mut self, record: &FeedRecord) -> io::Result<()> {
+        self.missing.retain(|name| {
+            !name.eq_ignore_ascii_case(&record.table) && !name.eq_ignore_ascii_case(&record.other)
+        });
+        let events = match self.filter.events(record) {
+            Ok(events) => events,
+            Err(SelectError::Corrupt(error)) => return Err(error),
+            Err(why) => {
+                let why = format!("{why}: read that entry from the archive (to=now), or read all rows again");
+                return self.fail(StatusCode::GONE, &why);
+            }
+        };
+        if !events.is_empty() {
+            match &mut self.open {
+                Some(line) if line.len() + events.len() <= MAX_LINE_BYTES => line.push(b','),
+                open => {
+                    if let Some(line) = open.take() {
+                        self.close(line, None)?;
+                    }
+                    self.open = Some(event::begin_line(record.index, record.time).out);
+                }
+            }
+            self.open.get_or_insert_default().extend_from_slice(&events);
+        }
+        self.in_transaction = record.more;
+        if record.more {
+            return Ok(());
+        }
+        match self.open.take() {
+            Some(line) => {
+                self.close(line, Some(record.index))?;
+                (self.sent, self.has_skipped) = (record.index, false);
+            }
+            None => self.has_skipped = true,
+        }
+        Ok(())
+    }
+
+    /// Ends a line: the last one of the transaction in this entry, or one before it.
+    fn close(&mut self, mut line: Vec<u8>, index: Option<u64>) -> io::Result<()> {
+        line.extend_from_slice(if index.is_some() { b"]}" } else { b"],\"more\":true}" });
+        self.send(&line, index)
+    }
+
+    /// Ends the lines with an error that a retry would get again.
+    fn fail(&mut self, status: StatusCode, why: &str) -> io::Result<()> {
+        self.send(json!({ "error": why, "status": status.as_u16() }).to_string().as_bytes(), None)?;
+        self.has_failed = true;
+        Ok(())
+    }
+
+    fn send(&mut self, line: &[u8], index: Option<u64>) -> io::Result<()> {
+        if self.has_failed {
+            return Ok(());
+        }
+        if self.framing == Framing::Lines {
+            self.out.extend_from_slice(line);
+            self.out.push(b'\n');
+            return Ok(());
+        }
+        if let Some(index) = index {
+            writeln!(self.out, "id: {index}")?;
+        }
+        self.out.extend_from_slice(b"data: ");
+        self.out.extend_from_slice(line);
+        self.out.extend_from_slice(b"\n\n");
+        Ok(())
+    }
+
+    /// Writes a line that reports no more changes up to this entry.
+    fn heartbeat(&mut self, index: u64) -> io::Result<()> {
+        self.sent = self.sent.max(index);
+        self.has_skipped = false;
+        self.send(format!("{{\"index\":{}}}", self.sent).as_bytes(), Some(self.sent))
+    }
+
+    /// Ends the lines, as the feed has ended for this reader.
+    fn end(&mut self, reason: EndReason) -> io::Result<()> {
+        let (line, index) = match reason {
+            EndReason::Dropped(index) => {
+                (json!({ "index": index, "events": [], "dropped": true }), Some(index))
+            }
+            EndReason::Gap => (json!({ "error": "the feed has a gap here: ask again" }), None),
+        };
+        self.send(line.to_string().as_bytes(), index)
+    }
+}
+
+struct Follower {
+    api: Arc<Api>,
+    feeds: Arc<Feeds>,
+    name: String,
+    id: DbId,
+    /// Changes before those of `tail`.
+    older: Option<Older>,
+    tail: Tail,
+    lines: Lines,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
+    /// The last transaction that was read.
+    last: u64,
+    /// When something was last sent.
+    last_sent_at: Option<Instant>,
+}
+
+impl Follower {
+    /// Reads and sends changes, for as long as the client reads.
+    async fn run(mut self) {
+        let chunks = self.chunks.clone();
+        let failed = loop {
+            match self.poll_once().await {
+                Ok(Some(next)) => self = next,
+                Ok(None) => return,
+                Err(error) => break error,
+            }
+        };
+        // A client that doesn't read gets no error.
+        let _ = chunks.try_send(Err(failed));
+    }
+
+    async fn read_archive(mut self, older: ArchivedChanges) -> io::Result<Follower> {
+        let reading = spawn_blocking(move || {
+            let Follower { lines, chunks, .. } = &mut self;
+            let runtime = Handle::current();
+            let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone, or doesn't read");
+            let send = |out: &mut Vec<u8>| {
+                let chunk = std::mem::take(out).into();
+                let sent = runtime.block_on(timeout(CLIENT_STALL_TIMEOUT, chunks.send(Ok(chunk))));
+                if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(gone()) }
+            };
+            let should_continue =
+                || if chunks.is_closed() { Err("the client is gone".to_owned()) } else { Ok(()) };
+            older.read(lines.filter.tables.clone(), &should_continue, &mut |record| {
+                lines.take(record)?;
+                if lines.out.len() >= CHUNK_BYTES { send(&mut lines.out) } else { Ok(()) }
+            })?;
+            if !lines.out.is_empty() {
+                send(&mut lines.out)?;
+            }
+            self.last_sent_at = Some(Instant::now());
+            Ok(self)
+        });
+        reading.await.map_err(io::Error::other)?
+    }
+
+    /// Fetches changes that the feed has just removed from another member or the archive.
+    async fn fall_back(&mut self, oldest: u64) -> Result<(), OlderError> {
+        if self.lines.in_transaction {
+            return Err(OlderError::MidTransaction);
+        }
+        let range = (self.tail.index(), oldest);
+        self.older = Some(Older::find(&self.api, (&self.name, self.id), range).await?);
+        self.tail.skip_to(oldest);
+        Ok(())
+    }
+
+    /// Sends the present changes, and waits for more. `None`: there will be no more.
+    async fn poll_once(mut self) -> io::Result<Option<Follower>> {
+        match self.older.take() {
+            Some(Older::Member(mut member)) => {
+                if let Some(records) = member.next().await? {
+                    records.iter().try_for_each(|record| self.lines.take(record))?;
+                    if !self.lines.in_transaction {
+                        self.heartbeat_if_due(member.index())?;
+                    }
+                    self.older = Some(Older::Member(member));
+                }
+                return Ok(self.send().await?.then_some(self));
+            }
+            Some(Older::Archive(older)) => return self.read_archive(older).await.map(Some),
+            None => {}
+        }
+        // Read first, so that the changes are complete up to there.
+        let position = *self.feeds.position().borrow();
+        let reading = spawn_blocking(move || {
+            let mut follower = self;
+            let step = follower.read();
+            (follower, step)
+        });
+        let (mut follower, step) = reading.await.map_err(io::Error::other)?;
+        let step = step?;
+        let (is_last, is_idle) = match &step {
+            TailItem::Record(_) => (false, false),
+            // A heartbeat would claim that the feed is up to date.
+            TailItem::Wait if leader::is_given_up(&follower.api.node) => {
+                let line =
+                    json!({ "error": "this node has no leader, and may lack changes: ask another one" });
+                follower.lines.send(line.to_string().as_bytes(), None)?;
+                (true, false)
+            }
+            TailItem::Wait => {
+                if let Some(table) = follower.lines.missing.pop() {
+                    follower
+                        .lines
+                        .fail(StatusCode::BAD_REQUEST, &missing::message(&follower.name, &table))?;
+                }
+                follower.heartbeat_if_due(position)?;
+                (false, true)
+            }
+            TailItem::Ended(reason) => {
+                follower.lines.end(*reason)?;
+                (true, false)
+            }
+            TailItem::Gone(oldest) => match follower.fall_back(*oldest).await {
+                Ok(()) => (false, false),
+                Err(why) => {
+                    let line = json!({ "oldest": oldest, "error": gone(*oldest, &why) });
+                    follower.lines.send(line.to_string().as_bytes(), None)?;
+                    (true, false)
+                }
+            },
+        };
+        if !follower.send().await? || is_last {
+            return Ok(None);
+        }
+        if is_idle {
+            let next = follower.last_sent_at.unwrap_or_else(Instant::now) + follower.heartbeat_interval();
+            let Follower { tail, chunks, .. } = &mut follower;
+            tokio::select! {
+                () = tail.changed() => {}
+                () = sleep_until(next) => {}
+                () = chunks.closed() => return Ok(None),
+            }
+        }
+        Ok(Some(follower))
+    }
+
+    /// Time until the next line is due.
+    fn heartbeat_interval(&self) -> Duration {
+        if self.lines.has_skipped { PROGRESS_INTERVAL } else { HEARTBEAT_INTERVAL }
+    }
+
+    /// Writes a heartbeat for this entry, if one is due.
+    fn heartbeat_if_due(&mut self, index: u64) -> io::Result<()> {
+        if self.lines.out.is_empty()
+            && self.last_sent_at.is_none_or(|at| at.elapsed() >= self.heartbeat_interval())
+        {
+            self.lines.heartbeat(index)?;
+        }
+        Ok(())
+    }
+
+    /// Formats changes up to the size of a chunk. Returns why it has ended.
+    fn read(&mut self) -> io::Result<TailItem> {
+        loop {
+            let step = self.tail.step()?;
+            let TailItem::Record(record) = &step else { return Ok(step) };
+            self.lines.take(record)?;
+            self.last = record.index;
+            if self.lines.out.len() >= CHUNK_BYTES || self.lines.has_failed {
+                return Ok(step);
+            }
+        }
+    }
+
+    /// Sends the lines. False: they were the last ones, or the client is gone or doesn't read.
+    async fn send(&mut self) -> io::Result<bool> {
+        if self.lines.out.is_empty() {
+            return Ok(true);
+        }
+        if let Some(database) = self.api.node.registry().get(self.id) {
+            let mut progress = database.progress();
+            drop(database);
+            let _ = timeout(VISIBILITY_TIMEOUT, progress.wait_for(|at| *at >= self.last)).await;
+        }
+        let chunk = std::mem::take(&mut self.lines.out).into();
+        let is_sent = matches!(timeout(CLIENT_STALL_TIMEOUT, self.chunks.send(Ok(chunk))).await, Ok(Ok(())));
+        self.last_sent_at = Some(Instant::now());
+        Ok(is_sent && !self.lines.has_failed)
+    }
+}

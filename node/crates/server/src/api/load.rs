@@ -1,0 +1,182 @@
+//! `POST /db/load`: a SQLite file or an SQL script, of any size, becomes the content of a database, in one
+//! transaction, on any node. It may be compressed by gzip. Its first bytes show what it is.
+//!
+//! `docs/http.md` has the parameters. `redirect` is accepted and ignored, as any node can write.
+//!
+//! The response is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
+//! committed; the results are rqlite's: for a script what its last statement that writes did, for a file
+//! none. Earlier failures change nothing. With `replace`, a database that is corrupt on all nodes is dropped
+//! and created again. 504 says that the outcome is unknown. A database that doesn't exist is created once the
+//! file was checked. The load is cancelled if the client disconnects before the commit. With `Expect:
+//! 100-continue`, a client needn't send a body that is refused.
+
+use super::common::{self, Api, ApiState};
+use super::refused::{HttpResult, Refused};
+use super::upload::{self, LoadPermit};
+use super::{Params, body};
+use crate::backup::load::{self, LoadError, ScriptResult, UploadKind};
+use crate::backup::stop::Stop;
+use axum::Json;
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use quire_node_core::command::DbId;
+use quire_node_engine::cluster::catalog::{self, OpenError};
+use quire_node_engine::db::database::Database;
+use quire_node_engine::node::Node;
+use quire_node_engine::node::leader;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+
+/// How long a load waits for the repair of a fenced database, before it replaces that.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for dropping that database.
+const DROP_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn load(State(api): ApiState, params: Params, request: Request) -> HttpResult {
+    serve(api, params, request, false).await
+}
+
+/// `POST /boot`: in rqlite, a SQLite file for a cluster with one node. Here it works like any load of a file.
+pub(super) async fn boot(State(api): ApiState, params: Params, request: Request) -> HttpResult {
+    let members = api.node.raft_status().peers.len();
+    if members > 1 {
+        let why = format!("the cluster has {members} nodes, and /boot is for one; POST the file to /db/load");
+        return Err(why.into());
+    }
+    serve(api, params, request, true).await
+}
+
+async fn serve(api: Arc<Api>, params: Params, request: Request, is_boot: bool) -> HttpResult {
+    let name = common::database_name(&params)?;
+    // Refuses before the body is sent, if the cluster can't write.
+    if leader::is_given_up(&api.node) {
+        return Err(Refused::unavailable("leader not found"));
+    }
+    let timeout = common::operation_timeout(&params)?;
+    let permit = api.load_permit()?;
+    match Box::pin(run_load(&api, &permit, &name, &params, (timeout, is_boot), request)).await {
+        Ok(response) => Ok(body(&response, params.flag("pretty"))),
+        Err(Refused(code, why)) => {
+            warn!(database = name, "not loaded: {why}");
+            // rqlite's tools look for errors in the results.
+            Ok((code, Json(json!({ "error": why, "results": [{ "error": why }] }))).into_response())
+        }
+    }
+}
+
+/// A database that couldn't be repaired, for this reason, and that the load drops and recreates.
+type Unrepairable = (DbId, String);
+
+/// Finds the existing database of this name, if any.
+async fn find_existing(
+    node: &Arc<Node>,
+    name: &str,
+    replaces: bool,
+) -> Result<(Option<Arc<Database>>, Option<Unrepairable>), Refused> {
+    let known = node.registry().id_of(name);
+    let known = if known.is_some() { known } else { catalog::find(node, name).await? };
+    let Some(id) = known else { return Ok((None, None)) };
+    let deadline = Instant::now() + REPAIR_TIMEOUT;
+    loop {
+        let error = match catalog::open(node, name, false, None).await {
+            Ok(database) => return Ok((Some(database), None)),
+            Err(OpenError::NotFound(_)) => return Ok((None, None)),
+            Err(error) => error,
+        };
+        let fault = node.registry().faults().into_iter().find(|(faulty, _)| faulty == name);
+        match fault.filter(|_| replaces) {
+            Some((_, why)) if Instant::now() >= deadline => return Ok((None, Some((id, why)))),
+            Some(_) => sleep(REPAIR_POLL_INTERVAL).await,
+            None => return Err(error.into()),
+        }
+    }
+}
+
+async fn run_load(
+    api: &Arc<Api>,
+    permit: &LoadPermit,
+    name: &str,
+    params: &Params,
+    (timeout, is_boot): (Duration, bool),
+    request: Request,
+) -> Result<Value, Refused> {
+    let node = &api.node;
+    // Fail before the body is sent, if the database can't be written.
+    let (found, unrepairable) = find_existing(node, name, params.flag("replace") || is_boot).await?;
+    if params.flag("noreplace") && found.as_ref().is_some_and(|database| database.pages() > 1) {
+        return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
+    }
+    let idle = params.duration("idle")?;
+    let staged = upload::receive(api, permit, idle, request).await?;
+    let kind = staged.kind()?;
+    if is_boot && kind != UploadKind::File {
+        return Err("/boot takes a SQLite file; POST a script to /db/load".into());
+    }
+    let stop = Stop::after(timeout);
+    let _cancel = stop.cancel_on_drop();
+    let bytes = staged.bytes;
+    info!(database = name, bytes, ?kind, "upload received");
+    // A failed script must not leave an empty database.
+    let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && found.is_some() {
+        let database = catalog::open(node, name, false, None).await?;
+        let target = permit.target(&database);
+        let written = permit.blocking(move || load::add(&staged, &target, &stop)).await??;
+        (database, Some(written))
+    } else {
+        let page_size = found.as_ref().map(|database| database.page_size);
+        let preparing = stop.clone();
+        let ready = permit.blocking(move || load::prepare(staged, page_size, &preparing)).await??;
+        if let Some((id, why)) = unrepairable {
+            warn!(database = name, "dropping the database to recreate it from the upload: {why}");
+            let dropped = catalog::drop_database(node, id, DROP_TIMEOUT).await;
+            dropped.map_err(|error| Refused::unavailable(error.to_string()))?;
+        }
+        let database = catalog::open(node, name, true, Some(ready.page_size)).await?;
+        // Another client may have replaced it meanwhile.
+        if (found.is_none() || params.flag("noreplace")) && database.pages() > 1 {
+            return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
+        }
+        let target = permit.target(&database);
+        let written = ready.written;
+        let replaced = permit.blocking(move || load::replace(&ready, &target, &stop)).await?;
+        replaced.map_err(|error| match (&error, &found) {
+            (LoadError::Unknown(_), _) | (_, Some(_)) => error.into(),
+            // Not dropped: an app may have opened it by now, and be writing.
+            (_, None) => {
+                let Refused(code, why) = error.into();
+                Refused(
+                    code,
+                    format!("{why}; {name} was created for it and is empty: load again, or drop it"),
+                )
+            }
+        })?;
+        (database, written)
+    };
+    database.settled().await;
+    let status = database.status();
+    info!(database = name, bytes, index = status.index, pages = status.pages, "loaded");
+    let kind = if kind == UploadKind::File { "file" } else { "script" };
+    let result = |written: ScriptResult| json!({ "last_insert_id": written.last_insert_id, "rows_affected": written.rows });
+    let results: Vec<Value> = written.map(result).into_iter().collect();
+    Ok(json!({ "results": results, "database": name, "kind": kind, "bytes": bytes, "pages": status.pages,
+        "index": status.index }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// 503 promises that nothing was changed.
+    #[test]
+    fn an_unknown_outcome_has_a_code_of_its_own() {
+        let code = |error: LoadError| Refused::from(error).0;
+        assert_eq!(code(LoadError::Refused("no".into())), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(code(LoadError::Unknown("?".into())), StatusCode::GATEWAY_TIMEOUT);
+        assert_eq!(code(LoadError::Stopped("late".into())), StatusCode::REQUEST_TIMEOUT);
+    }
+}

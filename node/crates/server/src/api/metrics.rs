@@ -1,0 +1,373 @@
+//! `/metrics` for Prometheus, and `/debug/vars` with the same numbers as JSON.
+
+use super::common::{Api, ApiState};
+use super::{Params, body};
+use crate::feed::store::{FeedStatus, Feeds};
+use axum::extract::State;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use quire_node_archive::url::without_credentials;
+use quire_node_engine::config::invitation::Invitation;
+use quire_node_engine::db::database::DatabaseStatus;
+use quire_node_engine::node::{Node, leader};
+use quire_node_util::allocator::allocations;
+use quire_node_util::lock::lock;
+use quire_raft::{Histogram, ServerState};
+use serde_json::{Map, Value, json};
+use std::fmt::{Display, Write};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+/// A metric family: all samples with one name.
+struct Family {
+    name: &'static str,
+    help: &'static str,
+    kind: &'static str,
+    /// Suffix of the name, labels, value.
+    samples: Vec<(&'static str, String, f64)>,
+}
+
+pub(super) async fn metrics(State(api): ApiState) -> Response {
+    let kind = [(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
+    (kind, render(&collect(&api))).into_response()
+}
+
+pub(super) async fn vars(State(api): ApiState, params: Params) -> Response {
+    let mut all = Map::new();
+    for Family { name, samples, .. } in collect(&api) {
+        let value = match samples.as_slice() {
+            [("", labels, value)] if labels.is_empty() => json!(value),
+            samples => {
+                let each = samples
+                    .iter()
+                    .map(|(suffix, labels, value)| (format!("{suffix}{{{labels}}}"), json!(value)));
+                Value::Object(each.collect())
+            }
+        };
+        all.insert(name.to_owned(), value);
+    }
+    all.extend(allocations().map(|count| ("allocations".into(), json!(count))));
+    // Variables of Go's runtime, which rqlite's tools read.
+    let counts = super::counts::all().map(|(_, name, count)| (name.to_owned(), json!(count)));
+    all.insert("http".into(), Value::Object(counts.collect()));
+    let args = std::env::args_os().map(|arg| redacted(&arg.to_string_lossy()));
+    all.insert("cmdline".into(), args.collect());
+    if let Some(key) = params.get("key") {
+        all.retain(|name, _| name == key);
+    }
+    body(&Value::Object(all), params.flag("pretty"))
+}
+
+/// An argument without invitations, which hold the cluster key, and without the credentials in a URL.
+fn redacted(arg: &str) -> String {
+    /// The key alone takes more characters. Shorter words may be names, such as `quire-data`.
+    const INVITATION_MIN: usize = 43;
+    let flag = arg.find('=').filter(|_| arg.starts_with("--")).map_or(0, |at| at + 1);
+    let value = without_credentials(&arg[flag..]);
+    let is_invitation =
+        |word: &str| word.len() >= INVITATION_MIN && Invitation::decode(word.trim()).is_some();
+    let words: Vec<_> =
+        value.split(',').map(|word| if is_invitation(word) { "REDACTED" } else { word }).collect();
+    format!("{}{}", &arg[..flag], words.join(","))
+}
+
+fn render(families: &[Family]) -> String {
+    let mut out = String::new();
+    for Family { name, help, kind, samples } in families {
+        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
+        for (suffix, labels, value) in samples {
+            let labels = if labels.is_empty() { String::new() } else { format!("{{{labels}}}") };
+            let _ = writeln!(out, "{name}{suffix}{labels} {value}");
+        }
+    }
+    out
+}
+
+/// A gauge with one sample for each value of a label.
+fn gauges(
+    name: &'static str,
+    help: &'static str,
+    label: &str,
+    values: impl IntoIterator<Item = (impl Display, f64)>,
+) -> Family {
+    // Label values need no escaping: see `quire_node_util::name` for databases.
+    let sample = |(of, value)| ("", format!("{label}=\"{of}\""), value);
+    Family { name, help, kind: "gauge", samples: values.into_iter().map(sample).collect() }
+}
+
+fn gauge(name: &'static str, help: &'static str, value: f64) -> Family {
+    Family { name, help, kind: "gauge", samples: vec![("", String::new(), value)] }
+}
+
+fn counter(name: &'static str, help: &'static str, value: f64) -> Family {
+    Family { kind: "counter", ..gauge(name, help, value) }
+}
+
+fn histogram<const N: usize>(
+    name: &'static str,
+    help: &'static str,
+    divisor: f64,
+    of: &Histogram<N>,
+) -> Family {
+    let (buckets, count, sum) = of.snapshot();
+    let mut samples: Vec<_> = buckets
+        .into_iter()
+        .map(|(bound, n)| ("_bucket", format!("le=\"{}\"", bound as f64 / divisor), n as f64))
+        .collect();
+    samples.push(("_bucket", "le=\"+Inf\"".into(), count as f64));
+    samples.push(("_sum", String::new(), sum as f64 / divisor));
+    samples.push(("_count", String::new(), count as f64));
+    Family { name, help, kind: "histogram", samples }
+}
+
+fn changes(node: &Node, feeds: &Feeds) -> Vec<Family> {
+    let status = feeds.status(node.registry());
+    let each = |name, help, of: fn(&FeedStatus) -> Option<f64>| {
+        gauges(name, help, "db", status.databases.iter().filter_map(|feed| Some((&feed.name, of(feed)?))))
+    };
+    let gaps = "Times that the change feed restarted after a gap.";
+    let read = "Last entry that the change feeds have read.";
+    vec![
+        gauge("quire_changes_read_index", read, status.index as f64),
+        each("quire_changes_oldest_index", "Changes are kept after this entry.", |feed| {
+            feed.oldest.map(|index| index as f64)
+        }),
+        each("quire_changes_newest_index", "Last transaction in the change feed.", |feed| {
+            feed.newest.map(|index| index as f64)
+        }),
+        each("quire_changes_bytes", "Size of the change feed.", |feed| Some(feed.bytes as f64)),
+        each("quire_changes_readers", "Current readers of the change feed.", |feed| {
+            Some(feed.readers as f64)
+        }),
+        Family { kind: "counter", ..each("quire_changes_gaps_total", gaps, |feed| Some(feed.gaps as f64)) },
+    ]
+}
+
+fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
+    let status = node.raft_status();
+    let flag = |value: bool| f64::from(u8::from(value));
+    let number = |value: Option<u64>| value.unwrap_or(0) as f64;
+    let last = status.last_log_index.unwrap_or(0);
+    let archive = node.archive().status().unwrap_or_default();
+    // A new leader knows nothing of a member's log until the member responds.
+    let known = status.replication.iter().filter(|(_, at)| **at > 0);
+    let lag = known.map(|(id, at)| (id, last.saturating_sub(*at) as f64));
+    let age = |at| lock(&node.log_times).lag(at, Instant::now()).as_secs_f64();
+    let lag_seconds = status.replication.iter().map(|(id, at)| (id, age(*at)));
+    let up = status.replication.keys().map(|id| (id, flag(node.raft().is_responsive(*id))));
+    let requests = super::counts::all().map(|(path, _, count)| (path, count as f64));
+    let mut all = vec![
+        gauges("quire_build_info", "Version of this node.", "version", [(env!("CARGO_PKG_VERSION"), 1.0)]),
+        gauge("quire_uptime_seconds", "Since this node was started.", node.started().1.as_secs_f64()),
+        gauge(
+            "quire_ready",
+            "Whether the log has been replayed since startup, and the log is not rolled back.",
+            flag(quire_node_engine::cluster::report::is_ready(node)),
+        ),
+        gauge(
+            "quire_disk_full",
+            "Whether the disk of the log or of the databases is full.",
+            flag(node.disk_full().is_some()),
+        ),
+        gauge(
+            "quire_disk_stalled",
+            "Whether the disk of the log or of the databases is stalled.",
+            flag(node.disk_stalled().is_some()),
+        ),
+        gauge("quire_archive_index", "Last entry that is archived.", number(archive.index)),
+        gauge(
+            "quire_archive_delay_seconds",
+            "How long the oldest transaction of the last upload had waited, or one waits now.",
+            archive.delay_ms as f64 / 1000.0,
+        ),
+        gauge(
+            "quire_archive_complete_timestamp_seconds",
+            "The archive has all that was committed before this time, since 1970; 0 if that is unknown.",
+            number(archive.complete_until) / 1000.0,
+        ),
+        gauge("quire_archive_size_bytes", "Size of the archive.", archive.size as f64),
+        gauge(
+            "quire_archive_oldest_timestamp_seconds",
+            "The oldest point in time in the archive, since 1970; 0 if it is empty.",
+            number(archive.oldest) / 1000.0,
+        ),
+        gauge(
+            "quire_archive_failing",
+            "Whether an upload to the archive has failed, on any node, and what waited then isn't there yet.",
+            flag(archive.error.is_some()),
+        ),
+        counter("quire_archive_gaps_total", "Times that the archive has lost states.", archive.gaps as f64),
+        gauge(
+            "quire_removed",
+            "Whether this node was removed from its cluster.",
+            flag(node.leadership().removed().is_some()),
+        ),
+        gauge("quire_raft_leader", "Whether this node leads.", flag(status.state == ServerState::Leader)),
+        gauge(
+            "quire_raft_has_leader",
+            "Whether this node has a leader.",
+            flag(leader::current(node).is_some()),
+        ),
+        counter("quire_raft_term", "The term; rises with each election.", status.term as f64),
+        gauge("quire_raft_last_log_index", "Last entry in the log.", last as f64),
+        gauge("quire_raft_commit_index", "Last entry known to be committed.", number(status.committed_index)),
+        gauge(
+            "quire_raft_applied_index",
+            "Last entry handed to the databases.",
+            number(status.applied_index),
+        ),
+        gauge("quire_raft_log_bytes", "Size of the log on disk.", node.raft().log_bytes() as f64),
+        counter(
+            "quire_raft_log_syncs_total",
+            "Syncs of the log; entries that come together share one.",
+            node.raft().log_syncs().snapshot().1 as f64,
+        ),
+        histogram(
+            "quire_raft_log_sync_seconds",
+            "Writes to the log, with their fsync.",
+            1e6,
+            node.raft().log_syncs(),
+        ),
+        histogram(
+            "quire_commit_seconds",
+            "Commits of this node's apps and HTTP requests, from their pages to their outcome.",
+            1e6,
+            &node.commit_latencies,
+        ),
+        counter(
+            "quire_raft_sent_packets_total",
+            "UDP packets sent to other nodes.",
+            node.raft().sent_packets() as f64,
+        ),
+        counter(
+            "quire_raft_sent_bytes_total",
+            "Sent to other nodes, in UDP packets.",
+            node.raft().sent_bytes() as f64,
+        ),
+        gauge(
+            "quire_raft_membership_changing",
+            "Whether a change of voters is unfinished, so that commits need a majority of the old and of the new ones.",
+            flag(node.raft().joint_voters().is_some()),
+        ),
+        gauge("quire_raft_voters", "Members with a vote.", status.voters.len() as f64),
+        gauges(
+            "quire_raft_replication_lag_entries",
+            "Entries that a member lacks; on the leader only.",
+            "follower",
+            lag,
+        ),
+        gauges(
+            "quire_raft_replication_lag_seconds",
+            "Age of the oldest entry that a member lacks, at most this leader's time in office; on the leader only.",
+            "follower",
+            lag_seconds,
+        ),
+        gauges(
+            "quire_raft_member_up",
+            "Whether a member answers heartbeats; on the leader only.",
+            "follower",
+            up,
+        ),
+        Family {
+            kind: "counter",
+            ..gauges("quire_http_requests_total", "Requests by path.", "path", requests)
+        },
+    ];
+    let repairs = |name, help, of| counter(name, help, node.context().repair_stats.total(of) as f64);
+    all.extend([
+        repairs("quire_fences_total", "Times that a replica on this node was fenced.", |db| db.fences),
+        repairs("quire_installs_total", "States installed from other nodes.", |db| db.installs),
+    ]);
+    let databases = node.registry().statuses();
+    let mut each = |name, help, of: &dyn Fn(&DatabaseStatus) -> Option<f64>| {
+        let values = databases.iter().filter_map(|db| Some((&db.name, of(db)?)));
+        all.push(gauges(name, help, "db", values));
+    };
+    each("quire_db_index", "Last entry applied.", &|db| Some(db.index as f64));
+    each("quire_db_durable_index", "Last entry in the database file.", &|db| Some(db.durable_index as f64));
+    each("quire_db_bytes", "Size of the database.", &|db| {
+        Some(f64::from(db.pages) * f64::from(db.page_size))
+    });
+    each("quire_db_wal_bytes", "Pages in the WAL.", &|db| {
+        Some(f64::from(db.wal_frames) * f64::from(db.page_size))
+    });
+    each("quire_db_queued_entries", "Entries that wait to be applied.", &|db| Some(db.queued as f64));
+    each("quire_db_lagging", "Whether a stopped app keeps this node from applying commits.", &|db| {
+        Some(flag(db.lagging.is_some()))
+    });
+    each("quire_db_waiting_writers", "Writers that wait for the lease.", &|db| Some(db.waiting as f64));
+    each("quire_db_fenced", "Whether this replica fails its checksum, or can't be served.", &|db| {
+        Some(flag(db.fenced.is_some()))
+    });
+    each("quire_db_kept_files", "Copies that were set aside, and wait for a decision.", &|db| {
+        Some(db.kept.len() as f64)
+    });
+    each("quire_db_transfer_received_pages", "Pages received from another node.", &|db| {
+        db.transfer.map(|transfer| transfer.received as f64)
+    });
+    each("quire_db_transfer_total_pages", "Pages to be received.", &|db| {
+        db.transfer.map(|transfer| transfer.total as f64)
+    });
+    if node.context().fed.get().is_some() {
+        all.extend(changes(node, feeds));
+    }
+    let stats = sql.stats();
+    let count = |value: &std::sync::atomic::AtomicU64| value.load(Relaxed) as f64;
+    all.push(histogram(
+        "quire_http_commit_seconds",
+        "Transactions of the HTTP API, from the first statement to the outcome.",
+        1e6,
+        &stats.commit_micros,
+    ));
+    all.push(histogram(
+        "quire_http_batch_requests",
+        "Requests in a transaction of the HTTP API.",
+        1.0,
+        &stats.batch,
+    ));
+    all.push(counter(
+        "quire_http_empty_transactions_total",
+        "Transactions of the HTTP API that changed nothing.",
+        count(&stats.empty),
+    ));
+    all.push(counter(
+        "quire_http_unknown_outcomes_total",
+        "Transactions of the HTTP API whose outcome was unknown.",
+        count(&stats.unknown),
+    ));
+    let waiting =
+        sql.waiting().into_iter().filter_map(|(id, n)| Some((node.registry().name_of(id)?, n as f64)));
+    all.push(gauges(
+        "quire_http_waiting_requests",
+        "Requests that wait for the next transaction.",
+        "db",
+        waiting,
+    ));
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_is_in_prometheus_text_format() {
+        let stats = crate::sql::stats::Stats::default();
+        stats.record_commit(3, true, std::time::Duration::from_millis(2));
+        let text = render(&[
+            counter("a_total", "What it is.", 7.0),
+            histogram("b", "How many.", 1.0, &stats.batch),
+            histogram("c_seconds", "How long.", 1e6, &stats.commit_micros),
+        ]);
+        assert!(
+            text.starts_with("# HELP a_total What it is.\n# TYPE a_total counter\na_total 7\n"),
+            "{text}"
+        );
+        assert!(text.contains("b_bucket{le=\"2\"} 0\nb_bucket{le=\"4\"} 1\n"), "{text}");
+        assert!(text.contains("b_bucket{le=\"+Inf\"} 1\nb_sum 3\nb_count 1\n"), "{text}");
+        assert!(
+            text.contains("c_seconds_bucket{le=\"0.002\"} 1\n") && text.contains("c_seconds_sum 0.002\n"),
+            "{text}"
+        );
+    }
+}

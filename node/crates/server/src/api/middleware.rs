@@ -1,0 +1,150 @@
+//! Runs before every route: origin checks, authorization, the audit log, a timeout, and OPTIONS.
+//!
+//! It is plain code instead of tower layers, as each layer costs every request a copy of its route and two
+//! allocations.
+
+use super::audit::AuditRecord;
+use super::auth::{self, Auth, Authorization};
+use super::common::Api;
+use super::revocation::Credentials;
+use super::{RQLITE_VERSION, console, counts, error, origin, sender};
+use crate::feed::store::Feeds;
+use crate::sql::service::Service as Sql;
+use axum::Router;
+use axum::extract::Request;
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use hyper::service::Service;
+use hyper_util::service::TowerToHyperService;
+use quire_node_engine::node::Node;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Timeout of routes that have none of their own.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) struct Middleware {
+    api: Arc<Api>,
+    /// Whether a password or the certificate protects against DNS rebinding.
+    is_rebinding_safe: bool,
+    /// The machine's host name.
+    hostname: Option<String>,
+    routes: TowerToHyperService<Router>,
+}
+
+impl Middleware {
+    pub(crate) fn new(
+        node: Arc<Node>,
+        sql: Arc<Sql>,
+        feeds: Arc<Feeds>,
+        auth: Option<Arc<Auth>>,
+    ) -> Middleware {
+        // Over TLS, a browser only uses names in the certificate.
+        let is_rebinding_safe = auth.is_some() || node.config().https.is_some();
+        let hostname = quire_node_engine::config::host_name().map(|name| name.to_ascii_lowercase());
+        let api = Arc::new(Api::new(node, sql, feeds, auth));
+        let routes = TowerToHyperService::new(super::routes(api.clone()));
+        Middleware { api, is_rebinding_safe, hostname, routes }
+    }
+
+    pub(crate) async fn handle(&self, mut request: Request) -> Response {
+        strip_trailing_slash(&mut request);
+        let (parts, body) = request.into_parts();
+        let site = origin::allowed(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
+        let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
+        let mut response = match self.intercept(&parts, site.is_some()).await {
+            Some(response) => response,
+            None => {
+                let record = AuditRecord::begin(self.api.auth.as_deref(), &parts).await;
+                let response = self.dispatch(Request::from_parts(parts, body)).await;
+                if let Some(mut record) = record {
+                    record.status = Some(response.status());
+                }
+                response
+            }
+        };
+        if let Some(credentials) = credentials {
+            response = credentials.guard(response);
+        }
+        // Clients of rqlite look for its version in every response.
+        response.headers_mut().insert("x-rqlite-version", HeaderValue::from_static(RQLITE_VERSION));
+        if let Some(site) = site {
+            origin::allow(site, response.headers_mut());
+        }
+        response
+    }
+
+    /// The response, if the request must not reach its route: a rejection, or the reply to OPTIONS.
+    async fn intercept(&self, request: &Parts, is_allowed: bool) -> Option<Response> {
+        let Parts { method, uri, headers, extensions, .. } = request;
+        // Pages of other sites can't change anything, whichever user is logged in, nor use DNS rebinding on a
+        // node without users.
+        let is_rebound = || origin::is_rebound(uri, headers, |name| self.is_own_host(name));
+        if !is_allowed && !self.is_rebinding_safe && is_rebound() {
+            return Some(error(StatusCode::FORBIDDEN, origin::UNKNOWN_HOST));
+        }
+        if !is_allowed && origin::is_foreign(method, uri, headers) {
+            return Some(error(StatusCode::FORBIDDEN, origin::CROSS_SITE));
+        }
+        counts::add(uri.path());
+        if *method == Method::OPTIONS {
+            return Some(StatusCode::OK.into_response());
+        }
+        let auth = self.api.auth.as_ref()?;
+        match auth.check(sender(extensions), headers, auth::required_permissions(method, uri.path())).await {
+            Authorization::Allowed => None,
+            Authorization::Denied if console::sent(headers) => Some(error(
+                StatusCode::UNAUTHORIZED,
+                "this user may not do that, or the password has changed",
+            )),
+            // No body, as rqlite has it.
+            Authorization::Denied => Some(
+                (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")])
+                    .into_response(),
+            ),
+            Authorization::Later(seconds) => Some(
+                (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, seconds.to_string())]).into_response(),
+            ),
+        }
+    }
+
+    async fn dispatch(&self, request: Request) -> Response {
+        // These have deadlines of their own, as a write must not be cancelled before its outcome is known.
+        let has_deadline = ["/db/", "/tx", "/boot"].iter().any(|path| request.uri().path().starts_with(path));
+        let call = self.routes.call(request);
+        let result = match has_deadline {
+            true => call.await,
+            false => match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
+                Ok(result) => result,
+                Err(_) => return error(StatusCode::REQUEST_TIMEOUT, "the request took too long"),
+            },
+        };
+        result.unwrap_or_else(|never| match never {})
+    }
+
+    /// Whether browsers may use this host name for a node without authentication.
+    fn is_own_host(&self, name: &str) -> bool {
+        let is = |address: &str| origin::host_name(address).eq_ignore_ascii_case(name);
+        let node = &self.api.node;
+        self.hostname.as_deref() == Some(name)
+            || is(&node.config().http_adv_addr)
+            || node.raft_status().peers.values().any(|peer| is(&peer.http_addr))
+    }
+}
+
+/// rqlite ignores a slash at the end of a path.
+fn strip_trailing_slash(request: &mut Request) {
+    let Some(path) = request.uri().path().strip_suffix('/').filter(|path| !matches!(*path, "" | "/console"))
+    else {
+        return;
+    };
+    let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    // The rest is still a valid path.
+    let shorter = format!("{path}{query}").parse().ok();
+    let mut parts = request.uri().clone().into_parts();
+    parts.path_and_query = shorter;
+    if let Ok(uri) = Uri::from_parts(parts) {
+        *request.uri_mut() = uri;
+    }
+}

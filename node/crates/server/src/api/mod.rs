@@ -1,0 +1,159 @@
+//! The HTTP API: SQL, the state of nodes, changes of the cluster, and verification. The shapes of `/db/*`,
+//! `/readyz`, `/status`, `/nodes`, `/leader` and `/remove` are those of rqlite v10, so that its tools can
+//! read them.
+//!
+//! | path | method | response |
+//! |---|---|---|
+//! | `/db/execute`, `/db/query`, `/db/request` | | SQL, see [`sql`] |
+//! | `/tx` | | transactions over several requests, see [`tx`] |
+//! | `/readyz` | GET | 200 or 503, lines such as `[+]leader ok`, which a quorum confirms within `timeout=2s`; `noleader` leaves the leader out, `sync` waits until it has what the leader has, `timeout=10s` |
+//! | `/status` | GET | JSON; `key=a.b` selects, `{}` if it isn't there; `pretty` indents |
+//! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds the state of each member's databases |
+//! | `/leader` | GET | the leader, as one of `/nodes`; 503 while there is none |
+//! | `/leader` | POST | makes it step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
+//! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
+//! | `/rotate-key` | POST | gives all members a new cluster key |
+//! | `/config` | GET, POST | the cluster's settings, see `settings` |
+//! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
+//! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
+//! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}` |
+//! | `/verify?index=N` | GET | what this node's databases were at that entry; with `nodes`, those of each member |
+//! | `/db/backup` | GET | a database as a file or a script, see [`backup`] |
+//! | `/db/changes` | GET, POST | the rows that each transaction has changed, see [`changes`] |
+//! | `/db/diff` | GET, POST | what differs between two points in time of a database, see [`diff`] |
+//! | `/db/load` | POST | a file or a script becomes a database, see [`load`] |
+//! | `/boot` | POST | as `/db/load`, of a file, while the cluster has one node |
+//! | `/snapshot`, `/reap` | POST | purges the log, see [`snapshot`] |
+//! | `/`, `/console/`, `/console/{file}` | GET | the web console, see [`console`] |
+//! | `/db/list` | GET | JSON list of the databases, see [`databases`] |
+//! | `/db/create` | POST | creates the database `db=NAME`, with `page_size=N` |
+//! | `/db/drop` | POST | drops the database `db=NAME` |
+
+mod audit;
+pub mod auth;
+pub(crate) mod backup;
+pub(crate) mod changes;
+pub(crate) mod common;
+pub(crate) mod console;
+mod counts;
+pub(crate) mod databases;
+pub(crate) mod diff;
+mod live;
+pub(crate) mod load;
+pub(crate) mod members;
+pub(crate) mod metrics;
+pub(crate) mod middleware;
+mod missing;
+mod older;
+mod origin;
+pub(crate) mod outcome;
+mod position;
+mod refused;
+mod revert;
+mod revert_job;
+mod revocation;
+mod rows;
+pub mod server;
+mod settings;
+mod sink;
+pub(crate) mod snapshot;
+pub(crate) mod sql;
+pub(crate) mod status;
+mod tally;
+mod throttle;
+pub(crate) mod tx;
+mod undo;
+mod upload;
+mod users;
+pub(crate) mod verify;
+
+pub use users::PERMISSIONS;
+
+use crate::sql::params::Params;
+use crate::sql::request::Kind;
+use axum::extract::Request;
+use axum::http::{Extensions, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{delete, get, post};
+use axum::{Json, Router};
+use common::{Api, ApiState};
+use serde_json::{Value, json};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+/// The rqlite version that clients get.
+pub(crate) const RQLITE_VERSION: &str = concat!("v10.0.0-quire-", env!("CARGO_PKG_VERSION"));
+
+/// The routes. [`middleware`] handles requests before them.
+fn routes(api: Arc<Api>) -> Router {
+    let sql = |kind| move |api: ApiState, request: Request| sql::serve(api, kind, request);
+    Router::new()
+        .route("/db/execute", post(sql(Kind::Execute)))
+        .route("/db/query", get(sql(Kind::Query)).post(sql(Kind::Query)))
+        .route("/db/request", post(sql(Kind::Request)))
+        .route("/tx", post(tx::begin))
+        .route("/tx/{id}/{what}", post(tx::step))
+        .route("/readyz", get(status::readyz))
+        .route("/status", get(status::status))
+        .route("/nodes", get(status::nodes))
+        .route("/leader", get(members::leader).post(members::step_down))
+        .route("/remove", delete(members::remove))
+        .route("/rotate-key", post(members::rotate_key))
+        .route("/config", get(settings::get).post(settings::set))
+        .route("/metrics", get(metrics::metrics))
+        .route("/debug/vars", get(metrics::vars))
+        .route("/outcome", get(outcome::get))
+        .route("/verify", get(verify::result).post(verify::start))
+        .route("/snapshot", post(snapshot::take))
+        .route("/reap", post(snapshot::reap))
+        .route("/", get(console::root))
+        .route("/console/", get(console::page))
+        .route("/console", get(console::root))
+        .route("/console/session", get(console::session))
+        .route("/console/{file}", get(console::file))
+        .route("/db/backup", get(backup::backup))
+        .route("/db/changes", get(changes::changes).post(changes::changes))
+        .route("/db/diff", get(diff::diff).post(diff::diff))
+        .route("/db/load", post(load::load))
+        .route("/db/load/rows", post(rows::import))
+        .route("/db/revert", post(revert::revert))
+        .route("/db/revert/tables", post(revert::revert_tables))
+        .route("/db/revert/tables/preview", post(revert::preview_tables))
+        .route("/db/revert/rows", post(undo::undo))
+        .route("/boot", post(load::boot))
+        .route("/db/list", get(databases::list))
+        .route("/db/create", post(databases::create))
+        .route("/db/drop", post(databases::drop))
+        .fallback(|| async { error(StatusCode::NOT_FOUND, "there is no such path") })
+        .method_not_allowed_fallback(|| async {
+            error(StatusCode::METHOD_NOT_ALLOWED, "this path does not take this method")
+        })
+        .with_state(api)
+}
+
+/// The address that a request comes from; loopback if it didn't come over a socket.
+fn sender(extensions: &Extensions) -> IpAddr {
+    extensions.get::<server::Remote>().map_or(Ipv4Addr::LOCALHOST.into(), |from| from.0)
+}
+
+fn error(code: StatusCode, message: &str) -> Response {
+    (code, Json(json!({ "error": message }))).into_response()
+}
+
+/// JSON, indented if asked for.
+fn body(value: &Value, pretty: bool) -> Response {
+    let text = if pretty { serde_json::to_string_pretty(value) } else { serde_json::to_string(value) };
+    let kind = [(header::CONTENT_TYPE, "application/json; charset=utf-8")];
+    (kind, text.unwrap_or_default()).into_response()
+}
+
+impl<S: Send + Sync> axum::extract::FromRequestParts<S> for Params {
+    type Rejection = std::convert::Infallible;
+
+    async fn from_request_parts(
+        parts: &mut axum::http::request::Parts,
+        _: &S,
+    ) -> Result<Params, Self::Rejection> {
+        Ok(Params::parse(parts.uri.query().unwrap_or_default()))
+    }
+}

@@ -1,0 +1,92 @@
+//! Fetches changes that this node's feed no longer retains: from another member that still has them, or else
+//! from the archive.
+
+use super::common::{ARCHIVE_TIMEOUT, Api};
+use super::refused::Refused;
+use crate::feed::member::PeerFeed;
+use crate::feed::records::{Events, TakeRecord};
+use quire_node_archive::ArchiveError;
+use quire_node_archive::history::changes::{ChangeFilter, Changes, ChangesError, Event};
+use quire_node_archive::history::diff::CancelCheck;
+use quire_node_archive::history::point_in_time::PointInTime;
+use quire_node_core::command::DbId;
+use std::io;
+use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
+
+/// Why removed changes can't be fetched.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OlderError {
+    #[error("no member has them, and there is no archive")]
+    NoSource,
+    #[error("the last transaction is incomplete")]
+    MidTransaction,
+    #[error(transparent)]
+    Busy(#[from] Refused),
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+}
+
+pub(super) enum Older {
+    Member(PeerFeed),
+    Archive(ArchivedChanges),
+}
+
+impl Older {
+    /// Finds a database's changes after one entry, up to another one.
+    pub(super) async fn find(
+        api: &Arc<Api>,
+        (name, id): (&str, DbId),
+        range: (u64, u64),
+    ) -> Result<Older, OlderError> {
+        match PeerFeed::find(&api.node, id, range).await {
+            Some(member) => Ok(Older::Member(member)),
+            None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(Older::Archive),
+        }
+    }
+}
+
+pub(super) struct ArchivedChanges {
+    api: Arc<Api>,
+    changes: Changes,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl ArchivedChanges {
+    async fn new(api: &Arc<Api>, name: &str, (from, to): (u64, u64)) -> Result<ArchivedChanges, OlderError> {
+        if api.node.archive().url().is_none() {
+            return Err(OlderError::NoSource);
+        }
+        let permit = api.compare_permit()?;
+        let time_range = (PointInTime::Entry(from), PointInTime::Entry(to));
+        let changes = api.sql.pasts.changes(&api.node, name, time_range, None, ARCHIVE_TIMEOUT).await?;
+        Ok(ArchivedChanges { api: api.clone(), changes, _permit: permit })
+    }
+
+    /// Passes the changes of `tables`, or of all tables if it is empty, to `take`. Blocks.
+    pub(super) fn read(
+        &self,
+        tables: Vec<String>,
+        check_cancelled: CancelCheck<'_>,
+        take: TakeRecord<'_>,
+    ) -> io::Result<()> {
+        let mut events: Option<Events> = None;
+        let filter = ChangeFilter { tables, ..ChangeFilter::default() };
+        let read = self.changes.read(&filter, &self.api.staging, check_cancelled, &mut |at, event| {
+            if let Some(last) = events.take_if(|events| events.index() != at.index) {
+                last.end(take)?;
+            }
+            let events = events.get_or_insert_with(|| Events::new(at.index, at.time));
+            match event {
+                Event::Schema(pair) => events.add(pair, None, take),
+                Event::Row(pair, change) => events.add(pair, Some(change), take),
+                Event::Dropped => Ok(()),
+            }
+        });
+        match read {
+            // The table may be created later.
+            Ok(()) | Err(ChangesError::NoTable(_)) => events.map_or(Ok(()), |last| last.end(take)),
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! Checks a feed reader's position against the cluster's history ([`quire_node_core::settings`]).
+
+use super::refused::Refused;
+use axum::http::StatusCode;
+use quire_node_engine::cluster::read_index;
+use quire_node_engine::node::{Node, confirmed};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// Timeout for the leader to confirm a position that this node has yet to reach.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The id of the present epoch, if the history has one.
+pub(super) fn epoch(node: &Node) -> Result<Option<String>, Refused> {
+    let settings = node.settings().cluster().borrow().clone();
+    let Some(last) = settings.epochs.last() else { return Ok(None) };
+    if settings.needs_epoch(node.raft().recovered_at()) {
+        return Err(Refused::unavailable("the cluster is completing a recovery"));
+    }
+    Ok(Some(last.id.clone()))
+}
+
+/// Refuses a position of another history: its reader would skip commits, or keep lost ones.
+pub(super) async fn check(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> Result<(), Refused> {
+    if from > node.dispatched_index() {
+        let newest = newest(node, Instant::now() + CONFIRM_TIMEOUT).await?;
+        if from > newest {
+            let why =
+                format!("entry {from} is of another history, as this cluster's log ends at entry {newest}");
+            return Err(gone(&why));
+        }
+    }
+    check_epoch(node, from, epoch).await?;
+    node.settings().cluster().borrow().lost(from).map_or(Ok(()), |why| Err(gone(&why)))
+}
+
+/// The part of [`check`] that needs the epoch in which the position was read.
+pub(super) async fn check_epoch(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> Result<(), Refused> {
+    let Some(epoch) = epoch.filter(|epoch| !epoch.is_empty()) else { return Ok(()) };
+    let foreign = || node.settings().cluster().borrow().foreign(epoch, from);
+    if foreign().is_some() {
+        // This node may have yet to apply the entry that begins the epoch.
+        let deadline = Instant::now() + CONFIRM_TIMEOUT;
+        let applied = timeout_at(deadline, node.wait_dispatched(newest(node, deadline).await?)).await;
+        applied.map_err(|_| Refused::unavailable("this node is too far behind to check the position"))?;
+    }
+    self::epoch(node)?;
+    foreign().map_or(Ok(()), |why| Err(gone(&why)))
+}
+
+async fn newest(node: &Arc<Node>, deadline: Instant) -> Result<u64, Refused> {
+    let newest = confirmed::newest(node, read_index, deadline).await;
+    newest.map_err(|why| Refused::unavailable(format!("this node can't check the position: {why}")))
+}
+
+fn gone(why: &str) -> Refused {
+    Refused(StatusCode::GONE, format!("{why}: read all rows, and go on from there"))
+}

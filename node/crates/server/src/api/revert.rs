@@ -1,0 +1,106 @@
+//! `POST /db/revert`: a past state becomes the content of a database, in one new transaction. So the archive
+//! keeps the states in between, and the change can be reverted, too.
+//!
+//! `to=NAME` makes this new database of the state, and leaves the other one as it is.
+//!
+//! The response is `{"database", "pages", "index", "commit", "at": {"index", "time"}}`.
+//!
+//! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` overrides the refusals that say
+//! `can_force`. The response also has `tables`, as `[{"table", "rows", "before"}]`, and `notes`. It is a route of its
+//! own, as older nodes would ignore the parameter and revert everything.
+//!
+//! `POST /db/revert/tables/preview` gives the same response and changes nothing; older nodes would ignore a
+//! parameter for that, too.
+
+use super::common::{self, ApiState};
+use super::refused::{HttpResult, Refused};
+use super::{Params, body, revert_job};
+use crate::backup::load;
+use crate::backup::revert::{self, PAST, Policy, Reverted};
+use crate::backup::revert_job::RevertJob;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::IntoResponse as _;
+use quire_node_archive::history::point_in_time::rfc3339;
+use quire_node_archive::history::view::HistoricalView;
+use quire_node_engine::cluster::catalog;
+use quire_node_engine::db::database::Database;
+use quire_node_engine::gate::own::WriteTarget;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use tracing::info;
+
+/// Reverts a database, or makes another one from a past state.
+pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
+    let name = common::database_name(&params)?;
+    let (at, timeout) = (common::point_in_time(&params, "at")?, common::operation_timeout(&params)?);
+    if params.flag("preview") || params.get("tables").is_some() {
+        return Err("this route reverts the entire database at once; use /db/diff for a preview, or /db/revert/tables".into());
+    }
+    let target = params.get("to").unwrap_or(&name).to_owned();
+    quire_node_util::name::check(&target).map_err(|why| why.to_string())?;
+    let permit = api.load_permit()?;
+    let view = Box::pin(api.historical_view(&name, at)).await?;
+    let database = catalog::open(&api.node, &target, true, Some(view.page_size())).await?;
+    if target != name && database.pages() > 1 {
+        return Err(Refused(StatusCode::CONFLICT, format!("{target} exists and is not empty")));
+    }
+    if database.page_size != view.page_size() {
+        return Err(Refused::from(format!(
+            "{name} had pages of {} bytes then, and has pages of {} bytes now: make another database of that state with to=",
+            view.page_size().get(),
+            database.page_size.get()
+        )));
+    }
+    let source = view.clone();
+    let revert = move |target: &WriteTarget, stop: &_| {
+        let source = source.connect().map_err(load::sqlite("opening the past state"))?;
+        load::copy(&source, target.connect()?, stop).map(|()| target.last_commit())
+    };
+    let (commit, status) = permit.write(&database, timeout, revert).await?;
+    info!(database = target, index = status.index, of = name, at = view.index, "restored a past state");
+    Ok(body(&response(&database, &view, commit), params.flag("pretty")))
+}
+
+pub(super) async fn revert_tables(api: ApiState, params: Params) -> HttpResult {
+    let is_preview = params.flag("preview");
+    Box::pin(run_tables(api, &params, is_preview)).await
+}
+
+pub(super) async fn preview_tables(api: ApiState, params: Params) -> HttpResult {
+    Box::pin(run_tables(api, &params, true)).await
+}
+
+async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> HttpResult {
+    let tables = common::tables(params);
+    if tables.is_empty() || params.get("to").is_some() {
+        return Err("name the tables with tables=a,b; they are reverted within their database".into());
+    }
+    let name = common::database_name(params)?;
+    let (at, timeout) = (common::point_in_time(params, "at")?, common::operation_timeout(params)?);
+    let permit = api.load_permit()?;
+    let view = api.historical_view(&name, at).await?;
+    let database = catalog::open(&api.node, &name, false, None).await?;
+    let policy = Policy { force: params.flag("force"), ..Policy::default() };
+    let job = RevertJob { states: vec![(PAST, view.clone())], policy, is_preview };
+    let reverted = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, _| {
+        revert::revert_tables(db, &tables, policy)
+    });
+    let (report, commit) = match reverted.await? {
+        Ok(report) => report,
+        Err(refusal) => return Ok(refusal.into_response()),
+    };
+    if !is_preview {
+        info!(database = name, index = database.status().index, at = view.index, "reverted tables");
+    }
+    let table = |table: &Reverted| json!({ "table": table.name, "rows": table.rows, "before": table.before });
+    let mut response = response(&database, &view, commit);
+    (response["tables"], response["notes"]) =
+        (report.tables.iter().map(table).collect(), json!(report.notes));
+    Ok(body(&response, params.flag("pretty")))
+}
+
+fn response(database: &Arc<Database>, view: &HistoricalView, commit: Option<u64>) -> Value {
+    let (status, at) = (database.status(), json!({ "index": view.index, "time": rfc3339(view.time) }));
+    json!({ "database": database.name, "pages": status.pages, "index": commit.unwrap_or(status.index), "commit": commit, "at": at })
+}

@@ -1,0 +1,71 @@
+//! What the undo of rows and the revert of tables share: attempts, and refusals.
+//!
+//! A refusal is 409 with `{"error", "can_force"}`. `"code":"foreign_key"` marks those about references, and
+//! `"code":"altered"` with `"table"` those that a revert of that table avoids.
+
+use super::common::{ARCHIVE_TIMEOUT, Api};
+use super::refused::Refused;
+use super::upload::LoadPermit;
+use crate::backup::revert::{Policy, RevertError};
+use crate::backup::revert_job::{RevertJob, read_history};
+use crate::backup::stop::Stop;
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use quire_node_archive::history::point_in_time::PointInTime;
+use quire_node_engine::db::database::Database;
+use rusqlite::Connection;
+use serde_json::json;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+impl IntoResponse for RevertError {
+    fn into_response(self) -> Response {
+        let mut body =
+            json!({ "error": format!("nothing was changed: {self}"), "can_force": self.can_force() });
+        if let Some(table) = self.altered_table() {
+            (body["code"], body["table"]) = (json!("altered"), json!(table));
+        } else if self.is_foreign_key() {
+            body["code"] = json!("foreign_key");
+        }
+        (StatusCode::CONFLICT, Json(body)).into_response()
+    }
+}
+
+/// Runs a job, and again whenever its checks need the history of more keys. Also returns the index of its commit.
+pub(super) async fn run<T: Send + 'static>(
+    api: &Api,
+    permit: &LoadPermit,
+    database: &Arc<Database>,
+    mut job: RevertJob,
+    timeout: Duration,
+    work: impl Fn(&mut Connection, &Policy, &Stop) -> Result<T, RevertError> + Send + Sync + 'static,
+) -> Result<Result<(T, Option<u64>), RevertError>, Refused> {
+    let (work, started) = (Arc::new(work), Instant::now());
+    let remaining = || timeout.saturating_sub(started.elapsed());
+    loop {
+        let work = work.clone();
+        let attempt = permit.write(database, remaining(), move |target, stop| {
+            let result = job.run(target, stop, |db, policy| work(db, policy, stop))?;
+            Ok((result.map(|report| (report, target.last_commit())), job))
+        });
+        let result;
+        ((result, job), _) = attempt.await?;
+        let Err(RevertError::NeedsHistory(keys)) = result else { return Ok(result) };
+        job.policy.history.track(keys);
+        let since = job.states.iter().map(|(_, state)| state.index).min().unwrap_or_default();
+        let range = (PointInTime::Entry(since), PointInTime::Newest);
+        match api.sql.pasts.changes(&api.node, &database.name, range, None, ARCHIVE_TIMEOUT).await {
+            Ok(changes) => {
+                let (stop, staging) = (Stop::after(remaining()), api.staging.clone());
+                let _client = stop.cancel_on_drop();
+                let read = permit.blocking(move || {
+                    read_history(&changes, &mut job.policy.history, &staging, &stop);
+                    job
+                });
+                job = read.await?;
+            }
+            Err(error) => job.policy.history.record_gap(&error.to_string()),
+        }
+    }
+}

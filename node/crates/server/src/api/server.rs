@@ -1,0 +1,231 @@
+//! Accepts connections for HTTP/1, with or without TLS. It bounds the number of connections, and the time for
+//! a handshake and for a request's head. Certificate, key and users are read again when their files change,
+//! or at SIGHUP.
+
+use super::auth::Auth;
+use super::middleware::Middleware;
+use crate::sql::service::Service;
+use axum::body::Body;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use quire_node_util::lock::lock;
+use rustls::ServerConfig;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::Semaphore;
+use tokio_rustls::TlsAcceptor;
+use tracing::{debug, info, warn};
+
+/// Limit for concurrent connections.
+const MAX_CONNECTIONS: usize = 8192;
+/// A TLS handshake must be over within this time.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The head of a request must be there within this time, counted from the end of the last one.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often the files are checked.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Why a file has no valid certificate or key.
+#[derive(Debug, thiserror::Error)]
+pub enum PemError {
+    #[error("{}: {error}", path.display())]
+    Read { path: PathBuf, error: std::io::Error },
+    #[error("{}: no {what} in PEM", path.display())]
+    Missing { path: PathBuf, what: &'static str },
+    #[error("{}: no {what} in PEM: {error}", path.display())]
+    Malformed { path: PathBuf, what: &'static str, error: pem::Error },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("--http-cert, --http-key: {0}")]
+    Pem(PemError),
+    #[error("--http-cert, --http-key: {}: {error}", cert.display())]
+    Rejected { cert: PathBuf, error: rustls::Error },
+}
+
+/// A certificate with its key, from files.
+#[derive(Debug)]
+pub struct Tls {
+    cert: PathBuf,
+    key: PathBuf,
+    config: Mutex<Arc<ServerConfig>>,
+}
+
+impl Tls {
+    pub fn load(cert: &Path, key: &Path) -> Result<Tls, TlsError> {
+        let config = Mutex::new(read(cert, key)?);
+        Ok(Tls { cert: cert.to_owned(), key: key.to_owned(), config })
+    }
+
+    fn reload(&self) -> Result<(), TlsError> {
+        let config = read(&self.cert, &self.key)?;
+        *lock(&self.config) = config;
+        Ok(())
+    }
+
+    fn acceptor(&self) -> TlsAcceptor {
+        lock(&self.config).clone().into()
+    }
+}
+
+/// Reads the certificates of a PEM file, which must have at least one.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let certs = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    match certs {
+        Ok(certs) if !certs.is_empty() => Ok(certs),
+        Ok(_) => Err(pem_error("certificate", path, pem::Error::NoItemsFound)),
+        Err(why) => Err(pem_error("certificate", path, why)),
+    }
+}
+
+fn pem_error(what: &'static str, path: &Path, why: pem::Error) -> PemError {
+    let path = path.to_owned();
+    match why {
+        pem::Error::Io(error) => PemError::Read { path, error },
+        pem::Error::NoItemsFound => PemError::Missing { path, what },
+        error => PemError::Malformed { path, what, error },
+    }
+}
+
+fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
+    let chain = certificates(cert).map_err(TlsError::Pem)?;
+    let secret =
+        PrivateKeyDer::from_pem_file(key).map_err(|why| TlsError::Pem(pem_error("key", key, why)))?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, secret))
+        .map_err(|error| TlsError::Rejected { cert: cert.to_owned(), error })?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
+}
+
+/// The number of connections that leaves enough descriptors for the log, databases and other nodes.
+fn connection_limit() -> usize {
+    const RESERVED_FDS: u64 = 512;
+    // At most half of what is left: a reader or a writer may need files for its request.
+    let connections = quire_node_util::limits::open_files().saturating_sub(RESERVED_FDS) / 2;
+    usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(64, MAX_CONNECTIONS)
+}
+
+/// Serves until the runtime ends.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    sql: Arc<Service>,
+    middleware: Arc<Middleware>,
+    tls: Option<Arc<Tls>>,
+) {
+    let limit = connection_limit();
+    let permits = Arc::new(Semaphore::new(limit));
+    loop {
+        let (stream, from) = match listener.accept().await {
+            Ok((stream, from)) => (stream, Remote(from.ip())),
+            Err(error) => {
+                warn!("HTTP: {error}");
+                tokio::time::sleep(Duration::from_millis(100)).await;
+                continue;
+            }
+        };
+        // A smaller reserve than for apps, so that an operator can still request the status.
+        let has_descriptor = quire_node_util::limits::leaves_descriptors(&stream, 8);
+        let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
+            debug!("more than {limit} HTTP connections, or too few file descriptors; one refused");
+            continue;
+        };
+        let _ = stream.set_nodelay(true);
+        let (middleware, acceptor) = (middleware.clone(), tls.as_ref().map(|tls| tls.acceptor()));
+        // It moves to the runtime of its thread.
+        let Ok(stream) = stream.into_std() else { continue };
+        sql.threads.spawn(async move {
+            let stream = match TcpStream::from_std(stream) {
+                Ok(stream) => stream,
+                Err(error) => return warn!("HTTP: {error}"),
+            };
+            match acceptor {
+                None => connection(stream, from, middleware).await,
+                Some(acceptor) => {
+                    match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
+                        Ok(Ok(stream)) => connection(stream, from, middleware).await,
+                        Ok(Err(error)) => debug!("TLS: {error}"),
+                        Err(_) => debug!("TLS: no handshake within {HANDSHAKE_TIMEOUT:?}"),
+                    }
+                }
+            }
+            drop(permit);
+        });
+    }
+}
+
+/// The address that a request comes from, added to each request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Remote(pub(super) IpAddr);
+
+async fn connection(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    from: Remote,
+    middleware: Arc<Middleware>,
+) {
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(from);
+        let middleware = middleware.clone();
+        async move { Ok::<_, Infallible>(middleware.handle(request.map(Body::new)).await) }
+    });
+    let mut http = hyper::server::conn::http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
+        debug!("HTTP: {error}");
+    }
+}
+
+fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) {
+    match result {
+        Ok(()) => info!("{what} reloaded"),
+        Err(why) => warn!("{what} not reloaded; keeping the previous version: {why}"),
+    }
+}
+
+/// Reads the files again when they change.
+pub(crate) async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
+    if auth.is_none() && tls.is_none() {
+        return;
+    }
+    let Ok(mut hangup) = signal(SignalKind::hangup()) else { return };
+    let files: Vec<PathBuf> = auth
+        .iter()
+        .map(|auth| auth.path().to_owned())
+        .chain(tls.iter().flat_map(|tls| [tls.cert.clone(), tls.key.clone()]))
+        .collect();
+    let file_versions = || -> Vec<Option<(SystemTime, u64)>> {
+        let of =
+            |path: &PathBuf| std::fs::metadata(path).ok().and_then(|m| Some((m.modified().ok()?, m.len())));
+        files.iter().map(of).collect()
+    };
+    let mut seen = file_versions();
+    loop {
+        let is_sighup = tokio::select! {
+            _ = hangup.recv() => true,
+            () = tokio::time::sleep(FILE_POLL_INTERVAL) => false,
+        };
+        let now = file_versions();
+        if !is_sighup && now == seen {
+            continue;
+        }
+        seen = now;
+
+        if let Some(auth) = &auth {
+            log_reload("users", auth.reload());
+        }
+        if let Some(tls) = &tls {
+            log_reload("certificate", tls.reload());
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! `/config`: the cluster's settings.
+//!
+//! `GET` returns all keys with the values in effect on this node. `POST` with `{"key":"KEY","value":"VALUE"}`
+//! changes one on all nodes, and returns the same; a value of `null` unsets it.
+
+use super::common::ApiState;
+use super::refused::HttpResult;
+use super::{Params, body};
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::response::Response;
+use quire_node_archive::url::without_credentials;
+use quire_node_core::settings::SettingChange;
+use quire_node_engine::cluster::settings;
+use quire_node_engine::config::shared::KEYS;
+use quire_node_engine::node::Node;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tracing::info;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Request {
+    key: String,
+    /// Required, so that a request without it unsets nothing.
+    #[serde(deserialize_with = "Option::deserialize")]
+    value: Option<String>,
+}
+
+pub(super) async fn get(State(api): ApiState, params: Params) -> Response {
+    body(&describe(&api.node), params.flag("pretty"))
+}
+
+pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) -> HttpResult {
+    let Request { key, value } = serde_json::from_slice(&request)
+        .map_err(|why| format!("the body must be {{\"key\":\"KEY\",\"value\":\"VALUE\"}}: {why}"))?;
+    let value = value.map(|value| if key == "archive" { without_credentials(&value) } else { value });
+    settings::check(&key, value.as_deref())?;
+    settings::change(&api.node, SettingChange::Set { key: key.clone(), value: value.clone() }).await?;
+    info!(key, value, "a cluster setting was changed");
+    Ok(body(&describe(&api.node), params.flag("pretty")))
+}
+
+fn describe(node: &Node) -> Value {
+    let values = node.settings().values();
+    let settings: Value = KEYS.into_iter().map(|key| (key, json!(values.get(key)))).collect();
+    json!({ "settings": settings, "ignored_flags": node.settings().ignored() })
+}

@@ -1,0 +1,340 @@
+//! `/readyz`, `/status` and `/nodes`.
+
+use super::common::{Api, ApiState};
+use super::refused::HttpResult;
+use super::{Params, RQLITE_VERSION, body};
+use crate::sql::service::Service;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use quire_node_core::apps::{self, AppStatus, NodeApps};
+use quire_node_core::head::UNVERIFIED;
+use quire_node_engine::cluster::{self, PeerRequest, PeerResponse, read_index, report};
+use quire_node_engine::node::Node;
+use quire_node_engine::node::confirmed;
+use quire_node_engine::node::leader;
+use quire_node_engine::runtime::clock;
+use quire_node_engine::runtime::leadership::NO_QUORUM;
+use quire_raft::{NodeId, Peer, RaftStatus, ServerState};
+use serde_json::{Map, Value, json};
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+/// How long `/readyz?sync` waits by default for this node to have the leader's state.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// Default timeout for another node to respond: for `/nodes`, and for the leader in `/readyz`.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether the node serves: 200, or 503 and what is missing.
+///
+/// A leader counts only if a quorum confirms it now: if the other nodes are paused or disconnected, Raft
+/// still shows this node, or the old leader, as leading.
+pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
+    let node = &api.node;
+    let (sync, noleader) = (params.flag("sync"), params.flag("noleader"));
+    let timeout = params.duration("timeout")?.unwrap_or(if sync { SYNC_TIMEOUT } else { PROBE_TIMEOUT });
+    let deadline = tokio::time::Instant::now() + timeout;
+    let confirmed = match noleader && !sync {
+        true => None,
+        false => Some(confirmed(node, sync, deadline).await),
+    };
+    let behind = match &confirmed {
+        Some(Ok(index)) if sync => {
+            let timed_out = || format!("is not there within {timeout:?}");
+            let done = tokio::time::timeout_at(deadline, wait_in_sync(node, *index)).await;
+            Some(done.unwrap_or_else(|_| Err(timed_out())).err())
+        }
+        Some(Err(why)) if sync => Some(Some(why.clone())),
+        _ => None,
+    };
+    let status = node.raft_status();
+    let mut lines = Vec::new();
+    let mut ok = true;
+    let mut line = |what: &str, fault: Option<String>| {
+        ok &= fault.is_none();
+        lines.push(match fault {
+            None => format!("[+]{what} ok"),
+            Some(why) => format!("[-]{what} {why}"),
+        });
+    };
+    line("node", status.running.as_ref().err().map(ToString::to_string));
+    if let Some(confirmed) = confirmed.filter(|_| !noleader) {
+        line("leader", confirmed.err());
+    }
+    if let Some(behind) = behind {
+        line("sync", behind);
+    }
+    line("member", node.leadership().removed());
+    if let Some(why) = node.raft().rolled_back() {
+        line("log", Some(why));
+    }
+    line("store", (!node.is_ready()).then(|| "is reading the log again".to_owned()));
+    if let Some(what) = node.restoring.borrow().clone() {
+        line("restore", Some(what));
+    }
+    for (name, why) in node.registry().faults() {
+        line(&format!("database {name}"), Some(why));
+    }
+    for name in node.registry().unverified() {
+        line(&format!("database {name}"), Some(UNVERIFIED.to_owned()));
+    }
+    for (name, _) in node.registry().arriving() {
+        line(&format!("database {name}"), Some("has yet to come from another node".to_owned()));
+    }
+    if let Some(why) = node.disk_full().or_else(|| Some(format!("is stalled: {}", node.disk_stalled()?))) {
+        line("disk", Some(why));
+    }
+    // The node still serves, so a load balancer must not remove it, and all others with the same problem.
+    if let Some(archive) = node.archive().status() {
+        let unverified = archive.complete_until.is_none().then(|| "is not verified yet".to_owned());
+        let fault = node.archive().fault().or(unverified);
+        lines.push(fault.map_or("[+]archive ok".to_owned(), |why| format!("[!]archive {why}")));
+    }
+    let code = if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    Ok((code, lines.join("\n") + "\n").into_response())
+}
+
+/// The leader's committed index, if a quorum confirms the leader. Without a leader, only callers with `sync`
+/// wait for one.
+async fn confirmed(
+    node: &Arc<Node>,
+    waits_for_leader: bool,
+    deadline: tokio::time::Instant,
+) -> Result<u64, String> {
+    if !waits_for_leader && !node.leadership().leads_alone() && leader::current(node).is_none() {
+        return Err("not known".to_owned());
+    }
+    if !waits_for_leader && node.leadership().leads_alone() {
+        return Err(NO_QUORUM.to_owned());
+    }
+    confirmed::newest(node, read_index, deadline).await
+}
+
+/// Waits until this node has applied everything up to an entry.
+async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), String> {
+    node.wait_dispatched(index).await;
+    // A closed database has all its entries.
+    for id in node.registry().in_use() {
+        if let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? {
+            database.caught_up().await;
+        }
+    }
+    Ok(())
+}
+
+/// The full status of the node.
+pub(super) async fn status(State(api): ApiState, params: Params) -> Response {
+    let mut value = describe(&api);
+    if let Some(path) = params.get("key") {
+        for key in path.split('.') {
+            value = match value.get(key) {
+                Some(found) => found.clone(),
+                // As in rqlite, a value that isn't an object ends the path.
+                None if value.is_object() => json!({}),
+                None => value,
+            };
+        }
+    }
+    body(&value, params.flag("pretty"))
+}
+
+fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
+    let status = node.raft_status();
+    let config = node.config();
+    let (started, uptime) = node.started();
+    let started = started.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let databases = node.registry().statuses();
+    let main = databases.iter().find(|db| db.name == "main");
+    let (awaited, arriving) = report::awaited(node);
+    // Texts, as in rqlite, empty if there is none.
+    let leader = leader::current(node).map(|(id, peer)| (id.to_string(), peer.raft_addr)).unwrap_or_default();
+    let nodes: Vec<Value> = status
+        .peers
+        .iter()
+        .map(|(id, peer)| {
+            let suffrage = if status.voters.contains(id) { "voter" } else { "nonvoter" };
+            json!({ "id": id.to_string(), "addr": peer.raft_addr, "suffrage": suffrage })
+        })
+        .collect();
+    json!({
+        "build": { "version": RQLITE_VERSION, "quire": env!("CARGO_PKG_VERSION") },
+        "http": {
+            "bind_addr": config.http_addr.to_string(),
+            "auth": if config.auth.is_some() { "enabled" } else { "disabled" },
+            "tls": { "enabled": config.https.is_some().to_string() },
+            "queue": queues(sql),
+        },
+        "node": { "start_time": clock::rfc3339(started), "uptime": format!("{}s", uptime.as_secs()) },
+        "os": { "os": std::env::consts::OS, "arch": std::env::consts::ARCH, "pid": std::process::id() },
+        "store": {
+            "node_id": node.id().to_string(),
+            "node_name": config.node_name,
+            "addr": config.raft_adv_addr,
+            "cluster_id": node.cluster_id(),
+            "key_generation": node.key_generation(),
+            "dir": config.data_dir.display().to_string(),
+            "leader": { "node_id": leader.0, "addr": leader.1 },
+            "nodes": nodes,
+            "membership_change": node.raft().joint_voters().map(|[from, to]| json!({ "from": from, "to": to })),
+            "fsm_index": status.applied_index,
+            "db_applied_index": main.map(|db| db.index),
+            "ready": report::is_ready(node),
+            "rolled_back": node.raft().rolled_back(),
+            "removed": node.leadership().removed(),
+            "raft": raft(&status),
+            "round_trips_ms": round_trips(node),
+            "too_far": node.raft().too_far(),
+            "log_bytes": node.raft().log_bytes(),
+            "sqlite3": {
+                "version": rusqlite::version(),
+                "path": main.map(|db| node.registry().directory().join(format!("{}.db", db.name))),
+                "db_size": main.map(|db| u64::from(db.pages) * u64::from(db.page_size)),
+            },
+            "disk_full": node.disk_full(),
+            "disk_stalled": node.disk_stalled(),
+            "archive": node.archive().status(),
+            "changes": node.context().fed.get().map(|_| feeds.status(node.registry())),
+            "settings": node.settings().values(),
+            "ignored_flags": node.settings().ignored(),
+            "epochs": node.settings().cluster().borrow().epochs,
+            "restoring": *node.restoring.borrow(),
+            "arriving": arriving,
+            "awaited": awaited,
+            "databases": databases,
+        },
+    })
+}
+
+/// The number of the last queued request that was written, by database. rqlite's tools look for `_default`.
+fn queues(sql: &Service) -> Map<String, Value> {
+    let written = sql.queues.written();
+    let entry = |number: &u64| json!({ "sequence_number": number });
+    let default = ("_default".to_owned(), entry(written.get("main").unwrap_or(&0)));
+    written.iter().map(|(name, number)| (name.clone(), entry(number))).chain([default]).collect()
+}
+
+/// The measured round trips to voters.
+fn round_trips(node: &Node) -> Map<String, Value> {
+    let ms = |round_trip: Duration| json!((round_trip.as_secs_f64() * 1e5).round() / 100.0);
+    node.raft().round_trips().into_iter().map(|(id, round_trip)| (id.to_string(), ms(round_trip))).collect()
+}
+
+fn raft(status: &RaftStatus) -> Value {
+    let state = match status.state {
+        ServerState::Leader => "Leader",
+        ServerState::Candidate => "Candidate",
+        ServerState::Follower | ServerState::Learner => "Follower",
+        ServerState::Shutdown => "Shutdown",
+    };
+    json!({
+        "state": state,
+        "voter": status.voters.contains(&status.node_id),
+        "term": status.term,
+        "commit_index": status.committed_index,
+        "applied_index": status.applied_index,
+        "last_log_index": status.last_log_index,
+        "last_snapshot_index": status.snapshot_index.unwrap_or(0),
+        "purged_index": status.purged_index,
+        "replication": status.replication,
+        "running": status.running.as_ref().map_or_else(ToString::to_string, |()| "ok".into()),
+    })
+}
+
+/// The members of the cluster, and whether this node reaches them; with `details`, the state of their
+/// databases, and with `ver=2` also of the cluster's apps.
+pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
+    let node = &api.node;
+    let timeout = params.duration("timeout")?.unwrap_or(PROBE_TIMEOUT);
+    let status = node.raft_status();
+    let members =
+        status.peers.iter().filter(|(id, _)| params.flag("nonvoters") || status.voters.contains(id));
+    let probes = members.map(async |(id, peer)| {
+        let mut entry = probe(node, &status, *id, peer, timeout).await;
+        if params.flag("details") && entry["reachable"] == true {
+            match report::of(node, *id, None, timeout).await {
+                Ok(details) => entry["details"] = details,
+                Err(why) => entry["details_error"] = Value::String(why),
+            }
+        }
+        entry
+    });
+    let entries = futures_util::future::join_all(probes).await;
+    let value = if params.get("ver") == Some("2") {
+        match params.flag("details") {
+            true => json!({ "apps": app_statuses(&entries), "nodes": entries }),
+            false => json!({ "nodes": entries }),
+        }
+    } else {
+        let by_id = entries.into_iter().map(|mut entry| {
+            let id = entry["id"].take().as_str().unwrap_or_default().to_owned();
+            entry["id"] = Value::String(id.clone());
+            (id, entry)
+        });
+        Value::Object(by_id.collect::<Map<_, _>>())
+    };
+    Ok(body(&value, params.flag("pretty")))
+}
+
+/// The apps in the members' details. Those of earlier versions have none.
+fn app_statuses(members: &[Value]) -> Vec<AppStatus> {
+    let report = |member: &Value| {
+        let apps: NodeApps = serde_json::from_value(member["details"].get("apps")?.clone()).ok()?;
+        Some((member["id"].as_str()?.parse().ok()?, apps))
+    };
+    apps::statuses(&members.iter().filter_map(report).collect())
+}
+
+/// A member in `/nodes`.
+pub(super) async fn probe(
+    node: &Arc<Node>,
+    status: &RaftStatus,
+    id: NodeId,
+    peer: &Peer,
+    timeout: Duration,
+) -> Value {
+    let began = Instant::now();
+    let reached = if id == status.node_id { Ok(()) } else { check_reachable(node, id, peer, timeout).await };
+    let scheme = node.config().http_scheme();
+    let mut entry = json!({
+        "id": id.to_string(),
+        "name": node.names.get(id),
+        "api_addr": format!("{scheme}://{}", peer.http_addr),
+        "addr": peer.raft_addr,
+        "version": RQLITE_VERSION,
+        "voter": status.voters.contains(&id),
+        "reachable": reached.is_ok(),
+        "leader": leader::current(node).is_some_and(|(leader, _)| leader == id),
+        "time": began.elapsed().as_secs_f64(),
+    });
+    if let Err(why) = reached {
+        entry["error"] = Value::String(why);
+    }
+    entry
+}
+
+/// Checks that a member responds, and that its HTTP port accepts a connection. The latter isn't enough, as
+/// the kernel accepts connections for a stalled process.
+async fn check_reachable(node: &Arc<Node>, id: NodeId, peer: &Peer, timeout: Duration) -> Result<(), String> {
+    // Each machine has a 127.0.0.1 of its own.
+    if peer.http_addr == node.peer.http_addr {
+        return Err(format!(
+            "HTTP at {} is this node's own address; start node {id} with --http-addr at one that the others reach",
+            peer.http_addr
+        ));
+    }
+    let responds = async {
+        match cluster::ask(node, id, &PeerRequest::Hello, timeout).await {
+            PeerResponse::Hello { .. } => Ok(()),
+            PeerResponse::Unavailable(why) | PeerResponse::Refused(why) => Err(why),
+            other => Err(format!("malformed response: {other:?}")),
+        }
+    };
+    let connects = async {
+        match tokio::time::timeout(timeout, tokio::net::TcpStream::connect(&peer.http_addr)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(format!("HTTP at {}: {error}", peer.http_addr)),
+            Err(_) => Err(format!("HTTP at {}: no connection within {timeout:?}", peer.http_addr)),
+        }
+    };
+    tokio::try_join!(responds, connects).map(|_| ())
+}

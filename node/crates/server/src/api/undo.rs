@@ -1,0 +1,77 @@
+//! `POST /db/revert/rows`: undoes the changes between two points in time, in one new transaction, and keeps later
+//! changes.
+//!
+//! `preview` changes nothing, and gives the same response. `force` overrides the refusals that say `can_force`.
+//!
+//! The response is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys", "skipped"}], "notes"}`:
+//! the number of undone rows, the number of skipped rows, the keys of the first thousand of these, the same rows as
+//! `{"key", "reason"}`, and sentences about everything else that happens.
+//! `changes` says whether anything is undone, and `commit` is the index of the new commit, or null.
+
+use super::common::{self, ApiState};
+use super::refused::HttpResult;
+use super::{Params, body, revert_job};
+use crate::backup::revert::{self, PAST, Policy, Selection, UNTIL, Undone};
+use crate::backup::revert_job::RevertJob;
+use axum::extract::State;
+use axum::response::IntoResponse as _;
+use quire_node_archive::history::diff::Diff;
+use quire_node_archive::history::paired::key_text;
+use quire_node_engine::cluster::catalog;
+use quire_node_rowdiff::{Change, Pair, ScanControl};
+use serde_json::{Value, json};
+use tracing::info;
+
+pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
+    let name = common::database_name(&params)?;
+    let (from, to) = common::time_range(&params)?;
+    let (filter, timeout) = (common::change_filter(&params), common::operation_timeout(&params)?);
+    let is_preview = params.flag("preview");
+    let permit = api.load_permit()?;
+    let (from, to) = (api.historical_view(&name, from).await?, api.historical_view(&name, to).await?);
+    if from.index > to.index {
+        return Err("from is later than to: give the earlier point in time first".into());
+    }
+    let policy = Policy { force: params.flag("force"), ..Policy::default() };
+    let undone_index = to.index;
+    let job = RevertJob { states: vec![(PAST, from.clone()), (UNTIL, to.clone())], policy, is_preview };
+    let diff = Diff::new(from, to).await?;
+    let database = catalog::open(&api.node, &name, false, None).await?;
+    let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
+        let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
+        let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
+            diff.changes(&check_cancelled, &mut |pair, change| Ok(visit(pair, change))).map(drop)
+        };
+        let has_row = |pair: &Pair, change: &Change| filter.has(pair, change);
+        let rows = (!filter.key.is_empty()).then_some(&has_row as _);
+        revert::undo(db, &changes, Selection { tables: &filter.tables, rows }, policy)
+    });
+    let (mut report, commit) = match Box::pin(undone).await? {
+        Ok(report) => report,
+        Err(refusal) => return Ok(refusal.into_response()),
+    };
+    // A database's id is the index of the entry that created it.
+    if database.id.0 > undone_index {
+        report
+            .notes
+            .push(format!("The database {name} was dropped or restored since, and may not be the same one."));
+    }
+    let index = commit.unwrap_or_else(|| database.status().index);
+    if !is_preview {
+        info!(database = name, index, "undid changes");
+    }
+    let tables: Vec<Value> = report.tables.iter().map(table).collect();
+    let response = json!({ "database": name, "index": index, "commit": commit, "changes": report.has_changes, "tables": tables, "notes": report.notes });
+    Ok(body(&response, params.flag("pretty")))
+}
+
+fn table(undone: &Undone) -> Value {
+    let (mut keys, mut skipped) = (Vec::new(), Vec::new());
+    for (key, reason) in &undone.skipped_rows {
+        let parts: Vec<Option<String>> = key.iter().map(key_text).collect();
+        keys.extend(parts.iter().cloned().collect::<Option<Vec<String>>>());
+        let parts: Vec<&str> = parts.iter().map(|part| part.as_deref().unwrap_or("NULL")).collect();
+        skipped.push(json!({ "key": parts, "reason": reason.to_string() }));
+    }
+    json!({ "table": undone.table, "rows": undone.rows, "kept": undone.skipped, "kept_keys": keys, "skipped": skipped })
+}

@@ -1,0 +1,37 @@
+//! `/verify`: proof that all nodes hold the same databases. A verification is an entry of the log: each node
+//! records each database's checksum as it is at exactly that entry, and the records are compared.
+
+use super::common::ApiState;
+use super::refused::HttpResult;
+use super::status::PROBE_TIMEOUT;
+use super::{Params, body};
+use axum::extract::State;
+use quire_node_engine::cluster::catalog;
+use quire_node_engine::cluster::report;
+use serde_json::json;
+use std::time::Duration;
+
+/// Timeout for the leader to append the entry.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) async fn start(State(api): ApiState, params: Params) -> HttpResult {
+    let index =
+        catalog::verify(&api.node, params.flag("files"), params.flag("scrub"), APPEND_TIMEOUT).await?;
+    Ok(body(&json!({ "index": index }), params.flag("pretty")))
+}
+
+/// This node's results at an entry; with `nodes`, those of each member.
+pub(super) async fn result(State(api): ApiState, params: Params) -> HttpResult {
+    let index = params.get("index").and_then(|text| text.parse::<u64>().ok());
+    let index = index.ok_or("index=N is missing: the index that POST /verify returned")?;
+    if !params.flag("nodes") {
+        return Ok(body(&report::verification(&api.node, index), params.flag("pretty")));
+    }
+    let members = api.node.raft_status().peers.into_keys();
+    let found = members.map(async |id| match report::of(&api.node, id, Some(index), PROBE_TIMEOUT).await {
+        Ok(found) => found,
+        Err(why) => json!({ "node_id": id, "index": index, "complete": false, "error": why }),
+    });
+    let found = futures_util::future::join_all(found).await;
+    Ok(body(&json!({ "index": index, "nodes": found }), params.flag("pretty")))
+}

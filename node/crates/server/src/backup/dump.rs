@@ -1,0 +1,354 @@
+//! Writes a database as an SQL script, in the form of `.dump` in SQLite's shell. Rows are written while they
+//! are read.
+//!
+//! Unlike the original, it writes text that isn't UTF-8 or contains a NUL as `CAST(X'…' AS TEXT)`, so that it
+//! isn't changed, and it keeps `user_version` and `application_id`. Like the original, it doesn't keep rowids
+//! without a column.
+
+use crate::sql::keywords::identifier;
+use crate::sql::splitter::Splitter;
+use quire_node_util::text::hex;
+use rusqlite::types::ValueRef;
+use rusqlite::{Connection, Row};
+use std::io::{self, Write};
+
+#[derive(Debug, thiserror::Error)]
+pub enum DumpError {
+    #[error("reading it: {0}")]
+    Sqlite(#[from] rusqlite::Error),
+    #[error("{0}")]
+    Io(#[from] io::Error),
+}
+
+/// The first of these names that is not a table or view of the database.
+pub(crate) fn missing<'a>(
+    connection: &Connection,
+    tables: &'a [String],
+) -> rusqlite::Result<Option<&'a String>> {
+    let find =
+        "SELECT count(*) FROM sqlite_schema WHERE type IN ('table', 'view') AND lower(name) = lower(?)";
+    let mut find = connection.prepare(find)?;
+    for table in tables {
+        if find.query_row([table], |row| row.get::<_, i64>(0))? == 0 {
+            return Ok(Some(table));
+        }
+    }
+    Ok(None)
+}
+
+/// Writes the script; with `tables`, only for those and what belongs to them. The connection must be in a
+/// transaction, so that all queries read the same state.
+pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) -> Result<(), DumpError> {
+    let shadows = if tables.is_empty() { Vec::new() } else { shadows(connection, tables)? };
+    let is_selected = |name: &str| {
+        tables.is_empty() || tables.iter().chain(&shadows).any(|table| table.eq_ignore_ascii_case(name))
+    };
+    out.write_all(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n")?;
+    if tables.is_empty() {
+        for pragma in ["user_version", "application_id"] {
+            let value: i64 = connection.query_row(&format!("PRAGMA {pragma}"), [], |row| row.get(0))?;
+            if value != 0 {
+                writeln!(out, "PRAGMA {pragma}={value};")?;
+            }
+        }
+    }
+    let mut writable = false;
+    // The sequences come last: the inserts before would change them.
+    let order = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql IS NOT NULL \
+                 ORDER BY tbl_name = 'sqlite_sequence', rowid";
+    for (name, sql) in pairs(connection, order)? {
+        if !is_selected(&name) {
+            continue;
+        }
+        let lower = name.to_ascii_lowercase();
+        if lower == "sqlite_sequence" {
+            // The table of sequences stays after the last table that needs it, and is empty then.
+            if tables.is_empty() && has_autoincrement(connection)? {
+                out.write_all(b"DELETE FROM sqlite_sequence;\n")?;
+                rows(connection, &name, out)?;
+            }
+            continue;
+        }
+        if lower.starts_with("sqlite_stat") {
+            out.write_all(b"ANALYZE sqlite_schema;\n")?;
+        } else if lower.starts_with("sqlite_") {
+            continue;
+        } else if is_virtual(&sql) {
+            // Its content is in tables of its own, which are dumped like others.
+            if !writable {
+                out.write_all(b"PRAGMA writable_schema=ON;\n")?;
+                writable = true;
+            }
+            out.write_all(b"INSERT INTO sqlite_schema(type,name,tbl_name,rootpage,sql)VALUES('table',")?;
+            text(name.as_bytes(), out)?;
+            out.write_all(b",")?;
+            text(name.as_bytes(), out)?;
+            out.write_all(b",0,")?;
+            text(&sql, out)?;
+            out.write_all(b");\n")?;
+            continue;
+        } else {
+            statement(&sql, out)?;
+        }
+        rows(connection, &name, out)?;
+    }
+    let rest = "SELECT CASE type WHEN 'view' THEN name ELSE tbl_name END, sql FROM sqlite_schema \
+                WHERE type IN ('index', 'trigger', 'view') AND sql IS NOT NULL \
+                ORDER BY CASE type WHEN 'view' THEN 0 WHEN 'index' THEN 1 ELSE 2 END, rowid";
+    for (name, sql) in pairs(connection, rest)? {
+        if is_selected(&name) {
+            statement(&sql, out)?;
+        }
+    }
+    if writable {
+        out.write_all(b"PRAGMA writable_schema=OFF;\n")?;
+    }
+    Ok(out.write_all(b"COMMIT;\n")?)
+}
+
+/// The shadow tables of the virtual tables among `tables`, such as the five of a full-text index.
+fn shadows(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<String>> {
+    let all =
+        "SELECT name, type FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')";
+    let mut all = connection.prepare(all)?;
+    let all = all.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
+    let all: Vec<(String, String)> = all.collect::<Result<_, _>>()?;
+    let (shadows, virtuals): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, kind)| kind == "shadow");
+    let belongs = |shadow: &str, name: &str| {
+        let (start, rest) = shadow.split_at_checked(name.len()).unwrap_or_default();
+        start.eq_ignore_ascii_case(name) && rest.starts_with('_')
+    };
+    // With virtual tables `a` and `a_b`, `a_b_data` belongs to the second.
+    let owner = |shadow: &str| {
+        let owners = virtuals.iter().map(|(name, _)| name).filter(|name| belongs(shadow, name));
+        owners.max_by_key(|name| name.len())
+    };
+    let is_wanted = |shadow: &str| {
+        owner(shadow).is_some_and(|owner| tables.iter().any(|table| table.eq_ignore_ascii_case(owner)))
+    };
+    Ok(shadows.into_iter().map(|(name, _)| name).filter(|name| is_wanted(name)).collect())
+}
+
+/// Reads a name and a statement from each row. The statement may have text in any encoding.
+fn pairs(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<(String, Vec<u8>)>> {
+    let mut statement = connection.prepare(sql)?;
+    let pair = |row: &Row<'_>| Ok((row.get(0)?, row.get_ref(1)?.as_bytes()?.to_vec()));
+    statement.query_map([], pair)?.collect()
+}
+
+/// Whether there may be a table with a sequence.
+fn has_autoincrement(connection: &Connection) -> rusqlite::Result<bool> {
+    let find =
+        "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%autoincrement%')";
+    connection.query_row(find, [], |row| row.get(0))
+}
+
+fn is_virtual(sql: &[u8]) -> bool {
+    let mut words = sql.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    words.next().is_some_and(|word| word.eq_ignore_ascii_case(b"create"))
+        && words.next().is_some_and(|word| word.eq_ignore_ascii_case(b"virtual"))
+}
+
+/// Writes a statement of the schema. An open comment at its end must not hide the next statement.
+fn statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
+    let mut splitter = Splitter::default();
+    sql.iter().for_each(|byte| _ = splitter.feed(*byte));
+    out.write_all(sql)?;
+    writeln!(out, "{};", splitter.closing())
+}
+
+/// Writes the rows of a table, without generated columns.
+fn rows(connection: &Connection, table: &str, out: &mut impl Write) -> Result<(), DumpError> {
+    let mut columns = connection.prepare("SELECT name FROM pragma_table_info(?) ORDER BY cid")?;
+    let columns: Vec<String> =
+        columns.query_map([table], |row| row.get::<_, String>(0))?.collect::<Result<_, _>>()?;
+    let list: Vec<String> = columns.iter().map(|name| identifier(name)).collect();
+    let insert = format!("INSERT INTO {} VALUES(", identifier(table));
+    let select = format!("SELECT {} FROM {}", list.join(","), identifier(table));
+    let mut select = connection.prepare(&select)?;
+    let mut rows = select.query([])?;
+    while let Some(row) = rows.next()? {
+        out.write_all(insert.as_bytes())?;
+        for column in 0..columns.len() {
+            if column > 0 {
+                out.write_all(b",")?;
+            }
+            value(row.get_ref(column)?, out)?;
+        }
+        out.write_all(b");\n")?;
+    }
+    Ok(())
+}
+
+fn value(value: ValueRef<'_>, out: &mut impl Write) -> io::Result<()> {
+    match value {
+        ValueRef::Null => out.write_all(b"NULL"),
+        ValueRef::Integer(number) => write!(out, "{number}"),
+        // SQLite reads a number that is too large as infinity.
+        ValueRef::Real(number) if number.is_infinite() => {
+            out.write_all(if number > 0.0 { b"9.0e+999" } else { b"-9.0e+999" })
+        }
+        // The shortest form of the same number, always with a point or an exponent.
+        ValueRef::Real(number) => write!(out, "{number:?}"),
+        ValueRef::Text(bytes) => text(bytes, out),
+        ValueRef::Blob(bytes) => blob(bytes, out),
+    }
+}
+
+/// Writes a text as SQL that gives the same text, whatever happens to line ends.
+pub fn text(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
+    if bytes.contains(&0) || std::str::from_utf8(bytes).is_err() {
+        out.write_all(b"CAST(")?;
+        blob(bytes, out)?;
+        return out.write_all(b" AS TEXT)");
+    }
+    if !bytes.contains(&b'\r') {
+        return quoted(bytes, out);
+    }
+    // SQLite's shell converts line ends of Windows to those of Unix.
+    let is_free = |marker: &String| !bytes.windows(marker.len()).any(|part| part == marker.as_bytes());
+    let markers = std::iter::once("\\r".to_owned()).chain((0u32..).map(|n| format!("\\r{n}")));
+    let marker = markers.into_iter().find(is_free).unwrap_or_default();
+    let parts: Vec<_> = bytes.split(|byte| *byte == b'\r').collect();
+    out.write_all(b"replace(")?;
+    quoted(&parts.join(marker.as_bytes()), out)?;
+    write!(out, ",'{marker}',char(13))")
+}
+
+fn quoted(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
+    out.write_all(b"'")?;
+    let mut parts = bytes.split(|byte| *byte == b'\'');
+    out.write_all(parts.next().unwrap_or_default())?;
+    for part in parts {
+        out.write_all(b"''")?;
+        out.write_all(part)?;
+    }
+    out.write_all(b"'")
+}
+
+fn blob(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
+    out.write_all(b"X'")?;
+    bytes.chunks(1024).try_for_each(|chunk| out.write_all(hex(chunk).as_bytes()))?;
+    out.write_all(b"'")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup::script;
+    use crate::backup::stop::Stop;
+    use std::time::Duration;
+
+    const SCHEMA: &str = r#"
+        PRAGMA user_version = 7;
+        CREATE TABLE "odd ""name" (id INTEGER PRIMARY KEY AUTOINCREMENT, "a b", c AS ("a b" || '!'), d -- end
+        );
+        CREATE TABLE plain(x, y) ;
+        CREATE TABLE pairs(k TEXT PRIMARY KEY, v) WITHOUT ROWID;
+        CREATE INDEX by_y ON plain(y);
+        CREATE VIEW seen AS SELECT x FROM plain;
+        CREATE TRIGGER after_insert AFTER INSERT ON plain BEGIN
+            INSERT INTO pairs VALUES (new.x || ';' || random(), 'END;'); SELECT 1; END;
+        CREATE VIRTUAL TABLE words USING fts5(body);
+        INSERT INTO words VALUES ('to be or not to be'), ('it''s');
+        INSERT INTO "odd ""name"("a b", d) VALUES ('it''s', 1.5), (X'00ff27', 1e300), (NULL, 9e999), ('a;b', -0.1);
+        INSERT INTO "odd ""name"("a b", d) VALUES (CAST(X'6100ff' AS TEXT), -9223372036854775807);
+        INSERT INTO plain VALUES (1, 2), ('three', 4.25);
+        DELETE FROM "odd ""name" WHERE id = 2;
+    "#;
+
+    fn contents(connection: &Connection) -> Vec<String> {
+        let mut found = Vec::new();
+        for sql in [
+            "SELECT quote(type) || quote(name) || quote(sql) FROM sqlite_schema ORDER BY type, name",
+            "SELECT id || quote(hex(\"a b\")) || typeof(\"a b\") || quote(d) || c FROM \"odd \"\"name\"",
+            "SELECT quote(x) || quote(y) FROM seen JOIN plain USING (x)",
+            "SELECT quote(k) || quote(v) FROM pairs",
+            "SELECT name || seq FROM sqlite_sequence",
+            "SELECT body FROM words WHERE words MATCH 'be'",
+            "SELECT user_version FROM pragma_user_version",
+        ] {
+            let mut statement = connection.prepare(sql).unwrap();
+            let rows = statement.query_map([], |row| Ok(format!("{:?}", row.get_ref(0)?))).unwrap();
+            found.extend(rows.map(Result::unwrap));
+        }
+        found
+    }
+
+    #[test]
+    fn a_dump_round_trips() {
+        let from = Connection::open_in_memory().unwrap();
+        from.execute_batch(SCHEMA).unwrap();
+        let mut sql = Vec::new();
+        dump(&from, &[], &mut sql).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("copy");
+        let stop = Stop::after(Duration::from_secs(600));
+        script::run(&mut Connection::open(&path).unwrap(), sql.as_slice(), &stop).unwrap();
+        let again = Connection::open(&path).unwrap();
+        assert_eq!(contents(&again), contents(&from), "{}", String::from_utf8_lossy(&sql));
+        assert_eq!(again.query_row("PRAGMA integrity_check", [], |r| r.get(0)), Ok("ok".to_owned()));
+    }
+
+    /// Each of these made a dump that could not be restored, or that lost something silently.
+    #[test]
+    fn unusual_schemas_and_texts_round_trip() {
+        let from = Connection::open_in_memory().unwrap();
+        let run = |connection: &Connection, sql: &[u8]| {
+            crate::sql::ffi::execute(connection, &std::ffi::CString::new(sql).unwrap()).unwrap();
+        };
+        run(&from, b"CREATE TABLE gone(id INTEGER PRIMARY KEY AUTOINCREMENT); DROP TABLE gone");
+        run(&from, b"CREATE TABLE t(x DEFAULT 'gr\xf6\xdfer'); INSERT INTO t DEFAULT VALUES");
+        run(&from, b"CREATE VIEW seen AS SELECT x FROM t /* never ends");
+        run(&from, b"CREATE INDEX by_x ON t(x) -- ends with the line");
+        run(&from, b"INSERT INTO t VALUES ('a\r\nb\\rc'), ('\x01')");
+        let mut sql = Vec::new();
+        dump(&from, &[], &mut sql).unwrap();
+        let mut to = Connection::open_in_memory().unwrap();
+        script::run(&mut to, sql.as_slice(), &Stop::after(Duration::from_secs(600))).unwrap();
+        let contents = |connection: &Connection| {
+            let mut statement = connection.prepare("SELECT hex(x) FROM seen ORDER BY x").unwrap();
+            let rows = statement.query_map([], |row| row.get::<_, String>(0)).unwrap();
+            rows.map(Result::unwrap).collect::<Vec<_>>()
+        };
+        assert_eq!(contents(&to), contents(&from), "{}", String::from_utf8_lossy(&sql));
+        let names = "SELECT group_concat(name) FROM (SELECT name FROM sqlite_schema ORDER BY name)";
+        assert_eq!(to.query_row(names, [], |row| row.get(0)), Ok("by_x,seen,t".to_owned()));
+        // SQLite's shell would drop a CR at the end of a line.
+        assert!(!sql.contains(&b'\r'));
+    }
+
+    /// Regression: the script had the table, but none of its rows.
+    #[test]
+    fn a_dump_of_a_full_text_table_includes_its_shadow_tables() {
+        let from = Connection::open_in_memory().unwrap();
+        from.execute_batch(SCHEMA).unwrap();
+        from.execute_batch("CREATE VIRTUAL TABLE words_more USING fts5(body)").unwrap();
+        let mut sql = Vec::new();
+        dump(&from, &["Words".to_owned()], &mut sql).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Connection::open(dir.path().join("copy")).unwrap();
+        script::run(&mut open(), sql.as_slice(), &Stop::after(Duration::from_secs(600))).unwrap();
+        let find = "SELECT count(*) FROM words WHERE words MATCH 'be'";
+        assert_eq!(open().query_row(find, [], |row| row.get(0)), Ok(1));
+        let script = String::from_utf8(sql).unwrap();
+        assert!(!script.contains("words_more") && !script.contains("plain"), "{script}");
+    }
+
+    #[test]
+    fn selected_tables_are_dumped() {
+        let from = Connection::open_in_memory().unwrap();
+        from.execute_batch(SCHEMA).unwrap();
+        let mut sql = Vec::new();
+        let tables = ["Plain".to_owned()];
+        assert_eq!(missing(&from, &tables).unwrap(), None);
+        assert_eq!(missing(&from, &["none".to_owned()]).unwrap(), Some(&"none".to_owned()));
+        dump(&from, &tables, &mut sql).unwrap();
+        let sql = String::from_utf8(sql).unwrap();
+        assert!(sql.contains("INSERT INTO \"plain\" VALUES('three',4.25);\n"), "{sql}");
+        assert!(sql.contains("CREATE INDEX by_y") && sql.contains("CREATE TRIGGER after_insert"), "{sql}");
+        for other in ["odd", "INTO \"pairs\"", "words", "VIEW", "sqlite_sequence"] {
+            assert!(!sql.contains(other), "{other}: {sql}");
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Imports text files such as CSV as rows of a table, all or none, for `.import`, `quire db import` and the
+//! console.
+//!
+//! The file is read twice. The first time detects its format and its columns, and checks that all rows fit
+//! ([`Plan::new`]), while other writers continue. The second time inserts the rows, some thousands at a time
+//! ([`Plan::load`]). The text for NULL in printed results also means NULL here, unless it is quoted, so that
+//! a table that was printed as CSV is read back unchanged.
+
+mod batch;
+mod columns;
+mod dialect;
+mod numbers;
+mod plan;
+mod rows;
+mod staged;
+
+use crate::backup::input::Input;
+use crate::sql::keywords::quoted;
+use crate::sql::request::blob_literal;
+use batch::RowBatch;
+use encoding_rs::Encoding;
+pub use numbers::Commas;
+pub use plan::{Plan, looks_like_rows};
+use rows::{Field, TextRow, TextRows};
+use serde_json::{Value, json};
+pub(crate) use staged::{ImportJob, import};
+use std::io::BufRead;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    #[error("{0}")]
+    Invalid(String),
+    #[error("interrupted")]
+    Interrupted,
+}
+
+impl ImportError {
+    fn invalid(text: impl Into<String>) -> ImportError {
+        ImportError::Invalid(text.into())
+    }
+}
+
+/// A transaction that takes rows.
+pub trait ImportTarget {
+    type Error: From<ImportError>;
+
+    /// Runs statements with their values. If one fails, returns its index and error; it has changed nothing.
+    fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, Self::Error>;
+}
+
+/// The user's options for a file.
+#[derive(Debug, Default)]
+pub struct ImportOptions {
+    /// The table for its rows.
+    pub table: String,
+    /// The separator of its columns; detected if not given.
+    pub separator: Option<u8>,
+    /// Whether its first row has headings; detected if not given.
+    pub has_header: Option<bool>,
+    /// Rows to skip at the beginning.
+    pub skip: u64,
+    /// UTF-8, if not given, or UTF-16.
+    pub encoding: Option<&'static Encoding>,
+    /// The meaning of commas in its numbers; detected if not given.
+    pub commas: Option<Commas>,
+    /// The text for NULL, unless it is quoted.
+    pub null: String,
+    /// Whether to delete the table's present rows.
+    pub does_replace: bool,
+    /// Works like `.import`: the first row of a new table names its columns, whatever it contains, and all
+    /// are TEXT; an empty text in quotes stays one in any column.
+    pub is_literal: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ImportOptionError {
+    #[error("columns can't be separated by {0:?}; give one ASCII character, or tab")]
+    Separator(String),
+    #[error("there is no encoding {0:?}; give one such as utf-8, utf-16le or windows-1252")]
+    Encoding(String),
+}
+
+/// Parses a column separator.
+pub fn separator(given: &str) -> Result<u8, ImportOptionError> {
+    match given.as_bytes() {
+        b"\\t" | b"tab" => Ok(b'\t'),
+        [byte] if byte.is_ascii() && !matches!(byte, b'"' | b'\n' | b'\r') => Ok(*byte),
+        _ => Err(ImportOptionError::Separator(given.to_owned())),
+    }
+}
+
+/// An encoding by one of its names.
+pub fn encoding(name: &str) -> Result<&'static Encoding, ImportOptionError> {
+    let found = Encoding::for_label(name.as_bytes());
+    found.ok_or_else(|| ImportOptionError::Encoding(name.to_owned()))
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ImportColumn {
+    pub name: String,
+    /// As declared.
+    pub kind: String,
+    /// The meaning of commas in its numbers, if they have any.
+    pub commas: Option<Commas>,
+}
+
+impl ImportColumn {
+    /// Whether it converts texts to numbers, by SQLite's rules of affinity.
+    fn is_number(&self) -> bool {
+        let kind = self.kind.to_ascii_uppercase();
+        let has = |words: &[&str]| words.iter().any(|word| kind.contains(word));
+        has(&["INT"]) || !(kind.is_empty() || has(&["CHAR", "CLOB", "TEXT", "BLOB"]))
+    }
+}
+
+fn failed(input: &Input, line: u64, why: &dyn std::fmt::Display) -> ImportError {
+    ImportError::invalid(format!("{}: line {line}: {why}; nothing is imported", input.name))
+}
+
+fn next(input: &Input, rows: &mut TextRows<impl BufRead>) -> Result<Option<TextRow>, ImportError> {
+    rows.next().map_err(|error| ImportError::invalid(format!("{}: {error}", input.name)))
+}
+
+impl Plan<'_> {
+    /// Inserts all rows, and reports their number after each batch. Returns the total.
+    pub fn load<T: ImportTarget>(&self, target: &mut T, progress: &dyn Fn(u64)) -> Result<u64, T::Error> {
+        let table = quoted(&self.options.table);
+        let mut first = Vec::new();
+        if self.is_new {
+            let column =
+                |(_, column): &(usize, ImportColumn)| format!("{} {}", quoted(&column.name), column.kind);
+            let columns: Vec<_> = self.columns.iter().map(column).collect();
+            first.push(json!(format!("CREATE TABLE {table}({})", columns.join(", "))));
+        } else if self.options.does_replace {
+            first.push(json!(format!("DELETE FROM {table}")));
+        }
+        if !first.is_empty()
+            && let Some((_, why)) = target.run(&first)?
+        {
+            return Err(
+                ImportError::invalid(format!("{}: {why}; nothing is imported", self.input.name)).into()
+            );
+        }
+        if self.rows == 0 {
+            return Ok(0);
+        }
+        let names: Vec<_> = self.columns.iter().map(|(_, column)| quoted(&column.name)).collect();
+        let mut batch = RowBatch::new(&table, &names);
+
+        let read_error =
+            |error: std::io::Error| ImportError::invalid(format!("{}: {error}", self.input.name));
+        let mut rows = TextRows::new(self.input.text(self.encoding).map_err(read_error)?, self.dialect);
+        for _ in 0..self.leading_rows {
+            next(self.input, &mut rows)?;
+        }
+        let mut count = 0;
+        loop {
+            let row = next(self.input, &mut rows)?;
+            let is_end = row.is_none();
+            if let Some(row) = row.filter(|row| !self.width.skips(row)) {
+                // The file may have changed meanwhile.
+                self.width.check(&row).map_err(|why| failed(self.input, row.line, &why))?;
+                batch.push(row.line, self.values(row));
+            }
+            if is_end || batch.is_full() {
+                let sent = batch.send(target, self.input)?;
+                count += sent;
+                progress(sent);
+            }
+            if is_end {
+                return Ok(count);
+            }
+        }
+    }
+
+    /// The values of a row for the columns.
+    fn values(&self, mut row: TextRow) -> Vec<Value> {
+        let value = |(at, column): &(usize, ImportColumn)| match row.fields.get_mut(*at) {
+            Some(field) => self.value(*at, field, column),
+            None => Value::Null,
+        };
+        self.columns.iter().map(value).collect()
+    }
+
+    fn value(&self, at: usize, field: &mut Field, column: &ImportColumn) -> Value {
+        let mut text = std::mem::take(&mut field.text);
+        let is_quoted = field.is_quoted && !self.style.quotes;
+        if at > 0 && !field.is_quoted && self.style.spaces {
+            text = text.trim_start_matches(' ').to_owned();
+        }
+        if let Some(number) = column.commas.and_then(|commas| commas.read(&text)) {
+            return Value::String(number);
+        }
+        // A column of numbers has no empty text.
+        let is_missing = text.is_empty() && !self.options.is_literal && column.is_number();
+        if is_missing || (!is_quoted && text == self.options.null) {
+            Value::Null
+        } else if field.is_quoted && blob_literal(&text).is_some() {
+            // The node would convert it to a BLOB, as it does without quotes.
+            batch::escape_blob_literal(&text)
+        } else {
+            Value::String(text)
+        }
+    }
+}

@@ -1,0 +1,630 @@
+//! Loads a database from a file: the file is staged, checked, and becomes the database's content in one
+//! transaction.
+//!
+//! 1. [`stage`]: the bytes go to a file in `DIR/staging`, as long as the disk has space. A gzip stream is
+//!    decompressed on the way. The first bytes identify the content: a SQLite file, or else an SQL script.
+//! 2. [`prepare`]: a SQLite file is validated (header, length, `PRAGMA quick_check`). A script that is to
+//!    replace a database is run into an empty file first. A file whose pages have another size than the
+//!    database's is rewritten by `VACUUM INTO`.
+//! 3. [`replace`] or [`add`]: through a connection like an app's, with SQLite's own backup API or the script's
+//!    statements. A large transaction travels in parts, as any app's does; readers see one switch, and whatever fails
+//!    before the end leaves nothing.
+//!
+//! A [`Stop`] ends the second and the third step while nothing is committed.
+
+use crate::backup::input::Input;
+use crate::backup::script::{self, ScriptError};
+use crate::backup::stop::Stop;
+use flate2::read::MultiGzDecoder;
+use quire_node_engine::db::DbError;
+use quire_node_engine::db::own_writer::{Answers, GateLog};
+use quire_node_engine::gate::own::WriteTarget;
+use quire_node_util::journal_mode::{JournalMode, VERSIONS, set_journal};
+pub(crate) use quire_node_util::limits::free;
+use quire_node_util::text;
+use quire_vfs::format::PageSize;
+use quire_vfs::format::database::{DatabaseHeader, MAGIC};
+use quire_vfs::gate::proto::Outcome;
+use rusqlite::backup::{Backup, StepResult};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+use std::fs::{DirBuilder, File};
+use std::io::{self, BufReader, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use tempfile::TempDir;
+
+/// The first bytes of a gzip stream.
+pub(crate) const GZIP: [u8; 2] = [0x1f, 0x8b];
+/// A load needs this many times the file's size beside the staged file: in the log, in the WAL, and in the
+/// database file.
+const SPACE_FACTOR: u64 = 3;
+/// Bytes between two checks of the disk.
+const DISK_CHECK_BYTES: u64 = 16 << 20;
+/// How long a load waits for its turn to write.
+pub(super) const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pages that are copied at once.
+const PAGES_PER_STEP: i32 = 256;
+
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    #[error("there is nothing to load: the body is empty")]
+    Empty,
+    #[error(
+        "not enough room to load it: {need} bytes are needed on this node's disk, {free} are free; free \
+         up space, or load something smaller"
+    )]
+    NoSpace {
+        /// Bytes.
+        need: u64,
+        /// Bytes.
+        free: u64,
+    },
+    #[error("this is neither a SQLite database nor an SQL script{0}")]
+    Foreign(&'static str),
+    #[error("the file is {0}")]
+    Corrupt(String),
+    #[error("the SQL script fails, and nothing was changed: {0}")]
+    Script(ScriptError),
+    /// The rows of a text file.
+    #[error("{0}")]
+    Rows(String),
+    #[error("it was cancelled, and nothing was changed: {0}")]
+    Stopped(String),
+    #[error("it could not be written, and nothing was changed: {0}")]
+    Refused(String),
+    #[error(
+        "its outcome is unknown: it may or may not have been written; look before you load it again: {0}"
+    )]
+    Unknown(String),
+    #[error(transparent)]
+    Database(#[from] DbError),
+    #[error("staging it: {0}")]
+    Io(#[from] io::Error),
+    #[error("{what}: {error}")]
+    Sqlite {
+        /// What was attempted.
+        what: &'static str,
+        error: rusqlite::Error,
+    },
+}
+
+/// The directory of staged uploads. Removes files that an earlier process has left.
+pub(crate) fn staging(data_dir: &Path) -> io::Result<PathBuf> {
+    let path = data_dir.join("staging");
+    match std::fs::remove_dir_all(&path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    DirBuilder::new().mode(0o700).create(&path)?;
+    Ok(path)
+}
+
+fn check_space(path: &Path, need: u64) -> Result<(), LoadError> {
+    let free = free(path)?;
+    if need > free { Err(LoadError::NoSpace { need, free }) } else { Ok(()) }
+}
+
+/// Refuses an upload of this size in advance, if the disk lacks space to load it.
+pub(crate) fn check_space_to_stage(staging: &Path, bytes: u64) -> Result<(), LoadError> {
+    check_space(staging, bytes.saturating_mul(SPACE_FACTOR + 1))
+}
+
+/// Refuses a file that doesn't fit on the disk of `path` as a database's content.
+pub fn check_space_to_copy(path: &Path, bytes: u64) -> Result<(), LoadError> {
+    check_space(path, SPACE_FACTOR.saturating_mul(bytes))
+}
+
+/// A file that may grow as long as the disk has space to load it.
+#[derive(Debug)]
+struct StagingFile {
+    file: File,
+    path: PathBuf,
+    written: u64,
+    next_check: u64,
+}
+
+impl Write for StagingFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.written >= self.next_check {
+            check_space(&self.path, SPACE_FACTOR * self.written + DISK_CHECK_BYTES)
+                .map_err(io::Error::other)?;
+            self.next_check = self.written + DISK_CHECK_BYTES;
+        }
+        let n = self.file.write(bytes)?;
+        self.written += n as u64;
+        Ok(n)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Staged {
+    dir: TempDir,
+    path: PathBuf,
+    pub bytes: u64,
+}
+
+/// The kinds of files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UploadKind {
+    /// A SQLite file.
+    File,
+    /// An SQL script.
+    Script,
+}
+
+impl Staged {
+    /// The kind of the file, if it is valid.
+    pub(crate) fn kind(&self) -> Result<UploadKind, LoadError> {
+        let mut head = [0; 512];
+        let n = File::open(&self.path)?.read_at(&mut head, 0)?;
+        sniff(&head[..n])
+    }
+
+    /// Opens it again, for callers that read it more than once.
+    pub(super) fn input(&self) -> io::Result<Input> {
+        Ok(Input::of(File::open(&self.path)?, "the file"))
+    }
+}
+
+/// Writes an upload to a file in `staging`, decompressed.
+pub(crate) fn stage(staging: &Path, mut body: impl Read) -> Result<Staged, LoadError> {
+    let dir = tempfile::Builder::new().prefix("load-").tempdir_in(staging)?;
+    let path = dir.path().join("upload");
+    let mut file = StagingFile { file: File::create_new(&path)?, path, written: 0, next_check: 0 };
+    let mut head = Vec::new();
+    body.by_ref().take(GZIP.len() as u64).read_to_end(&mut head)?;
+    let is_gzip = head == GZIP;
+    let mut body = head.as_slice().chain(body);
+    let copied = if is_gzip {
+        io::copy(&mut MultiGzDecoder::new(body), &mut file)
+    } else {
+        io::copy(&mut body, &mut file)
+    };
+    match copied.map_err(staging_error)? {
+        0 => Err(LoadError::Empty),
+        bytes => Ok(Staged { dir, path: file.path, bytes }),
+    }
+}
+
+/// Classifies an error of [`stage`]: lack of space, a corrupt gzip stream, or other I/O.
+fn staging_error(error: io::Error) -> LoadError {
+    match error.downcast::<LoadError>() {
+        Ok(error) => error,
+        Err(error) => match error.kind() {
+            io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                LoadError::Corrupt(format!("compressed, and the gzip stream is damaged or cut off: {error}"))
+            }
+            _ => LoadError::Io(error),
+        },
+    }
+}
+
+fn sniff(head: &[u8]) -> Result<UploadKind, LoadError> {
+    if head.starts_with(MAGIC) {
+        return Ok(UploadKind::File);
+    }
+    if head.len() >= 6 && MAGIC.starts_with(head) {
+        return Err(LoadError::Corrupt("truncated: it ends in its header".into()));
+    }
+    if text::is_utf_16(head) {
+        return Ok(UploadKind::Script);
+    }
+    if head.len() >= 4 && head.chunks_exact(2).all(|pair| (pair[0] == 0) != (pair[1] == 0)) {
+        return Err(LoadError::Foreign("; it looks like UTF-16 without a byte-order mark: save it as UTF-8"));
+    }
+    let control = |byte: &&u8| byte.is_ascii_control() && !byte.is_ascii_whitespace();
+    // The last character may be incomplete.
+    let is_utf_8 = std::str::from_utf8(head).map_or_else(|error| error.error_len().is_none(), |_| true);
+    // A script may have another encoding, or a few control characters.
+    if !head.contains(&0) && (is_utf_8 || 16 * head.iter().filter(control).count() <= head.len()) {
+        return Ok(UploadKind::Script);
+    }
+    if is_utf_8 && 16 * head.iter().filter(control).count() <= head.len() {
+        return Err(LoadError::Foreign("; it is a text with NUL characters, which SQL can't have"));
+    }
+    Err(LoadError::Foreign("; an encrypted database must be decrypted first"))
+}
+
+pub(crate) fn sqlite(what: &'static str) -> impl FnOnce(rusqlite::Error) -> LoadError {
+    move |error| LoadError::Sqlite { what, error }
+}
+
+/// The same for a connection with a [`Stop`].
+fn sqlite_or_stopped(what: &'static str, stop: &Stop) -> impl FnOnce(rusqlite::Error) -> LoadError {
+    move |error| match stop.interrupted(&error) {
+        Some(why) => LoadError::Stopped(format!("{what}: {why}")),
+        None => LoadError::Sqlite { what, error },
+    }
+}
+
+fn script_error(error: ScriptError) -> LoadError {
+    match error {
+        ScriptError::Stopped { .. } => LoadError::Stopped(error.to_string()),
+        other => LoadError::Script(other),
+    }
+}
+
+/// The result of a script's last statement that inserts, changes or deletes rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ScriptResult {
+    pub last_insert_id: i64,
+    pub rows: u64,
+}
+
+impl ScriptResult {
+    fn by(connection: &Connection) -> ScriptResult {
+        ScriptResult { last_insert_id: connection.last_insert_rowid(), rows: connection.changes() }
+    }
+}
+
+/// A SQLite file that is ready to become a database's content.
+#[derive(Debug)]
+pub(crate) struct Ready {
+    _dir: TempDir,
+    path: PathBuf,
+    pub page_size: PageSize,
+    /// The script's result, if it was one.
+    pub written: Option<ScriptResult>,
+}
+
+/// Prepares a file that can replace a database, with this page size, if one is given.
+pub(crate) fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Result<Ready, LoadError> {
+    let kind = staged.kind()?;
+    let Staged { dir, path, bytes } = staged;
+    let (path, found, written) = match kind {
+        UploadKind::File => {
+            let found = check_header(&path, bytes)?;
+            check_pages(&mut open_staged(&path)?, stop)?;
+            (path, found, None)
+        }
+        UploadKind::Script => {
+            let size = page_size.unwrap_or(PageSize::DEFAULT);
+            let built = dir.path().join("built");
+            let written = build_from_script(&path, &built, size, stop)?;
+            (built, size, Some(written))
+        }
+    };
+    let target_size = page_size.unwrap_or(found);
+    if target_size == found {
+        return Ok(Ready { _dir: dir, path, page_size: found, written });
+    }
+    check_space(dir.path(), (SPACE_FACTOR + 1) * bytes)?;
+    let converted = dir.path().join("converted");
+    let mut from = open_staged(&path)?;
+    stop.watch(&mut from).map_err(sqlite("converting it"))?;
+    convert(&from, target_size, &converted, stop)?;
+    Ok(Ready { _dir: dir, path: converted, page_size: target_size, written })
+}
+
+/// Writes a database to a new file with this page size.
+pub fn convert(from: &Connection, target_size: PageSize, into: &Path, stop: &Stop) -> Result<(), LoadError> {
+    from.pragma_update(None, "page_size", target_size.get()).map_err(sqlite("converting it"))?;
+    let what = "converting it to the database's page size";
+    from.execute("VACUUM INTO ?", [into.to_string_lossy()]).map_err(sqlite_or_stopped(what, stop))?;
+    Ok(())
+}
+
+/// Opens a staged file, which nobody else uses.
+fn open_staged(path: &Path) -> Result<Connection, LoadError> {
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
+    let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX);
+    let connection = connection.map_err(sqlite("opening it"))?;
+    // Its schema must not run anything here.
+    connection.pragma_update(None, "trusted_schema", false).map_err(sqlite("opening it"))?;
+    Ok(connection)
+}
+
+/// Checks the header of a SQLite file, and sets rollback journal mode, as its WAL isn't here.
+fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
+    let corrupt = |why: String| Err(LoadError::Corrupt(why));
+    if bytes < 512 {
+        return corrupt(format!("truncated: {bytes} bytes are less than a page"));
+    }
+    let file = File::options().read(true).write(true).open(path)?;
+    let mut head = [0; DatabaseHeader::SIZE];
+    file.read_exact_at(&mut head, 0)?;
+    let DatabaseHeader { page_size, pages: header_pages, .. } = match DatabaseHeader::decode(&head) {
+        Ok(header) => header,
+        Err(error) => return corrupt(format!("damaged: {}", error.reason)),
+    };
+    if head[VERSIONS].iter().any(|version| !matches!(version, 1 | 2)) {
+        return corrupt("damaged, or of a format that is newer than this program".into());
+    }
+    let size = u64::from(page_size.get());
+    let pages = bytes / size;
+    if u64::from(header_pages) > pages {
+        return corrupt(format!(
+            "truncated: it has {pages} pages of {page_size} bytes, its header says {header_pages}"
+        ));
+    }
+    if !bytes.is_multiple_of(size) {
+        return corrupt(format!("truncated: {bytes} bytes are not a multiple of its page size, {page_size}"));
+    }
+    set_journal(&mut head, JournalMode::Delete);
+    file.write_all_at(&head[VERSIONS], VERSIONS.start as u64)?;
+    Ok(page_size)
+}
+
+/// Lets SQLite check every page of a file.
+pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadError> {
+    stop.watch(connection).map_err(sqlite("checking it"))?;
+    // CHECK constraints may need functions of the app.
+    let ignore = connection.pragma_update(None, "ignore_check_constraints", true);
+    ignore.map_err(sqlite("checking it"))?;
+    let found = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
+    match found {
+        Ok(found) if found == "ok" => Ok(()),
+        Ok(found) => {
+            // Unreferenced pages, which lose no row.
+            let hint =
+                if found.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
+            Err(LoadError::Corrupt(format!("damaged: {}{hint}", found.replace('\n', " "))))
+        }
+        Err(error) => match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
+                Err(LoadError::Corrupt(format!("damaged: {error}")))
+            }
+            // The schema needs functions, collations or modules of the app.
+            Some(ErrorCode::Unknown) => {
+                tracing::warn!("a file that is loaded can't be checked completely: {error}");
+                Ok(())
+            }
+            _ => Err(sqlite_or_stopped("checking it", stop)(error)),
+        },
+    }
+}
+
+/// Runs a script into a new file.
+fn build_from_script(
+    script: &Path,
+    into: &Path,
+    page_size: PageSize,
+    stop: &Stop,
+) -> Result<ScriptResult, LoadError> {
+    let available = free(into.parent().unwrap_or(into))? / (SPACE_FACTOR + 1);
+    let mut connection = open_staged(into)?;
+    let max_pages = available / u64::from(page_size.get()) + 1;
+    // The file needn't survive a crash. But it needs a journal, as ROLLBACK TO has no effect without one.
+    let setup =
+        format!("PRAGMA page_size={page_size}; PRAGMA synchronous=OFF; PRAGMA max_page_count={max_pages};");
+    connection.execute_batch(&setup).map_err(sqlite("preparing a file"))?;
+    let script = BufReader::new(File::open(script)?);
+    script::run(&mut connection, script, stop).map_err(script_error)?;
+    let written = ScriptResult::by(&connection);
+    stop.watch(&mut connection).map_err(sqlite("writing a file"))?;
+    // SQLite hasn't written a file without tables yet.
+    connection
+        .execute_batch("PRAGMA journal_mode=OFF; VACUUM")
+        .map_err(sqlite_or_stopped("writing a file", stop))?;
+    Ok(written)
+}
+
+/// Makes the file the database's content, in one transaction.
+pub(crate) fn replace(ready: &Ready, at: &WriteTarget, stop: &Stop) -> Result<(), LoadError> {
+    copy(&open_staged(&ready.path)?, at.connect()?, stop)
+}
+
+/// Copies what a connection reads into the database, in one transaction. Both have the same page size.
+pub(crate) fn copy(from: &Connection, to: (Connection, GateLog), stop: &Stop) -> Result<(), LoadError> {
+    copy_if(from, to, stop, || Ok(()))
+}
+
+/// The same, if a check passes once no other writer can change the database.
+pub fn copy_if(
+    from: &Connection,
+    (mut to, gate_log): (Connection, GateLog),
+    stop: &Stop,
+    check: impl FnOnce() -> Result<(), LoadError>,
+) -> Result<(), LoadError> {
+    let mut check = Some(check);
+    let backup = Backup::new(from, &mut to).map_err(sqlite("beginning to write"))?;
+    let deadline = Instant::now() + WRITE_LOCK_TIMEOUT;
+    loop {
+        if let Some(why) = stop.reason() {
+            return Err(LoadError::Stopped(why.into()));
+        }
+        // A step of no pages only takes the write lock.
+        let pages = if check.is_some() { 0 } else { PAGES_PER_STEP };
+        match backup.step(pages).map_err(|error| write_failure(&error, gate_log.take()))? {
+            StepResult::Done => return Ok(()),
+            StepResult::More => check.take().map_or(Ok(()), |check| check())?,
+            _ if Instant::now() < deadline => std::thread::sleep(Duration::from_millis(20)),
+            _ => {
+                let why = gate_log.take().refusal.map(|refusal| refusal.to_string());
+                let why = why.unwrap_or_else(|| "another writer holds the lock; try again".into());
+                return Err(LoadError::Refused(why));
+            }
+        }
+    }
+}
+
+/// Runs the script on the present database, in one transaction.
+pub(crate) fn add(staged: &Staged, at: &WriteTarget, stop: &Stop) -> Result<ScriptResult, LoadError> {
+    let (mut to, gate_log) = at.connect()?;
+    to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
+    let script: BufReader<Box<dyn Read>> = BufReader::new(Box::new(File::open(&staged.path)?));
+    script::run(&mut to, script, stop).map_err(|error| match error {
+        ScriptError::Transaction { error, .. } => write_failure(&error, gate_log.take()),
+        // The node has refused a part of the transaction, though the script is valid.
+        error @ ScriptError::Statement { .. } => match gate_log.take().outcome {
+            Some(Outcome::Refused(why)) => LoadError::Refused(why),
+            _ => LoadError::Script(error),
+        },
+        other => script_error(other),
+    })?;
+    Ok(ScriptResult::by(&to))
+}
+
+/// The outcome of a transaction that has failed with this error.
+pub(super) fn write_failure(error: &rusqlite::Error, responses: Answers) -> LoadError {
+    match (responses.outcome, responses.refusal) {
+        (Some(Outcome::Unknown(why)), _) => LoadError::Unknown(why),
+        (Some(Outcome::Committed(index)), _) => LoadError::Unknown(format!(
+            "it is committed at index {index}, but not yet visible on this node: {error}"
+        )),
+        (Some(Outcome::Refused(why)), _) => LoadError::Refused(why),
+        (None, Some(refusal)) => LoadError::Refused(refusal.to_string()),
+        (None, None) => LoadError::Refused(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flate2::Compression;
+    use flate2::write::GzEncoder;
+
+    fn prepare(staged: Staged, page_size: Option<PageSize>) -> Result<Ready, LoadError> {
+        super::prepare(staged, page_size, &Stop::after(Duration::from_secs(600)))
+    }
+
+    #[test]
+    fn the_staging_directory_is_private() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let mode = std::fs::metadata(staging(dir.path()).unwrap()).unwrap().permissions().mode();
+        assert_eq!(mode & 0o7777, 0o700);
+    }
+
+    fn upload(chunks: &[&[u8]]) -> Result<Staged, LoadError> {
+        let dir = tempfile::tempdir().unwrap();
+        let none: Box<dyn Read> = Box::new(io::empty());
+        let body = chunks.iter().fold(none, |body, chunk| Box::new(body.chain(*chunk)));
+        let staged = stage(dir.path(), body)?;
+        // Not removed before the test ends.
+        let _ = dir.keep();
+        Ok(staged)
+    }
+
+    fn file(page_size: u32) -> Vec<u8> {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x");
+        let connection = Connection::open(&path).unwrap();
+        let fill = "CREATE TABLE t(a); INSERT INTO t WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c \
+                    WHERE i < 200) SELECT randomblob(100) FROM c;";
+        connection.execute_batch(&format!("PRAGMA page_size={page_size}; {fill}")).unwrap();
+        drop(connection);
+        std::fs::read(path).unwrap()
+    }
+
+    #[test]
+    fn uploads_are_recognized_by_their_first_bytes() {
+        let bytes = file(4096);
+        let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+        gzip.write_all(&bytes).unwrap();
+        let gzip = gzip.finish().unwrap();
+        for (chunks, kind) in [
+            (vec![&bytes[..1], &bytes[1..]], UploadKind::File),
+            (vec![&gzip[..1], &gzip[1..9], &gzip[9..]], UploadKind::File),
+            (vec![b"S".as_slice()], UploadKind::Script),
+            ("-- größer\nCREATE TABLE t(a);".as_bytes().chunks(1).collect(), UploadKind::Script),
+            (vec![b"-- gr\xf6\xdfer\nCREATE TABLE t(a);".as_slice()], UploadKind::Script),
+            (vec![b"INSERT INTO t VALUES('\x01')".as_slice()], UploadKind::Script),
+            (vec![b"\xff\xfeS\0E\0".as_slice()], UploadKind::Script),
+        ] {
+            let staged = upload(&chunks).unwrap();
+            assert_eq!(staged.kind().unwrap(), kind);
+            if kind == UploadKind::File {
+                assert_eq!(std::fs::read(&staged.path).unwrap(), bytes);
+            }
+        }
+        let cut = &gzip[..gzip.len() / 2];
+        for (bad, expected) in [
+            (vec![], "empty"),
+            (vec![b"".as_slice()], "empty"),
+            (vec![b"\x89PNG\r\n\x1a\n".as_slice()], "neither"),
+            (vec![&bytes[16..4096]], "neither"),
+            (vec![b"INSERT INTO t VALUES('a text\0');".as_slice()], "NUL characters"),
+            (vec![b"S\0E\0L\0E\0C\0T\0".as_slice()], "save it as UTF-8"),
+            (vec![&bytes[..12]], "truncated"),
+            (vec![cut], "gzip"),
+        ] {
+            let why = upload(&bad).and_then(|staged| staged.kind()).unwrap_err().to_string();
+            assert!(why.contains(expected), "{expected}: {why}");
+        }
+    }
+
+    #[test]
+    fn files_are_checked_and_converted() {
+        for size in [512, 4096, 65536] {
+            let staged = upload(&[&file(size)]).unwrap();
+            let target_size = PageSize::new(1024);
+            assert_eq!(prepare(staged, None).unwrap().page_size.get(), size);
+            let ready = prepare(upload(&[&file(size)]).unwrap(), target_size).unwrap();
+            let connection = open_staged(&ready.path).unwrap();
+            let pages = connection.query_row("PRAGMA page_size", [], |row| row.get::<_, u32>(0));
+            assert_eq!((pages, ready.page_size.get()), (Ok(1024), 1024));
+            assert_eq!(connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0)), Ok(200));
+        }
+        let valid = file(4096);
+        let mut corrupt = valid.clone();
+        corrupt[4096..4200].fill(0xff);
+        let mut no_size = valid.clone();
+        no_size[16..18].copy_from_slice(&[0, 3]);
+        for (bad, expected) in [
+            (&valid[..valid.len() - 4096], "truncated"),
+            (&valid[..valid.len() - 1], "truncated"),
+            (&valid[..300], "truncated"),
+            (&corrupt[..], "damaged"),
+            (&no_size[..], "page size"),
+        ] {
+            let why = prepare(upload(&[bad]).unwrap(), None).unwrap_err().to_string();
+            assert!(why.contains(expected), "{expected}: {why}");
+        }
+    }
+
+    #[test]
+    fn an_upload_that_cannot_fit_is_refused_in_advance() {
+        let dir = tempfile::tempdir().unwrap();
+        let why = check_space_to_stage(dir.path(), 1 << 60).unwrap_err().to_string();
+        assert!(why.starts_with("not enough room"), "{why}");
+    }
+
+    #[test]
+    fn a_script_makes_a_file() {
+        let staged = upload(&[b"CREATE TABLE t(a); INSERT INTO t VALUES (1)"]).unwrap();
+        let ready = prepare(staged, PageSize::new(512)).unwrap();
+        let connection = open_staged(&ready.path).unwrap();
+        assert_eq!(connection.query_row("SELECT a FROM t", [], |row| row.get(0)), Ok(1));
+        let ready = prepare(upload(&[b"-- nothing"]).unwrap(), None).unwrap();
+        assert!(ready.path.metadata().unwrap().len() >= 4096);
+    }
+
+    #[test]
+    fn preparation_can_be_cancelled() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x");
+        let rows = "WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < 5000)";
+        let script = format!("CREATE TABLE t(a UNIQUE); INSERT INTO t {rows} SELECT i FROM c;");
+        Connection::open(&path).unwrap().execute_batch(&script).unwrap();
+        let stop = Stop::after(Duration::from_secs(600));
+        drop(stop.cancel_on_drop());
+        for bytes in [&std::fs::read(&path).unwrap()[..], script.as_bytes()] {
+            let why = super::prepare(upload(&[bytes]).unwrap(), None, &stop).unwrap_err();
+            assert!(matches!(&why, LoadError::Stopped(why) if why.contains("gone")), "{why}");
+        }
+    }
+
+    /// A load that may have committed is never reported as having changed nothing.
+    #[test]
+    fn an_unknown_outcome_is_not_a_refusal() {
+        let error = || rusqlite::Error::InvalidQuery;
+        let failure =
+            |outcome| write_failure(&error(), Answers { outcome: Some(outcome), ..Answers::default() });
+        for outcome in [Outcome::Unknown("the leader is gone".into()), Outcome::Committed(7)] {
+            let why = failure(outcome);
+            assert!(matches!(why, LoadError::Unknown(_)), "{why}");
+            assert!(why.to_string().contains("unknown") && !why.to_string().contains("nothing"), "{why}");
+        }
+        // The word "unknown" in a refusal doesn't make it an unknown outcome.
+        let why = failure(Outcome::Refused("an unknown database".into()));
+        assert!(matches!(why, LoadError::Refused(_)), "{why}");
+        let why = write_failure(&error(), Answers::default());
+        assert!(matches!(why, LoadError::Refused(_)), "{why}");
+    }
+}

@@ -1,0 +1,195 @@
+//! Takes part of a database back in time: [`undo()`] reverses the changes between two states and keeps later
+//! ones, and [`revert_tables`] restores entire tables.
+//!
+//! Both run inside the caller's write transaction, with foreign keys off, and with the earlier state attached
+//! as the schema [`PAST`]. An undo also needs the later state as [`UNTIL`]. After an error the caller must roll
+//! back; a preview is a run that is rolled back.
+//!
+//! The result mixes rows of two points in time, so it is checked before it may commit:
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `undo`, `rows` | reverses changes: of the schema, and row by row |
+//! | `tables` | recreates a table from the past state |
+//! | `checks` | runs the three checks below around a change |
+//! | `foreign_keys` | no row loses its parent, or gets another one through a reused key |
+//! | `virtual_tables` | full-text indexes match their content; shadow tables are never mixed |
+//! | `triggers` | views and triggers still compile; what triggers write |
+//! | `catalog` | queries about a schema |
+
+mod catalog;
+mod checks;
+mod foreign_keys;
+mod rows;
+mod tables;
+#[cfg(test)]
+mod tests;
+mod triggers;
+mod undo;
+mod virtual_tables;
+
+pub(crate) use foreign_keys::{KeyHistory, ParentKey};
+pub(crate) use rows::Undone;
+pub(crate) use tables::{Reverted, revert_tables};
+pub(crate) use undo::{Selection, undo};
+
+use quire_node_rowdiff::RowsError;
+
+/// The schema name of the state that is restored.
+pub(crate) const PAST: &str = "was";
+/// The schema name of the state after the changes that are undone.
+pub(crate) const UNTIL: &str = "until";
+const MAIN: &str = "main";
+
+/// What the checks accept.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Policy {
+    /// Accepts what [`RevertError::can_force`] names.
+    pub force: bool,
+    pub history: KeyHistory,
+}
+
+impl Policy {
+    /// Passes on the result of a check. A failure that is forced becomes a note, so that forcing one check hides no other.
+    fn check<T>(
+        &self,
+        result: Result<T, RevertError>,
+        notes: &mut Vec<String>,
+    ) -> Result<Option<T>, RevertError> {
+        match result {
+            Err(error) if self.force && error.can_force() => {
+                let text = error.to_string();
+                let problem = text.rsplit_once("; ").map_or(text.as_str(), |(problem, _advice)| problem);
+                notes.push(format!("Forced, although {problem}."));
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
+    }
+}
+
+/// What was done.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct RevertReport<T> {
+    pub tables: Vec<T>,
+    /// Side effects and omissions that the user should know about, one sentence each.
+    pub notes: Vec<String>,
+    /// Whether any row or schema object is restored.
+    pub has_changes: bool,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RevertError {
+    /// Not a refusal: add these keys to [`Policy::history`], and run again.
+    #[error("the history of referenced keys is needed")]
+    NeedsHistory(Vec<ParentKey>),
+    #[error("there was no table {0} at that time")]
+    NoTable(String),
+    #[error("{0} is a view; name its tables instead")]
+    View(String),
+    #[error(
+        "{0} is a virtual table or belongs to one, and can't be restored on its own; undo entire commits, or revert or \
+         fork the database"
+    )]
+    VirtualTable(String),
+    #[error("the virtual table {0} has changed since, and can't be rebuilt; revert or fork the database")]
+    VirtualTableChanged(String),
+    #[error(
+        "{0} was altered in that time; limit the undo to other tables, or revert the table, which discards its later changes"
+    )]
+    Altered(String),
+    #[error(
+        "{0} has been altered or dropped since; take the rows from a fork of the database, or revert the table, \
+         which discards its later changes"
+    )]
+    AlteredSince(String),
+    #[error("another table is named {0} now; rename it first")]
+    NameTaken(String),
+    #[error("the columns of {0} hide its rowid, so its rows can't be identified; revert the table")]
+    NoRowid(String),
+    #[error(
+        "row {key} of {table} can't be restored, as a later row has the same value or a constraint forbids it ({error}); \
+         change the later row first, or limit the undo to other rows"
+    )]
+    Conflict { table: String, key: String, error: rusqlite::Error },
+    #[error(
+        "a trigger prevents the undo of row {key} of {table}; undo the entire commit, which fires no triggers"
+    )]
+    Prevented { table: String, key: String },
+    #[error(
+        "the {kind} {name} can't be restored ({error}); resolve that first, or limit the undo to other tables"
+    )]
+    Object { kind: String, name: String, error: rusqlite::Error },
+    #[error(
+        "rows of {child} would refer to rows that aren't there ({count}); include {child} and {parent}, or force the change"
+    )]
+    Orphans { child: String, parent: String, count: u64 },
+    #[error(
+        "rows of {child} would belong to another row of {parent}, as its key {key} has been reused; give the later row \
+         another key first, or force the change"
+    )]
+    ReusedKey { child: String, parent: String, key: String },
+    #[error(
+        "rows of {child} might belong to another row of {parent}, as its key {key} may have been reused ({why}); check \
+         that, and force the change"
+    )]
+    UnknownKey { child: String, parent: String, key: String, why: String },
+    #[error("the foreign keys of {child} can't be checked ({error}); force the change to skip the check")]
+    Unchecked { child: String, error: rusqlite::Error },
+    #[error(
+        "triggers maintain the virtual table {0}, which would no longer match; undo with a table filter so that they \
+         fire, revert the database, or force the change"
+    )]
+    Maintained(String),
+    #[error(
+        "the full-text index {0} didn't match its content before, and wouldn't afterwards; undo with a table filter so \
+         that triggers fire, or force the change, which indexes every row"
+    )]
+    PartialIndex(String),
+    #[error("{object} would stop working ({error}); include the tables that it uses, or force the change")]
+    Broken { object: String, error: String },
+    #[error(
+        "the change of row {key} of {table} would stay, and may be one half of a move or of a change of its key, \
+         so the row might be lost or duplicated; give a later row with its key another one, undo the later change first, or \
+         force the change"
+    )]
+    HalfMove { table: String, key: String },
+    #[error(
+        "triggers of {writer} write {table}, so its changes would be undone twice; undo the entire commit or only \
+         {writer}, or force the change"
+    )]
+    UndoneTwice { writer: String, table: String },
+    #[error(
+        "{0} has no key, and a VACUUM since may have renumbered its rows; take the rows from a fork of the database, or \
+         force the change if there was no VACUUM"
+    )]
+    Renumbered(String),
+    #[error(transparent)]
+    Rows(#[from] RowsError),
+    #[error("{0}; revert or fork the database instead")]
+    Sqlite(#[from] rusqlite::Error),
+}
+
+impl RevertError {
+    /// Whether [`Policy::force`] overrides it.
+    pub(crate) fn can_force(&self) -> bool {
+        self.is_foreign_key()
+            || matches!(self, Self::Maintained(_) | Self::PartialIndex(_) | Self::Broken { .. })
+            || matches!(self, Self::HalfMove { .. } | Self::UndoneTwice { .. } | Self::Renumbered(_))
+    }
+
+    pub(crate) fn is_foreign_key(&self) -> bool {
+        matches!(
+            self,
+            Self::Orphans { .. } | Self::ReusedKey { .. } | Self::UnknownKey { .. } | Self::Unchecked { .. }
+        )
+    }
+
+    /// The table that only a revert can restore.
+    pub(crate) fn altered_table(&self) -> Option<&str> {
+        match self {
+            Self::Altered(table) | Self::AlteredSince(table) => Some(table),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Undoes the changes between two states, and keeps later changes.
+//!
+//! **Triggers.** An undo of entire commits includes what their triggers did, so none fires. An undo of selected
+//! tables or rows fires them as any write does, and reports the rows that they change.
+//!
+//! **The schema.** Dropped tables are restored with their rows, and dropped or changed indexes, views and triggers
+//! with their definitions. What was created stays. An altered table can only be reverted.
+
+use super::catalog::{self, SchemaObject, TableNames};
+use super::checks::Checks;
+use super::rows::{UndoStep, UndoTarget, Undone};
+use super::triggers::{TriggerLog, Usage};
+use super::virtual_tables::{Content, VirtualTable};
+use super::{MAIN, PAST, Policy, RevertError, RevertReport, UNTIL, tables};
+use crate::sql::keywords::identifier;
+use quire_node_rowdiff::{Change, Pair, RowsError, ScanControl, Table};
+use rusqlite::Connection;
+use rusqlite::config::DbConfig;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Delivers the changes between the two states, in the same order each time: a table without a change if its
+/// definition differs, then its rows. [`ScanControl::Stop`] skips the rest of a table.
+pub(crate) type ChangeSource<'a> =
+    &'a dyn Fn(&mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl) -> Result<(), RowsError>;
+
+/// Selects some of the changes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Selection<'a> {
+    /// Empty: all tables.
+    pub tables: &'a [String],
+    /// `None`: all rows.
+    pub rows: Option<RowFilter<'a>>,
+}
+
+pub(crate) type RowFilter<'a> = &'a dyn Fn(&Pair, &Change) -> bool;
+
+impl Selection<'_> {
+    fn is_partial(&self) -> bool {
+        !self.tables.is_empty() || self.rows.is_some()
+    }
+
+    fn has_table(&self, name: &str) -> bool {
+        self.tables.is_empty() || self.tables.iter().any(|table| table.eq_ignore_ascii_case(name))
+    }
+
+    fn has_row(&self, pair: &Pair, change: &Change) -> bool {
+        self.rows.is_none_or(|filter| filter(pair, change))
+    }
+}
+
+pub(crate) fn undo(
+    db: &mut Connection,
+    changes: ChangeSource<'_>,
+    selection: Selection<'_>,
+    policy: &Policy,
+) -> Result<RevertReport<Undone>, RevertError> {
+    let (past, until) = (catalog::objects(db, PAST)?, catalog::objects(db, UNTIL)?);
+    let undo = Undo { changes, selection, past, until };
+    undo.validate_selection(db)?;
+    let ChangedTables { changed, dropped } = undo.find_tables(db)?;
+    let names: TableNames =
+        changed.iter().map(|table| &table.name).chain(dropped.iter().map(|table| &table.name)).collect();
+    let (usage, fires) = (Usage::of_writing(db, &names)?, selection.is_partial());
+    let written = if fires { usage.written_by_triggers.clone() } else { TableNames::default() };
+    let checks = Checks::begin(db, &names.iter().chain(written.iter()).collect(), policy)?;
+
+    // The virtual tables whose shadow tables can be undone row by row, and the others.
+    let (mut unchanged, mut diverged, mut notes) = (Vec::new(), Vec::new(), Vec::new());
+    for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires) {
+        let is_old = catalog::relation(&undo.past, &table.name).is_some();
+        if !is_old && table.is_written(&usage) {
+            policy.check::<()>(Err(RevertError::Maintained(table.name.clone())), &mut notes)?;
+        }
+        if is_old && (names.iter().any(|name| table.owns(name)) || table.indexes(db, &names)?) {
+            match table.is_unchanged(db)? {
+                true => unchanged.push(table),
+                false if table.content == Content::None => {
+                    return Err(RevertError::VirtualTableChanged(table.name));
+                }
+                false => diverged.push(table),
+            }
+        }
+    }
+    let (objects, mut targets) = (catalog::objects(db, MAIN)?, BTreeMap::new());
+    for table in changed {
+        if diverged.iter().any(|owner| owner.owns(&table.name) && !owner.is_own_content(&table.name)) {
+            continue;
+        }
+        if catalog::relation(&objects, &table.name).map(|now| &now.sql)
+            != catalog::relation(&undo.until, &table.name).map(|then| &then.sql)
+        {
+            return Err(RevertError::AlteredSince(table.name.clone()));
+        }
+        let is_trigger = |object: &SchemaObject| {
+            object.kind == "trigger" && object.table.eq_ignore_ascii_case(&table.name)
+        };
+        let (has_triggers, is_logged) =
+            (fires && objects.iter().any(is_trigger), written.contains(&table.name));
+        targets.insert(table.name.clone(), UndoTarget::new(db, table, has_triggers, is_logged)?);
+    }
+    policy.check(undo.check_targets(db, &targets), &mut notes)?;
+
+    let log = TriggerLog::start(db, &written)?;
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, fires)?;
+    for step in [UndoStep::Compare, UndoStep::Delete, UndoStep::Update, UndoStep::Insert, UndoStep::Relocate]
+    {
+        undo.run_pass(db, step, &mut targets)?;
+    }
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, true)?;
+    notes.extend(log.finish(db, |table, action, key| {
+        targets.get_mut(table).is_some_and(|target| target.take_own_write(action, key))
+    })?);
+
+    let is_shadow = |name: &str| unchanged.iter().chain(&diverged).any(|owner| owner.owns(name));
+    let moves =
+        check_moves(&targets.values().filter(|target| !is_shadow(&target.undone.table)).collect::<Vec<_>>());
+    let mut is_exact = true;
+    for UndoTarget { relocated, undone, .. } in targets.values() {
+        is_exact &= undone.skipped == 0 && *relocated == 0;
+        if *relocated > 0 {
+            notes.push(format!(
+                "Restored rows of {} ({relocated}) get new rowids, as later rows have theirs.",
+                undone.table
+            ));
+        }
+    }
+    if !fires && !is_exact {
+        // Its rows are undone, but not all of those that they mirror.
+        for stale in unchanged.iter().chain(&diverged).filter(|table| table.is_written(&usage)) {
+            policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
+        }
+        let is_external = |name: &str| {
+            unchanged
+                .iter()
+                .chain(&diverged)
+                .any(|table| table.is_external() && table.name.eq_ignore_ascii_case(name))
+        };
+        for table in usage.written_by_triggers.iter().filter(|name| !is_external(name)) {
+            notes.push(format!("Triggers maintain {table} and don't fire, so it may not match the rows that stay. They fire if you select tables."));
+        }
+    }
+    let mut tables: Vec<Undone> = targets.into_values().map(|target| target.undone).collect();
+    for table in &dropped {
+        if catalog::relation(&objects, &table.name).is_some() {
+            return Err(RevertError::NameTaken(table.name.clone()));
+        }
+        let rows = tables::recreate(db, table)?.rows as u64;
+        tables.push(Undone { table: table.name.clone(), rows, ..Undone::default() });
+        notes.push(format!("The table {} is restored.", table.name));
+    }
+    tables.sort_by(|a, b| a.table.cmp(&b.table));
+    if selection.rows.is_none() {
+        notes.extend(undo.restore_objects(db)?);
+    }
+    let has_changes = tables.iter().any(|table| table.rows > 0) || catalog::objects(db, MAIN)? != objects;
+    for index in diverged.iter().filter(|table| table.content == Content::Own) {
+        notes.push(index.rebuild(db)?);
+    }
+    let maintained = match fires {
+        true => written,
+        false => unchanged.iter().filter(|_| is_exact).map(|table| &table.name).collect(),
+    };
+    notes.extend(checks.finish(db, &maintained)?);
+    // Last, as it is only a suspicion, and a reused key is the more exact reason.
+    policy.check(moves, &mut notes)?;
+    Ok(RevertReport { tables, notes, has_changes })
+}
+
+/// A moved row, or one with a changed key, appears as a deletion and an insertion, and nothing links the two. So no
+/// insertion is undone while a deleted row can't return, and no row returns while an inserted one stays changed, or is
+/// gone from the same table.
+fn check_moves(targets: &[&UndoTarget]) -> Result<(), RevertError> {
+    let removes_rows = targets.iter().any(|target| target.insertions.is_any_undone);
+    let returns_rows = targets.iter().any(|target| target.deletions.is_any_undone);
+    for UndoTarget { insertions, deletions, undone, .. } in targets {
+        let lost = deletions.blocked.as_ref().filter(|_| removes_rows);
+        if let Some(key) = lost.or(insertions
+            .blocked
+            .as_ref()
+            .filter(|_| deletions.is_any_undone || returns_rows && insertions.is_any_changed))
+        {
+            return Err(RevertError::HalfMove { table: undone.table.clone(), key: key.clone() });
+        }
+    }
+    Ok(())
+}
+
+struct Undo<'a> {
+    changes: ChangeSource<'a>,
+    selection: Selection<'a>,
+    past: Vec<SchemaObject>,
+    until: Vec<SchemaObject>,
+}
+
+struct ChangedTables {
+    /// Tables with selected changes of rows.
+    changed: Vec<Arc<Table>>,
+    dropped: Vec<SchemaObject>,
+}
+
+impl Undo<'_> {
+    fn validate_selection(&self, db: &Connection) -> Result<(), RevertError> {
+        for name in self.selection.tables {
+            match tables::find(db, name) {
+                Err(RevertError::NoTable(_)) if catalog::relation(&self.until, name).is_some() => {}
+                found => drop(found?),
+            }
+        }
+        Ok(())
+    }
+
+    fn find_tables(&self, db: &Connection) -> Result<ChangedTables, RevertError> {
+        let (virtual_tables, mut dropped) = (VirtualTable::list(db, PAST)?, Vec::new());
+        // A part of a virtual table can't be undone. Triggers update it instead.
+        let is_selected = |name: &str| {
+            self.selection.has_table(name)
+                && !(self.selection.is_partial() && virtual_tables.iter().any(|table| table.owns(name)))
+        };
+        let (mut changed, mut altered) = (Vec::new(), None);
+        (self.changes)(&mut |pair, change| {
+            let Some(old) = &pair.old else { return ScanControl::Stop };
+            if !is_selected(&old.name) && !pair.new.as_ref().is_some_and(|new| is_selected(&new.name)) {
+                return ScanControl::Stop;
+            }
+            match (change, &pair.new) {
+                (_, None) if self.selection.rows.is_some() => {}
+                (_, None) => dropped.push(old.name.clone()),
+                (None, Some(_)) => altered = Some(old.name.clone()),
+                (Some(change), Some(new)) if self.selection.has_row(pair, change) => {
+                    changed.push(new.clone())
+                }
+                (Some(_), Some(_)) => return ScanControl::Continue,
+            }
+            ScanControl::Stop
+        })?;
+        if let Some(table) = altered {
+            return Err(RevertError::Altered(table));
+        }
+        let is_redefined = |table: &&SchemaObject| {
+            table.is_virtual && catalog::relation(&self.until, &table.name) != Some(table)
+        };
+        if let Some(table) = self.past.iter().find(is_redefined).filter(|_| !self.selection.is_partial()) {
+            return Err(RevertError::VirtualTable(table.name.clone()));
+        }
+        let dropped = dropped.iter().map(|name| tables::find(db, name)).collect::<Result<_, _>>()?;
+        Ok(ChangedTables { changed, dropped })
+    }
+
+    /// Refuses what would hit the wrong rows, or only a part of a change.
+    fn check_targets(
+        &self,
+        db: &mut Connection,
+        targets: &BTreeMap<String, UndoTarget>,
+    ) -> Result<(), RevertError> {
+        for (name, target) in targets {
+            if target.may_be_renumbered(db)? {
+                return Err(RevertError::Renumbered(name.clone()));
+            }
+            if self.selection.is_partial() {
+                let written = Usage::of_writing(db, &TableNames::from_iter([name]))?.written_by_triggers;
+                if let Some(table) = targets.keys().find(|table| *table != name && written.contains(table)) {
+                    return Err(RevertError::UndoneTwice { writer: name.clone(), table: table.clone() });
+                }
+            }
+        }
+        if self.selection.rows.is_some() { self.check_selected_keys() } else { Ok(()) }
+    }
+
+    /// Refuses a selection that may have a row's old key or its new one, but not both. An insertion, whose undo would lose
+    /// the row, may belong to any deletion of its table; a deletion belongs to an insertion with the same other values.
+    fn check_selected_keys(&self) -> Result<(), RevertError> {
+        let (mut halves, mut found) = (BTreeSet::new(), None);
+        for is_first_pass in [true, false] {
+            (self.changes)(&mut |pair, change| {
+                let (Some(table), Some(change)) = (&pair.new, change) else { return ScanControl::Stop };
+                let ((Some(row), None) | (None, Some(row))) = (&change.before, &change.after) else {
+                    return ScanControl::Continue;
+                };
+                let is_value = |at: &usize| !table.key.contains(at) && !table.columns[*at].is_generated;
+                let values: Vec<_> =
+                    (0..row.values.len()).filter(is_value).map(|at| row.values[at].clone()).collect();
+                let is_selected =
+                    self.selection.has_table(&table.name) && self.selection.has_row(pair, change);
+                let is_insertion = change.before.is_none();
+                let is_key_only_insertion = is_insertion && values.is_empty();
+                if is_first_pass && is_selected && !table.key.is_empty() {
+                    halves.insert((table.name.clone(), (!is_insertion).then_some(values)));
+                } else if !is_selected
+                    && !is_key_only_insertion
+                    && halves.contains(&(table.name.clone(), is_insertion.then_some(values)))
+                {
+                    let key: Vec<_> = table.key.iter().map(|at| row.values[*at].clone()).collect();
+                    found = Some(RevertError::HalfMove {
+                        table: table.name.clone(),
+                        key: catalog::display_key(&key),
+                    });
+                }
+                ScanControl::Continue
+            })?;
+        }
+        found.map_or(Ok(()), Err)
+    }
+
+    fn run_pass(
+        &self,
+        db: &Connection,
+        step: UndoStep,
+        targets: &mut BTreeMap<String, UndoTarget>,
+    ) -> Result<(), RevertError> {
+        let mut pending: BTreeMap<&str, &mut UndoTarget> = targets
+            .iter_mut()
+            .filter_map(|(name, target)| target.begin_pass(step).then_some((name.as_str(), target)))
+            .collect();
+        let mut result = Ok(());
+        if !pending.is_empty() {
+            (self.changes)(&mut |pair, change| {
+                let target = pair.old.as_ref().and_then(|table| pending.get_mut(table.name.as_str()));
+                let (Some(target), Some(change), Ok(())) = (target, change, &result) else {
+                    return ScanControl::Stop;
+                };
+                if self.selection.has_row(pair, change) {
+                    result = target.apply(db, step, change);
+                }
+                ScanControl::Continue
+            })?;
+        }
+        result
+    }
+
+    /// Restores the indexes, views and triggers that were dropped or changed, and describes all differences of the schema.
+    fn restore_objects(&self, db: &Connection) -> Result<Vec<String>, RevertError> {
+        let mut notes = Vec::new();
+        let is_selected = |object: &&SchemaObject| self.selection.has_table(&object.table);
+        let mut current = catalog::objects(db, MAIN)?;
+        for old in self.past.iter().filter(is_selected).filter(|object| object.kind != "table") {
+            let SchemaObject { kind, name, .. } = old;
+            let [until, now] =
+                [&self.until, &current].map(|objects| objects.iter().find(|object| object.is(old)));
+            if until == Some(old) || now == Some(old) {
+                continue;
+            }
+            if now != until {
+                notes.push(format!("The {kind} {name} is skipped, as it has changed again since."));
+                continue;
+            }
+            let restored = db
+                .execute_batch(&format!("DROP {kind} IF EXISTS {MAIN}.{}", identifier(name)))
+                .and_then(|()| old.create(db));
+            restored.map_err(|error| RevertError::Object {
+                kind: kind.clone(),
+                name: name.clone(),
+                error,
+            })?;
+            notes.push(format!("The {kind} {name} is restored."));
+            // Dropping a view drops its triggers.
+            if kind == "view" {
+                for trigger in current
+                    .iter()
+                    .filter(|object| object.kind == "trigger" && object.table.eq_ignore_ascii_case(name))
+                {
+                    trigger.create(db)?;
+                }
+                current = catalog::objects(db, MAIN)?;
+            }
+        }
+        let virtual_tables = VirtualTable::list(db, UNTIL)?;
+        for new in
+            self.until.iter().filter(is_selected).filter(|new| !self.past.iter().any(|old| old.is(new)))
+        {
+            if current.iter().any(|now| now.is(new))
+                && !virtual_tables.iter().any(|table| table.owns(&new.name))
+            {
+                notes.push(format!("The {} {} was created in that time, and stays.", new.kind, new.name));
+            }
+        }
+        Ok(notes)
+    }
+}

@@ -1,0 +1,72 @@
+//! Runs an undo or a revert of tables on a replicated database: attaches the past states, takes the write lock,
+//! and reads the history of keys when the checks ask for it.
+
+use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
+use super::revert::{KeyHistory, Policy, RevertError};
+use super::stop::Stop;
+use quire_node_archive::history::changes::{ChangeFilter, Changes, Event};
+use quire_node_archive::history::view::HistoricalView;
+use quire_node_engine::gate::own::WriteTarget;
+use quire_vfs::gate::proto::Outcome;
+use rusqlite::Connection;
+use std::path::Path;
+use std::sync::Arc;
+
+pub(crate) struct RevertJob {
+    /// The past states, with their schema names.
+    pub states: Vec<(&'static str, Arc<HistoricalView>)>,
+    pub policy: Policy,
+    /// Rolls back instead of committing.
+    pub is_preview: bool,
+}
+
+impl RevertJob {
+    /// Runs `work` in a write transaction. Blocks. After the inner error, nothing was changed.
+    pub(crate) fn run<T>(
+        &self,
+        target: &WriteTarget,
+        stop: &Stop,
+        work: impl FnOnce(&mut Connection, &Policy) -> Result<T, RevertError>,
+    ) -> Result<Result<T, RevertError>, LoadError> {
+        let (mut db, gate_log) = target.connect()?;
+        for (schema, state) in &self.states {
+            state.attach_to(&db, schema).map_err(sqlite("opening the past state"))?;
+        }
+        db.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
+        // The rows were valid then, and CHECK constraints may need the app's functions.
+        db.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON; BEGIN IMMEDIATE")
+            .map_err(|error| write_failure(&error, gate_log.take()))?;
+        stop.watch(&mut db).map_err(sqlite("beginning to write"))?;
+        let report = match work(&mut db, &self.policy) {
+            Ok(report) => report,
+            Err(error) => {
+                return match (stop.reason(), gate_log.take().outcome) {
+                    (Some(why), _) => Err(LoadError::Stopped(why.into())),
+                    (_, Some(Outcome::Refused(why))) => Err(LoadError::Refused(why)),
+                    _ => Ok(Err(error)),
+                };
+            }
+        };
+        db.progress_handler(0, None::<fn() -> bool>).map_err(sqlite("committing"))?;
+        let end = if self.is_preview { "ROLLBACK" } else { "COMMIT" };
+        db.execute_batch(end).map_err(|error| write_failure(&error, gate_log.take()))?;
+        Ok(Ok(report))
+    }
+}
+
+/// Records the commits since the past state in `history`. Blocks, and holds no lock of the database.
+pub(crate) fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
+    let filter = ChangeFilter { tables: history.tables(), ..ChangeFilter::default() };
+    let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));
+    let read = changes.read(&filter, staging, &check_cancelled, &mut |_, event| {
+        match event {
+            Event::Schema(pair) => history.record(pair, None),
+            Event::Row(pair, change) => history.record(pair, Some(change)),
+            Event::Dropped => history.record_gap("the database was dropped"),
+        }
+        Ok(())
+    });
+    if let Err(error) = read {
+        history.record_gap(&error.to_string());
+    }
+}

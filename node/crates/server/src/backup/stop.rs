@@ -1,0 +1,47 @@
+//! Ends blocking work at its deadline, or as soon as its caller is gone.
+
+use crate::sql::guard::{CancelOnDrop, Cancellation};
+use rusqlite::{Connection, ErrorCode};
+use std::time::{Duration, Instant};
+
+/// Instructions of SQLite's virtual machine between two checks.
+const PROGRESS_INTERVAL: i32 = 2000;
+
+/// A deadline and a cancellation flag for blocking work.
+#[derive(Clone, Debug)]
+pub struct Stop {
+    deadline: Instant,
+    cancellation: Cancellation,
+}
+
+impl Stop {
+    /// For work that may take this long.
+    pub fn after(time: Duration) -> Stop {
+        Stop { deadline: Instant::now() + time, cancellation: Cancellation::default() }
+    }
+
+    /// A guard that the caller holds while it waits; dropping it cancels the work.
+    pub fn cancel_on_drop(&self) -> CancelOnDrop {
+        self.cancellation.cancel_on_drop()
+    }
+
+    /// Why the work has to end, if it has to.
+    pub fn reason(&self) -> Option<&'static str> {
+        if self.cancellation.is_cancelled() {
+            return Some("the client is gone");
+        }
+        (Instant::now() >= self.deadline).then_some("it takes longer than its timeout")
+    }
+
+    /// Interrupts the connection's statements in time.
+    pub(crate) fn watch(&self, connection: &mut Connection) -> rusqlite::Result<()> {
+        let stop = self.clone();
+        connection.progress_handler(PROGRESS_INTERVAL, Some(move || stop.reason().is_some()))
+    }
+
+    /// Why a statement was interrupted, if this is its error.
+    pub(crate) fn interrupted(&self, error: &rusqlite::Error) -> Option<&'static str> {
+        let interrupted = error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted);
+        if interrupted { self.reason() } else { None }
+    }
+}

@@ -1,0 +1,134 @@
+//! Dispatches requests of other nodes by their first byte.
+
+use crate::feed::member;
+use crate::feed::store::Feeds;
+use crate::sql::forward::{self, Forward, ForwardResponse};
+use crate::sql::service::Service;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use quire_node_engine::cluster::leases;
+use quire_node_engine::cluster::{PeerResponse, serve};
+use quire_node_engine::node::Node;
+use quire_node_engine::transfer;
+use quire_raft::{Bulk, NodeId, RequestHandler};
+use std::sync::{Arc, OnceLock, Weak};
+
+/// Serves requests of other nodes, once this one has started.
+#[derive(Default)]
+pub(crate) struct PeerHandler {
+    node: OnceLock<Weak<Node>>,
+    sql: OnceLock<Arc<Service>>,
+    feeds: OnceLock<Arc<Feeds>>,
+}
+
+impl PeerHandler {
+    /// Called once the node has started.
+    pub(crate) fn attach(&self, node: &Arc<Node>) {
+        let _ = self.node.set(Arc::downgrade(node));
+    }
+
+    /// Called once SQL has started.
+    pub(crate) fn attach_sql(&self, sql: Arc<Service>) {
+        let _ = self.sql.set(sql);
+    }
+
+    /// Called once the change feeds have started.
+    pub(crate) fn attach_feeds(&self, feeds: Arc<Feeds>) {
+        let _ = self.feeds.set(feeds);
+    }
+}
+
+impl RequestHandler for PeerHandler {
+    fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes> {
+        let node = self.node.get().and_then(Weak::upgrade);
+        let sql = self.sql.get().cloned();
+        Box::pin(async move {
+            if forward::is_request(&request) {
+                return serve_sql(node, sql, from, &request).await.encode();
+            }
+            if forward::is_consent_request(&request) {
+                // A node that is starting has no open requests of an earlier run.
+                return sql.map_or_else(Bytes::new, |sql| sql.consent(from, &request));
+            }
+            if leases::is_one(&request) {
+                return match node {
+                    Some(node) => leases::serve(&node, from, request).await,
+                    None => leases::starting(),
+                };
+            }
+            let response = match (node, serde_json::from_slice(&request)) {
+                (None, _) => PeerResponse::Unavailable("the node is starting".into()),
+                (Some(_), Err(error)) => PeerResponse::Refused(format!(
+                    "node {from} sent a request that this version doesn't know; do all nodes run the same version? ({error})"
+                )),
+                (Some(node), Ok(request)) => serve::answer(&node, from, request).await,
+            };
+            response.encode()
+        })
+    }
+
+    /// A forwarded SQL request is cancelled when the node that sent it stops waiting.
+    fn ends_with_caller(&self, request: &[u8]) -> bool {
+        forward::is_request(request)
+    }
+
+    fn bulk(&self, from: NodeId, mut stream: Bulk) -> BoxFuture<'static, ()> {
+        let node = self.node.get().and_then(Weak::upgrade);
+        let feeds = self.feeds.get().cloned();
+        Box::pin(async move {
+            let Some(node) = node else { return };
+            match stream.recv().await {
+                Ok(Some(request)) if member::is_request(&request) => {
+                    member::serve(&node, feeds, from, &request, &mut stream).await;
+                }
+                Ok(Some(request)) => {
+                    transfer::serve(
+                        node.registry(),
+                        node.machine().watch_dispatched(),
+                        from,
+                        request,
+                        stream,
+                    )
+                    .await;
+                }
+                // The client is gone.
+                Ok(None) | Err(_) => {}
+            }
+        })
+    }
+}
+
+/// Runs another member's SQL request on the runtime for HTTP, not on Raft's.
+async fn serve_sql(
+    node: Option<Arc<Node>>,
+    sql: Option<Arc<Service>>,
+    from: NodeId,
+    request: &Bytes,
+) -> ForwardResponse {
+    let not_leader = |why: &str| ForwardResponse::NotLeader(why.to_owned());
+    let (Some(node), Some(sql)) = (node, sql) else { return not_leader("the node is starting") };
+    if !node.raft_status().peers.contains_key(&from) {
+        return not_leader(&format!("node {from} is not a member of this cluster"));
+    }
+    let Some(request) = Forward::decode(request) else {
+        let body = format!(
+            "node {from} sent a request that this version doesn't know; do all nodes run the same version?"
+        );
+        return ForwardResponse::Response { status: 500, retry: false, body: body.into() };
+    };
+    let work = sql.clone().threads.spawn(async move { sql.serve_node(&node, from, request).await });
+    // The request is cancelled with this future.
+    let _abort = AbortOnDrop(work.abort_handle());
+    work.await.unwrap_or_else(|error| {
+        let body = format!("outcome unknown: internal error: {error}").into();
+        ForwardResponse::Response { status: 500, retry: false, body }
+    })
+}
+
+struct AbortOnDrop(tokio::task::AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}

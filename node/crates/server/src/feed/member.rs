@@ -1,0 +1,293 @@
+//! Gets changes from another member that this node's feed has removed or never had: a node that was away for
+//! long has got a database's pages instead of its entries.
+//!
+//! They come in chunks, each on a stream of its own. The next one is requested once the reader has taken the
+//! last, so that slow readers don't occupy streams between nodes, which databases need for their states. The
+//! frames, little-endian:
+//!
+//! ```text
+//! client → member
+//!   request  0  u8 6, u8 version 1, u8 the newest version of records that the client reads (0 means 1), 5 × 0
+//!            8  u64 database id; u64 × 2: changes after this entry, up to this one
+//!           32  u64 × 2: file and offset where the last chunk ended, as the member reported; at first 0
+//! member → client
+//!   records  u8 7, then records as in the member's files (`segment`), divided anywhere
+//!   end      0  u8 8, u8 1 if there are more, 6 × 0
+//!            8  u64 × 2: file and offset
+//!   refused  u8 5, UTF-8 text
+//! ```
+//!
+//! Versions without a feed respond with `refused`, too, as they parse the request as one for a state
+//! ([`quire_node_engine::transfer`]).
+
+use super::segment::{self, FeedRecord};
+use super::store::{Feeds, next};
+use super::tail::{Bookmark, Tail, TailItem};
+use anyhow::{anyhow, bail};
+use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::future::select_ok;
+use quire_node_core::command::DbId;
+use quire_node_engine::node::Node;
+use quire_node_engine::runtime::consensus::Frames;
+use quire_raft::{NodeId, RequestError};
+use quire_vfs::fault;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+use tracing::debug;
+
+const REQUEST: u8 = 6;
+const RECORDS: u8 = 7;
+const END: u8 = 8;
+const REFUSED: u8 = 5;
+const VERSION: u8 = 1;
+/// Approximate bytes of a chunk, and of a frame.
+const CHUNK_BYTES: usize = 1 << 20;
+/// Timeout for connecting to a member. Readers wait for that even if the member is down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for members to find out whether they have the requested changes.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a member to read its log up to the requested entry.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The error for a protocol violation.
+fn malformed(what: &str) -> anyhow::Error {
+    anyhow!("it sent a malformed {what}")
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct FetchRequest {
+    database: DbId,
+    after: u64,
+    upto: u64,
+    bookmark: Bookmark,
+    /// The newest version of records that the client reads.
+    records: u8,
+}
+
+/// Complete records, and the position of the next ones, if there are any.
+#[derive(Debug)]
+struct Chunk {
+    records: Vec<u8>,
+    more: Option<Bookmark>,
+}
+
+/// A member that has the requested changes.
+pub(crate) struct PeerFeed {
+    node: Arc<Node>,
+    id: NodeId,
+    request: FetchRequest,
+    /// The first chunk, until it is taken.
+    first: Option<Chunk>,
+    has_ended: bool,
+}
+
+/// Whether a frame is a request for changes.
+pub(crate) fn is_request(frame: &[u8]) -> bool {
+    frame.first() == Some(&REQUEST)
+}
+
+fn number(frame: &[u8], at: usize) -> Option<u64> {
+    Some(u64::from_le_bytes(*frame.get(at..)?.first_chunk()?))
+}
+
+impl FetchRequest {
+    fn encode(self) -> Bytes {
+        let mut out = BytesMut::with_capacity(48);
+        out.put_slice(&[REQUEST, VERSION, self.records, 0, 0, 0, 0, 0]);
+        let Bookmark { file, offset } = self.bookmark;
+        [self.database.0, self.after, self.upto, file, offset]
+            .iter()
+            .for_each(|number| out.put_u64_le(*number));
+        out.freeze()
+    }
+
+    fn decode(frame: &[u8]) -> Option<FetchRequest> {
+        let [REQUEST, VERSION, records, ..] = *frame else { return None };
+        let bookmark = Bookmark { file: number(frame, 32)?, offset: number(frame, 40)? };
+        Some(FetchRequest {
+            database: DbId(number(frame, 8)?),
+            after: number(frame, 16)?,
+            upto: number(frame, 24)?,
+            bookmark,
+            records,
+        })
+    }
+
+    /// Requests a chunk from a member.
+    async fn send(self, node: &Node, to: NodeId) -> anyhow::Result<(NodeId, Chunk)> {
+        let opened = timeout(CONNECT_TIMEOUT, node.consensus().open_bulk(to)).await;
+        let mut stream = opened.map_err(|_| RequestError::TimedOut(CONNECT_TIMEOUT))??;
+        stream.send(vec![self.encode()]).await?;
+        let mut records = Vec::new();
+        loop {
+            let frame = stream.recv().await?.ok_or_else(|| malformed("end"))?;
+            match frame.first() {
+                Some(&RECORDS) => records.extend_from_slice(&frame[1..]),
+                Some(&REFUSED) => bail!("{}", String::from_utf8_lossy(&frame[1..])),
+                Some(&END) => {
+                    let bookmark = number(&frame, 8).zip(number(&frame, 16));
+                    let (file, offset) = bookmark.ok_or_else(|| malformed("end"))?;
+                    let more = (frame[1] != 0).then_some(Bookmark { file, offset });
+                    return Ok((to, Chunk { records, more }));
+                }
+                _ => return Err(malformed("frame")),
+            }
+        }
+    }
+}
+
+impl PeerFeed {
+    /// Asks all members for the changes of a database after an entry, up to another one. `None`: no member
+    /// has them.
+    pub(crate) async fn find(
+        node: &Arc<Node>,
+        database: DbId,
+        (after, upto): (u64, u64),
+    ) -> Option<PeerFeed> {
+        let request =
+            FetchRequest { database, after, upto, bookmark: Bookmark::default(), records: segment::VERSION };
+        let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
+        let requests: Vec<_> = others
+            .map(|id| {
+                Box::pin(async move {
+                    let response = request.send(node, id).await;
+                    response.inspect_err(|why| debug!(peer = id, after, upto, "no changes from there: {why}"))
+                })
+            })
+            .collect();
+        if requests.is_empty() {
+            return None;
+        }
+        let ((id, first), _) = timeout(LOOKUP_TIMEOUT, select_ok(requests)).await.ok()?.ok()?;
+        Some(PeerFeed { node: node.clone(), id, request, first: Some(first), has_ended: false })
+    }
+
+    /// The next records; `None` after the last ones.
+    pub(crate) async fn next(&mut self) -> io::Result<Option<Vec<FeedRecord>>> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        let lost = |why: anyhow::Error| io::Error::other(format!("node {}: {why}", self.id));
+        let chunk = match self.first.take() {
+            Some(chunk) => chunk,
+            None => self.request.send(&self.node, self.id).await.map_err(lost)?.1,
+        };
+        let (mut rest, mut records) = (chunk.records.as_slice(), Vec::new());
+        while !rest.is_empty() {
+            let left = rest.len() as u64;
+            let (record, _) = next(&mut rest, left)?.ok_or_else(|| lost(malformed("record")))?;
+            if !record.more {
+                self.request.after = record.index;
+            }
+            records.push(record);
+        }
+        match chunk.more {
+            Some(bookmark) => self.request.bookmark = bookmark,
+            None => self.has_ended = true,
+        }
+        Ok(Some(records))
+    }
+
+    /// The last entry whose changes have all arrived.
+    pub(crate) fn index(&self) -> u64 {
+        self.request.after
+    }
+}
+
+/// Sends a chunk to another node.
+pub(crate) async fn serve(
+    node: &Arc<Node>,
+    feeds: Option<Arc<Feeds>>,
+    from: NodeId,
+    request: &[u8],
+    stream: &mut dyn Frames,
+) {
+    let sent = match handle_request(node, feeds, from, request).await {
+        Ok(chunk) => send(chunk, stream).await,
+        Err(why) => {
+            debug!(peer = from, "changes refused: {why}");
+            stream.send(vec![[&[REFUSED], why.as_bytes()].concat().into()]).await
+        }
+    };
+    if let Err(error) = sent {
+        debug!(peer = from, "changes: {error}");
+    }
+    stream.finish();
+}
+
+async fn send(chunk: Chunk, stream: &mut dyn Frames) -> Result<(), RequestError> {
+    let mut records = Bytes::from(chunk.records);
+    while !records.is_empty() {
+        let part = records.split_to(records.len().min(CHUNK_BYTES));
+        stream.send(vec![Bytes::from_static(&[RECORDS]), part]).await?;
+        fault::point("feed.sent");
+    }
+    let mut end = BytesMut::from(&[END, chunk.more.is_some().into(), 0, 0, 0, 0, 0, 0][..]);
+    let Bookmark { file, offset } = chunk.more.unwrap_or_default();
+    end.put_u64_le(file);
+    end.put_u64_le(offset);
+    stream.send(vec![end.freeze()]).await
+}
+
+async fn handle_request(
+    node: &Arc<Node>,
+    feeds: Option<Arc<Feeds>>,
+    from: NodeId,
+    request: &[u8],
+) -> Result<Chunk, String> {
+    if !node.raft_status().peers.contains_key(&from) {
+        return Err(format!("node {from} is not a member of this cluster"));
+    }
+    let request = FetchRequest::decode(request).ok_or("a question that this version doesn't know")?;
+    let name = node.registry().name_of(request.database).ok_or("there is no such database")?;
+    let has_feed = node.context().fed.get().is_some_and(|fed| fed.has(&name));
+    let feeds = feeds.filter(|_| has_feed).ok_or("there is no feed of it")?;
+    let caught_up = async {
+        let mut position = feeds.position();
+        position.wait_for(|at| *at >= request.upto).await.map(drop)
+    };
+    let behind = |_| format!("the feed has yet to read entry {}", request.upto);
+    timeout(CATCH_UP_TIMEOUT, caught_up).await.map_err(behind)?.map_err(|_| "the node ends")?;
+    let tail = Tail::open(node, &feeds, request.database, request.after).await?;
+    let mut tail = tail.ok_or("there is no such database")?;
+    let read = spawn_blocking(move || {
+        tail.seek(request.bookmark)?;
+        read_chunk(&mut tail, request)
+    });
+    read.await.map_err(|_| "the node ends")?.map_err(|error| error.to_string())
+}
+
+/// Reads a chunk of the stored changes up to an entry.
+fn read_chunk(tail: &mut Tail, request: FetchRequest) -> io::Result<Chunk> {
+    let mut records = Vec::new();
+    while records.len() < CHUNK_BYTES {
+        match tail.step()? {
+            TailItem::Record(record) if record.index <= request.upto => {
+                let record =
+                    if request.records < segment::VERSION { record.into_version_1()? } else { record };
+                record.encode(&mut records)?;
+            }
+            TailItem::Record(_) | TailItem::Wait => return Ok(Chunk { records, more: None }),
+            TailItem::Ended(_) | TailItem::Gone(_) => return Err(io::Error::other("it isn't kept any more")),
+        }
+    }
+    Ok(Chunk { records, more: Some(tail.bookmark()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn questions_there_and_back() {
+        let bookmark = Bookmark { file: 4, offset: 5 };
+        let request = FetchRequest { database: DbId(1), after: 2, upto: 3, bookmark, records: 2 };
+        let bytes = request.encode();
+        assert!(is_request(&bytes));
+        assert_eq!(FetchRequest::decode(&bytes), Some(request));
+        assert!((0..bytes.len()).all(|end| FetchRequest::decode(&bytes[..end]).is_none()));
+    }
+}

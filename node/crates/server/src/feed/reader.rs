@@ -1,0 +1,331 @@
+//! Reads this node's log for all feeds, some milliseconds after the commits, which never wait for it.
+//! Checkpoints do ([`quire_node_engine::db::storage::feed_watermark`]).
+//!
+//! It begins where a restarted node does, and skips changes that are stored already. If one feed has a gap,
+//! that feed ends, and after a backoff all restart.
+
+use super::producer::FeedProducer;
+use super::store::{Feeds, GAP_MESSAGE};
+use quire_node_archive::history::overlay::{MAX_MEMORY_BYTES, Pool, SharedPool};
+use quire_node_core::command::{Command, DbId, date_of};
+use quire_node_engine::db::database::Database;
+use quire_node_engine::db::storage::feed_watermark::FeedWatermark;
+use quire_node_engine::node::Node;
+use quire_raft::{Committed, Payload};
+use quire_vfs::fault;
+use quire_vfs::format::PageSize;
+use quire_vfs::format::transaction::Transaction;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, sleep_until};
+use tracing::warn;
+
+/// How long new entries accumulate before the log is read: with readers, and without.
+const BATCH_DELAY: Duration = Duration::from_millis(10);
+const IDLE_BATCH_DELAY: Duration = Duration::from_millis(100);
+/// How often changes are synced, and old pages evicted.
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
+/// Backoff before a feed restarts after a gap.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// A feed that has run for this long has recovered.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(120);
+
+/// Maintains the feeds for as long as the node runs.
+pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
+    if node.context().fed.get().is_none() {
+        let _ = node.settings().watch().wait_for(|shared| !shared.changes.is_empty()).await;
+    }
+    tokio::spawn(sweep(node.clone(), feeds.clone()));
+    let mut backoff = MIN_BACKOFF;
+    loop {
+        let (ours, theirs) = (node.clone(), feeds.clone());
+        let _ = spawn_blocking(move || apply_setting(&ours, &theirs)).await;
+        let began = Instant::now();
+        let reader = Reader::new(node.clone(), feeds.clone(), backoff);
+        if let Err(error) = reader.run().await {
+            warn!("the change feed: {error}");
+            sleep(backoff).await;
+        }
+        backoff =
+            if began.elapsed() > BACKOFF_RESET_AFTER { MIN_BACKOFF } else { (2 * backoff).min(MAX_BACKOFF) };
+    }
+}
+
+/// Begins and ends feeds as the setting `changes` says. Blocks.
+fn apply_setting(node: &Node, feeds: &Feeds) {
+    let names = node.settings().get(|shared| shared.changes.clone());
+    let (fed, next) = (
+        node.context().fed.get_or_init(|| FeedWatermark::new(Vec::new())),
+        FeedWatermark::new(names.clone()),
+    );
+    let databases = node.registry().known().into_iter().map(|known| known.database);
+    let switched: Vec<_> =
+        databases.filter(|database| fed.has(&database.name) != next.has(&database.name)).collect();
+    // Before a reader can open a new feed, and after the last one has opened an old one.
+    switched.iter().for_each(|database| feeds.reset(database.id));
+    fed.set_names(names);
+    switched
+        .iter()
+        .filter(|database| !next.has(&database.name))
+        .for_each(|database| feeds.reset(database.id));
+}
+
+/// Removes the feeds of databases that were dropped while the node was down.
+async fn sweep(node: Arc<Node>, feeds: Arc<Feeds>) {
+    // Until then, the log may still create other databases.
+    node.wait_ready().await;
+    let _ = spawn_blocking(move || feeds.sweep(|id| node.registry().contains(id))).await;
+}
+
+struct Reader {
+    node: Arc<Node>,
+    feeds: Arc<Feeds>,
+    /// The first entry that was not read yet.
+    next: u64,
+    producers: BTreeMap<DbId, FeedProducer>,
+    /// Databases that have no feed now.
+    disabled: BTreeSet<DbId>,
+    images: BTreeMap<PageSize, SharedPool>,
+    synced: Instant,
+    /// The current backoff, and when it ends.
+    backoff: Duration,
+    retry: Option<Instant>,
+}
+
+impl Reader {
+    fn new(node: Arc<Node>, feeds: Arc<Feeds>, backoff: Duration) -> Reader {
+        let durable = node.machine().durable().map_or(0, |position| position.index);
+        // Continues with the databases' state, as the node may have got more than its log has.
+        let read = Some(*feeds.position().borrow()).filter(|read| *read > 0);
+        let next = read.map_or(durable, |read| read.min(durable)) + 1;
+        feeds.retry();
+        Reader {
+            node,
+            feeds,
+            next,
+            producers: BTreeMap::new(),
+            disabled: BTreeSet::new(),
+            images: BTreeMap::new(),
+            synced: Instant::now(),
+            backoff,
+            retry: None,
+        }
+    }
+
+    /// Reads until a feed has to begin again, or the setting changes.
+    async fn run(mut self) -> io::Result<()> {
+        let node = self.node.clone();
+        let Some(fed) = node.context().fed.get() else { return Ok(()) };
+        let mut is_sync_requested = false;
+        let is_current = || node.settings().get(|shared| shared.changes == fed.names());
+        while self.retry.is_none_or(|at| Instant::now() < at) && is_current() {
+            let end = node.dispatched_index() + 1;
+            let entries = match self.next < end {
+                true => node.raft().entries(self.next, end).await?,
+                false => Vec::new(),
+            };
+            // The log returns at least one entry, unless all of them were purged.
+            let first = entries.first().map_or(end, |entry| entry.position.index);
+            if first > self.next {
+                self.skip_purged(first).await?;
+            }
+            let is_due = is_sync_requested || self.synced.elapsed() >= SYNC_INTERVAL;
+            let taking = spawn_blocking(move || {
+                let read = self.take(entries, is_due);
+                (self, read)
+            });
+            let read;
+            (self, read) = taking.await.map_err(io::Error::other)?;
+            read?;
+            if self.next < node.dispatched_index() + 1 {
+                continue;
+            }
+            let (next, sync_at) = (self.next, self.synced + SYNC_INTERVAL);
+            let delay = if self.feeds.has_readers() { BATCH_DELAY } else { IDLE_BATCH_DELAY };
+            is_sync_requested = false;
+            let new_entries = async {
+                node.wait_dispatched(next).await;
+                sleep(delay).await;
+            };
+            tokio::select! {
+                () = fed.asked() => is_sync_requested = true,
+                () = new_entries => {}
+                () = sleep_until(sync_at) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that the log begins with this entry: the node was away for long, and got databases from another
+    /// node instead of earlier entries.
+    async fn skip_purged(&mut self, first: u64) -> io::Result<()> {
+        let next = self.next;
+        warn!("the change feeds begin anew: the log was purged from entry {next} on before it was read");
+        self.producers.clear();
+        self.next = first;
+        let feeds = self.feeds.clone();
+        spawn_blocking(move || feeds.skip_purged(first - 1)).await.map_err(io::Error::other)
+    }
+
+    /// Processes entries, and syncs their changes if that is due.
+    fn take(&mut self, entries: Vec<Committed>, is_due: bool) -> io::Result<()> {
+        // Databases that nobody uses are closed, so none is held for longer.
+        let mut open = BTreeMap::new();
+        for entry in entries {
+            let index = entry.position.index;
+            self.entry(entry, &mut open)?;
+            self.next = index + 1;
+        }
+        self.each(|producer| producer.writer.flush());
+        fault::point("feed.read");
+        self.feeds.advance_to(self.next - 1);
+        if is_due {
+            self.sync();
+        }
+        Ok(())
+    }
+
+    fn entry(&mut self, entry: Committed, open: &mut BTreeMap<DbId, Arc<Database>>) -> io::Result<()> {
+        let position = entry.position;
+        let Payload::Command(bytes) = &entry.payload else {
+            self.producers.values_mut().for_each(|producer| producer.cursor.new_term(position.term));
+            return Ok(());
+        };
+        match Command::decode(bytes).map_err(io::Error::other)? {
+            Command::Transaction { head, body } => {
+                let time =
+                    date_of(bytes).unwrap_or_else(|| self.node.machine().commit_clock().time(position.index));
+                let node = self.node.clone();
+                self.with(head.database, open, |producer, database| {
+                    producer.transaction((&node, database), (position, time), &head, &body)
+                });
+                self.feeds.record_read(head.database, position.index);
+            }
+            Command::Part { head, body } => {
+                let decision = self.node.decision(position.index);
+                self.with(head.database, open, |producer, _| {
+                    producer.cursor.part(decision, position, &Transaction::decode(&body)?);
+                    Ok(())
+                });
+            }
+            Command::Void { database, transaction } => {
+                if let Some(producer) = self.producers.get_mut(&database) {
+                    producer.cursor.void(transaction);
+                }
+            }
+            Command::DropDatabase { database } => {
+                if let Some(mut producer) = self.producers.remove(&database) {
+                    // Its readers may still get these.
+                    let _ = producer.writer.flush();
+                }
+                self.feeds.dropped(database, position.index);
+            }
+            Command::CreateDatabase { .. }
+            | Command::Configure(_)
+            | Command::Barrier { .. }
+            | Command::Verify { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Hands an entry to the feed of a database, if it has one.
+    fn with(
+        &mut self,
+        id: DbId,
+        open: &mut BTreeMap<DbId, Arc<Database>>,
+        take: impl FnOnce(&mut FeedProducer, &Database) -> anyhow::Result<()>,
+    ) {
+        if self.disabled.contains(&id) {
+            return;
+        }
+        let done = self.database(id, open).and_then(|database| match database {
+            Some(database) => {
+                take(self.producer(id, &database)?, &database).map_err(|error| error.to_string())
+            }
+            None => Ok(()),
+        });
+        if let Err(why) = done {
+            self.end_with_gap(id, &why);
+        }
+    }
+
+    /// Ends a feed after a gap; it restarts after a backoff.
+    fn end_with_gap(&mut self, id: DbId, why: &str) {
+        let name = self.node.registry().name_of(id);
+        warn!(database = name, "the change feed has a gap, and begins anew: {why}");
+        self.producers.remove(&id);
+        self.disabled.insert(id);
+        self.feeds.gap(id, why);
+        self.retry.get_or_insert(Instant::now() + self.backoff);
+    }
+
+    /// Calls a function for each feed.
+    fn each(&mut self, act: fn(&mut FeedProducer) -> io::Result<()>) {
+        let failed = |(id, producer): (&DbId, &mut FeedProducer)| Some((*id, act(producer).err()?));
+        let failed: Vec<_> = self.producers.iter_mut().filter_map(failed).collect();
+        failed.iter().for_each(|(id, error)| self.end_with_gap(*id, &format!("its files: {error}")));
+    }
+
+    /// Opens a database that has a feed. `None`: it has none, or was dropped.
+    fn database(
+        &mut self,
+        id: DbId,
+        open: &mut BTreeMap<DbId, Arc<Database>>,
+    ) -> Result<Option<Arc<Database>>, String> {
+        if let Some(database) = open.get(&id) {
+            return Ok(Some(database.clone()));
+        }
+        let registry = self.node.registry();
+        let has_feed = registry
+            .name_of(id)
+            .is_some_and(|name| self.node.context().fed.get().is_some_and(|fed| fed.has(&name)));
+        let database = if has_feed {
+            Handle::current().block_on(registry.open(id)).map_err(|error| error.to_string())?
+        } else {
+            None
+        };
+        match &database {
+            Some(database) => _ = open.insert(id, database.clone()),
+            None => _ = self.disabled.insert(id),
+        }
+        Ok(database)
+    }
+
+    fn producer(&mut self, id: DbId, database: &Database) -> Result<&mut FeedProducer, String> {
+        if !self.producers.contains_key(&id) {
+            let images = match self.images.get(&database.page_size) {
+                Some(images) => images.clone(),
+                None => {
+                    let images = self.feeds.images().map_err(|error| error.to_string())?;
+                    let images = Arc::new(Mutex::new(Pool::new(images, MAX_MEMORY_BYTES)));
+                    self.images.insert(database.page_size, images.clone());
+                    images
+                }
+            };
+            let kept = self.feeds.open(id, &database.stored())?;
+            self.producers.insert(id, FeedProducer::new(database, kept, &self.feeds, images));
+        }
+        self.producers.get_mut(&id).ok_or_else(|| "it is gone".to_owned())
+    }
+
+    /// Syncs all changes, reports that to checkpoints, and evicts old pages.
+    fn sync(&mut self) {
+        let registry = self.node.registry().clone();
+        self.feeds.lost().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
+        self.each(|producer| producer.writer.sync());
+        fault::point("feed.synced");
+        self.node.context().fed.get().into_iter().for_each(|fed| fed.moved_to(self.next - 1));
+        self.synced = Instant::now();
+        self.producers.retain(|id, producer| match registry.stored(*id) {
+            Some((stored, is_open)) => !producer.evict_durable(stored.position.index) || is_open,
+            None => true,
+        });
+        // Checked even without changes, as others may need the disk.
+        self.feeds.trim();
+    }
+}

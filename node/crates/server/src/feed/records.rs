@@ -1,0 +1,144 @@
+//! Collects the events of a transaction in records.
+//!
+//! A reader that follows only one of the two names of a renamed table sees it dropped, or created with all its
+//! rows. The feed can't read those rows later, so each rename is also stored in these two views.
+
+use super::event;
+use super::segment::{FeedRecord, RecordKind};
+use crate::sql::json::Json;
+use quire_node_archive::history::paired::name;
+use quire_node_rowdiff::changed::ChangeTracker;
+use quire_node_rowdiff::schema;
+use quire_node_rowdiff::{Change, Pages, Pair, RowsError, ScanControl, Side};
+use std::io;
+
+/// Approximate bytes of events in a record.
+const RECORD_BYTES: usize = 1 << 20;
+
+pub(crate) type TakeRecord<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()>;
+
+/// The records of one transaction.
+#[derive(Debug)]
+pub(crate) struct Events {
+    /// The record that is being made, without its events.
+    record: FeedRecord,
+    events: Json,
+    /// Bytes of events in the records before it.
+    delivered: usize,
+}
+
+fn events() -> Json {
+    let mut events = Json::new(false);
+    events.begin_array();
+    events
+}
+
+impl Events {
+    /// For the transaction in this entry.
+    pub(crate) fn new(index: u64, time: u64) -> Events {
+        Events { record: FeedRecord { index, time, ..FeedRecord::default() }, events: events(), delivered: 0 }
+    }
+
+    pub(crate) fn index(&self) -> u64 {
+        self.record.index
+    }
+
+    /// Adds all changes of a transaction that has written these pages. The rows of renamed tables may take about
+    /// `view_limit` bytes; it is only called if there are any.
+    pub(super) fn compare(
+        &mut self,
+        changed: &mut ChangeTracker,
+        (before, after, written): (&dyn Pages, &dyn Pages, &[u32]),
+        view_limit: impl FnOnce() -> usize,
+        take: TakeRecord<'_>,
+    ) -> Result<(), RowsError> {
+        let mut renamed = Vec::new();
+        changed.compare((before, after), written, &mut schema::tables, &mut |pair, change| {
+            if change.is_none()
+                && pair.renamed_from().is_some_and(|old| !old.eq_ignore_ascii_case(name(pair)))
+            {
+                renamed.push(pair.clone());
+            }
+            self.add(pair, change, take)
+        })?;
+        if renamed.is_empty() {
+            return Ok(());
+        }
+        let (side, limit) = (Side::new(after)?, self.size() + view_limit());
+        for pair in renamed {
+            let (Some(old), Some(new)) = (pair.old, pair.new) else { continue };
+            let dropped = Pair::new(Some(old.clone()), None);
+            event::schema(self.next(RecordKind::View, &old.name, &new.name, take)?, &dropped);
+            let created = Pair::new(None, Some(new.clone()));
+            event::schema(self.next(RecordKind::View, &new.name, &old.name, take)?, &created);
+            let read = side.rows(&new, |row| {
+                if self.size() + row.size() > limit {
+                    return Ok(ScanControl::Stop);
+                }
+                let events = self.next(RecordKind::View, &new.name, &old.name, take)?;
+                event::row(events, &created, &Change { before: None, after: Some(row) });
+                Ok(ScanControl::Continue)
+            })?;
+            if read == ScanControl::Stop {
+                self.next(RecordKind::Truncated, &new.name, &old.name, take)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a changed row, or without one, the change of the table's schema.
+    pub(crate) fn add(
+        &mut self,
+        pair: &Pair,
+        change: Option<&Change>,
+        take: TakeRecord<'_>,
+    ) -> io::Result<()> {
+        let events = match pair.renamed_from() {
+            Some(old) => self.next(RecordKind::Renamed, name(pair), old, take)?,
+            None => self.next(RecordKind::Changes, name(pair), "", take)?,
+        };
+        match change {
+            Some(change) => event::row(events, pair, change),
+            None => event::schema(events, pair),
+        }
+        Ok(())
+    }
+
+    /// Ends the transaction.
+    pub(crate) fn end(mut self, take: TakeRecord<'_>) -> io::Result<()> {
+        self.deliver(false, take)
+    }
+
+    fn size(&self) -> usize {
+        self.delivered + self.events.out.len()
+    }
+
+    /// The buffer for the next event, in a record of this kind.
+    fn next(
+        &mut self,
+        kind: RecordKind,
+        table: &str,
+        other: &str,
+        take: TakeRecord<'_>,
+    ) -> io::Result<&mut Json> {
+        let record = &self.record;
+        if (record.kind, &*record.table, &*record.other) != (kind, table, other)
+            || self.events.out.len() >= RECORD_BYTES
+        {
+            // The first byte is the bracket.
+            if self.events.out.len() > 1 || record.kind == RecordKind::Truncated {
+                self.deliver(true, take)?;
+            }
+            (self.record.kind, self.record.table, self.record.other) = (kind, table.into(), other.into());
+        }
+        Ok(&mut self.events)
+    }
+
+    fn deliver(&mut self, more: bool, take: TakeRecord<'_>) -> io::Result<()> {
+        self.record.events = std::mem::replace(&mut self.events, events()).out;
+        self.record.events.remove(0);
+        self.record.more = more;
+        self.delivered += self.record.events.len();
+        take(&self.record)
+    }
+}

@@ -1,0 +1,244 @@
+//! The files of one feed: where the changes after an entry are, and how far they go.
+//!
+//! Somebody may remove, replace or corrupt files. Readers notice that when they reach such a file, and the
+//! writer at its next sync. The changes before it count as removed then.
+//!
+//! Changes are written at once, and synced before checkpoints and every second. An incomplete transaction at
+//! the end is cut off when the files are opened, as the log has it.
+
+use crate::feed::segment::{FeedRecord, HEADER, PREFIX, header, header_of_version};
+use quire_node_core::command::DbId;
+use quire_node_util::files::remove_if_there;
+use quire_node_util::lock::lock;
+use std::collections::VecDeque;
+use std::fmt::Display;
+use std::fs::{File, read_dir, remove_dir_all};
+use std::io::{self, BufReader, Read as _, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::sync::atomic::AtomicUsize;
+use tokio::sync::watch;
+use tracing::warn;
+
+/// The progress of a feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FeedEnd {
+    /// Its last transaction, or the entry after which it begins.
+    pub(crate) index: u64,
+    /// The time of that, in milliseconds since 1970.
+    pub(crate) time: u64,
+    /// Whether it has ended.
+    pub(crate) reason: Option<EndReason>,
+}
+
+/// Why a feed has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum EndReason {
+    /// The database was dropped by this entry.
+    Dropped(u64),
+    /// Changes after this entry are missing.
+    Gap,
+}
+
+/// A file of a feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::feed) struct Segment {
+    /// The entry after which it begins.
+    pub(in crate::feed) first: u64,
+    /// Its size, up to the end of the last transaction.
+    pub(in crate::feed) bytes: u64,
+}
+
+/// The stored changes of a database, without a gap.
+#[derive(Debug)]
+pub(crate) struct FeedLog {
+    pub(crate) id: DbId,
+    pub(super) directory: PathBuf,
+    pub(super) files: Mutex<FeedSegments>,
+    pub(super) end: watch::Sender<FeedEnd>,
+    pub(in crate::feed) readers: AtomicUsize,
+}
+
+/// Where the changes after an entry are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::feed) enum FeedLookup {
+    /// They begin in this file; `true` for the last file.
+    In(Segment, bool),
+    /// There are none yet.
+    Nowhere,
+    /// They were removed. The oldest stored changes are those after this entry.
+    Gone(u64),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct FeedSegments {
+    /// The entry after which all begins.
+    oldest: u64,
+    pub(super) all: VecDeque<Segment>,
+}
+
+impl FeedLog {
+    fn new(id: DbId, directory: &Path, files: FeedSegments, end: FeedEnd) -> FeedLog {
+        let (directory, end) = (directory.to_owned(), watch::Sender::new(end));
+        FeedLog { id, directory, files: Mutex::new(files), end, readers: AtomicUsize::new(0) }
+    }
+
+    /// Begins after an entry.
+    pub(super) fn begin(id: DbId, directory: &Path, first: u64) -> FeedLog {
+        let _ = remove_dir_all(directory);
+        let files = FeedSegments { oldest: first, all: VecDeque::new() };
+        FeedLog::new(id, directory, files, FeedEnd { index: first, time: 0, reason: None })
+    }
+
+    /// Finds the changes that were stored before the node last stopped, if there are any.
+    pub(super) fn open(id: DbId, directory: &Path) -> io::Result<Option<FeedLog>> {
+        let entries = match read_dir(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            entries => entries?,
+        };
+        let mut all = Vec::new();
+        for entry in entries {
+            let entry = entry?;
+            let name = entry.file_name();
+            let name = name.to_str().filter(|name| name.len() == FILE_NAME_LEN);
+            let first = name.and_then(|name| u64::from_str_radix(name, 16).ok());
+            all.extend(first.map(|first| (first, entry)));
+        }
+        all.sort_unstable_by_key(|(first, _)| *first);
+        let segment = |(first, entry): &(u64, std::fs::DirEntry)| {
+            entry.metadata().map(|metadata| Segment { first: *first, bytes: metadata.len() })
+        };
+        let mut all = all.iter().map(segment).collect::<io::Result<VecDeque<_>>>()?;
+        let (Some(oldest), Some(last)) = (all.front().map(|segment| segment.first), all.back_mut()) else {
+            return Ok(None);
+        };
+        let (end, bytes) = repair_tail(&path(directory, last.first), id, last.first)?;
+        last.bytes = bytes;
+        Ok(Some(FeedLog::new(id, directory, FeedSegments { oldest, all }, end)))
+    }
+
+    /// Its progress.
+    pub(crate) fn end(&self) -> FeedEnd {
+        *self.end.borrow()
+    }
+
+    /// The same, as it moves.
+    pub(crate) fn watch(&self) -> watch::Receiver<FeedEnd> {
+        self.end.subscribe()
+    }
+
+    /// The entry after which all changes are stored.
+    pub(crate) fn oldest(&self) -> u64 {
+        lock(&self.files).oldest
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        lock(&self.files).all.iter().map(|segment| segment.bytes).sum()
+    }
+
+    /// What [`FeedLog::oldest`] would be without the oldest file.
+    pub(super) fn oldest_after_trim(&self) -> u64 {
+        lock(&self.files).all.get(1).map_or(self.end().index, |segment| segment.first)
+    }
+
+    /// Removes the oldest file. False: there is none.
+    pub(super) fn remove_first(&self, files: &mut FeedSegments) -> bool {
+        let Some(oldest) = files.all.pop_front() else { return false };
+        files.oldest = files.all.front().map_or(self.end().index, |segment| segment.first);
+        let path = path(&self.directory, oldest.first);
+        let _ = remove_if_there(&path).inspect_err(|error| warn!("{}: {error}", path.display()));
+        true
+    }
+
+    /// Removes a missing or corrupt file from the feed, with all before it. If it was the last one, the feed
+    /// begins again.
+    pub(in crate::feed) fn discard_through(&self, first: u64, why: &dyn Display) {
+        let mut files = lock(&self.files);
+        // Otherwise it was removed as one of the oldest.
+        let Some(at) = files.all.iter().position(|segment| segment.first == first) else { return };
+        warn!(
+            "{}: {why}; the changes up to there are no longer kept",
+            path(&self.directory, first).display()
+        );
+        if at + 1 < files.all.len() {
+            (0..=at).for_each(|_| _ = self.remove_first(&mut files));
+        } else {
+            drop(files);
+            self.end_with(EndReason::Gap);
+        }
+    }
+
+    /// Finds the changes after an entry.
+    pub(in crate::feed) fn after(&self, index: u64) -> FeedLookup {
+        let files = lock(&self.files);
+        match files.all.iter().rposition(|segment| segment.first <= index) {
+            _ if index < files.oldest => FeedLookup::Gone(files.oldest),
+            Some(at) => FeedLookup::In(files.all[at], at + 1 == files.all.len()),
+            None => FeedLookup::Nowhere,
+        }
+    }
+
+    pub(in crate::feed) fn open_file(&self, segment: Segment) -> io::Result<File> {
+        File::open(path(&self.directory, segment.first))
+    }
+
+    pub(super) fn end_with(&self, reason: EndReason) {
+        self.end.send_modify(|end| end.reason = Some(reason));
+    }
+}
+
+/// Hexadecimal digits in a file name.
+const FILE_NAME_LEN: usize = 16;
+
+pub(super) fn path(directory: &Path, first: u64) -> PathBuf {
+    directory.join(format!("{first:016x}"))
+}
+
+/// Truncates an incomplete transaction in a feed's last file, and returns the file's state.
+fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let length = file.metadata()?.len();
+    let mut end = (FeedEnd { index: first, time: 0, reason: None }, HEADER);
+    let mut from = BufReader::new(&file);
+    let mut head = vec![0; HEADER as usize];
+    if length < HEADER {
+        // It was just created.
+        (&file).write_all(&header(id.0, first))?;
+        return Ok(end);
+    }
+    from.read_exact(&mut head)?;
+    if head == header_of_version(1, id.0, first) {
+        // Before records of version 2 follow, which earlier versions would misread.
+        file.write_all_at(&header(id.0, first), 0)?;
+        file.sync_data()?;
+    } else if head != header(id.0, first) {
+        let why = "it is damaged, or another version of Quire wrote it";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+    let mut at = HEADER;
+    while let Some((record, length)) = next(&mut from, length - at)? {
+        at += length;
+        if !record.more {
+            end = (FeedEnd { index: record.index, time: record.time, reason: None }, at);
+        }
+    }
+    file.set_len(end.1)?;
+    Ok(end)
+}
+
+/// The next record and its length, if it is complete; `left` is the number of remaining bytes.
+pub(crate) fn next(from: &mut impl io::Read, left: u64) -> io::Result<Option<(FeedRecord, u64)>> {
+    let mut prefix = [0; PREFIX];
+    if left < PREFIX as u64 {
+        return Ok(None);
+    }
+    from.read_exact(&mut prefix)?;
+    let (length, crc) = FeedRecord::prefix(prefix);
+    if left - (PREFIX as u64) < length as u64 {
+        return Ok(None);
+    }
+    let mut bytes = vec![0; length];
+    from.read_exact(&mut bytes)?;
+    Ok(FeedRecord::decode(bytes, crc).map(|record| (record, (PREFIX + length) as u64)))
+}

@@ -1,0 +1,190 @@
+//! Reads the stored changes of a database after an entry, also while more are written. It delays nobody:
+//! changes that are removed before it reaches them are missing.
+
+use super::segment::{FeedRecord, HEADER};
+use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, next};
+use quire_node_core::command::DbId;
+use quire_node_engine::node::Node;
+use std::fs::File;
+use std::io::{self, BufReader, Read as _, Seek as _, SeekFrom, Take};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+#[derive(Debug)]
+pub(crate) struct Tail {
+    kept: Arc<FeedLog>,
+    end: watch::Receiver<FeedEnd>,
+    /// The entry after which it continues.
+    index: u64,
+    /// The file, by the entry after which that begins, and how far it was read.
+    file: Option<(u64, BufReader<Take<File>>)>,
+    at: u64,
+}
+
+/// A reader's position in the files, so that it can continue there later.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Bookmark {
+    /// The file, by the entry after which it begins.
+    pub(super) file: u64,
+    /// The offset up to which it was read; 0: nothing yet.
+    pub(super) offset: u64,
+}
+
+/// What comes next.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum TailItem {
+    /// A part of a transaction.
+    Record(FeedRecord),
+    /// Nothing yet.
+    Wait,
+    /// The feed has ended.
+    Ended(EndReason),
+    /// The requested changes were removed. The oldest stored ones follow this entry.
+    Gone(u64),
+}
+
+fn open(kept: &FeedLog, segment: Segment, at: u64) -> io::Result<BufReader<Take<File>>> {
+    let mut file = kept.open_file(segment)?;
+    file.seek(SeekFrom::Start(at))?;
+    Ok(BufReader::new(file.take(0)))
+}
+
+impl Tail {
+    /// Reads the changes after an entry.
+    pub(crate) fn new(kept: Arc<FeedLog>, index: u64) -> Tail {
+        kept.readers.fetch_add(1, Ordering::Relaxed);
+        Tail { end: kept.watch(), kept, index, file: None, at: 0 }
+    }
+
+    /// Reads a node's stored changes of a database after an entry. `None`: there is no such database. Fails
+    /// if none are stored now.
+    pub(crate) async fn open(
+        node: &Node,
+        feeds: &Arc<Feeds>,
+        id: DbId,
+        index: u64,
+    ) -> Result<Option<Tail>, String> {
+        let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? else {
+            return Ok(None);
+        };
+        if database.poll_installed() {
+            return Err("the database has just come from another node".into());
+        }
+        let (feeds, fenced) = (feeds.clone(), database.fenced());
+        let kept = spawn_blocking(move || feeds.open(id, &database.stored()));
+        let kept = kept.await.map_err(|error| error.to_string())?;
+        let kept = kept.map_err(|why| format!("the feed begins anew: {why}"))?;
+        // A feed begins with the replica's state. If that lacks commits, the log may lack them, too.
+        let is_behind = node.context().heads().get(id).is_some_and(|head| kept.end().index < head.last);
+        if let Some(why) = fenced.filter(|_| is_behind) {
+            return Err(format!("this node's replica is fenced, and its feed lacks commits: {why}"));
+        }
+        Ok(Some(Tail::new(kept, index)))
+    }
+
+    /// Checks that it can begin; otherwise returns the entry after which all changes are stored.
+    pub(crate) fn gone(&self) -> Option<u64> {
+        match self.kept.after(self.index) {
+            FeedLookup::Gone(oldest) => Some(oldest),
+            _ => None,
+        }
+    }
+
+    /// Continues after a later entry.
+    pub(crate) fn skip_to(&mut self, index: u64) {
+        self.index = index;
+    }
+
+    /// The next part. Only blocks on the disk.
+    pub(crate) fn step(&mut self) -> io::Result<TailItem> {
+        loop {
+            if let Some(reason) = self.end.borrow_and_update().reason {
+                return Ok(TailItem::Ended(reason));
+            }
+            let (segment, is_last) = match self.kept.after(self.index) {
+                FeedLookup::In(segment, is_last) => (segment, is_last),
+                FeedLookup::Nowhere => return Ok(TailItem::Wait),
+                FeedLookup::Gone(oldest) => return Ok(TailItem::Gone(oldest)),
+            };
+            let from = match &mut self.file {
+                Some((first, file)) if *first == segment.first => file,
+                file => {
+                    let opened = match open(&self.kept, segment, HEADER) {
+                        // Removed by the node, or by somebody else.
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                            self.kept.discard_through(segment.first, &"it was removed");
+                            continue;
+                        }
+                        opened => opened?,
+                    };
+                    self.at = HEADER;
+                    &mut file.insert((segment.first, opened)).1
+                }
+            };
+            // Up to the end of its last transaction.
+            let left = segment.bytes.saturating_sub(self.at + from.buffer().len() as u64);
+            from.get_mut().set_limit(left);
+            if self.at >= segment.bytes {
+                if is_last {
+                    return Ok(TailItem::Wait);
+                }
+                self.kept.discard_through(segment.first, &"the next file was removed");
+                continue;
+            }
+            let (record, length) = match next(from, segment.bytes - self.at) {
+                Ok(Some(next)) => next,
+                Ok(None) => {
+                    self.kept.discard_through(segment.first, &"it is damaged");
+                    continue;
+                }
+                Err(error) => {
+                    self.kept.discard_through(segment.first, &error);
+                    continue;
+                }
+            };
+            self.at += length;
+            let is_known = record.index <= self.index;
+            if !record.more {
+                self.index = self.index.max(record.index);
+            }
+            if !is_known {
+                return Ok(TailItem::Record(record));
+            }
+        }
+    }
+
+    pub(super) fn bookmark(&self) -> Bookmark {
+        self.file
+            .as_ref()
+            .map_or_else(Bookmark::default, |(first, _)| Bookmark { file: *first, offset: self.at })
+    }
+
+    /// Continues at the position of another reader with the same entry.
+    pub(super) fn seek(&mut self, bookmark: Bookmark) -> io::Result<()> {
+        let FeedLookup::In(segment, _) = self.kept.after(self.index) else { return Ok(()) };
+        // Else the last transaction was the last one of its file, or nothing was read yet.
+        if bookmark.file == segment.first && bookmark.offset >= HEADER {
+            let file = open(&self.kept, segment, bookmark.offset)?;
+            (self.file, self.at) = (Some((segment.first, file)), bookmark.offset);
+        }
+        Ok(())
+    }
+
+    /// The entry after which it continues.
+    pub(crate) fn index(&self) -> u64 {
+        self.index
+    }
+
+    /// Waits for new changes.
+    pub(crate) async fn changed(&mut self) {
+        let _ = self.end.changed().await;
+    }
+}
+
+impl Drop for Tail {
+    fn drop(&mut self) {
+        self.kept.readers.fetch_sub(1, Ordering::Relaxed);
+    }
+}

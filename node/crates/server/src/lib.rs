@@ -1,0 +1,25 @@
+//! The services of a Quire node, on top of [`quire_node_engine`], and the code that starts and stops them.
+//!
+//! Each module imports only from the rows below its own.
+//!
+//! | module | what it holds |
+//! |---|---|
+//! | [`recover`] | forms a cluster from a survivor's data directory |
+//! | [`start`] | starts and stops a node and all of its tasks |
+//! | [`api`] | HTTP: routes, users, TLS, status, and the console's files |
+//! | `dispatch` | routes each request from another node to its handler |
+//! | [`backup`] | dumps, loads and imports databases; undo and revert |
+//! | [`feed`] | the change feed: the rows that each transaction changes |
+//! | [`sql`] | SQL requests: group commit, reads, forwarding to the leader |
+//! | `uploader` | uploads the log to the archive, and restores a new cluster from it |
+
+pub mod api;
+pub mod backup;
+mod dispatch;
+pub mod feed;
+#[cfg(test)]
+mod golden;
+pub mod recover;
+pub mod sql;
+pub mod start;
+mod uploader;

@@ -1,0 +1,46 @@
+//! Opens the API's own connections. A writer goes through the node's gate, like any app; a reader writes
+//! nothing.
+
+use quire_node_engine::db::database::Database;
+pub(crate) use quire_node_engine::db::own_writer::{Answers, GateLog};
+use quire_node_engine::db::sql::ReadOnlyGate;
+use quire_node_engine::db::{DbError, sql};
+use quire_node_engine::gate::own::WriteTarget;
+use quire_node_engine::node::Node;
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+use std::sync::{Arc, Weak};
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConnectError {
+    #[error("the node is stopping")]
+    Stopping,
+    #[error(transparent)]
+    Database(#[from] DbError),
+    #[error("SQLite: {0}")]
+    Sqlite(#[from] rusqlite::Error),
+}
+
+pub(crate) fn open_writer(
+    node: &Weak<Node>,
+    database: &Arc<Database>,
+) -> Result<(Connection, GateLog), ConnectError> {
+    let node = node.upgrade().ok_or(ConnectError::Stopping)?;
+    let connected = WriteTarget::new(node, database.clone()).connect()?;
+    database.storage.ensure_present()?;
+    Ok(connected)
+}
+
+pub(crate) fn open_reader(database: &Database) -> Result<Connection, ConnectError> {
+    let gate = ReadOnlyGate::new(database.name.clone(), database.page_size, false);
+    let connection = sql::open(database.path(), OpenFlags::SQLITE_OPEN_READ_ONLY, Box::new(gate))?;
+    database.storage.ensure_present()?;
+    Ok(connection)
+}
+
+/// Whether an older connection can still read the database. A loaded file may have another text encoding,
+/// which SQLite doesn't change in an open connection.
+pub(crate) fn is_current(connection: &Connection) -> bool {
+    let probe = || connection.prepare_cached("SELECT 1 FROM sqlite_schema LIMIT 0")?.exists(());
+    // The next statement reports other failures.
+    probe().map_or_else(|error| error.sqlite_error_code() != Some(ErrorCode::Unknown), |_| true)
+}

@@ -1,0 +1,269 @@
+//! Encodes requests to the leader, and its responses: one message each way over the authenticated connections
+//! between the nodes.
+//!
+//! ```text
+//! request   magic 0x10 · kind u8 · text u8 · timeout u32, in ms · length u32 of the query · query · body
+//!           magic 0x11 · the same, and before the query a number u64
+//! response  status u16, 0 if the node doesn't lead, 1 if the outcome is unknown to it · retry u8 · body
+//! consent request
+//!           magic 0x12 · transaction [u8;16] · for each request: number u64 · length u32, or 0xffffffff · results
+//! consent response
+//!           magic 0x12 · for each request that is no longer waited for: number u64
+//! ```
+//! Numbers are little-endian. The kind is 0 for execute, 1 for query and 2 for request; text is 1 for plain
+//! SQL. The query is that of the client's URL; its timeouts are ignored. The leader requests consent from
+//! each node that sent a request with a number ([`super::consent`]).
+
+use super::request::Kind;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quire_raft::Message;
+use quire_vfs::format::transaction::TxnId;
+use std::time::Duration;
+
+/// Neither JSON nor what [`quire_node_engine::cluster::leases`] sends begins with one of these bytes.
+const PLAIN: u8 = 0x10;
+const NUMBERED: u8 = 0x11;
+const CONSENT: u8 = 0x12;
+/// Stands for the length of omitted results.
+const OMITTED: u32 = u32::MAX;
+
+/// Whether a message of another node is a request.
+pub(crate) fn is_request(bytes: &[u8]) -> bool {
+    matches!(bytes, [PLAIN | NUMBERED, ..])
+}
+
+pub(crate) fn is_consent_request(bytes: &[u8]) -> bool {
+    bytes.first() == Some(&CONSENT)
+}
+
+/// A request for the leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Forward {
+    pub kind: Kind,
+    /// The body is plain SQL.
+    pub text: bool,
+    pub timeout: Duration,
+    /// The sender's request number, if the leader must obtain consent before it commits.
+    pub number: Option<u64>,
+    pub query: String,
+    pub body: Bytes,
+}
+
+/// The leader's response.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ForwardResponse {
+    /// It isn't the leader; nothing was done.
+    NotLeader(String),
+    /// It may have been committed. Only for a request with a number.
+    Unknown(String),
+    /// The response for the client.
+    Response {
+        /// HTTP status.
+        status: u16,
+        /// The client may try again.
+        retry: bool,
+        /// Body: JSON with status 200, else text.
+        body: Bytes,
+    },
+}
+
+impl Forward {
+    /// The encoded request. Requests have numbers since version 2 of the protocol between nodes.
+    pub(super) fn message(&self) -> Message {
+        let since = if self.number.is_some() { 2 } else { 1 };
+        Message { since, body: vec![self.encode()] }
+    }
+
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(19 + self.query.len() + self.body.len());
+        out.put_u8(if self.number.is_some() { NUMBERED } else { PLAIN });
+        out.put_u8(self.kind as u8);
+        out.put_u8(self.text.into());
+        out.put_u32_le(u32::try_from(self.timeout.as_millis()).unwrap_or(u32::MAX));
+        out.put_u32_le(u32::try_from(self.query.len()).unwrap_or(u32::MAX));
+        if let Some(number) = self.number {
+            out.put_u64_le(number);
+        }
+        out.put_slice(self.query.as_bytes());
+        out.put_slice(&self.body);
+        out.freeze()
+    }
+
+    /// Decodes it; `None` if the bytes are malformed.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<Forward> {
+        let (head, rest) = bytes.split_at_checked(11)?;
+        let (request_number, start) = match head[0] {
+            PLAIN => (None, 11),
+            NUMBERED => (Some(u64::from_le_bytes(*rest.first_chunk()?)), 19),
+            _ => return None,
+        };
+        let number = |at: usize| Some(u32::from_le_bytes(head.get(at..at + 4)?.try_into().ok()?));
+        let kind = match head[1] {
+            0 => Kind::Execute,
+            1 => Kind::Query,
+            2 => Kind::Request,
+            _ => return None,
+        };
+        let (timeout, length) = (number(3)?, number(7)? as usize);
+        let end = length.checked_add(start).filter(|&end| end <= bytes.len())?;
+        Some(Forward {
+            kind,
+            text: head[2] != 0,
+            timeout: Duration::from_millis(timeout.into()),
+            number: request_number,
+            query: std::str::from_utf8(&bytes[start..end]).ok()?.to_owned(),
+            body: bytes.slice(end..),
+        })
+    }
+}
+
+impl ForwardResponse {
+    pub(crate) fn encode(&self) -> Bytes {
+        let (status, retry, body) = match self {
+            ForwardResponse::NotLeader(why) => (0, false, why.as_bytes()),
+            ForwardResponse::Unknown(why) => (1, false, why.as_bytes()),
+            ForwardResponse::Response { status, retry, body } => (*status, *retry, body.as_ref()),
+        };
+        let mut out = BytesMut::with_capacity(3 + body.len());
+        out.put_u16_le(status);
+        out.put_u8(retry.into());
+        out.put_slice(body);
+        out.freeze()
+    }
+
+    /// Decodes it; `None` if the bytes are malformed.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<ForwardResponse> {
+        let head = bytes.first_chunk::<3>()?;
+        let status = u16::from_le_bytes([head[0], head[1]]);
+        let body = bytes.slice(3..);
+        match status {
+            0 => Some(ForwardResponse::NotLeader(String::from_utf8_lossy(&body).into_owned())),
+            1 => Some(ForwardResponse::Unknown(String::from_utf8_lossy(&body).into_owned())),
+            100..=999 => Some(ForwardResponse::Response { status, retry: head[2] != 0, body }),
+            _ => None,
+        }
+    }
+}
+
+/// Sent by the leader to a node before it proposes a transaction with requests of that node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ConsentRequest {
+    pub id: TxnId,
+    /// The requests, by their numbers, with their results if they commit, unless these are too long.
+    pub requests: Vec<(u64, Option<Bytes>)>,
+}
+
+impl ConsentRequest {
+    pub(crate) fn encode(&self) -> Bytes {
+        let size = |(_, results): &(u64, Option<Bytes>)| 12 + results.as_ref().map_or(0, Bytes::len);
+        let mut out = BytesMut::with_capacity(17 + self.requests.iter().map(size).sum::<usize>());
+        out.put_u8(CONSENT);
+        out.put_slice(&self.id.0);
+        for (number, results) in &self.requests {
+            out.put_u64_le(*number);
+            out.put_u32_le(results.as_ref().map_or(OMITTED, |results| results.len() as u32));
+            out.put_slice(results.as_deref().unwrap_or_default());
+        }
+        out.freeze()
+    }
+
+    /// Decodes it; `None` if the bytes are malformed.
+    pub(crate) fn decode(bytes: &Bytes) -> Option<ConsentRequest> {
+        let mut rest = bytes.clone();
+        let [CONSENT, id @ ..] = *rest.first_chunk::<17>()? else { return None };
+        rest.advance(17);
+        let mut requests = Vec::new();
+        while !rest.is_empty() {
+            let number = rest.try_get_u64_le().ok()?;
+            let results = match rest.try_get_u32_le().ok()? {
+                OMITTED => None,
+                length if length as usize <= rest.len() => Some(rest.split_to(length as usize)),
+                _ => return None,
+            };
+            requests.push((number, results));
+        }
+        Some(ConsentRequest { id: TxnId(id), requests })
+    }
+}
+
+/// Encodes the response to a consent request: the requests that nobody waits for any more.
+pub(crate) fn encode_consent(abandoned: &[u64]) -> Bytes {
+    let mut out = BytesMut::with_capacity(1 + 8 * abandoned.len());
+    out.put_u8(CONSENT);
+    abandoned.iter().for_each(|number| out.put_u64_le(*number));
+    out.freeze()
+}
+
+/// Decodes it; `None` if the bytes are malformed.
+pub(crate) fn decode_consent(bytes: &[u8]) -> Option<Vec<u64>> {
+    let (&CONSENT, numbers) = bytes.split_first()? else { return None };
+    let (numbers, []) = numbers.as_chunks::<8>() else { return None };
+    Some(numbers.iter().map(|number| u64::from_le_bytes(*number)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn consent_messages_round_trip() {
+        let results = Some(Bytes::from_static(b"{}"));
+        for requests in [vec![], vec![(7, results.clone())], vec![(7, None), (u64::MAX, results)]] {
+            let request = ConsentRequest { id: TxnId([9; 16]), requests };
+            let bytes = request.encode();
+            assert!(is_consent_request(&bytes) && !is_request(&bytes));
+            assert_eq!(ConsentRequest::decode(&bytes), Some(request));
+            for end in (0..bytes.len()).filter(|end| *end < 17) {
+                assert_eq!(ConsentRequest::decode(&bytes.slice(..end)), None);
+            }
+        }
+        let cut = ConsentRequest { id: TxnId([9; 16]), requests: vec![(7, Some(Bytes::from_static(b"{}")))] }
+            .encode();
+        (18..cut.len()).for_each(|end| assert_eq!(ConsentRequest::decode(&cut.slice(..end)), None, "{end}"));
+        for abandoned in [&[][..], &[1], &[1, u64::MAX]] {
+            assert_eq!(decode_consent(&encode_consent(abandoned)).as_deref(), Some(abandoned));
+        }
+        for bad in [&b""[..], b"\x11", b"\x12\x00", b"{\"Refused\":\"\"}"] {
+            assert_eq!(decode_consent(bad), None, "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn requests_and_responses_round_trip() {
+        for (kind, number) in [(Kind::Execute, None), (Kind::Query, Some(7)), (Kind::Request, Some(u64::MAX))]
+        {
+            let forward = Forward {
+                kind,
+                text: true,
+                timeout: Duration::from_millis(1500),
+                number,
+                query: "pretty&db=x".into(),
+                body: Bytes::from_static(b"SELECT 1"),
+            };
+            assert_eq!(Forward::decode(&forward.encode()), Some(forward));
+        }
+        let response = ForwardResponse::Response { status: 503, retry: true, body: Bytes::from_static(b"x") };
+        for response in
+            [response, ForwardResponse::NotLeader("why".into()), ForwardResponse::Unknown("why".into())]
+        {
+            assert_eq!(ForwardResponse::decode(&response.encode()), Some(response));
+        }
+    }
+
+    #[test]
+    fn malformed_messages_are_rejected() {
+        for bytes in [
+            &b""[..],
+            b"\x10",
+            b"\x10\x00\x00\0\0\0\0\xff\xff\xff\xff",
+            b"\x10\x07\0\0\0\0\0\0\0\0\0",
+            b"\x11\x00\x00\0\0\0\0\0\0\0\0\0",
+            b"\x0f\x00\0\0\0\0\0\0\0\0\0",
+        ] {
+            assert_eq!(Forward::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
+        }
+        for bytes in [&b""[..], b"\x01", b"\x02\x00\x00"] {
+            assert_eq!(ForwardResponse::decode(&Bytes::copy_from_slice(bytes)), None, "{bytes:?}");
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Prepares a read: opens the database, and waits until the local replica satisfies the consistency level.
+
+use super::options::{Level, Options};
+use super::run;
+use super::service::{LEADER_TIMEOUT, NO_LEADER, Reply, RequestContext};
+use quire_node_core::head::UNVERIFIED;
+use quire_node_engine::cluster::catalog::{self, OpenError};
+use quire_node_engine::cluster::{PeerRequest, ask_leader, read_index};
+use quire_node_engine::db::database::Database;
+use quire_node_engine::node::Node;
+use quire_node_engine::node::confirmed;
+use quire_node_engine::node::leader;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The database of requests that name none. It exists implicitly, as rqlite's clients expect.
+const DEFAULT: &str = "main";
+
+/// Opens the database of a request that may write. `main` is created if it doesn't exist.
+pub(super) async fn open(node: &Arc<Node>, name: &str, deadline: Instant) -> Result<Arc<Database>, Reply> {
+    open_or_create(node, name, name == DEFAULT, deadline).await
+}
+
+/// Opens the database of a read. `None`: it is `main`, which nobody has written yet, and so reads as empty.
+pub(super) async fn open_to_read(
+    node: &Arc<Node>,
+    name: &str,
+    deadline: Instant,
+) -> Result<Option<Arc<Database>>, Reply> {
+    match open_or_create(node, name, false, deadline).await {
+        Err(Reply::Failed { status: 404, .. }) if name == DEFAULT => Ok(None),
+        opened => opened.map(Some),
+    }
+}
+
+async fn open_or_create(
+    node: &Arc<Node>,
+    name: &str,
+    create: bool,
+    deadline: Instant,
+) -> Result<Arc<Database>, Reply> {
+    let opening = tokio::time::timeout_at(deadline.into(), catalog::open(node, name, create, None));
+    let opened = tokio::select! {
+        biased;
+        opened = opening => opened,
+        // Only the leader knows databases that are new to this node.
+        () = leader::given_up(node), if node.registry().id_of(name).is_none() => {
+            return Err(Reply::unavailable(NO_LEADER));
+        }
+    };
+    match opened {
+        Ok(Ok(database)) => Ok(database),
+        Ok(Err(error @ OpenError::NotFound(_))) => {
+            Err(Reply::Failed { status: 404, message: error.to_string(), retry: false })
+        }
+        Ok(Err(error @ OpenError::Invalid(_))) => Err(Reply::bad_request(error.to_string())),
+        Ok(Err(error)) => Err(Reply::unavailable(error.to_string())),
+        Err(_) => Err(Reply::unavailable(format!("{name} can't be opened in time"))),
+    }
+}
+
+/// Waits until this node can serve a read at its level.
+pub(super) async fn wait_until_fresh(
+    context: RequestContext<'_>,
+    database: &Arc<Database>,
+) -> Result<(), Reply> {
+    let RequestContext { node, options, deadline, .. } = context;
+    let level = match options.level {
+        Level::Auto if node.raft_status().voters.contains(&node.id()) => Level::Weak,
+        Level::Auto => Level::None,
+        level => level,
+    };
+    if matches!(level, Level::None | Level::Auto) {
+        return check_staleness(node, database, options).await;
+    }
+    // Also on the leader, which may not have applied an app's commit on another node yet.
+    if level == Level::Weak && node.leadership().leading().is_ok() {
+        return wait_applied(context, database, node.raft().announced_commit()).await;
+    }
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    if options.redirect
+        && let Some((_, peer)) = leader::elsewhere(node)
+    {
+        return Err(Reply::Redirect(peer.http_addr));
+    }
+    let leader_index = async {
+        match level {
+            Level::Strong => ask_for_index(node, PeerRequest::Barrier, remaining).await,
+            Level::Linearizable => {
+                // Concurrent requests and apps share one quorum confirmation.
+                let until = Instant::now() + remaining.min(options.linearizable_timeout);
+                confirmed::newest(node, read_index, until.into()).await
+            }
+            _ => {
+                ask_for_index(node, PeerRequest::ReadIndex { confirm: false }, remaining.min(LEADER_TIMEOUT))
+                    .await
+            }
+        }
+    };
+    let index = tokio::select! {
+        biased;
+        () = leader::given_up(node) => return Err(Reply::unavailable(NO_LEADER)),
+        index = leader_index => index,
+    };
+    let index = index.map_err(|why| match leader::current(node) {
+        None => Reply::unavailable(format!("{NO_LEADER}: {why}")),
+        Some(_) => Reply::unavailable(why),
+    })?;
+    wait_applied(context, database, index).await
+}
+
+/// Waits until readers here see everything up to an entry.
+async fn wait_applied(
+    context: RequestContext<'_>,
+    database: &Arc<Database>,
+    index: u64,
+) -> Result<(), Reply> {
+    let RequestContext { node, deadline, .. } = context;
+    let applied = async {
+        if node.dispatched_index() < index {
+            node.wait_dispatched(index).await;
+        }
+        database.fresh().await;
+    };
+    let is_past_deadline = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
+    // While the database's files are being replaced, its entries are queued elsewhere.
+    if let Some(why) = database.storage.retired() {
+        return Err(Reply::unavailable(format!("{why}; try again")));
+    }
+    if let Some(why) = database.fenced() {
+        return Err(Reply::unavailable(format!("{} is fenced on this node: {why}", database.name)));
+    }
+    if is_past_deadline && database.is_unverified() {
+        return Err(Reply::unavailable(format!("{} {UNVERIFIED}", database.name)));
+    }
+    if is_past_deadline {
+        return Err(Reply::unavailable(format!("this node has not applied entry {index} in time")));
+    }
+    Ok(())
+}
+
+async fn ask_for_index(node: &Arc<Node>, request: PeerRequest, limit: Duration) -> Result<u64, String> {
+    ask_leader(node, request, limit).await.map_err(|error| error.to_string())
+}
+
+/// Fails a read at level `none` if this node has not heard from the leader within `freshness`.
+async fn check_staleness(node: &Arc<Node>, database: &Database, options: &Options) -> Result<(), Reply> {
+    let Some(freshness) = options.freshness.filter(|freshness| !freshness.is_zero()) else { return Ok(()) };
+    let stale = Err(Reply::request_error(run::begin(&options.output), "stale read"));
+    if node.leadership().leading().is_ok() {
+        return Ok(());
+    }
+    if node.raft().rolled_back().is_some()
+        || node.raft().leader_contact().await.is_none_or(|since| since > freshness)
+    {
+        return stale;
+    }
+    let is_behind =
+        || node.raft_status().committed_index.is_some_and(|committed| node.dispatched_index() < committed);
+    if options.freshness_strict && (is_behind() || !database.is_idle()) {
+        return stale;
+    }
+    Ok(())
+}

@@ -1,0 +1,642 @@
+//! Limits what a client's SQL may do on a connection, and for how long. SQLite asks before it compiles each
+//! action (`sqlite3_set_authorizer`), and every few thousand instructions whether to continue
+//! (`sqlite3_progress_handler`).
+//!
+//! Only the node begins and ends transactions, as it groups requests into them. No client may use other
+//! files, extensions, or settings of the process. A setting of the connection would affect later requests, so
+//! it is permitted only if the connection is closed after the request ([`SqlOrigin::Exclusive`]).
+
+use super::nesting::is_ours;
+use super::run::UNBALANCED_TRANSACTION;
+use quire_node_util::lock::lock;
+use rusqlite::config::DbConfig;
+use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
+use rusqlite::limits::Limit;
+use rusqlite::{Connection, ffi};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// Instructions of SQLite's virtual machine between two checks of the clock: tens of microseconds.
+const PROGRESS_INTERVAL: i32 = 2000;
+/// The longest value or row, in bytes, which limits the memory that one statement can take at once.
+const MAX_VALUE_BYTES: i32 = 256 << 20;
+/// Prepared statements that a connection keeps.
+const STATEMENT_CACHE_SIZE: usize = 128;
+/// How long a reader waits for a writer that is changing the wal-index.
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The origin of SQL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SqlOrigin {
+    /// The node's own.
+    Internal,
+    /// A client's, in a transaction with others.
+    Shared,
+    /// A client's, on a connection that is closed after it.
+    Exclusive,
+    /// A client's VACUUM, which internally begins a transaction and attaches a temporary file.
+    Vacuum,
+}
+
+/// A flag that is set once nobody waits for a result. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Cancellation(Arc<AtomicBool>);
+
+impl Cancellation {
+    /// Returns a guard that the waiting caller holds.
+    pub(crate) fn cancel_on_drop(&self) -> CancelOnDrop {
+        CancelOnDrop(self.clone())
+    }
+
+    /// Whether the caller has stopped waiting.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.0.load(Relaxed)
+    }
+}
+
+/// Sets its [`Cancellation`] when dropped.
+#[derive(Debug)]
+pub struct CancelOnDrop(Cancellation);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.0.store(true, Relaxed);
+    }
+}
+
+#[derive(Debug)]
+struct State {
+    began: Instant,
+    mode: Mutex<SqlOrigin>,
+    /// Nanoseconds after `began` at which to stop.
+    deadline: AtomicU64,
+    /// Interrupts the connection's current statement when set.
+    cancelled: Arc<AtomicBool>,
+    /// The cancellation flag of the current request.
+    cancellation: Mutex<Option<Cancellation>>,
+    /// Why the last statement was denied.
+    denial: Mutex<Option<String>>,
+    /// Whether a new connection enforces foreign keys.
+    foreign_keys: bool,
+    /// Whether the open transaction, if any, enforces them. SQLite ignores changes within a transaction.
+    pinned_foreign_keys: Mutex<Option<bool>>,
+    /// The value of `foreign_keys` that the last statement tried to set, if that was denied.
+    denied_foreign_keys: Mutex<Option<bool>>,
+    /// The switch that the last statement sets, with its value.
+    switched: Mutex<Option<(String, bool)>>,
+}
+
+/// The limits of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Guard(Arc<State>);
+
+impl Guard {
+    pub(crate) fn install(connection: &mut Connection, foreign_keys: bool) -> rusqlite::Result<Guard> {
+        let guard = Guard(Arc::new(State {
+            began: Instant::now(),
+            mode: Mutex::new(SqlOrigin::Internal),
+            deadline: AtomicU64::new(u64::MAX),
+            cancelled: Arc::default(),
+            cancellation: Mutex::default(),
+            denial: Mutex::new(None),
+            foreign_keys,
+            pinned_foreign_keys: Mutex::default(),
+            denied_foreign_keys: Mutex::default(),
+            switched: Mutex::default(),
+        }));
+        connection.busy_timeout(BUSY_TIMEOUT)?;
+        connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_SIZE);
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, foreign_keys)?;
+        // A second line of defense beside the authorizer. VACUUM's temporary file is exempt.
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_CREATE, false)?;
+        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_WRITE, false)?;
+        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
+        let (authorizer, watch) = (guard.clone(), guard.clone());
+        connection.authorizer(Some(move |context: AuthContext<'_>| authorizer.authorize(&context)))?;
+        connection.progress_handler(PROGRESS_INTERVAL, Some(move || watch.should_interrupt()))?;
+        Ok(guard)
+    }
+
+    /// Sets the origin of the next SQL, and its deadline.
+    pub(crate) fn enter(&self, mode: SqlOrigin, deadline: Option<Instant>) {
+        *lock(&self.0.mode) = mode;
+        let at = deadline.map_or(u64::MAX, |at| at.saturating_duration_since(self.0.began).as_nanos() as u64);
+        self.0.deadline.store(at, Relaxed);
+        self.pin_foreign_keys(None);
+        if mode != SqlOrigin::Internal {
+            *lock(&self.0.switched) = None;
+        }
+    }
+
+    /// Records whether the open transaction enforces foreign keys; `None` outside of a transaction.
+    pub(crate) fn pin_foreign_keys(&self, are_enforced: Option<bool>) {
+        *lock(&self.0.pinned_foreign_keys) = are_enforced;
+    }
+
+    /// The value of `foreign_keys` that the last statement tried to set within a transaction.
+    pub(crate) fn take_denied_foreign_keys(&self) -> Option<bool> {
+        lock(&self.0.denied_foreign_keys).take()
+    }
+
+    /// Records that the node has set `foreign_keys` on behalf of that statement.
+    pub(crate) fn record_foreign_keys_set(&self, on: bool) {
+        let _ = self.take_denial();
+        self.pin_foreign_keys(Some(on));
+        *lock(&self.0.switched) = Some((FOREIGN_KEYS.into(), on));
+    }
+
+    /// An error if the last statement on a connection sets a switch, which then has nothing to affect.
+    pub(crate) fn ineffective_pragma(&self) -> Option<String> {
+        let switched = lock(&self.0.switched).take();
+        let (name, _) = switched.filter(|(name, on)| *on != self.default_value(name))?;
+        let hint = if name == FOREIGN_KEYS { FOREIGN_KEYS_HINT } else { "" };
+        Some(format!(
+            "PRAGMA {name} ends with its request: send it in one request with the statements that it is for{hint}"
+        ))
+    }
+
+    /// Interrupts statements once the request is cancelled, until [`Guard::leave`].
+    pub(crate) fn watch_cancellation(&self, cancellation: &Cancellation) {
+        *lock(&self.0.cancellation) = Some(cancellation.clone());
+    }
+
+    /// If the next statement is a VACUUM on an exclusive connection, permits what VACUUM does internally.
+    pub(crate) fn allow_vacuum(&self, sql: &str) {
+        let mut mode = lock(&self.0.mode);
+        let begins = |word: &str| word.eq_ignore_ascii_case("vacuum");
+        if *mode == SqlOrigin::Exclusive && sql.trim_start().get(..6).is_some_and(begins) {
+            *mode = SqlOrigin::Vacuum;
+        }
+    }
+
+    /// Lifts the limits, for the node's own SQL.
+    pub(crate) fn leave(&self) {
+        *lock(&self.0.cancellation) = None;
+        self.enter(SqlOrigin::Internal, None);
+    }
+
+    /// The value of a switch on a new connection.
+    fn default_value(&self, switch: &str) -> bool {
+        self.0.foreign_keys && switch == FOREIGN_KEYS
+    }
+
+    pub(crate) fn is_past_deadline(&self) -> bool {
+        self.0.began.elapsed().as_nanos() as u64 > self.0.deadline.load(Relaxed)
+    }
+
+    /// Whether the running statement has timed out or is cancelled. The progress handler polls this, but very
+    /// short statements never invoke it.
+    pub(crate) fn should_interrupt(&self) -> bool {
+        let is_cancelled = || lock(&self.0.cancellation).as_ref().is_some_and(Cancellation::is_cancelled);
+        self.0.cancelled.load(Relaxed) || is_cancelled() || self.is_past_deadline()
+    }
+
+    /// Extends the deadline by the time spent waiting for the client.
+    pub(crate) fn extend(&self, by: Duration) {
+        let later = |at: u64| (at != u64::MAX).then(|| at.saturating_add(by.as_nanos() as u64));
+        let _ = self.0.deadline.fetch_update(Relaxed, Relaxed, later);
+    }
+
+    /// A flag that stops the running statement.
+    pub(crate) fn cancelled(&self) -> &Arc<AtomicBool> {
+        &self.0.cancelled
+    }
+
+    /// Why the last statement was denied, if it was.
+    pub(crate) fn take_denial(&self) -> Option<String> {
+        lock(&self.0.denial).take()
+    }
+
+    fn authorize(&self, context: &AuthContext<'_>) -> Authorization {
+        let mode = *lock(&self.0.mode);
+        if mode == SqlOrigin::Internal {
+            return Authorization::Allow;
+        }
+        let (switched, pinned_foreign_keys) = (switch(&context.action), *lock(&self.0.pinned_foreign_keys));
+        let requested =
+            switched.as_ref().filter(|(name, on)| name == FOREIGN_KEYS && pinned_foreign_keys == Some(!on));
+        *lock(&self.0.denied_foreign_keys) = requested.map(|(_, on)| *on);
+        // Setting a switch to its default is harmless, even on a shared connection.
+        let is_no_op = || switched.as_ref().is_some_and(|(name, on)| *on == self.default_value(name));
+        if mode == SqlOrigin::Shared && is_no_op() {
+            return Authorization::Ignore;
+        }
+        let verdict = if requested.is_some() {
+            Err(Denial::ForeignKeysInTransaction)
+        } else {
+            check_action(&context.action, mode)
+        };
+        match verdict {
+            Ok(authorization) => {
+                if mode == SqlOrigin::Exclusive {
+                    *lock(&self.0.switched) = switched;
+                }
+                authorization
+            }
+            Err(why) => {
+                *lock(&self.0.denial) = Some(why.to_string());
+                Authorization::Deny
+            }
+        }
+    }
+}
+
+const FOREIGN_KEYS: &str = "foreign_keys";
+const FOREIGN_KEYS_HINT: &str = ", or start the nodes with --foreign-keys";
+/// Switches: boolean pragmas that change what later statements do to data.
+const SWITCHES: [&str; 4] =
+    [FOREIGN_KEYS, "case_sensitive_like", "ignore_check_constraints", "recursive_triggers"];
+
+/// The switch that a statement sets, with its value.
+fn switch(action: &AuthAction<'_>) -> Option<(String, bool)> {
+    let AuthAction::Pragma { pragma_name, pragma_value: Some(value) } = action else { return None };
+    let name = SWITCHES.iter().find(|name| name.eq_ignore_ascii_case(pragma_name))?;
+    Some(((*name).to_owned(), is_on(value)))
+}
+
+/// Parses the value as SQLite does.
+fn is_on(value: &str) -> bool {
+    match value.bytes().next() {
+        Some(b'0'..=b'9') => value.bytes().take_while(u8::is_ascii_digit).any(|digit| digit != b'0'),
+        _ => ["on", "yes", "true"].iter().any(|on| on.eq_ignore_ascii_case(value)),
+    }
+}
+
+/// Why the authorizer denies an action.
+#[derive(Debug, thiserror::Error)]
+enum Denial {
+    #[error("{}", UNBALANCED_TRANSACTION)]
+    UnbalancedTransaction,
+    #[error(
+        "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before what \
+         changes keys, or start the nodes with --foreign-keys"
+    )]
+    ForeignKeysInTransaction,
+    #[error(
+        "VACUUM INTO would write a file on the node, and databases can't be attached over HTTP: take a \
+         backup with `quire backup FILE`, GET /db/backup, or .backup FILE in the shell"
+    )]
+    VacuumInto,
+    #[error("databases can't be attached over HTTP; name one with the parameter db")]
+    Attach,
+    #[error("extensions can't be loaded over HTTP")]
+    LoadExtension,
+    #[error("the function fts3_tokenizer can't be used over HTTP")]
+    Fts3Tokenizer,
+    #[error("temporary objects would outlive the request; use an ordinary table")]
+    TemporaryObject,
+    #[error("PRAGMA wal_checkpoint is refused: only the node checkpoints")]
+    Checkpoint,
+    #[error("PRAGMA {0} can't be set over HTTP")]
+    Pragma(String),
+    #[error(
+        "PRAGMA {name} can't be set here: it ends with its request; send it to /db/execute or /db/request, \
+         with the statements that it is for{hint}"
+    )]
+    SharedSetting { name: String, hint: &'static str },
+}
+
+fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorization, Denial> {
+    let exclusive = mode != SqlOrigin::Shared;
+    let verdict = match action {
+        AuthAction::Pragma { pragma_name, pragma_value } => {
+            return pragma(pragma_name, *pragma_value, exclusive);
+        }
+        AuthAction::Transaction { .. } if mode == SqlOrigin::Vacuum => Ok(()),
+        AuthAction::Savepoint { savepoint_name, .. } if is_ours(savepoint_name) => Ok(()),
+        AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(Denial::UnbalancedTransaction),
+        AuthAction::Attach { filename: "" } if mode == SqlOrigin::Vacuum => Ok(()),
+        AuthAction::Attach { .. } | AuthAction::Unknown { code: ffi::SQLITE_ATTACH, .. }
+            if mode == SqlOrigin::Vacuum =>
+        {
+            Err(Denial::VacuumInto)
+        }
+        AuthAction::Attach { .. }
+        | AuthAction::Detach { .. }
+        | AuthAction::Unknown { code: ffi::SQLITE_ATTACH | ffi::SQLITE_DETACH, .. } => Err(Denial::Attach),
+        AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("load_extension") => {
+            Err(Denial::LoadExtension)
+        }
+        // SQLite disables it except with bound arguments, with which it leaks and accepts raw pointers.
+        AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("fts3_tokenizer") => {
+            Err(Denial::Fts3Tokenizer)
+        }
+        AuthAction::CreateTempTable { .. }
+        | AuthAction::CreateTempIndex { .. }
+        | AuthAction::CreateTempTrigger { .. }
+        | AuthAction::CreateTempView { .. }
+            if !exclusive =>
+        {
+            Err(Denial::TemporaryObject)
+        }
+        _ => Ok(()),
+    };
+    verdict.map(|()| Authorization::Allow)
+}
+
+/// Pragmas with an argument that don't change the connection.
+const STATELESS: [&str; 19] = [
+    "application_id",
+    "database_list",
+    "foreign_key_check",
+    "foreign_key_list",
+    "function_list",
+    "incremental_vacuum",
+    "index_info",
+    "index_list",
+    "index_xinfo",
+    "integrity_check",
+    "module_list",
+    "optimize",
+    "pragma_list",
+    "quick_check",
+    "table_info",
+    "table_list",
+    "table_xinfo",
+    "user_version",
+    "collation_list",
+];
+/// Pragmas that change how the connection works.
+const SETTINGS: [&str; 16] = [
+    "analysis_limit",
+    "auto_vacuum",
+    "automatic_index",
+    "busy_timeout",
+    "case_sensitive_like",
+    "cell_size_check",
+    "checkpoint_fullfsync",
+    "defer_foreign_keys",
+    "foreign_keys",
+    "fullfsync",
+    "ignore_check_constraints",
+    "legacy_alter_table",
+    "recursive_triggers",
+    "reverse_unordered_selects",
+    "secure_delete",
+    "trusted_schema",
+];
+/// Pragmas that tune a connection without an effect on data. Apps set them when they connect; the node
+/// ignores them, as it tunes its own connections.
+const TUNING: [&str; 17] = [
+    "analysis_limit",
+    "automatic_index",
+    "busy_timeout",
+    "cache_size",
+    "cache_spill",
+    "cell_size_check",
+    "checkpoint_fullfsync",
+    "fullfsync",
+    "journal_size_limit",
+    "mmap_size",
+    "page_size",
+    "read_uncommitted",
+    "soft_heap_limit",
+    "synchronous",
+    "temp_store",
+    "threads",
+    "wal_autocheckpoint",
+];
+
+/// Whether a pragma asks for a value that every connection has already.
+fn is_already_set(name: &str, value: &str) -> bool {
+    // The encoding can only be set before the first table.
+    matches!(
+        (&*name.to_ascii_lowercase(), &*value.to_ascii_lowercase()),
+        ("encoding", "utf-8" | "utf8")
+            | ("journal_mode", "wal")
+            | ("locking_mode", "normal")
+            | ("query_only" | "writable_schema" | "legacy_alter_table", "off" | "no" | "false" | "0")
+    )
+}
+
+fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorization, Denial> {
+    let is = |list: &[&str]| list.iter().any(|known| known.eq_ignore_ascii_case(name));
+    if is(&["wal_checkpoint"]) {
+        return Err(Denial::Checkpoint);
+    }
+    let Some(value) = value.filter(|_| !is(&STATELESS)) else { return Ok(Authorization::Allow) };
+    if exclusive && is(&SETTINGS) {
+        return Ok(Authorization::Allow);
+    }
+    if is(&TUNING) || is_already_set(name, value) {
+        return Ok(Authorization::Ignore);
+    }
+    if !is(&SETTINGS) {
+        return Err(Denial::Pragma(name.to_owned()));
+    }
+    let hint = if name.eq_ignore_ascii_case(FOREIGN_KEYS) { FOREIGN_KEYS_HINT } else { "" };
+    Err(Denial::SharedSetting { name: name.to_owned(), hint })
+}
+
+/// Whether it is a pragma that changes how the connection works.
+pub fn is_setting(name: &str) -> bool {
+    SETTINGS.iter().any(|known| known.eq_ignore_ascii_case(name))
+}
+
+/// Whether it is a pragma that reads or changes only the connection and its database.
+pub(crate) fn is_harmless(name: &str) -> bool {
+    // It would give the schema of a foreign file more rights than it should have.
+    let is_trust = name.eq_ignore_ascii_case("trusted_schema");
+    !is_trust && STATELESS.iter().chain(&SETTINGS).any(|known| known.eq_ignore_ascii_case(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn guarded(mode: SqlOrigin) -> (Connection, Guard) {
+        let mut connection = Connection::open_in_memory().unwrap();
+        connection.execute_batch("CREATE TABLE t(x)").unwrap();
+        let guard = Guard::install(&mut connection, false).unwrap();
+        guard.enter(mode, None);
+        (connection, guard)
+    }
+
+    #[test]
+    fn forbidden_statements_are_denied() {
+        for sql in [
+            "BEGIN",
+            " /* x */ begin immediate",
+            "COMMIT",
+            "END",
+            "ROLLBACK",
+            "SAVEPOINT a",
+            "RELEASE a",
+            "ROLLBACK TO a",
+            "ATTACH 'x.db' AS x",
+            "ATTACH ':memory:' AS x",
+            "ATTACH ? AS x",
+            "ATTACH 'a' || 'b' AS x",
+            "DETACH x",
+            "SELECT load_extension('x')",
+            "SELECT fts3_tokenizer('simple')",
+            "SELECT FTS3_TOKENIZER('mine', ?)",
+            "PRAGMA journal_mode=DELETE",
+            "PRAGMA journal_mode(delete)",
+            "PRAGMA locking_mode=EXCLUSIVE",
+            "PRAGMA query_only=1",
+            "PRAGMA wal_checkpoint",
+            "PRAGMA main.wal_checkpoint(TRUNCATE)",
+            "PRAGMA writable_schema=ON",
+            "PRAGMA schema_version=7",
+            "PRAGMA encoding='UTF-16'",
+            "PRAGMA hard_heap_limit=1000",
+            "PRAGMA temp_store_directory='/tmp'",
+        ] {
+            for mode in [SqlOrigin::Shared, SqlOrigin::Exclusive] {
+                let (connection, guard) = guarded(mode);
+                assert!(connection.prepare(sql).is_err(), "{sql} in {mode:?}");
+                assert!(guard.take_denial().is_some(), "{sql} in {mode:?}: no reason");
+                assert!(connection.is_autocommit());
+            }
+        }
+    }
+
+    #[test]
+    fn connection_settings_need_an_exclusive_connection() {
+        for sql in [
+            "PRAGMA foreign_keys=ON",
+            "VACUUM",
+            "CREATE TEMP TABLE x(y)",
+            "PRAGMA auto_vacuum=1",
+            "PRAGMA trusted_schema=OFF",
+            "PRAGMA legacy_alter_table=ON",
+        ] {
+            assert!(crate::sql::words::needs_own_connection(sql), "{sql}");
+            let (connection, guard) = guarded(SqlOrigin::Exclusive);
+            guard.allow_vacuum(sql);
+            connection.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
+            guard.enter(SqlOrigin::Shared, None);
+            assert!(connection.execute_batch(sql).is_err(), "{sql}");
+        }
+        // VACUUM INTO would write an arbitrary file on the node.
+        let (connection, guard) = guarded(SqlOrigin::Exclusive);
+        guard.allow_vacuum("VACUUM INTO");
+        assert!(connection.execute_batch("VACUUM INTO 'copy.db'").is_err());
+        assert!(guard.take_denial().is_some_and(|why| why.contains("attached")));
+        assert!(!std::path::Path::new("copy.db").exists());
+    }
+
+    /// SQLite would silently ignore the pragma.
+    #[test]
+    fn foreign_keys_stay_as_they_are_in_a_transaction() {
+        let (connection, guard) = guarded(SqlOrigin::Exclusive);
+        guard.pin_foreign_keys(Some(false));
+        for sql in ["PRAGMA foreign_keys=ON", "PRAGMA main.Foreign_Keys(1)", "PRAGMA foreign_keys='yes'"] {
+            assert!(connection.execute_batch(sql).is_err(), "{sql}");
+            assert!(guard.take_denial().is_some_and(|why| why.contains("within a transaction")), "{sql}");
+        }
+        for sql in ["PRAGMA foreign_keys", "PRAGMA foreign_keys=OFF", "PRAGMA recursive_triggers=ON"] {
+            connection.execute_batch(sql).unwrap();
+        }
+        guard.enter(SqlOrigin::Exclusive, None);
+        connection.execute_batch("PRAGMA foreign_keys=ON").unwrap();
+    }
+
+    #[test]
+    fn a_trailing_switch_is_reported_as_ineffective() {
+        let (connection, guard) = guarded(SqlOrigin::Exclusive);
+        let is_ineffective = |sql: &str| {
+            guard.enter(SqlOrigin::Exclusive, None);
+            connection.execute_batch(sql).unwrap();
+            guard.ineffective_pragma().is_some()
+        };
+        assert!(
+            is_ineffective("PRAGMA foreign_keys=ON")
+                && is_ineffective("SELECT 1; PRAGMA recursive_triggers=2")
+        );
+        for sql in [
+            "PRAGMA foreign_keys=OFF",
+            "PRAGMA foreign_keys=ON; SELECT 1",
+            "PRAGMA busy_timeout=5",
+            "PRAGMA foreign_keys",
+        ] {
+            assert!(!is_ineffective(sql), "{sql}");
+        }
+    }
+
+    /// Otherwise apps that set them on connect could not start.
+    #[test]
+    fn tuning_and_no_op_pragmas_are_ignored() {
+        for (mode, enforced) in
+            [(SqlOrigin::Shared, false), (SqlOrigin::Exclusive, false), (SqlOrigin::Shared, true)]
+        {
+            let mut connection = Connection::open_in_memory().unwrap();
+            let guard = Guard::install(&mut connection, enforced).unwrap();
+            guard.enter(mode, None);
+            for sql in [
+                "PRAGMA journal_mode=WAL",
+                "PRAGMA synchronous=NORMAL",
+                "PRAGMA synchronous=OFF",
+                "PRAGMA cache_size=-64000",
+                "PRAGMA mmap_size=1000000",
+                "PRAGMA temp_store=MEMORY",
+                "PRAGMA busy_timeout=5000",
+                "PRAGMA wal_autocheckpoint=1",
+                "PRAGMA query_only=OFF",
+                "PRAGMA encoding='UTF-8'",
+                if enforced { "PRAGMA foreign_keys=ON" } else { "PRAGMA foreign_keys=OFF" },
+            ] {
+                connection.execute_batch(sql).unwrap_or_else(|error| panic!("{sql} in {mode:?}: {error}"));
+            }
+            guard.leave();
+            let size: i64 = connection.query_row("PRAGMA cache_size", [], |row| row.get(0)).unwrap();
+            assert_ne!(size, -64000, "{mode:?}");
+        }
+    }
+
+    #[test]
+    fn ordinary_statements_are_allowed() {
+        let (connection, _) = guarded(SqlOrigin::Shared);
+        for sql in [
+            "PRAGMA user_version=3",
+            "PRAGMA table_info(t)",
+            "PRAGMA foreign_keys",
+            "PRAGMA journal_mode",
+            "PRAGMA integrity_check",
+            "SELECT * FROM pragma_table_info('t')",
+            "CREATE INDEX i ON t(x)",
+            "ALTER TABLE t ADD COLUMN y",
+            "ALTER TABLE t RENAME COLUMN y TO z",
+            "REINDEX",
+            "ANALYZE",
+            "CREATE TRIGGER r AFTER INSERT ON t BEGIN SELECT 1; END",
+            "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c WHERE n<3) SELECT * FROM c",
+        ] {
+            connection.execute_batch(sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
+        }
+        assert!(connection.execute("INSERT INTO sqlite_master VALUES(1,2,3,4,5)", []).is_err());
+    }
+
+    #[test]
+    fn values_have_a_bound() {
+        let (connection, _) = guarded(SqlOrigin::Shared);
+        let length =
+            |n: i64| connection.query_row("SELECT length(zeroblob(?))", [n], |row| row.get::<_, i64>(0));
+        assert_eq!(length(1 << 20), Ok(1 << 20));
+        assert!(length(i64::from(MAX_VALUE_BYTES) + 1).is_err());
+    }
+
+    #[test]
+    fn deadline_and_cancellation_interrupt_a_statement() {
+        const FOREVER: &str =
+            "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) SELECT max(n) FROM c";
+        let (connection, guard) = guarded(SqlOrigin::Shared);
+        guard.enter(SqlOrigin::Shared, Some(Instant::now() + Duration::from_millis(20)));
+        assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
+        assert!(guard.is_past_deadline());
+        guard.enter(SqlOrigin::Shared, None);
+        connection.query_row("SELECT count(*) FROM t", [], |_| Ok(())).unwrap();
+        let cancellation = Cancellation::default();
+        let waiter = cancellation.cancel_on_drop();
+        guard.watch_cancellation(&cancellation);
+        connection.query_row("SELECT count(*) FROM t", [], |_| Ok(())).unwrap();
+        drop(waiter);
+        assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
+        guard.leave();
+        guard.cancelled().store(true, Relaxed);
+        assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
+    }
+}

@@ -1,0 +1,538 @@
+//! Runs a statement and writes its result, row by row, as it comes out of SQLite.
+//!
+//! A write's result is `{"last_insert_id":1,"rows_affected":1}` without what is 0; a query's is `columns`,
+//! `types`, `values`, or with `associative` `types` as a map and `rows` as objects. An error replaces the
+//! result; after the first row, it follows the rows.
+
+use super::MAX_RESULT_BYTES;
+use super::ffi;
+use super::guard::Guard;
+use super::json::{Json, infinity};
+use super::nesting::{Nesting, NestingError, TxnEffect};
+use super::request::{Kind, Output, Param, Statement};
+use super::time;
+use super::words::queries_journal_mode;
+use crate::sql::splitter;
+use quire_node_engine::db::memory;
+use rusqlite::config::DbConfig;
+use rusqlite::fallible_iterator::FallibleIterator;
+use rusqlite::types::ValueRef;
+use rusqlite::{Batch, Connection, Error, ErrorCode};
+use std::cell::RefCell;
+use std::time::{Duration, Instant};
+
+/// Receives long results.
+pub(crate) trait Sink {
+    /// Called after each row, and between the chunks of a long value. May take the written bytes; an error
+    /// ends the statement.
+    fn written(&mut self, json: &mut Json) -> Result<(), SinkError>;
+}
+
+/// Why a [`Sink`] accepts no more results.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SinkError {
+    #[error("the results of the request exceed {} MiB", .0 >> 20)]
+    TooLarge(usize),
+    #[error("the client is gone")]
+    Disconnected,
+    #[error("the results were cut off, as the client read nothing for {} s", .0.as_secs())]
+    Stalled(Duration),
+}
+
+/// Keeps results in memory, up to a size.
+#[derive(Debug)]
+pub(crate) struct BoundedSink(pub usize);
+
+impl Sink for BoundedSink {
+    fn written(&mut self, json: &mut Json) -> Result<(), SinkError> {
+        if json.out.len() > self.0 {
+            return Err(SinkError::TooLarge(self.0));
+        }
+        Ok(())
+    }
+}
+
+/// SQLite's message.
+pub(super) const FOREIGN_KEY_ERROR: &str = "FOREIGN KEY constraint failed";
+/// A request begins a transaction without ending it, or vice versa.
+pub(super) const UNBALANCED_TRANSACTION: &str = "transactions can't be begun or ended by a statement unless its request has both ends: \
+                                    use the parameter transaction, or POST /tx";
+
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub message: String,
+    /// SQLite's error code.
+    pub code: Option<ErrorCode>,
+    /// The error is already in the results, after the statement's rows.
+    pub(super) written: bool,
+}
+
+/// Runs the statements of one request.
+#[derive(Debug)]
+pub(crate) struct Runner<'a> {
+    pub connection: &'a Connection,
+    pub guard: &'a Guard,
+    /// The transactions of the client's SQL.
+    pub(super) nesting: &'a RefCell<Nesting>,
+    /// The endpoint of the request.
+    pub kind: Kind,
+    /// The result format.
+    pub output: Output,
+}
+
+/// Begins the document of a response.
+pub(crate) fn begin(output: &Output) -> Json {
+    let mut json = Json::new(output.pretty);
+    json.begin_object();
+    json.key("results");
+    json.begin_array();
+    json
+}
+
+pub(crate) fn end(json: &mut Json, output: &Output, error: Option<&str>, began: Instant, index: Option<u64>) {
+    json.end_array();
+    if let Some(error) = error {
+        json.error(error);
+    }
+    if output.timings {
+        json.seconds("time", began.elapsed());
+    }
+    if output.raft_index {
+        json.count("raft_index", index.unwrap_or(0));
+    }
+    json.end_object();
+}
+
+pub(crate) fn write_error(json: &mut Json, message: &str) {
+    json.begin_object();
+    json.error(message);
+    json.end_object();
+}
+
+/// The result of a statement, as it is written.
+struct Out<'a> {
+    json: &'a mut Json,
+    sink: &'a mut dyn Sink,
+    began: Instant,
+}
+
+enum ColumnKind {
+    Plain,
+    Time,
+    Bool,
+}
+
+struct Column {
+    name: String,
+    kind: ColumnKind,
+    declared: String,
+    /// Whether a later column has the same name. Objects only have the last one.
+    hidden: bool,
+}
+
+impl Runner<'_> {
+    /// Runs a statement and writes its result. An error has been written when it is returned.
+    pub(crate) fn statement(
+        &self,
+        statement: &Statement,
+        json: &mut Json,
+        sink: &mut dyn Sink,
+    ) -> Result<(), Failure> {
+        let _ = self.guard.take_denial();
+        let began = Instant::now();
+        let ran = if is_single(&statement.sql) {
+            self.run_single(statement, &mut Out { json, sink, began })
+        } else {
+            let depth = self.nesting.borrow().depth();
+            // Results that may be undone must not be sent yet.
+            let sink = &mut BoundedSink(MAX_RESULT_BYTES);
+            let ran = self.run_multiple(statement, &mut Out { json, sink, began });
+            // The rest of the text doesn't run, so its open transactions don't end.
+            if ran.is_err() {
+                let undo = self.nesting.borrow_mut().undo(depth);
+                // SQLite may have ended the whole transaction.
+                let _ = self.connection.execute_batch(&undo);
+            }
+            ran
+        };
+        if let Err(failure) = &ran
+            && !failure.written
+        {
+            write_error(json, &failure.message);
+        }
+        ran
+    }
+
+    fn run_single(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+        if let Some(effect) = TxnEffect::read(&statement.sql) {
+            return self.apply_effect(effect, out);
+        }
+        self.nesting.borrow().check()?;
+        self.guard.allow_vacuum(&statement.sql);
+        match self.connection.prepare_cached(&statement.sql) {
+            Ok(mut prepared) => {
+                bind(&mut prepared, &statement.params, &mut 0, true)?;
+                self.run_prepared(&mut prepared, out)
+            }
+            Err(Error::Empty) => {
+                out.json.begin_object();
+                out.json.end_object();
+                Ok(())
+            }
+            Err(_) if self.try_switch_foreign_keys() => {
+                self.write_changes(None, out);
+                Ok(())
+            }
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
+    /// If the denied statement sets `foreign_keys`, sets it on its behalf and returns true. SQLite ignores
+    /// the pragma within a transaction, even if that is the node's and the client has begun none.
+    fn try_switch_foreign_keys(&self) -> bool {
+        let Some(on) = self.guard.take_denied_foreign_keys() else { return false };
+        let may_switch =
+            self.nesting.borrow().depth() == 0 && !ffi::has_foreign_key_violations(self.connection);
+        let switch = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+        let is_done = may_switch && self.connection.set_db_config(switch, on).is_ok_and(|now| now == on);
+        if is_done {
+            self.guard.record_foreign_keys_set(on);
+        }
+        is_done
+    }
+
+    /// Runs several statements in one text, and returns the result of the last one. SQLite gets each by
+    /// itself, as it would copy the rest of the text for each.
+    fn run_multiple(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+        self.nesting.borrow().check()?;
+        let mut used = 0;
+        // The next statement can only be parsed after this one has run, so the last one isn't known before.
+        let start = out.json.mark();
+        out.json.begin_object();
+        out.json.end_object();
+        for part in splitter::split(&statement.sql) {
+            if let Some(effect) = TxnEffect::read(part) {
+                out.json.reset(start);
+                self.apply_effect(effect, out)?;
+                continue;
+            }
+            let mut batch = Batch::new(self.connection, part);
+            while let Some(mut prepared) = match batch.next() {
+                Err(_) if self.try_switch_foreign_keys() => None,
+                next => next.map_err(|error| {
+                    out.json.reset(start);
+                    self.failure(error)
+                })?,
+            } {
+                out.json.reset(start);
+                if self.guard.should_interrupt() {
+                    return Err(self.timeout_failure());
+                }
+                bind(&mut prepared, &statement.params, &mut used, false)?;
+                self.run_prepared(&mut prepared, out)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Begins or ends a transaction of the client's.
+    fn apply_effect(&self, effect: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
+        let mut nesting = self.nesting.borrow_mut();
+        if nesting.check().is_ok()
+            && nesting.depth() == 0
+            && matches!(effect, TxnEffect::Commit | TxnEffect::Rollback)
+        {
+            return Err(Failure::new(UNBALANCED_TRANSACTION));
+        }
+        let sql = nesting.take(effect, 0)?;
+        self.connection.execute_batch(&sql).map_err(|error| self.failure(error))?;
+        self.write_changes(None, out);
+        Ok(())
+    }
+
+    fn run_prepared(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        out: &mut Out<'_>,
+    ) -> Result<(), Failure> {
+        // EXPLAIN doesn't run its statement.
+        let reads = statement.readonly()
+            || statement.is_explain() != 0
+            || self.kind == Kind::Query
+                && statement.expanded_sql().is_some_and(|sql| queries_journal_mode(&sql));
+        if self.kind == Kind::Query && !reads {
+            return Err(Failure::new("attempt to change database via query operation"));
+        }
+        let is_query = if reads { self.kind != Kind::Execute } else { statement.column_count() > 0 };
+        if is_query && statement.column_count() > 0 {
+            return self.rows(statement, out);
+        }
+        let before = self.connection.total_changes();
+        let mut rows = statement.raw_query();
+        while rows.next().map_err(|error| self.failure(error))?.is_some() {}
+        drop(rows);
+        self.write_changes(Some(before), out);
+        Ok(())
+    }
+
+    /// Writes the result of a statement without rows. `before` is the connection's earlier number of changed
+    /// rows.
+    fn write_changes(&self, before: Option<u64>, Out { json, began, .. }: &mut Out<'_>) {
+        json.begin_object();
+        if before.is_some_and(|before| self.connection.total_changes() != before) {
+            // Written even if it is 0, as clients consider a result without it one that changed nothing.
+            json.key("last_insert_id");
+            json.integer(self.connection.last_insert_rowid());
+            json.count("rows_affected", self.connection.changes());
+        }
+        if self.output.timings {
+            json.seconds("time", began.elapsed());
+        }
+        if self.output.associative {
+            json.key("rows");
+            json.null();
+        }
+        json.end_object();
+    }
+
+    fn rows(&self, statement: &mut rusqlite::Statement<'_>, out: &mut Out<'_>) -> Result<(), Failure> {
+        let mut columns = columns(statement, &self.output);
+        let mut rows = statement.raw_query();
+        let mut row = rows.next().map_err(|error| self.failure(error))?;
+        if let Some(row) = row {
+            for (i, column) in columns.iter_mut().enumerate().filter(|(_, column)| column.declared.is_empty())
+            {
+                column.declared = row.get_ref(i).map_or("", type_name).into();
+            }
+        }
+        out.json.begin_object();
+        self.header(&columns, out.json);
+        let opens = row.is_some() || self.output.associative;
+        if opens {
+            out.json.key(if self.output.associative { "rows" } else { "values" });
+            out.json.begin_array();
+        }
+        let mut failure = None;
+        while let Some(current) = row {
+            let start = out.json.mark();
+            if let Err(why) = self.row(&columns, current, out) {
+                out.json.reset(start);
+                failure = Some(Failure::new(why.to_string()));
+                break;
+            }
+            row = match rows.next() {
+                Ok(row) => row,
+                Err(error) => {
+                    failure = Some(self.failure(error));
+                    break;
+                }
+            };
+        }
+        let Out { json, began, .. } = out;
+        if opens {
+            json.end_array();
+        }
+        if let Some(failure) = &failure {
+            json.error(&failure.message);
+        }
+        if self.output.timings {
+            json.seconds("time", began.elapsed());
+        }
+        json.end_object();
+        failure.map_or(Ok(()), |failure| Err(Failure { written: true, ..failure }))
+    }
+
+    fn header(&self, columns: &[Column], json: &mut Json) {
+        if self.output.associative {
+            json.key("types");
+            json.begin_object();
+            for column in columns.iter().filter(|column| !column.hidden) {
+                json.key(&column.name);
+                json.string(&column.declared);
+            }
+            return json.end_object();
+        }
+        json.key("columns");
+        json.begin_array();
+        columns.iter().for_each(|column| json.string(&column.name));
+        json.end_array();
+        json.key("types");
+        json.begin_array();
+        columns.iter().for_each(|column| json.string(&column.declared));
+        json.end_array();
+    }
+
+    fn row(&self, columns: &[Column], row: &rusqlite::Row<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
+        let associative = self.output.associative;
+        out.json.begin(if associative { b'{' } else { b'[' });
+        for (i, column) in columns.iter().enumerate() {
+            if associative {
+                if column.hidden {
+                    continue;
+                }
+                out.json.key(&column.name);
+            }
+            // The index is one of the statement's own columns.
+            let value = row.get_ref(i).unwrap_or(ValueRef::Null);
+            self.value(&column.kind, value, out)?;
+        }
+        out.json.end(if associative { b'}' } else { b']' });
+        out.sink.written(out.json)
+    }
+
+    fn value(&self, kind: &ColumnKind, value: ValueRef<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
+        let Out { json, sink, .. } = out;
+        let kind = if self.output.exact { &ColumnKind::Plain } else { kind };
+        let text = match (kind, value) {
+            // Many parsers reject a response with a number that is too large for them.
+            (_, ValueRef::Real(value)) if !self.output.exact => infinity(value).map(str::to_owned),
+            (ColumnKind::Time, ValueRef::Text(text)) => {
+                std::str::from_utf8(text).ok().and_then(time::normalize)
+            }
+            (ColumnKind::Time, ValueRef::Integer(value)) => time::from_unix(value),
+            (ColumnKind::Bool, ValueRef::Integer(value @ (0 | 1))) => {
+                json.bool(value == 1);
+                return Ok(());
+            }
+            _ => None,
+        };
+        match text {
+            Some(text) => json.string(&text),
+            None => json.value_in_chunks(value, self.output.blob_array, |json| sink.written(json))?,
+        }
+        Ok(())
+    }
+
+    fn failure(&self, error: Error) -> Failure {
+        let code = error.sqlite_error_code();
+        let denial = self.guard.take_denial();
+        let message = match (denial, code, error) {
+            (Some(why), _, _) => why,
+            (_, Some(ErrorCode::OperationInterrupted | ErrorCode::OutOfMemory), _)
+                if self.guard.is_past_deadline() =>
+            {
+                return self.timeout_failure();
+            }
+            (_, Some(ErrorCode::OutOfMemory), _) => memory::EXHAUSTED.into(),
+            (_, _, Error::SqliteFailure(_, Some(message))) => message,
+            (_, _, Error::SqlInputError { msg, .. }) => msg,
+            (_, _, error) => error.to_string(),
+        };
+        Failure { message, code, written: false }
+    }
+
+    fn timeout_failure(&self) -> Failure {
+        let message = if self.kind == Kind::Query { "query timeout" } else { "execute timeout" };
+        Failure { code: Some(ErrorCode::OperationInterrupted), ..Failure::new(message) }
+    }
+}
+
+impl Failure {
+    pub(super) fn sqlite(error: &Error) -> Failure {
+        Failure { code: error.sqlite_error_code(), ..Failure::new(error.to_string()) }
+    }
+
+    pub(super) fn new(message: impl Into<String>) -> Failure {
+        Failure { message: message.into(), code: None, written: false }
+    }
+}
+
+impl From<NestingError> for Failure {
+    fn from(error: NestingError) -> Failure {
+        Failure::new(error.to_string())
+    }
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Failure {
+        Failure::new(message)
+    }
+}
+
+/// Whether a text certainly holds one statement at most.
+pub(super) fn is_single(sql: &str) -> bool {
+    !sql.trim_end().trim_end_matches([';', ' ', '\n']).contains(';')
+}
+
+fn type_name(value: ValueRef<'_>) -> &'static str {
+    match value {
+        ValueRef::Null => "",
+        ValueRef::Integer(_) => "integer",
+        ValueRef::Real(_) => "real",
+        ValueRef::Text(_) => "text",
+        ValueRef::Blob(_) => "blob",
+    }
+}
+
+fn columns(statement: &rusqlite::Statement<'_>, output: &Output) -> Vec<Column> {
+    let column = |column: rusqlite::Column<'_>| {
+        let declared = column.decl_type().unwrap_or_default().to_lowercase();
+        let kind = match declared.as_str() {
+            "date" | "datetime" | "timestamp" => ColumnKind::Time,
+            "boolean" => ColumnKind::Bool,
+            _ => ColumnKind::Plain,
+        };
+        Column { name: column.name().to_owned(), kind, declared, hidden: false }
+    };
+    let mut columns: Vec<_> = statement.columns().map(column).collect();
+    if output.qualify_columns {
+        for (column, origin) in columns.iter_mut().zip(statement.columns_with_metadata()) {
+            column.name =
+                origin.table_name().map(|table| format!("{table}.")).unwrap_or_default() + &column.name;
+        }
+    }
+    if output.associative {
+        let mut seen = std::collections::HashSet::new();
+        for column in columns.iter_mut().rev() {
+            column.hidden = !seen.insert(column.name.clone());
+        }
+    }
+    columns
+}
+
+/// Binds a statement's parameters: by position, from `used` on, or by name.
+fn bind(
+    statement: &mut rusqlite::Statement<'_>,
+    params: &[Param],
+    used: &mut usize,
+    is_only: bool,
+) -> Result<(), Failure> {
+    let expected = statement.parameter_count();
+    if expected == 0 && params.is_empty() {
+        return Ok(());
+    }
+    let mut bound = vec![false; expected];
+    let mut set = |statement: &mut rusqlite::Statement<'_>, index: usize, param: &Param| {
+        if let Some(bound) = bound.get_mut(index - 1) {
+            *bound = true;
+        }
+        statement.raw_bind_parameter(index, &param.value).map_err(|error| Failure::new(error.to_string()))
+    };
+    let given = params.iter().filter(|p| p.name.is_none()).count();
+    for (i, param) in params.iter().filter(|p| p.name.is_none()).skip(*used).take(expected).enumerate() {
+        set(statement, i + 1, param)?;
+    }
+    for param in params {
+        let Some(name) = &param.name else { continue };
+        let has_prefix = name.starts_with([':', '@', '$']);
+        let prefixes: &[&str] = if has_prefix { &[""] } else { &[":", "@", "$"] };
+        for prefix in prefixes {
+            if let Ok(Some(index)) = statement.parameter_index(&format!("{prefix}{name}")) {
+                set(statement, index, param)?;
+            }
+        }
+    }
+    let bound = bound.iter().filter(|&&bound| bound).count();
+    if bound < expected {
+        return Err(format!("not enough args to execute query: want {expected} got {bound}").into());
+    }
+    *used += expected.min(given);
+    if is_only && given > expected {
+        return Err(format!("too many args to execute query: want {expected} got {given}").into());
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "run_tests.rs"]
+mod tests;

@@ -1,0 +1,86 @@
+//! Formats times in columns of type DATE, DATETIME or TIMESTAMP by RFC 3339. Other values stay unchanged.
+
+use chrono::{DateTime, Datelike as _, SecondsFormat};
+
+/// Converts a time such as `2024-05-01`, `2024-05-01 10:20` or `2024-05-01T10:20:30.5+02:00` to RFC 3339.
+pub(crate) fn normalize(text: &str) -> Option<String> {
+    let (date, rest) = text.split_at_checked(10)?;
+    let (time, zone) = match rest {
+        "" | "Z" => ("00:00", "Z"),
+        _ => {
+            let rest = rest.strip_prefix([' ', 'T'])?;
+            rest.split_at(rest.find(['Z', '+', '-']).unwrap_or(rest.len()))
+        }
+    };
+    let zone = if matches!(zone, "" | "+00:00" | "-00:00") { "Z" } else { zone };
+    let seconds = if time.len() == 5 { ":00" } else { "" };
+    // Other parsers reject leap seconds, and more than nine decimals.
+    let (clock, fraction) = time.split_once('.').unwrap_or((time, ""));
+    DateTime::parse_from_rfc3339(&format!("{date}T{time}{seconds}{zone}"))
+        .ok()
+        .filter(|_| !clock.ends_with(":60") && fraction.len() <= 9)?;
+    let fraction = fraction.trim_end_matches('0');
+    let dot = if fraction.is_empty() { "" } else { "." };
+    Some(format!("{date}T{clock}{seconds}{dot}{fraction}{zone}"))
+}
+
+/// Unix time: in seconds, or in milliseconds where it has more than twelve digits. `None` before year 0 and after 9999.
+pub(crate) fn from_unix(value: i64) -> Option<String> {
+    let (seconds, millis) = match value {
+        -1_000_000_000_000..=1_000_000_000_000 => (value, 0),
+        _ => (value.div_euclid(1000), value.rem_euclid(1000) as u32),
+    };
+    let time = DateTime::from_timestamp(seconds, millis * 1_000_000)?;
+    // Removes trailing zeros after the point, and the point if nothing follows.
+    let text = time.to_rfc3339_opts(SecondsFormat::Millis, true);
+    let text = text.trim_end_matches('Z').trim_end_matches('0').trim_end_matches('.');
+    (0..=9999).contains(&time.year()).then(|| format!("{text}Z"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn texts() {
+        for (text, expected) in [
+            ("2024-05-01", "2024-05-01T00:00:00Z"),
+            ("2024-02-29 10:20", "2024-02-29T10:20:00Z"),
+            ("2024-05-01 10:20:30", "2024-05-01T10:20:30Z"),
+            ("2024-05-01T10:20:30Z", "2024-05-01T10:20:30Z"),
+            ("2024-05-01 10:20:30.250", "2024-05-01T10:20:30.25Z"),
+            ("2024-05-01 10:20:30.000", "2024-05-01T10:20:30Z"),
+            ("2024-05-01 10:20:30+00:00", "2024-05-01T10:20:30Z"),
+            ("2024-05-01T10:20:30.5-05:30", "2024-05-01T10:20:30.5-05:30"),
+        ] {
+            assert_eq!(normalize(text).as_deref(), Some(expected), "{text}");
+        }
+        for text in [
+            "",
+            "now",
+            "2024",
+            "2023-02-29",
+            "2024-13-01",
+            "2024-05-01x",
+            "2024-05-01 25:00",
+            "10:20:30",
+            "2024-05-01 10",
+            "2024-05-01 10:20:30.",
+            "2024-05-01 10:20:30+1",
+            "2024-05-01 10:20:30+é0:00",
+            "äääää-05-01",
+            "2024-05-1é",
+        ] {
+            assert_eq!(normalize(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn numbers() {
+        assert_eq!(from_unix(0).as_deref(), Some("1970-01-01T00:00:00Z"));
+        assert_eq!(from_unix(-1).as_deref(), Some("1969-12-31T23:59:59Z"));
+        assert_eq!(from_unix(1_795_437_123).as_deref(), Some("2026-11-23T12:32:03Z"));
+        assert_eq!(from_unix(1_795_437_123_250).as_deref(), Some("2026-11-23T12:32:03.25Z"));
+        assert_eq!((from_unix(i64::MAX), from_unix(i64::MIN)), (None, None));
+    }
+}

@@ -1,0 +1,206 @@
+//! Splits SQL into words, for checks before SQLite parses it.
+
+/// A token: anything but white space and comments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Word<'a> {
+    Plain(&'a [u8]),
+    /// A name or a string, without its quotes.
+    Quoted(&'a [u8]),
+    Symbol(u8),
+}
+
+impl Word<'_> {
+    pub fn is(self, word: &str) -> bool {
+        matches!(self, Word::Plain(plain) if plain.eq_ignore_ascii_case(word.as_bytes()))
+    }
+
+    /// Whether a statement that begins with it begins or ends transactions.
+    pub(super) fn is_transaction_control(self) -> bool {
+        const WORDS: [&str; 6] = ["begin", "commit", "end", "rollback", "savepoint", "release"];
+        WORDS.iter().any(|word| self.is(word))
+    }
+
+    pub fn name(self) -> String {
+        let (Word::Plain(name) | Word::Quoted(name)) = self else { return String::new() };
+        String::from_utf8_lossy(name).into_owned()
+    }
+
+    /// Whether it names something, with quotes or without.
+    fn names(self, name: &str) -> bool {
+        self.is(name) || matches!(self, Word::Quoted(quoted) if quoted.eq_ignore_ascii_case(name.as_bytes()))
+    }
+}
+
+/// The words of SQL without its semicolons.
+pub fn words(sql: &str) -> impl Iterator<Item = Word<'_>> {
+    Words(sql.as_bytes()).filter(|word| *word != Word::Symbol(b';'))
+}
+
+/// Splits SQL into words.
+pub(super) struct Words<'a>(pub(super) &'a [u8]);
+
+impl<'a> Words<'a> {
+    fn advance(&mut self, at: usize) -> &'a [u8] {
+        let (head, tail) = self.0.split_at(at.min(self.0.len()));
+        self.0 = tail;
+        head
+    }
+}
+
+impl<'a> Iterator for Words<'a> {
+    type Item = Word<'a>;
+
+    fn next(&mut self) -> Option<Word<'a>> {
+        let find = |text: &[u8], end: &[u8]| text.windows(end.len()).position(|window| window == end);
+        loop {
+            let text = self.0;
+            match *text {
+                [] => return None,
+                [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => drop(self.advance(1)),
+                [b'-', b'-', ..] => drop(self.advance(find(text, b"\n").unwrap_or(text.len()))),
+                [b'/', b'*', ..] => {
+                    let end = find(text.get(2..).unwrap_or_default(), b"*/");
+                    self.advance(end.map_or(text.len(), |end| end + 4));
+                }
+                // A doubled quote splits a name into pieces, which match none of the names that are searched
+                // here.
+                [quote @ (b'\'' | b'"' | b'`' | b'['), ref rest @ ..] => {
+                    let quote = if quote == b'[' { b']' } else { quote };
+                    let end = rest.iter().position(|&byte| byte == quote).unwrap_or(rest.len());
+                    self.advance(end + 2);
+                    return rest.get(..end).map(Word::Quoted);
+                }
+                [first, ..] => {
+                    let belongs =
+                        |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | 128..);
+                    let end = text.iter().position(|&byte| !belongs(byte)).unwrap_or(text.len());
+                    if end == 0 {
+                        self.advance(1);
+                        return Some(Word::Symbol(first));
+                    }
+                    return Some(Word::Plain(self.advance(end)));
+                }
+            }
+        }
+    }
+}
+
+/// Whether a request with this statement needs a connection of its own, without a transaction around it,
+/// because it can't run in one or would affect later requests. A false negative makes the guard deny the
+/// statement; a false positive only makes the request slower.
+pub(crate) fn needs_own_connection(sql: &str) -> bool {
+    let mut words = Words(sql.as_bytes()).peekable();
+    let mut before: Option<Word<'_>> = None;
+    while let Some(word) = words.next() {
+        let begins = before.is_none_or(|b| b == Word::Symbol(b';') || b.is("explain") || b.is("plan"));
+        let creates = before.is_some_and(|b| b.is("create"));
+        if begins && (word.is("pragma") || word.is("vacuum"))
+            || creates && (word.is("temp") || word.is("temporary"))
+            || word.names("temp") && words.peek() == Some(&Word::Symbol(b'.'))
+        {
+            return true;
+        }
+        before = Some(word);
+    }
+    false
+}
+
+/// Whether the `IN` lists of a statement have more than `max` items together.
+pub(super) fn exceeds_in_list_limit(sql: &str, max: usize) -> bool {
+    // Whether each open parenthesis follows `IN`.
+    let (mut open, mut is_after_in, mut items) = (Vec::new(), false, 0);
+    for word in Words(sql.as_bytes()) {
+        match word {
+            Word::Symbol(b'(') => open.push(is_after_in),
+            Word::Symbol(b')') => _ = open.pop(),
+            Word::Symbol(b';') => items = 0,
+            _ => {}
+        }
+        items += usize::from(matches!(word, Word::Symbol(b'(' | b',')) && open.last() == Some(&true));
+        if items > max {
+            return true;
+        }
+        is_after_in = word.is("in");
+    }
+    false
+}
+
+/// Whether it is `PRAGMA journal_mode` without a value, which SQLite counts as a write.
+pub(super) fn queries_journal_mode(sql: &str) -> bool {
+    let words: Vec<_> = words(sql).take(5).collect();
+    match words.as_slice() {
+        [pragma, name] | [pragma, _, Word::Symbol(b'.'), name] => {
+            pragma.is("pragma") && name.names("journal_mode")
+        }
+        _ => false,
+    }
+}
+
+/// Whether a statement may read what the connection did before, such as `changes()`.
+pub(super) fn reads_connection_state(sql: &str) -> bool {
+    let names = ["last_insert_rowid", "changes", "total_changes"];
+    Words(sql.as_bytes()).any(|word| names.iter().any(|name| word.names(name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statements_that_read_connection_state() {
+        assert!(
+            reads_connection_state("INSERT INTO t VALUES(last_insert_rowid ())")
+                && reads_connection_state("SELECT \"Changes\"()")
+        );
+        assert!(!reads_connection_state("INSERT INTO exchanges VALUES('last insert_rowid')"));
+    }
+
+    #[test]
+    fn journal_mode_queries_are_recognized() {
+        for sql in ["PRAGMA journal_mode", "pragma main.journal_mode; -- x", "PRAGMA/**/\"journal_mode\";"] {
+            assert!(queries_journal_mode(sql), "{sql}");
+        }
+        for sql in
+            ["PRAGMA journal_mode=wal", "PRAGMA journal_mode(wal)", "PRAGMA optimize", "journal_mode", ""]
+        {
+            assert!(!queries_journal_mode(sql), "{sql}");
+        }
+    }
+
+    #[test]
+    fn only_keywords_require_an_own_connection() {
+        for sql in [
+            "PRAGMA foreign_keys=ON",
+            "/* x */ pragma user_version",
+            "EXPLAIN PRAGMA foreign_keys=ON",
+            "SELECT 1; -- x;\n vacuum",
+            "VACUUM",
+            "CREATE TEMP TABLE x(y)",
+            "create/**/temporary view v AS SELECT 1",
+            "CREATE TABLE temp.x(y)",
+            "CREATE TABLE \"temp\" . x(y)",
+            "CREATE TRIGGER [Temp].x AFTER INSERT ON y BEGIN SELECT 1; END",
+            "SELECT * FROM t; INSERT INTO 'temp'.x VALUES(1)",
+        ] {
+            assert!(needs_own_connection(sql), "{sql}");
+        }
+        for sql in [
+            "",
+            ";",
+            "'",
+            "[",
+            "/*",
+            "--",
+            "INSERT INTO temperatures VALUES(1); INSERT INTO temperatures VALUES(2)",
+            "UPDATE template SET attempt=attempt+1",
+            "INSERT INTO r(temp, vacuum) VALUES('PRAGMA x', 'it''s; VACUUM')",
+            "SELECT temp FROM r WHERE temp>1.5",
+            "CREATE TABLE t(temporary, pragma)",
+            "SELECT 1 /* ; PRAGMA x */ -- ; VACUUM",
+            "SELECT * FROM pragma_table_info('t')",
+            "SELECT ':temp', :temp, \"temp\"\".x\", é",
+        ] {
+            assert!(!needs_own_connection(sql), "{sql}");
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! Group commit: one thread for each database that is being written over HTTP.
+//!
+//! ```text
+//! requests ──► queue ──► BEGIN IMMEDIATE · request · request · … · COMMIT ──► one entry ──► responses
+//!                ▲                                            │
+//!                └── what arrives while the entry is in flight ◄
+//! ```
+//!
+//! Each request gets the results that it would have alone:
+//!
+//! - A statement that fails is undone by SQLite's own statement journal; a request with `transaction` has a savepoint.
+//! - Some failures end the whole transaction: an interrupt at `db_timeout`, a full disk, `ON CONFLICT
+//!   ROLLBACK`. No client has a response by then. So the batch restarts, without the statement that failed,
+//!   whose error is known.
+//! - If nobody waits for a request any more, it is interrupted in the same way, and doesn't run again.
+//! - A statement that can't run in a transaction, or would affect later requests, gets a connection of its
+//!   own, which is closed after it.
+//! - Clients get responses only after the outcome is known. If the commit was refused, nothing has changed,
+//!   and the batch runs again, or each request alone if the transaction itself was refused. If the outcome is
+//!   unknown, all senders search the log.
+//! - Before a transaction is proposed, the nodes that wait for its requests have to consent
+//!   ([`super::consent`]).
+
+use super::batch::BatchRunner;
+use super::consent::{Origin, PendingRequests};
+use super::guard::Cancellation;
+use super::request::Request;
+use super::results::LocalResults;
+use super::write_queue::WriteQueue;
+use quire_node_engine::db::database::Database;
+use quire_node_engine::node::Node;
+use quire_node_util::lock::lock;
+use std::sync::atomic::{AtomicBool, Ordering::AcqRel};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tracing::error;
+
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub request: Arc<Request>,
+    /// Whether it needs a connection of its own.
+    pub exclusive: bool,
+    /// When the request times out.
+    pub deadline: Instant,
+    /// The node that must consent before it is committed.
+    pub origin: Option<Origin>,
+    /// Set once nobody waits for it.
+    pub cancellation: Cancellation,
+    /// Whether it has begun to run, or never will.
+    pub start: StartClaim,
+    pub reply: oneshot::Sender<Result<LocalResults, WriteError>>,
+}
+
+/// Decides the race between starting a request and timing it out. The writer claims it before it runs the
+/// request, and the client at its deadline. So a request behind a long transaction fails on time, and never
+/// runs later. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StartClaim(Arc<ClaimState>);
+
+#[derive(Debug, Default)]
+struct ClaimState {
+    is_claimed: AtomicBool,
+    /// The reason for the wait.
+    why: Mutex<Option<String>>,
+}
+
+impl StartClaim {
+    /// True only for the first caller.
+    pub(crate) fn claim(&self) -> bool {
+        !self.0.is_claimed.swap(true, AcqRel)
+    }
+
+    /// Records why the request is waiting.
+    pub(super) fn set_wait_reason(&self, why: &str) {
+        *lock(&self.0.why) = Some(why.to_owned());
+    }
+
+    /// Why the request is waiting; by default, for the requests ahead of it.
+    pub(super) fn wait_reason(&self) -> String {
+        let why = lock(&self.0.why).clone();
+        why.unwrap_or_else(|| "other requests are writing to this database".into())
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum WriteError {
+    /// Nothing was changed: this node doesn't lead.
+    #[error("{0}")]
+    NotLeader(String),
+    /// Nothing was changed: too many requests are waiting.
+    #[error("too many requests wait for this database")]
+    Overloaded,
+    #[error("timeout: {0}; nothing was changed")]
+    TimedOut(String),
+    /// Nothing was changed, and another attempt would fail, too.
+    #[error("{0}")]
+    Refused(String),
+    #[error("outcome unknown: {0}; look before you try again")]
+    Unknown(String),
+}
+
+impl WriteError {
+    /// The beginning of the message of [`WriteError::Unknown`].
+    pub(super) const UNKNOWN: &str = "outcome unknown";
+}
+
+/// A writer's settings.
+#[derive(Clone, Debug)]
+pub(crate) struct WriterSettings {
+    pub node: Weak<Node>,
+    pub foreign_keys: bool,
+    /// Notified of each commit.
+    pub stats: Arc<super::stats::Stats>,
+    /// The requests that this node waits for.
+    pub pending: Arc<PendingRequests>,
+    /// Sends consent requests to other nodes.
+    pub runtime: Handle,
+}
+
+#[derive(Debug)]
+pub(crate) struct Writer {
+    pub(super) database: Arc<Database>,
+    pub(super) settings: WriterSettings,
+    pub(super) queue: WriteQueue,
+}
+
+impl Writer {
+    /// A writer; its thread starts with the first request.
+    pub(crate) fn new(database: Arc<Database>, settings: WriterSettings) -> Arc<Writer> {
+        Arc::new(Writer { database, settings, queue: WriteQueue::default() })
+    }
+
+    /// Whether it writes to this database, and not to an earlier one with the same name.
+    pub(crate) fn is_of(&self, database: &Arc<Database>) -> bool {
+        Arc::ptr_eq(&self.database, database)
+    }
+
+    /// Whether only the caller and its idle thread have a reference to it.
+    pub(crate) fn is_unused(self: &Arc<Self>) -> bool {
+        // Checked first, as a caller with a reference may still submit a request.
+        let references = Arc::strong_count(self);
+        self.queue.idle_threads().is_some_and(|threads| references == 1 + threads)
+    }
+
+    pub(crate) fn submit(self: &Arc<Self>, job: Job) -> Result<(), WriteError> {
+        self.queue.push(job, || {
+            let writer = self.clone();
+            std::thread::Builder::new().name(super::THREAD.into()).spawn(move || writer.work()).map(drop)
+        })
+    }
+
+    fn work(self: Arc<Self>) {
+        let mut runner = BatchRunner::new(&self);
+        let mut last_duration = Duration::ZERO;
+        while let Some(batch) = self.queue.next_batch(last_duration) {
+            let began = Instant::now();
+            // A panic fails only the requests of this batch.
+            let run = std::panic::AssertUnwindSafe(|| runner.run(batch));
+            if std::panic::catch_unwind(run).is_err() {
+                error!(database = self.database.name, "a batch of requests panicked; this is a bug");
+                runner.open = None;
+            }
+            last_duration = began.elapsed();
+        }
+    }
+}

@@ -1,0 +1,388 @@
+//! Starts a new cluster from an archive, on an empty data directory.
+//!
+//! 1. Wait until the archive is readable and its writer's lease has expired.
+//! 2. Take it over: the manifest gets a new epoch, which fences any previous writer ([`super::lineage`]).
+//! 3. Restore the newest state of each database into `DIR/restore`.
+//! 4. Append a no-op transaction to each database, at the epoch's first entry. Files that the previous writer
+//!    still had in flight end earlier, so no restore prefers them.
+//! 5. Record that entry as the archive's last one.
+//! 6. Install the files as a Raft snapshot at that entry. Other members fetch it as they do any snapshot.
+//!
+//! The directory counts as empty until step 6, so a restart after a crash repeats the steps. `--restore-from` skips
+//! those that write to the archive.
+
+use super::lineage::writer;
+use super::upload::Batch;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::format::journal::JournalRecord;
+use quire_node_archive::history::locate::History;
+use quire_node_archive::history::point_in_time::{PointInTime, now, rfc3339};
+use quire_node_archive::history::restore::{RestoreProgress, restore};
+use quire_node_archive::store::{
+    Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL,
+};
+use quire_node_core::command::{DbId, Described};
+use quire_node_core::settings::{EPOCH_SPAN, Epoch};
+use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
+use quire_node_engine::cluster::settings::epoch_id;
+use quire_node_engine::db::storage::creation::{RestoredFile, import_file};
+use quire_node_engine::db::storage::database_path;
+use quire_node_engine::node::Node;
+use quire_raft::{LogPosition, NodeId, Peer};
+use quire_vfs::fault;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::transaction::{TxnId, encode_head};
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Builder;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::info;
+
+const RETRY_BACKOFF: Duration = Duration::from_secs(2);
+/// If an attempt reports no progress within this time, the node reports that it is waiting for the archive.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(2);
+
+/// A cluster could not be started from an archive.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BootstrapError {
+    #[error("--restore-from {0}: this archive is empty")]
+    EmptySource(String),
+    #[error("{0}")]
+    Diverged(String),
+    #[error(
+        "the newest state of the archive {url} can't be restored: {error}. Start the node with a new --archive, \
+         and load what is intact with `quire restore --archive {url} --all --into`, or an earlier state with --at"
+    )]
+    Unrestorable { url: String, error: Box<ArchiveError> },
+    /// The restored databases could not be installed as a Raft snapshot.
+    #[error(transparent)]
+    Install(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// An archive to restore.
+#[derive(Clone)]
+struct Source {
+    url: String,
+    /// Whether the new cluster continues it.
+    takes_over: bool,
+    /// The number of voters in the new cluster.
+    voters: usize,
+}
+
+/// The result of steps 1 to 5.
+struct Restoration {
+    epochs: Vec<Epoch>,
+    position: LogPosition,
+    databases: Vec<(Described, RestoredFile)>,
+}
+
+/// Starts a cluster of these voters from their archive, or else from that of `--restore-from`. Returns false if
+/// there is nothing to restore.
+pub(crate) async fn restore_cluster(
+    node: &Arc<Node>,
+    members: BTreeMap<NodeId, Peer>,
+    archive: Option<String>,
+) -> Result<bool, BootstrapError> {
+    let own = archive.map(|url| (url, true));
+    let copied = node.config().restore_from.clone().map(|url| (url, false));
+    for (url, takes_over) in own.into_iter().chain(copied) {
+        let source = Source { url: url.clone(), takes_over, voters: members.len() };
+        let Some(Restoration { epochs, position, databases }) = restore_with_retries(node, &source).await?
+        else {
+            if !takes_over {
+                return Err(BootstrapError::EmptySource(url));
+            }
+            continue;
+        };
+        let (machine, count) = (node.machine().clone(), databases.len());
+        let snapshot = spawn_blocking(move || machine.open_restored(position, &databases, epochs)).await;
+        let snapshot = snapshot?;
+        node.raft()
+            .initialize_at(position, members, snapshot)
+            .await
+            .map_err(|error| BootstrapError::Install(error.into()))?;
+        let _ = std::fs::remove_dir_all(staging_dir(node));
+        info!(url, databases = count, entry = position.index, "restored from the archive");
+        node.restoring.send_replace(None);
+        return Ok(true);
+    }
+    node.restoring.send_replace(None);
+    Ok(false)
+}
+
+fn staging_dir(node: &Node) -> PathBuf {
+    node.config().data_dir.join("restore")
+}
+
+/// Retries for as long as the archive is unreachable or in use.
+async fn restore_with_retries(
+    node: &Arc<Node>,
+    source: &Source,
+) -> Result<Option<Restoration>, BootstrapError> {
+    let url = &source.url;
+    loop {
+        let (owned_node, owned_source) = (node.clone(), source.clone());
+        // On a thread of its own, as a restore blocks.
+        let mut attempt = spawn_blocking(move || {
+            let runtime = Builder::new_current_thread().enable_all().build();
+            let runtime = runtime.map_err(|error| ArchiveError::Node(error.to_string()))?;
+            runtime.block_on(attempt(&owned_node, &owned_source))
+        });
+        let done = match timeout(REPORT_WAIT_AFTER, &mut attempt).await {
+            Ok(done) => done,
+            Err(_) => {
+                if node.restoring.borrow().is_none() {
+                    node.restoring.send_replace(Some(format!("waiting for the archive {url} to answer")));
+                }
+                attempt.await
+            }
+        };
+        match done? {
+            Ok(restored) => return Ok(restored),
+            Err(ArchiveError::Diverged(why)) => return Err(BootstrapError::Diverged(why)),
+            Err(
+                why @ (ArchiveError::Url { .. }
+                | ArchiveError::Corrupt { .. }
+                | ArchiveError::Missing(_)
+                | ArchiveError::Gap(_)
+                | ArchiveError::NotYetArchived(_)
+                | ArchiveError::Empty(_)),
+            ) => return Err(BootstrapError::Unrestorable { url: url.clone(), error: Box::new(why) }),
+            Err(why) => node.restoring.send_replace(Some(format!("waiting for the archive {url}: {why}"))),
+        };
+        sleep(RETRY_BACKOFF).await;
+    }
+}
+
+async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
+    let &Source { ref url, takes_over, voters } = source;
+    let archive = Archive::open(url, takes_over)?;
+    let found = archive.manifest().await?;
+    // The listing also distinguishes a missing bucket from a missing manifest.
+    let mut last = found.as_ref().map(|manifest| manifest.index);
+    archive.list_all(|_, files| last = last.max(files.last_file().map(|file| file.max))).await?;
+    let Some(last) = last else { return Ok(None) };
+    let old = found.clone().unwrap_or_default();
+    if takes_over {
+        check_current(url, &old)?;
+        check_lease(node, &old, voters)?;
+    }
+    // Check that every database is restorable before writing anything.
+    for name in archive.existing().await? {
+        History::look_up(&archive.of(&name), PointInTime::Newest, false).await?;
+    }
+
+    let first = (last / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
+    let mut epochs = if takes_over { old.epochs.clone() } else { Vec::new() };
+    // An attempt that has appended nothing leaves no epoch.
+    epochs.retain(|epoch| epoch.first < first);
+    epochs.push(Epoch { id: epoch_id().map_err(ArchiveError::Node)?, branch: old.index, first });
+    let position = LogPosition { term: 0, leader: node.id(), index: first };
+    if !takes_over {
+        let databases = restore_all(node, &archive, &old, position).await?;
+        return Ok(Some(Restoration { epochs, position, databases }));
+    }
+
+    let mut manifest = old.clone();
+    // Until the restore is complete, the old cluster may still return.
+    let before = old.writer.as_ref().map_or(voters, |writer| writer.voters);
+    manifest.claim(epochs.clone(), ArchiveWriter { voters: before, ..writer(node) });
+    if archive.manifest().await? != found {
+        return Err(ArchiveError::ManifestChanged);
+    }
+    archive.write_manifest(&manifest, found.is_none()).await?;
+    fault::point("restore.claimed");
+    let work = async {
+        let databases = restore_all(node, &archive, &old, position).await?;
+        renew_lease(&archive, &manifest).await?;
+        for (database, file) in &databases {
+            append_noop(&archive, database, file, first).await?;
+        }
+        Ok(databases)
+    };
+    let databases = tokio::select! {
+        databases = work => databases,
+        lost = hold_lease(&archive, &manifest) => Err(lost),
+    }?;
+    fault::point("restore.appended");
+    let archived = databases.iter().map(|(db, _)| (db.id.0, Archived { name: db.name.clone(), last: first }));
+    let (cluster, open, time) = (node.cluster_id(), BTreeMap::new(), Some(now()));
+    let mut uncertain = old.uncertain;
+    uncertain.extend(old.time.map(|from| UncertainPeriod { from, to: now(), cause: Uncertainty::Restore }));
+    let manifest = ArchiveManifest {
+        uncertain,
+        cluster,
+        index: first,
+        term: position.term,
+        databases: archived.collect(),
+        open,
+        time,
+        writer: Some(ArchiveWriter { voters, ..writer(node) }),
+        ..manifest
+    };
+    renew_lease(&archive, &manifest).await?;
+    fault::point("restore.recorded");
+    Ok(Some(Restoration { epochs, position, databases }))
+}
+
+/// Fails if the cluster has left the archive, which then lacks its later commits.
+fn check_current(url: &str, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+    let Some(successor) = &manifest.successor else { return Ok(()) };
+    let why = match successor.as_str() {
+        "" => "turned it off".to_owned(),
+        successor => format!("continued in {successor}: use that for --archive"),
+    };
+    Err(ArchiveError::Diverged(format!(
+        "the archive {url} is out of date, as its cluster {why}. To start from it all the same, use --restore-from {url}"
+    )))
+}
+
+/// Fails while another process may still write the archive, or other members of its cluster may return.
+fn check_lease(node: &Node, manifest: &ArchiveManifest, voters: usize) -> Result<(), ArchiveError> {
+    if node.config().archive_takeover {
+        return Ok(());
+    }
+    if let Some(before) =
+        manifest.writer.as_ref().map(|writer| writer.voters).filter(|before| voters == 1 && *before > 1)
+    {
+        return Err(ArchiveError::Node(format!(
+            "its cluster has {before} voters, and the others may still have their disks. Start this node with --join \
+             and a new --node-id. If all disks are lost, use --archive-takeover, or --bootstrap-expect on all nodes"
+        )));
+    }
+    let is_own = manifest.writer.as_ref().is_some_and(|other| other.instance == writer(node).instance);
+    if is_own || now() >= manifest.lease_end() {
+        return Ok(());
+    }
+    let other = manifest.writer.as_ref().map_or("another node".to_owned(), ToString::to_string);
+    Err(ArchiveError::Node(format!(
+        "{other} may still be writing it. This node restores it at {}, unless it is written again. If that node's \
+         cluster runs, use --join; for a copy, use --restore-from; if it is gone for good, --archive-takeover ends the wait",
+        rfc3339(manifest.lease_end())
+    )))
+}
+
+/// Rewrites the manifest with the current time, unless another node has taken the archive over.
+async fn renew_lease(archive: &Archive, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+    if archive.manifest().await?.is_none_or(|found| found.epochs != manifest.epochs) {
+        return Err(ArchiveError::ManifestChanged);
+    }
+    let writer = manifest.writer.clone().map(|writer| ArchiveWriter { time: now(), ..writer });
+    archive.write_manifest(&ArchiveManifest { writer, ..manifest.clone() }, false).await
+}
+
+/// Keeps renewing the lease, so that other empty nodes wait. Returns the error that ended it.
+async fn hold_lease(archive: &Archive, manifest: &ArchiveManifest) -> ArchiveError {
+    loop {
+        sleep(MANIFEST_REFRESH_INTERVAL / 2).await;
+        if let Err(error) = renew_lease(archive, manifest).await {
+            return error;
+        }
+    }
+}
+
+/// Restores each database into the node's directory of databases, as of `position`.
+async fn restore_all(
+    node: &Node,
+    archive: &Archive,
+    manifest: &ArchiveManifest,
+    position: LogPosition,
+) -> Result<Vec<(Described, RestoredFile)>, ArchiveError> {
+    let (names, staging) = (archive.existing().await?, staging_dir(node));
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&staging)
+        .map_err(|error| ArchiveError::Io { path: staging.clone(), error })?;
+    let mut restored = Vec::new();
+    for (done, name) in names.iter().enumerate() {
+        let label = format!("restoring {name} from the archive, database {} of {}", done + 1, names.len());
+        let progress =
+            StatusProgress { node, label, bytes: Cell::default(), reported: Cell::new(Instant::now()) };
+        let file = database_path(&staging, name);
+        restored.push((restore(&archive.of(name), PointInTime::Newest, &file, &progress).await?, file));
+    }
+    // A database keeps its id, unless it was created after the manifest was written.
+    let known: BTreeSet<_> = manifest.databases.keys().collect();
+    let mut unused = (manifest.index + 1..).filter(|id| !known.contains(id));
+    let mut databases = Vec::new();
+    for (name, (state, file)) in names.into_iter().zip(restored) {
+        let id = manifest.databases.iter().filter(|(_, it)| it.name == name).max_by_key(|(_, it)| it.last);
+        let id = DbId(id.map(|(id, _)| *id).or_else(|| unused.next()).unwrap_or(position.index));
+        let database = Described { id, name, page_size: state.page_size };
+        let imported = import_file(&file, node.registry().directory(), &database, position, state.checksum);
+        let (first_page, pages) = imported.map_err(|error| ArchiveError::Node(error.to_string()))?;
+        let file =
+            RestoredFile { archived: (state.index, state.time), checksum: state.checksum, pages, first_page };
+        databases.push((database, file));
+    }
+    Ok(databases)
+}
+
+/// Archives a no-op transaction at entry `first`: it rewrites page 1 unchanged.
+async fn append_noop(
+    archive: &Archive,
+    database: &Described,
+    file: &RestoredFile,
+    first: u64,
+) -> Result<(), ArchiveError> {
+    let (last, time) = file.archived;
+    let mut body = Vec::new();
+    encode_head(
+        &mut body,
+        TxnId(u128::from(first).to_le_bytes()),
+        database.page_size,
+        file.pages,
+        &[PageNo(1)],
+        0,
+    );
+    body.extend_from_slice(&file.first_page);
+    let record = JournalRecord { index: first, time: now().max(time), checksum: file.checksum, pieces: 1 };
+    let batch =
+        Batch { name: database.name.clone(), min: last + 1, transactions: vec![(record, body.into())] };
+    batch.upload(archive).await.map(drop)
+}
+
+/// Reports the restore of one database.
+struct StatusProgress<'a> {
+    node: &'a Node,
+    label: String,
+    /// Bytes read, and total bytes.
+    bytes: Cell<(u64, u64)>,
+    reported: Cell<Instant>,
+}
+
+impl StatusProgress<'_> {
+    fn report(&self) {
+        let (read, all) = self.bytes.get();
+        self.reported.set(Instant::now());
+        self.node.restoring.send_replace(Some(format!(
+            "{}: {} of {} MiB",
+            self.label,
+            read >> 20,
+            all.div_ceil(1 << 20)
+        )));
+    }
+}
+
+impl RestoreProgress for StatusProgress<'_> {
+    fn begin(&self, bytes: u64) {
+        self.bytes.set((0, bytes));
+        self.report();
+    }
+
+    fn advance(&self, bytes: u64) {
+        self.bytes.update(|(read, all)| (read + bytes, all));
+        if bytes > 0 && self.reported.get().elapsed().as_secs() > 0 {
+            self.report();
+        }
+    }
+}

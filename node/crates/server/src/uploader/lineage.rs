@@ -1,0 +1,286 @@
+//! Verifies that an archive has this cluster's history, before the uploader appends to it.
+//!
+//! | evidence | rules out |
+//! |---|---|
+//! | the archive's epoch is one of the cluster's ([`quire_node_core::settings`]) | another cluster, and one that has taken the archive over |
+//! | nothing in it is beyond the entry at which the cluster left that epoch | commits that a recovery has lost |
+//! | the log has the term of its last entry, and the checksum of each database's newest state | a disk that went back in time; any other history in an archive without epochs |
+//! | no other process writes it under this lone node's id | a clone |
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use quire_node_archive::ArchiveError;
+use quire_node_archive::format::chain::{File, JOURNAL, header, records};
+use quire_node_archive::history::point_in_time::{now, rfc3339};
+use quire_node_archive::store::{Archive, ArchiveManifest, ArchiveWriter, Folder};
+use quire_node_core::command::Command;
+use quire_node_core::settings::{ClusterSettings, Epoch};
+use quire_node_engine::node::Node;
+use quire_raft::{Payload, ServerState};
+use quire_vfs::format::checksum::DbChecksum;
+use std::os::unix::fs::MetadataExt as _;
+use std::time::Duration;
+
+/// Timeout for a new leader to apply what earlier ones have committed.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many databases are compared concurrently.
+const MAX_CONCURRENT_CHECKS: usize = 16;
+const NEW_ARCHIVE_ADVICE: &str =
+    "keep it, and give the cluster a new one with `quire config set archive URL`";
+
+/// Describes this process as the archive's writer.
+pub(super) fn writer(node: &Node) -> ArchiveWriter {
+    let read = |name| std::fs::read_to_string(format!("/proc/sys/kernel/{name}")).unwrap_or_default();
+    // Only one process in a boot can hold this file's lock.
+    let (device, inode) =
+        node.config().data_dir.join("lock").metadata().map_or((0, 0), |found| (found.dev(), found.ino()));
+    ArchiveWriter {
+        node: node.id(),
+        host: read("hostname").trim().to_owned(),
+        instance: format!("{}/{device}/{inode}", read("random/boot_id").trim()),
+        voters: node.raft_status().voters.len(),
+        time: now(),
+        stopped: false,
+    }
+}
+
+/// Fails unless this node may continue the archive.
+pub(super) async fn verify(
+    node: &Node,
+    archive: &Archive,
+    manifest: &ArchiveManifest,
+) -> Result<(), ArchiveError> {
+    let mut manifest = manifest.clone();
+    // A restore that was abandoned before it appended anything has only claimed the archive.
+    let (index, is_abandoned) = (manifest.index, now() >= manifest.lease_end());
+    manifest.epochs.pop_if(|last| is_abandoned && last.is_restored() && index < last.first);
+    let manifest = &manifest;
+    match check(node, archive, manifest).await {
+        Err(ArchiveError::Diverged(_)) if is_leader(node) => {
+            // A new leader may not have applied all that is committed.
+            let index = node.consensus().read_barrier(BARRIER_TIMEOUT).await;
+            let unconfirmed =
+                |why| ArchiveError::Node(format!("it can't be compared with the log now: {why}"));
+            node.wait_dispatched(index.map_err(unconfirmed)?).await;
+            check(node, archive, manifest).await
+        }
+        checked => checked,
+    }
+}
+
+/// Like [`verify`], for an archive without a manifest.
+pub(super) async fn verify_files(node: &Node, archive: &Archive) -> Result<(), ArchiveError> {
+    let term = node.raft().term_at(0).unwrap_or_default();
+    verify(node, archive, &ArchiveManifest { cluster: node.cluster_id(), term, ..ArchiveManifest::default() })
+        .await
+}
+
+/// Marks an archive of this cluster as replaced by another one, or by none. Otherwise a node with an outdated flag
+/// and a new disk would restore an outdated state.
+pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -> Result<(), ArchiveError> {
+    let is_ours = |epoch: &Epoch| node.settings().cluster().borrow().epochs.contains(epoch);
+    match archive.manifest().await? {
+        Some(manifest) if manifest.successor.is_none() && manifest.epochs.last().is_some_and(is_ours) => {
+            archive
+                .write_manifest(
+                    &ArchiveManifest { successor: Some(successor.to_owned()), ..manifest.clone() },
+                    false,
+                )
+                .await
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_leader(node: &Node) -> bool {
+    node.raft_status().state == ServerState::Leader
+}
+
+async fn check(node: &Node, archive: &Archive, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+    let settings = node.settings().cluster().borrow().clone();
+    if manifest.epochs.is_empty() && manifest.cluster != node.cluster_id() {
+        return Err(another_cluster());
+    }
+    let limit = branch_point(&settings, manifest)?;
+    if manifest.index > limit.min(node.dispatched_index()) || has_other_term(node, manifest) {
+        return Err(lost_transactions(manifest.index));
+    }
+    if manifest.epochs == settings.epochs {
+        check_writer(node, manifest)?;
+    }
+    let mut newest = Vec::new();
+    archive.list_all(|name, files| newest.extend(files.last_file().map(|file| (name, file)))).await?;
+    if let Some((_, file)) = newest.iter().find(|(_, file)| file.max > limit) {
+        return Err(lost_transactions(file.max));
+    }
+    check_files(node, archive, newest).await
+}
+
+/// The checks that a follower can make from the manifest alone, although its log may lag.
+pub(super) fn check_manifest(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+    let settings = node.settings().cluster().borrow().clone();
+    let (Some(ours), Some(theirs), Some(last)) =
+        (settings.epochs.first(), manifest.epochs.first(), manifest.epochs.last())
+    else {
+        return Ok(());
+    };
+    if ours != theirs || last.is_restored() {
+        branch_point(&settings, manifest)?;
+    }
+    if manifest.index <= node.dispatched_index() && has_other_term(node, manifest) {
+        Err(lost_transactions(manifest.index))
+    } else {
+        Ok(())
+    }
+}
+
+/// Whether historical reads may use the archive: not until the cluster has continued it in its current epoch. Fails
+/// if it never will.
+pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, ArchiveError> {
+    if node.archive().status().is_some_and(|status| status.foreign) {
+        let why = node.archive().fault().unwrap_or_default();
+        return Err(ArchiveError::Missing(format!(
+            "the archive has another history, which only `quire restore --archive` reads: {why}"
+        )));
+    }
+    let theirs = archive.manifest().await?.map(|manifest| manifest.epochs).unwrap_or_default();
+    let ours = node.settings().cluster().borrow().clone();
+    Ok(theirs.is_empty() || theirs == ours.epochs && !ours.needs_epoch(node.raft().recovered_at()))
+}
+
+fn has_other_term(node: &Node, manifest: &ArchiveManifest) -> bool {
+    node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
+}
+
+/// The last entry of the archive's epoch that the cluster has kept. Fails if it never had that epoch.
+fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Result<u64, ArchiveError> {
+    let Some(theirs) = manifest.epochs.last() else { return Ok(u64::MAX) };
+    if let Some(at) = settings.epochs.iter().position(|epoch| epoch == theirs) {
+        return Ok(settings.epochs.get(at + 1).map_or(u64::MAX, |next| next.branch));
+    }
+    let is_shared = |epoch: &Epoch| manifest.epochs.contains(epoch);
+    if !settings.epochs.iter().any(is_shared) {
+        return Err(another_cluster());
+    }
+    let by = manifest.writer.as_ref().map(|writer| format!(", by {writer}")).unwrap_or_default();
+    Err(ArchiveError::Diverged(format!(
+        "a restored or recovered copy of this cluster has taken it over{by}. If that copy replaces this cluster, stop \
+         this one; otherwise {NEW_ARCHIVE_ADVICE}"
+    )))
+}
+
+/// Fails while another process with the id of this lone node may be running.
+fn check_writer(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+    let is_alone = node.raft_status().voters == [node.id()].into();
+    let is_other = |other: &&ArchiveWriter| {
+        other.node == node.id() && !other.stopped && other.instance != writer(node).instance
+    };
+    match manifest.writer.as_ref().filter(is_other) {
+        Some(other) if is_alone && now() < manifest.lease_end() && !node.config().archive_takeover => {
+            Err(ArchiveError::Node(format!(
+                "{other} has written it from another directory or before a reboot. Uploads resume at {}, unless it is \
+                 written again: then this node is a clone, and needs an archive of its own",
+                rfc3339(manifest.lease_end())
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Fails if one of these files ends with a state that the cluster never had.
+pub(super) async fn check_files(
+    node: &Node,
+    archive: &Archive,
+    newest: Vec<(String, File)>,
+) -> Result<(), ArchiveError> {
+    let checks = newest.into_iter().map(|(name, file)| check_file(node, archive.of(&name), file));
+    stream::iter(checks.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CHECKS).try_collect().await
+}
+
+async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
+    if file.max > node.dispatched_index() {
+        // A follower that stops may not know of the last commits.
+        return if is_leader(node) { Err(lost_transactions(file.max)) } else { Ok(()) };
+    }
+    let state = match file.level {
+        JOURNAL => {
+            records(&folder, &file).await.map(|all| all.last().map(|last| (last.index, last.checksum)))
+        }
+        _ => header(&folder, &file).await.map(|header| Some((header.max, header.checksum))),
+    };
+    match state {
+        Ok(Some((index, checksum))) if !is_consistent(node, &folder.database, index, checksum).await? => {
+            Err(lost_transactions(index))
+        }
+        // The survey handles files that are missing, and a restore refuses corrupt ones.
+        Ok(_)
+        | Err(ArchiveError::Corrupt { .. } | ArchiveError::Store(object_store::Error::NotFound { .. })) => {
+            Ok(())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether the database's head and the log are consistent with this state. The log is purged only up to what the
+/// archive had at an earlier verification, unless it has outgrown its limit.
+async fn is_consistent(
+    node: &Node,
+    name: &str,
+    index: u64,
+    checksum: DbChecksum,
+) -> Result<bool, ArchiveError> {
+    let id = node.registry().id_of(name).filter(|id| id.0 <= index);
+    let head = id.and_then(|id| node.context().heads().get(id)).filter(|head| head.is_verified());
+    match head {
+        Some(head) if head.last < index => return Ok(false),
+        Some(head) if head.last == index => return Ok(head.checksum.is_none_or(|ours| ours == checksum)),
+        _ => {}
+    }
+    if node.raft_status().purged_index >= Some(index) {
+        return Ok(true);
+    }
+    let entries =
+        node.raft().entries(index, index + 1).await.map_err(|error| ArchiveError::Node(error.to_string()))?;
+    let Some(entry) = entries.first().filter(|entry| entry.position.index == index) else { return Ok(true) };
+    let Payload::Command(bytes) = &entry.payload else { return Ok(false) };
+    Ok(match Command::decode(bytes) {
+        Ok(Command::Transaction { head, .. }) => head.checksum == checksum,
+        Ok(Command::CreateDatabase { name: created, .. }) => created == name,
+        _ => false,
+    })
+}
+
+fn another_cluster() -> ArchiveError {
+    ArchiveError::Diverged(format!("it belongs to another cluster: {NEW_ARCHIVE_ADVICE}"))
+}
+
+fn lost_transactions(index: u64) -> ArchiveError {
+    ArchiveError::Diverged(format!(
+        "it has transactions that this cluster has lost, up to entry {index}: {NEW_ARCHIVE_ADVICE}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_is_continued_only_from_one_of_the_clusters_epochs() {
+        let epochs = |ids: &[u64]| {
+            ids.iter().map(|id| Epoch { id: id.to_string(), branch: 10 * id - 1, first: 10 * id }).collect()
+        };
+        let compare = |ours: &[u64], theirs: &[u64]| {
+            let settings = ClusterSettings { epochs: epochs(ours), ..ClusterSettings::default() };
+            let head = ArchiveManifest { epochs: epochs(theirs), ..ArchiveManifest::default() };
+            branch_point(&settings, &head).map_err(|why| why.to_string())
+        };
+        assert_eq!(compare(&[1, 2], &[]), Ok(u64::MAX));
+        assert_eq!(compare(&[1, 2], &[1, 2]), Ok(u64::MAX));
+        assert_eq!(compare(&[1, 2, 3], &[1]), Ok(19));
+        for (ours, theirs) in [(&[1][..], &[1, 2]), (&[1, 3], &[1, 2])] {
+            assert!(compare(ours, theirs).unwrap_err().contains("has taken it over"));
+        }
+        for ours in [&[][..], &[5]] {
+            assert!(compare(ours, &[1]).unwrap_err().contains("another cluster"));
+        }
+    }
+}

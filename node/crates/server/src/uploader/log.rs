@@ -1,0 +1,137 @@
+//! Reads this node's log for the archive: the parts of a large transaction, and the entries of a historical view
+//! that aren't uploaded yet.
+
+use bytes::Bytes;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::history::view::{HistoricalView, LocalPages, LocalReplica};
+use quire_node_core::command::{Command, date_of};
+use quire_node_core::cursor::{Cursor, Effect};
+use quire_node_engine::db::database::Database;
+use quire_node_engine::node::Node;
+use quire_raft::{Committed, Payload};
+use quire_vfs::format::PageNo;
+use quire_vfs::format::transaction::Transaction;
+use std::sync::Arc;
+
+/// Limit for the log that one request reads.
+const MAX_LOG_BYTES: u64 = 32 << 20;
+/// Limit for the page hashes that one view keeps, which take 16 MiB.
+const MAX_HASHED_PAGES: u32 = 1 << 20;
+
+fn failed(index: u64) -> impl Fn(&dyn std::fmt::Display) -> ArchiveError {
+    move |why| ArchiveError::Node(format!("log entry {index}: {why}"))
+}
+
+/// The pages of a large transaction's part.
+pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError> {
+    let failed = failed(index);
+    let entries = node.raft().entries(index, index + 1).await.map_err(|error| failed(&error))?;
+    let Some(Committed { payload: Payload::Command(bytes), .. }) = entries.first() else {
+        return Err(failed(&"it was purged"));
+    };
+    match Command::decode(bytes) {
+        Ok(Command::Part { body, .. }) => Ok(body),
+        _ => Err(failed(&"it is not a part of a large transaction")),
+    }
+}
+
+/// Applies the log's transactions up to entry `through` to a view. It reads the log after entry `recorded`, which
+/// the manifest had before the view was looked up. Returns false if the log lacks some; the caller must then wait
+/// for the archive.
+pub(super) async fn add_recent(
+    view: &mut HistoricalView,
+    node: &Node,
+    recorded: u64,
+    through: u64,
+) -> Result<bool, ArchiveError> {
+    let Some(id) = node.registry().id_of(view.database()) else { return Ok(false) };
+    if node.raft().bytes_after(recorded) > MAX_LOG_BYTES {
+        return Ok(false);
+    }
+    let (mut cursor, mut next) = (Cursor::new(view.index.max(id.0)), recorded + 1);
+    while next <= through {
+        let entries = node.raft().entries(next, through + 1).await.map_err(|error| failed(next)(&error))?;
+        if entries.first().is_none_or(|first| first.position.index != next) {
+            return Ok(false); // Purged meanwhile: the archive has it by now.
+        }
+        for Committed { position, payload } in entries {
+            next = position.index + 1;
+            let Payload::Command(bytes) = payload else {
+                cursor.new_term(position.term);
+                continue;
+            };
+            let failed = failed(position.index);
+            match Command::decode(&bytes).map_err(|error| failed(&error))? {
+                Command::Transaction { head, body } if head.database == id => {
+                    let txn = Transaction::decode(&body).map_err(|error| failed(&error))?;
+                    match cursor.transaction(node.decision(position.index), position, &head, &txn) {
+                        Effect::Nothing => {}
+                        Effect::Gap => return Ok(false),
+                        Effect::Change(parts) => {
+                            for index in parts {
+                                let body = part(node, index).await?;
+                                view.apply(&Transaction::decode(&body).map_err(|error| failed(&error))?);
+                            }
+                            view.apply(&txn);
+                            (view.index, view.checksum) = (position.index, None);
+                            let date = date_of(&bytes);
+                            let date =
+                                date.unwrap_or_else(|| node.machine().commit_clock().time(position.index));
+                            view.time = view.time.max(date);
+                        }
+                    }
+                }
+                Command::Part { head, body } if head.database == id => {
+                    let txn = Transaction::decode(&body).map_err(|error| failed(&error))?;
+                    cursor.part(node.decision(position.index), position, &txn);
+                }
+                Command::Void { database, transaction } if database == id => cursor.void(transaction),
+                _ => {}
+            }
+        }
+    }
+    Ok(true)
+}
+
+/// This node's replica, as a source for pages that haven't changed since the view. `None` if the log since then is
+/// too long, or was purged.
+pub(super) async fn local_pages(view: &HistoricalView, node: &Node) -> Option<LocalPages> {
+    let registry = node.registry();
+    let database = registry.get(registry.id_of(view.database())?)?;
+    let is_small =
+        database.pages() <= MAX_HASHED_PAGES && node.raft().bytes_after(view.index) <= MAX_LOG_BYTES;
+    // A database that was created later is another incarnation.
+    if !is_small || database.page_size != view.page_size() || database.id.0 > view.index {
+        return None;
+    }
+    database.caught_up().await;
+    let (now, hashes) =
+        database.with_applied(|applied| (applied.last(), applied.hashes().as_slice().to_vec()));
+    if now < view.index {
+        return None;
+    }
+    let mut hashes: Vec<_> = hashes.into_iter().map(Some).collect();
+    let mut next = view.index + 1;
+    while next <= now {
+        let entries = node.raft().entries(next, now + 1).await.ok()?;
+        if entries.first()?.position.index != next {
+            return None;
+        }
+        for Committed { position, payload } in entries {
+            next = position.index + 1;
+            let Payload::Command(bytes) = payload else { continue };
+            let body = match Command::decode(&bytes).ok()? {
+                Command::Transaction { head, body } if head.database == database.id => body,
+                Command::Part { head, body } if head.database == database.id => body,
+                _ => continue,
+            };
+            for (page, _) in Transaction::decode(&body).ok()?.pages() {
+                if let Some(hash) = hashes.get_mut(page.0 as usize - 1) {
+                    *hash = None;
+                }
+            }
+        }
+    }
+    let source: Arc<dyn LocalReplica> = database;
+    Some(LocalPages { source: Arc::downgrade(&source), hashes })
+}

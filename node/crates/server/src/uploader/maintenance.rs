@@ -1,0 +1,265 @@
+//! Archive maintenance: writes the manifest, compacts, and detects missing files. No transaction waits for it.
+
+use super::monitor::observe;
+use super::{MANIFEST_INTERVAL, POLL_INTERVAL, Uploader, lineage};
+use quire_node_archive::compaction::retention::Retention;
+use quire_node_archive::compaction::survey::{Survey, survey};
+use quire_node_archive::store::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
+use quire_node_archive::{ArchiveError, compaction};
+use quire_node_core::command::DbId;
+use quire_node_engine::node::archived::{ArchiveStatus, Ending};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+/// The interval between surveys: of a directory, and of an object store, which may charge for listings.
+const DIRECTORY_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
+const STORE_SURVEY_INTERVAL: Duration = Duration::from_secs(300);
+/// The interval is at least this multiple of the last survey's duration.
+const SURVEY_INTERVAL_FACTOR: u32 = 20;
+/// The manifest is written early after this many bytes of log.
+const MANIFEST_AFTER_BYTES: u64 = 16 << 20;
+/// Retention ignores forward steps of the clock beyond this while the node runs, as they would expire states too early.
+const MAX_CLOCK_STEP_MS: u64 = 3_600_000;
+
+impl Uploader<'_> {
+    pub(super) async fn run_maintenance(&mut self) -> Result<(), ArchiveError> {
+        // Once the queue is empty, report the last entry at once: a historical read may be waiting for it.
+        if self.maintained_at.elapsed() < POLL_INTERVAL && !self.waiting.is_empty() {
+            return Ok(());
+        }
+        self.maintained_at = Instant::now();
+        self.poll_snapshot_uploads().await?;
+        // Without a database's snapshot, its later files are useless.
+        let index = self.states.values().all(|state| state.has_base).then(|| self.first_missing() - 1);
+        let oldest = self.oldest();
+        let delayed =
+            self.delayed.values().next().map(|delayed| format!("{}: {}", delayed.name, delayed.why));
+        self.node.archive().update(|status| {
+            (status.waits_since, status.delayed) = (oldest, delayed);
+            status.reached(index);
+        });
+        if self.node.archive().ending() == Ending::Now {
+            return Ok(());
+        }
+        self.start_due_snapshot().await;
+        self.poll_survey().await?;
+        self.poll_compaction();
+        if self.is_manifest_due() {
+            self.update_manifest().await?;
+        }
+        Ok(())
+    }
+
+    /// The first entry that may not be fully archived.
+    pub(super) fn first_missing(&self) -> u64 {
+        self.waiting.first_key_value().map_or(self.next, |(first, _)| *first)
+    }
+
+    /// Commit time of the oldest transaction that isn't uploaded yet.
+    pub(super) fn oldest(&self) -> Option<u64> {
+        self.waiting.first_key_value().map(|(_, waiting)| waiting.time)
+    }
+
+    /// Whether it is time to read the manifest, and to rewrite it if anything has changed.
+    fn is_manifest_due(&self) -> bool {
+        let (elapsed, written) =
+            (self.manifest_checked_at.elapsed(), self.written.as_ref().map_or(0, |manifest| manifest.index));
+        // The log must retain all later entries, up to a limit, and historical reads replay them.
+        let max_bytes = MANIFEST_AFTER_BYTES.min(self.node.config().archive_log_bytes / 4);
+        let is_urgent =
+            || self.node.archive().awaited() > written || self.node.raft().bytes_after(written) > max_bytes;
+        elapsed >= self.interval.max(MANIFEST_INTERVAL) || elapsed >= MANIFEST_INTERVAL && is_urgent()
+    }
+
+    /// Writes the manifest, unless another node has changed it.
+    pub(super) async fn update_manifest(&mut self) -> Result<(), ArchiveError> {
+        self.manifest_checked_at = Instant::now();
+        let found = self.archive.manifest().await?;
+        if found != self.written {
+            // A new leader has continued the archive, or it was replaced by an older copy.
+            observe(self.node, found.as_ref())?;
+            return Err(ArchiveError::ManifestChanged);
+        }
+        let manifest = self.build_manifest();
+        let is_same =
+            self.written.as_ref().is_some_and(|written| written.without_times() == manifest.without_times());
+        let archive = self.node.archive();
+        let is_due = archive.ending() == Ending::Now
+            || archive.status().is_some_and(|status| status.has_failed())
+            || self.manifest_written_at.elapsed() >= MANIFEST_REFRESH_INTERVAL;
+        if is_same && !is_due {
+            observe(self.node, self.written.as_ref())?;
+            return Ok(());
+        }
+        self.archive.write_manifest(&manifest, false).await?;
+        archive.update(ArchiveStatus::written);
+        observe(self.node, Some(&manifest))?;
+        (self.written, self.manifest_written_at) = (Some(manifest), Instant::now());
+        Ok(())
+    }
+
+    pub(super) fn build_manifest(&self) -> ArchiveManifest {
+        let now = self.node.machine().commit_clock().now();
+        let taken = self.node.dispatched_index();
+        // An unfinished large transaction needs its first part again.
+        let needed = self.states.values().filter_map(|state| state.cursor.needs()).min();
+        let missing = self.first_missing();
+        let index = needed.unwrap_or(self.next).min(missing) - 1;
+        let unread = (self.next <= taken).then(|| self.node.machine().commit_clock().time(self.next));
+        let time = self.oldest().into_iter().chain(unread).min().unwrap_or(now);
+        let based = self.states.iter().filter(|(_, state)| state.has_base);
+        let databases = based
+            .map(|(id, state)| (id.0, Archived { name: state.name.clone(), last: state.archived }))
+            // Skip a new database whose creation will be read from the log again.
+            .filter(|(id, archived)| archived.last > 0 || *id <= index);
+        let unbased = self.states.iter().filter(|(_, state)| !state.has_base);
+        let unbased = unbased.map(|(id, state)| (id.0, state.name.clone()));
+        let open =
+            self.delayed.iter().map(|(id, delayed)| (id.0, delayed.name.clone())).chain(unbased).collect();
+        let status = self.node.archive().status().unwrap_or_default();
+        let mut manifest = ArchiveManifest {
+            cluster: self.node.cluster_id(),
+            size: status.size,
+            oldest: status.oldest,
+            index,
+            term: self.node.raft().term_at(index).unwrap_or_default(),
+            databases: databases.collect(),
+            time: Some(time.saturating_sub(1)),
+            open,
+            interval: self.interval.as_millis() as u64,
+            uncertain: self.node.archive().uncertain().clone(),
+            ..ArchiveManifest::default()
+        };
+        let stopped = self.node.archive().ending() == Ending::Now;
+        let epochs = self.node.settings().cluster().borrow().epochs.clone();
+        manifest.claim(epochs, ArchiveWriter { stopped, ..lineage::writer(self.node) });
+        manifest
+    }
+
+    /// Compacts one database at a time.
+    fn poll_compaction(&mut self) {
+        while let Some(done) = self.compactions.try_join_next() {
+            // A database with more work goes to the end of the queue.
+            self.to_compact.extend(done.ok().flatten());
+        }
+        if !self.compactions.is_empty() || !self.surveys.is_empty() {
+            return;
+        }
+        // A merge must not span a snapshot, so skip databases that are uploading one.
+        let awaits_snapshot = |name: &String| {
+            self.states.values().any(|state| state.is_uploading_snapshot && state.name == *name)
+        };
+        let next = self.to_compact.iter().position(|name| !awaits_snapshot(name));
+        let Some(name) = next.and_then(|next| self.to_compact.remove(next)) else { return };
+        let (archive, limit) = (self.archive.clone(), self.limit());
+        self.compactions.spawn(async move {
+            let done = compaction::compact(&archive.of(&name), limit.as_ref()).await;
+            let has_more = done.unwrap_or_else(|why| {
+                warn!(database = name, "archive compaction failed: {why}");
+                false
+            });
+            has_more.then_some(name)
+        });
+    }
+
+    /// The retention policy; `None` keeps everything.
+    fn limit(&self) -> Option<Retention> {
+        let keep = self.node.settings().get(|shared| shared.archive_keep)?;
+        // A clock that jumps ahead must not expire everything.
+        let latest = self.began.1 + self.began.0.elapsed().as_millis() as u64 + MAX_CLOCK_STEP_MS;
+        Some(Retention::new(keep, self.node.machine().commit_clock().clock().min(latest)))
+    }
+
+    /// Surveys the archive: its size, its oldest state, and missing files.
+    async fn poll_survey(&mut self) -> Result<(), ArchiveError> {
+        while let Some(done) = self.surveys.try_join_next() {
+            match done.map_err(ArchiveError::from).flatten() {
+                Ok((found, duration)) => {
+                    let interval = if self.archive.is_directory() {
+                        DIRECTORY_SURVEY_INTERVAL
+                    } else {
+                        STORE_SURVEY_INTERVAL
+                    };
+                    self.next_survey_at = Instant::now() + interval.max(duration * SURVEY_INTERVAL_FACTOR);
+                    self.apply_survey(found).await?;
+                }
+                Err(why) => warn!("failed to list the archive's files: {why}"),
+            }
+        }
+        // The first files of a new archive may have been written since.
+        let is_new = self.node.archive().status().is_none_or(|status| status.oldest.is_none());
+        let is_due = Instant::now() >= self.next_survey_at
+            || is_new && self.maintained_at >= self.surveyed_at + MANIFEST_INTERVAL;
+        let is_busy = !self.compactions.is_empty() || !self.surveys.is_empty();
+        if !is_due || is_busy {
+            return Ok(());
+        }
+        self.surveyed_at = Instant::now();
+        self.next_survey_at = self.surveyed_at + STORE_SURVEY_INTERVAL;
+        let uploaded = self.states.values().filter(|state| state.archived > 0 && state.has_base);
+        // If several databases have had one name, the last one wins.
+        let expected: BTreeMap<String, u64> =
+            uploaded.map(|state| (state.name.clone(), state.archived)).collect();
+        let (archive, limit) = (self.archive.clone(), self.limit());
+        self.surveys.spawn(async move {
+            let began = Instant::now();
+            Ok((survey(&archive, &expected, limit.as_ref()).await?, began.elapsed()))
+        });
+        Ok(())
+    }
+
+    async fn apply_survey(&mut self, found: Survey) -> Result<(), ArchiveError> {
+        // A writer that has lost the archive may still have had uploads in flight.
+        match lineage::check_files(self.node, self.archive, found.ahead).await {
+            Err(ArchiveError::Diverged(_)) => return Err(ArchiveError::ManifestChanged),
+            checked => checked?,
+        }
+        // If that upload was a snapshot, only a newer one keeps Litestream from starting with it.
+        let cluster = self.node.settings().cluster().borrow().clone();
+        let restored =
+            cluster.epochs.iter().rfind(|epoch| epoch.is_restored()).map_or(0, |epoch| epoch.first);
+        let holes = found.databases.values().map(|found| found.holes).sum();
+        self.node.archive().update(|status| {
+            (status.size, status.oldest, status.holes) = (found.size, found.oldest, holes);
+        });
+        self.node.archive().uncertain().retain(|period| Some(period.to) >= found.oldest);
+        if self.to_compact.is_empty() {
+            self.to_compact = found.to_compact;
+        }
+        self.record_dropped(found.unknown).await;
+        let mut broken: Vec<DbId> = Vec::new();
+        for (id, state) in &mut self.states {
+            let is_known = state.archived > 0 && state.has_base;
+            let Some(found) = found.databases.get(&state.name).filter(|_| is_known) else {
+                continue;
+            };
+            if found.is_restorable && !found.has_ltx {
+                info!(
+                    database = state.name,
+                    "an LTX file is missing from the archive; uploading a full snapshot"
+                );
+            }
+            let needs_snapshot =
+                found.needs_snapshot || found.is_restorable && (!found.has_ltx || found.base < restored);
+            state.needs_snapshot = needs_snapshot && self.surveyed_at >= state.snapshot_not_before;
+            if !found.is_restorable {
+                broken.push(*id);
+            } else if state.holes.replace(found.holes).is_some_and(|before| before < found.holes) {
+                warn!(database = state.name, "files of the archive are gone; some states can't be restored");
+                self.node.archive().update(|status| status.gaps += 1);
+            }
+        }
+        for id in broken {
+            if let Some(state) = self.states.get(&id) {
+                warn!(
+                    database = state.name,
+                    "files of the archive are gone; continuing with a full snapshot, and some earlier states can't be restored"
+                );
+            }
+            self.snapshot_after_gap(id).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,440 @@
+//! Uploads the databases' transactions, on the leader.
+//!
+//! The uploader reads committed entries from the node's log asynchronously, so commits never wait for it. Its
+//! progress is recorded in the archive (the manifest and the file names), so the next leader resumes from there.
+//! Nodes purge their logs only up to that point ([`quire_node_engine::maintenance::checkpointer`]).
+//!
+//! | module | what it does |
+//! |---|---|
+//! | `task`, `monitor` | run on every node: upload or follow, and compare the archive with the log |
+//! | `queue`, `upload`, `snapshot` | schedule, encode and upload transactions and snapshots |
+//! | `maintenance` | writes the manifest, and runs surveys and compaction |
+//! | `lineage` | verifies that the archive has this cluster's history |
+//! | `bootstrap` | starts a new cluster from the archive |
+//! | `shutdown` | lets the last node to stop upload what is left |
+//! | `resolver`, `log` | resolve a request to a historical view, with recent entries from the log |
+
+pub(crate) mod bootstrap;
+mod lineage;
+pub(crate) mod log;
+mod maintenance;
+mod monitor;
+mod queue;
+pub(crate) mod resolver;
+pub(crate) mod shutdown;
+mod snapshot;
+pub(crate) mod task;
+mod upload;
+
+use bytes::Bytes;
+use monitor::{hand_over_to_longer_log, observe};
+use queue::{FinishedUpload, PendingUpload};
+use quire_node_archive::compaction::survey::Survey;
+use quire_node_archive::format::chain::header;
+use quire_node_archive::format::journal;
+use quire_node_archive::store::{Archive, ArchiveManifest};
+use quire_node_archive::{ArchiveError, compaction};
+use quire_node_core::command::{Command, DbId, date_of};
+use quire_node_core::cursor::{Cursor, Effect};
+use quire_node_engine::node::Node;
+use quire_node_engine::node::archived::Ending;
+use quire_raft::{Committed, Payload, ServerState};
+use quire_vfs::format::transaction::Transaction;
+use snapshot::{DeferredSnapshot, SnapshotUpload};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+use tracing::{info, warn};
+use upload::Batch;
+
+/// The default upload interval: for a directory, and for an object store, which charges per request.
+const DIRECTORY_UPLOAD_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const STORE_UPLOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between writes of the manifest, and between reads of it by other nodes.
+pub(super) const MANIFEST_INTERVAL: Duration = Duration::from_secs(2);
+/// Limit for the pages that are queued or being uploaded. The rest waits in the log.
+const MAX_QUEUED_BYTES: usize = 32 << 20;
+/// How often the uploader polls for new entries.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Whether this node has to upload.
+pub(super) fn is_uploader(node: &Node) -> bool {
+    node.raft_status().state == ServerState::Leader || node.archive().ending() == Ending::Now
+}
+
+pub(super) fn interval(node: &Node, archive: &Archive) -> Duration {
+    let default_interval =
+        if archive.is_directory() { DIRECTORY_UPLOAD_INTERVAL } else { STORE_UPLOAD_INTERVAL };
+    node.settings().get(|shared| shared.archive_interval).unwrap_or(default_interval)
+}
+
+/// Uploads for as long as this node leads. Returns true if the node is stopping and everything is archived.
+pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
+    let leads = node.raft_status().state == ServerState::Leader;
+    if !leads && archive.manifest().await?.is_some_and(|manifest| manifest.index >= node.dispatched_index()) {
+        // The archive may have entries that this node doesn't know to be committed yet.
+        return Ok(true);
+    }
+    // After a recovery, the new epoch comes first.
+    let recovered = node.raft().recovered_at();
+    let _ = node.settings().cluster().wait_for(|it| it.epochs.is_empty() || !it.needs_epoch(recovered)).await;
+    node.archive().take_over(node.dispatched_index());
+    let mut uploader = Uploader::resume(node, archive).await?;
+    let mut awaited = node.archive().watch_awaited();
+    while is_uploader(node) {
+        let ending = node.archive().ending();
+        uploader.interval = interval(node, archive);
+        uploader.read_log().await?;
+        let due = uploader.start_uploads(|_| ending != Ending::No);
+        uploader.run_maintenance().await?;
+        if ending == Ending::Now && uploader.is_complete() {
+            uploader.update_manifest().await?;
+            let delayed = node.archive().status().and_then(|status| status.delayed);
+            return delayed.map_or(Ok(true), |why| Err(ArchiveError::Node(why)));
+        }
+        let poll_interval = if ending == Ending::Now { POLL_INTERVAL } else { MANIFEST_INTERVAL };
+        let (next, now) = (uploader.next, Instant::now());
+        let new_entries = async {
+            node.wait_dispatched(next).await;
+            sleep_until(now + POLL_INTERVAL).await;
+        };
+        tokio::select! {
+            Some(done) = uploader.uploads.join_next() => uploader.finish_upload(done)?,
+            () = new_entries => {}
+            Ok(()) = awaited.changed() => {}
+            () = node.archive().ends(&ending) => {}
+            () = sleep_until(due.unwrap_or(now + poll_interval)) => {}
+        }
+    }
+    Ok(false)
+}
+
+/// The state of a database's uploads.
+#[derive(Debug)]
+struct DatabaseState {
+    name: String,
+    cursor: Cursor,
+    /// The last uploaded entry.
+    archived: u64,
+    /// The last entry that is uploaded or being uploaded; 0 if the next file is a snapshot.
+    sent: u64,
+    /// Whether an upload is running. Only one runs at a time, as a gap between files would look like the end of the
+    /// archive.
+    is_uploading: bool,
+    /// Whether the archive was checked for uploads by an earlier leader that the manifest doesn't list.
+    is_checked: bool,
+    /// False while the first snapshot is still being uploaded.
+    has_base: bool,
+    /// Whether a new snapshot is due, and whether one is being uploaded.
+    needs_snapshot: bool,
+    is_uploading_snapshot: bool,
+    /// Surveys that started before this time can't request a snapshot.
+    snapshot_not_before: Instant,
+    /// The index and time of the last queued transaction. Later ones never get an earlier time.
+    newest: (u64, u64),
+    /// The number of gaps that the last survey found.
+    holes: Option<usize>,
+    /// Transactions for the next upload.
+    queued: Vec<(journal::JournalRecord, Bytes)>,
+}
+
+struct Uploader<'a> {
+    node: &'a Arc<Node>,
+    archive: &'a Archive,
+    interval: Duration,
+    /// The next entry to read.
+    next: u64,
+    states: BTreeMap<DbId, DatabaseState>,
+    /// Databases with queued transactions, by the index of the first one.
+    waiting: BTreeMap<u64, PendingUpload>,
+    /// The size of all queued transactions.
+    queued_bytes: usize,
+    uploads: JoinSet<Result<FinishedUpload, ArchiveError>>,
+    /// When the uploader started, also by the node's clock in milliseconds since 1970, and when maintenance last ran.
+    began: (Instant, u64),
+    maintained_at: Instant,
+    /// The manifest as last read or written, when it was last checked, and when it was last written.
+    written: Option<ArchiveManifest>,
+    manifest_checked_at: Instant,
+    manifest_written_at: Instant,
+    snapshots: JoinSet<SnapshotUpload>,
+    /// Databases that need a snapshot, but couldn't be read.
+    delayed: BTreeMap<DbId, DeferredSnapshot>,
+    /// Databases that need compaction, and the running compaction.
+    to_compact: VecDeque<String>,
+    compactions: JoinSet<Option<String>>,
+    /// The running survey, which also returns its duration; when the last one started, and when the next is due.
+    surveys: JoinSet<Result<(Survey, Duration), ArchiveError>>,
+    surveyed_at: Instant,
+    next_survey_at: Instant,
+}
+
+impl DatabaseState {
+    fn new(name: &str, last: u64, archived: u64) -> DatabaseState {
+        DatabaseState {
+            name: name.to_owned(),
+            cursor: Cursor::new(last),
+            archived,
+            sent: archived,
+            is_uploading: false,
+            is_checked: true,
+            has_base: true,
+            needs_snapshot: false,
+            is_uploading_snapshot: false,
+            snapshot_not_before: Instant::now(),
+            newest: (0, 0),
+            holes: None,
+            queued: Vec::new(),
+        }
+    }
+
+    /// The timestamp to archive for an entry: `time`, adjusted so that timestamps never decrease.
+    fn time(&self, index: u64, time: u64) -> u64 {
+        if index == self.newest.0 { self.newest.1 } else { time.max(self.newest.1) }
+    }
+
+    /// Takes the queued transactions for an upload.
+    fn batch(&mut self) -> Option<Batch> {
+        let transactions = std::mem::take(&mut self.queued);
+        let max = transactions.last()?.0.index;
+        let min = std::mem::replace(&mut self.sent, max) + 1;
+        Some(Batch { name: self.name.clone(), min, transactions })
+    }
+}
+
+impl<'a> Uploader<'a> {
+    /// Resumes where the archive ends.
+    async fn resume(node: &'a Arc<Node>, archive: &'a Archive) -> Result<Uploader<'a>, ArchiveError> {
+        let now = Instant::now();
+        let mut uploader = Uploader {
+            node,
+            archive,
+            interval: interval(node, archive),
+            next: node.dispatched_index() + 1,
+            states: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            queued_bytes: 0,
+            uploads: JoinSet::new(),
+            began: (now, node.machine().commit_clock().clock()),
+            maintained_at: now,
+            written: None,
+            manifest_checked_at: now,
+            manifest_written_at: now,
+            snapshots: JoinSet::new(),
+            delayed: BTreeMap::new(),
+            to_compact: VecDeque::new(),
+            compactions: JoinSet::new(),
+            surveys: JoinSet::new(),
+            surveyed_at: now,
+            next_survey_at: now,
+        };
+        match archive.manifest().await? {
+            None => {
+                observe(node, None)?;
+                // The archive may have files without a manifest.
+                lineage::verify_files(node, archive).await?;
+                // A log that was never purged has everything.
+                let has_entire_log = node.raft().term_at(0).is_some();
+                if has_entire_log {
+                    uploader.next = 1;
+                }
+                let manifest = uploader.build_manifest();
+                archive.write_manifest(&manifest, true).await?;
+                uploader.written = Some(manifest);
+                if node.archive().record_new_archive() && !has_entire_log {
+                    warn!("the archive is gone; starting a new one from snapshots of the current databases");
+                    node.archive().update(|status| status.gaps += 1);
+                }
+                if !has_entire_log {
+                    uploader.snapshot_all().await?;
+                }
+            }
+            Some(manifest) => {
+                lineage::verify(node, archive, &manifest).await?;
+                // Claim it at once, to fence a previous writer.
+                let mut claimed = manifest.clone();
+                claimed.claim(node.settings().cluster().borrow().epochs.clone(), lineage::writer(node));
+                if claimed.without_times() == manifest.without_times() {
+                    claimed.clone_from(&manifest);
+                } else if archive.manifest().await?.as_ref() == Some(&manifest) {
+                    archive.write_manifest(&claimed, false).await?;
+                } else {
+                    return Err(ArchiveError::ManifestChanged);
+                }
+                uploader.written = Some(claimed);
+                observe(node, Some(&manifest))?;
+                uploader.next = manifest.index + 1;
+                manifest.uncertain.iter().for_each(|period| period.add_to(&mut node.archive().uncertain()));
+                for (id, archived) in manifest.databases {
+                    let state = DatabaseState {
+                        is_checked: false,
+                        // Before its first transaction, the last entry is its creation.
+                        ..DatabaseState::new(&archived.name, archived.last.max(id), archived.last)
+                    };
+                    uploader.states.insert(DbId(id), state);
+                }
+                let known = node.registry().known().into_iter();
+                // The log has the entries that create later databases.
+                let missing: Vec<_> = known
+                    .map(|known| (known.database.id, known.database.name))
+                    .filter(|(id, _)| id.0 <= manifest.index && !uploader.states.contains_key(id))
+                    .collect();
+                for (id, name) in missing {
+                    uploader.snapshot_or_defer(id, &name).await;
+                }
+            }
+        }
+        let archived = uploader.next - 1;
+        info!(archived, "this node uploads to the archive");
+        node.archive()
+            .update(|status| (status.uploads, status.foreign, status.index) = (true, false, Some(archived)));
+        Ok(uploader)
+    }
+
+    /// Whether everything is archived, except for databases that can't be read.
+    fn is_complete(&self) -> bool {
+        self.next > self.node.dispatched_index()
+            && self.waiting.is_empty()
+            && self.states.values().all(|state| state.has_base)
+    }
+
+    /// Queues new transactions from the log.
+    async fn read_log(&mut self) -> Result<(), ArchiveError> {
+        while self.queued_bytes <= MAX_QUEUED_BYTES {
+            let taken = self.node.dispatched_index();
+            if self.next > taken {
+                break;
+            }
+            let entries = self.node.raft().entries(self.next, taken + 1).await;
+            let entries = entries.map_err(|error| ArchiveError::Node(error.to_string()))?;
+            // The log returns at least one entry, unless all of them were purged.
+            let first = entries.first().map_or(taken + 1, |entry| entry.position.index);
+            if first > self.next {
+                if hand_over_to_longer_log(self.node, self.next).await {
+                    return Ok(());
+                }
+                warn!(
+                    from = self.next,
+                    to = first - 1,
+                    "the log was purged before it was archived; continuing with snapshots of the current databases"
+                );
+                self.node.archive().update(|status| status.gaps += 1);
+                self.snapshot_all().await?;
+                continue;
+            }
+            for entry in entries {
+                self.next = entry.position.index + 1;
+                self.process_entry(entry).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn process_entry(&mut self, entry: Committed) -> Result<(), ArchiveError> {
+        let position = entry.position;
+        let Payload::Command(bytes) = &entry.payload else {
+            self.states.values_mut().for_each(|state| state.cursor.new_term(position.term));
+            return Ok(());
+        };
+        let malformed =
+            |error: &dyn std::fmt::Display| ArchiveError::Node(format!("log entry {position}: {error}"));
+        let node = self.node;
+        let time = || date_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
+        match Command::decode(bytes).map_err(|error| malformed(&error))? {
+            Command::CreateDatabase { name, .. } => {
+                // If the name is taken, the new database never gets a transaction.
+                self.states
+                    .entry(DbId(position.index))
+                    .or_insert_with(|| DatabaseState::new(&name, position.index, 0));
+            }
+            Command::Transaction { head, body } => {
+                let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
+                self.find_unrecorded_files(head.database).await?;
+                let time = time();
+                let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
+                match state.cursor.transaction(node.decision(position.index), position, &head, &txn) {
+                    Effect::Nothing => {}
+                    Effect::Change(parts) => {
+                        state.newest = (position.index, state.time(position.index, time));
+                        let record = journal::JournalRecord {
+                            index: position.index,
+                            time: state.newest.1,
+                            checksum: head.checksum,
+                            pieces: parts.len() as u32 + 1,
+                        };
+                        match parts.is_empty() {
+                            true => self.enqueue(record, &head, &body),
+                            false => self.upload_large(record, &head, parts, body).await?,
+                        }
+                    }
+                    Effect::Gap => {
+                        warn!(
+                            database = state.name,
+                            index = position.index,
+                            "the archive lacks an entry; continuing with a full snapshot"
+                        );
+                        self.snapshot_after_gap(head.database).await?;
+                    }
+                }
+            }
+            Command::Part { head, body } => {
+                let txn = Transaction::decode(&body).map_err(|error| malformed(&error))?;
+                self.find_unrecorded_files(head.database).await?;
+                if let Some(state) = self.states.get_mut(&head.database) {
+                    state.cursor.part(node.decision(position.index), position, &txn);
+                }
+            }
+            Command::Void { database, transaction } => {
+                if let Some(state) = self.states.get_mut(&database) {
+                    state.cursor.void(transaction);
+                }
+            }
+            Command::DropDatabase { database } => {
+                self.find_unrecorded_files(database).await?;
+                self.flush(|id| id == database).await?;
+                if let Some(state) = self.states.get(&database).filter(|state| state.sent > 0) {
+                    self.archive
+                        .of(&state.name)
+                        .upload_tombstone((state.sent + 1, position.index), time())
+                        .await?;
+                }
+                self.states.remove(&database);
+                self.delayed.remove(&database);
+            }
+            Command::Configure(_) | Command::Barrier { .. } | Command::Verify { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// Finds a database's files that an earlier leader uploaded after its last write of the manifest.
+    async fn find_unrecorded_files(&mut self, id: DbId) -> Result<(), ArchiveError> {
+        let Some(state) = self.states.get_mut(&id).filter(|state| !state.is_checked) else { return Ok(()) };
+        let folder = self.archive.of(&state.name);
+        let mut files = folder.list().await?;
+        if self.archive.is_directory() {
+            compaction::remove_truncated(&folder, &mut files, state.archived).await?;
+        }
+        let newest = files.newest().unwrap_or_default();
+        // Files up to its creation are of an earlier database of that name. A transaction has two files, and the
+        // second may be missing.
+        let complete = files.complete_after(state.archived, id.0);
+        if complete > state.archived.max(id.0) {
+            state.cursor = Cursor::new(complete);
+            (state.archived, state.sent) = (complete, complete);
+        }
+        state.is_checked = true;
+        // Files after a gap can't be used.
+        let last = files.ltx.iter().rfind(|file| file.max <= newest && state.archived > 0);
+        if let Some(last) = last {
+            state.newest = (last.max, header(&folder, last).await?.time);
+            self.node.archive().update(|status| status.newest_time = status.newest_time.max(state.newest.1));
+        }
+        if newest < state.archived {
+            warn!(database = state.name, "files of the archive are gone; continuing with a full snapshot");
+            self.snapshot_after_gap(id).await?;
+        }
+        Ok(())
+    }
+}

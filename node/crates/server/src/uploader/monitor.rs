@@ -1,0 +1,165 @@
+//! Compares the manifest with this node's log, and transfers leadership to a node that can continue the archive.
+//!
+//! It runs independently of requests to the store, so that a request that hangs is also reported.
+
+use super::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader};
+use futures_util::future::join_all;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
+use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
+use quire_node_engine::cluster::{PeerRequest, PeerResponse, ask};
+use quire_node_engine::node::Node;
+use quire_node_engine::node::archived::Ending;
+use quire_raft::{NodeId, ServerState};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+/// Timeout for the leader's last attempt to read the manifest before it hands over.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a voter that has the needed entries to reach the archive. After an outage, it may be in its longest
+/// backoff.
+const READER_TIMEOUT: Duration = Duration::from_secs(30);
+/// The clock counts as set back if a commit's time is this far ahead of it, in milliseconds. Clocks of nodes differ by less.
+const CLOCK_SETBACK_THRESHOLD_MS: u64 = 2000;
+
+/// Never returns.
+pub(super) async fn run(node: &Arc<Node>) {
+    node.wait_ready().await;
+    let audits = async {
+        loop {
+            let began = Instant::now();
+            sleep(MANIFEST_INTERVAL).await;
+            check_clock(node, began.elapsed());
+            audit(node);
+        }
+    };
+    let handovers = async {
+        loop {
+            sleep(MANIFEST_INTERVAL).await;
+            hand_over_if_cut_off(node).await;
+        }
+    };
+    tokio::join!(audits, handovers);
+}
+
+/// Records a failure, and the commit time of the oldest transaction that waits for its upload.
+pub(super) fn record_failure(node: &Node, why: &str) {
+    let (archive, taken) = (node.archive(), node.dispatched_index());
+    let archived = archive.status().and_then(|status| status.index).unwrap_or_default();
+    let waits =
+        (is_uploader(node) && taken > archived).then(|| node.machine().commit_clock().time(archived + 1));
+    archive.failed(why.to_owned(), taken, waits);
+}
+
+/// Records the manifest that was just read or written. Fails if it existed before and is missing now.
+pub(super) fn observe(node: &Node, manifest: Option<&ArchiveManifest>) -> Result<(), ArchiveError> {
+    let databases = manifest.iter().flat_map(|manifest| &manifest.databases);
+    node.archive().set_recorded(databases.map(|(id, archived)| (*id, archived.last)).collect());
+    let complete_until = manifest.and_then(|manifest| manifest.time.filter(|_| manifest.open.is_empty()));
+    node.archive().update(|status| status.complete_until = complete_until);
+    audit(node);
+    if node.archive().found(manifest.map(|manifest| manifest.index)) {
+        Ok(())
+    } else {
+        Err(ArchiveError::ManifestMissing)
+    }
+}
+
+/// Compares the last manifest with the heads of the databases.
+fn audit(node: &Node) {
+    let recorded = node.archive().recorded();
+    let archived = |id: u64| recorded.get(&id).copied().unwrap_or_default().max(id);
+    let lasts: Vec<_> =
+        node.context().heads().table().heads.iter().map(|(id, head)| (*id, head.last)).collect();
+    let missing = lasts.into_iter().filter(|(id, last)| *last > archived(id.0));
+    let missing =
+        missing.filter_map(|(id, last)| Some((id.0, (last, node.registry().name_of(id)?)))).collect();
+    let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(STORE_UPLOAD_INTERVAL);
+    // A commit waits for its upload, for the manifest, and for this node's next read.
+    node.archive()
+        .update(|status| status.audit(archived, missing, 2 * MANIFEST_REFRESH_INTERVAL + 3 * interval));
+}
+
+/// After the leader's clock was set back, records the times that it passes twice: from the last check until well
+/// after the next.
+fn check_clock(node: &Node, since_last: Duration) {
+    let calendar = node.machine().commit_clock();
+    // After a clean stop, only the archive has the time of the last commit.
+    let archived = node.archive().status().map_or(0, |status| status.newest_time);
+    let (clock, paused_at) = (calendar.clock(), calendar.now().max(archived));
+    if is_uploader(node) && paused_at > clock + CLOCK_SETBACK_THRESHOLD_MS {
+        let from = clock.saturating_sub(since_last.as_millis() as u64);
+        let to = paused_at.min(clock + 2 * MANIFEST_INTERVAL.as_millis() as u64);
+        UncertainPeriod { from, to, cause: Uncertainty::Clock { paused_at } }
+            .add_to(&mut node.archive().uncertain());
+    }
+}
+
+/// Transfers leadership if this node can't read the manifest, both before and after another voter could. So an
+/// outage of the store causes no leader change.
+async fn hand_over_if_cut_off(node: &Arc<Node>) {
+    let Some(status) = node.archive().status() else { return };
+    let Some(since) = status.failing_since().filter(|_| is_leading(node)) else { return };
+    let (within, readers) = (since.elapsed(), readers(node, u64::MAX).await);
+    let Some(&(successor, _)) = readers.iter().find(|(_, age)| age.is_some_and(|age| age < within)) else {
+        return;
+    };
+    let mut probe = Box::pin(async {
+        let archive = spawn_blocking(move || Archive::open(&status.url, false)).await??;
+        archive.manifest().await
+    });
+    let probed = timeout(PROBE_TIMEOUT, &mut probe).await;
+    if matches!(probed, Ok(Ok(Some(_)))) {
+        return;
+    }
+    transfer(node, successor, "can read the archive").await;
+    if probed.is_err() {
+        // A hung file system blocks a thread for each probe.
+        let _ = probe.await;
+    }
+}
+
+/// Transfers leadership to a voter whose log has entry `next`, which the archive needs and this node lacks because
+/// it was initialized from a snapshot. Returns false if there is no such voter; the archive then gets a gap.
+pub(super) async fn hand_over_to_longer_log(node: &Arc<Node>, next: u64) -> bool {
+    let deadline = Instant::now() + READER_TIMEOUT;
+    while is_leading(node) && Instant::now() < deadline {
+        let readers = readers(node, next).await;
+        match readers.iter().find(|(_, age)| age.is_some()) {
+            Some(&(successor, _))
+                if transfer(node, successor, "has entries that the archive needs").await =>
+            {
+                return true;
+            }
+            _ if readers.is_empty() => return false,
+            _ => sleep(MANIFEST_INTERVAL).await,
+        }
+    }
+    !is_uploader(node)
+}
+
+fn is_leading(node: &Node) -> bool {
+    node.raft_status().state == ServerState::Leader && node.archive().ending() == Ending::No
+}
+
+async fn transfer(node: &Node, to: NodeId, why: &str) -> bool {
+    warn!("transferring the leadership: unlike this node, node {to} {why}");
+    let done = node.raft().transfer_leader(to).await;
+    done.inspect_err(|why| warn!("the leadership was not transferred: {why}")).is_ok()
+}
+
+/// The other voters that could upload from this entry on, each with the time since it last read the manifest;
+/// `None` if it can't read it now.
+async fn readers(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
+    let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
+    let responses = others.map(async |id| {
+        match ask(node, id, &PeerRequest::ReadsArchive { from }, MANIFEST_INTERVAL).await {
+            PeerResponse::Index(age) => Some((id, (age < u64::MAX).then(|| Duration::from_millis(age)))),
+            _ => None,
+        }
+    });
+    join_all(responses).await.into_iter().flatten().collect()
+}

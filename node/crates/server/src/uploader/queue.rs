@@ -1,0 +1,134 @@
+//! Schedules uploads: one at a time per database, oldest first.
+
+use super::upload::LargeUpload;
+use super::{MAX_QUEUED_BYTES, Uploader};
+use bytes::Bytes;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::format::journal;
+use quire_node_archive::history::point_in_time::now;
+use quire_node_core::command::{DbId, TransactionHead};
+use tokio::task::JoinError;
+use tokio::time::Instant;
+
+/// How many databases upload concurrently: to a directory, and to an object store.
+const MAX_DIRECTORY_UPLOADS: usize = 64;
+const MAX_STORE_UPLOADS: usize = 32;
+
+/// A database's transactions that are queued or being uploaded.
+#[derive(Debug)]
+pub(super) struct PendingUpload {
+    database: DbId,
+    /// When the first was committed, in milliseconds since 1970, and when it was queued.
+    pub(super) time: u64,
+    since: Instant,
+}
+
+/// The result of an upload.
+pub(super) struct FinishedUpload {
+    /// The entries of the first and the last transaction.
+    first: u64,
+    last: u64,
+    /// The size of the transactions, and of the uploaded files.
+    queued: usize,
+    files: u64,
+}
+
+impl Uploader<'_> {
+    /// Queues a transaction.
+    pub(super) fn enqueue(&mut self, record: journal::JournalRecord, head: &TransactionHead, body: &Bytes) {
+        let Some(state) = self.states.get_mut(&head.database) else { return };
+        if state.queued.is_empty() {
+            let (time, since) = (record.time, Instant::now());
+            self.waiting.insert(record.index, PendingUpload { database: head.database, time, since });
+        }
+        self.queued_bytes += body.len();
+        state.queued.push((record, body.clone()));
+    }
+
+    /// Starts the uploads that are due, awaited or `is_urgent`, oldest first. Returns when the next one is due,
+    /// unless all upload slots are taken.
+    pub(super) fn start_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
+        let max_uploads = if self.archive.is_directory() { MAX_DIRECTORY_UPLOADS } else { MAX_STORE_UPLOADS };
+        let (now, is_full) = (Instant::now(), self.queued_bytes > MAX_QUEUED_BYTES);
+        let (mut next, awaited) = (None, self.node.archive().awaited());
+        for (first, waiting) in &self.waiting {
+            if self.uploads.len() >= max_uploads {
+                return None;
+            }
+            let state = self.states.get_mut(&waiting.database).filter(|state| !state.is_uploading);
+            let Some(state) = state else { continue };
+            let due = waiting.since + self.interval;
+            if due > now && !is_full && *first > awaited && !is_urgent(waiting.database) {
+                next = next.or(Some(due));
+                continue;
+            }
+            let Some(batch) = state.batch() else { continue };
+            state.is_uploading = true;
+            let (archive, first) = (self.archive.clone(), *first);
+            self.uploads.spawn(async move {
+                let bodies = batch.transactions.iter().map(|(_, body)| body.len());
+                let (queued, last) = (bodies.sum(), batch.last());
+                Ok(FinishedUpload { first, last, queued, files: batch.upload(&archive).await? })
+            });
+        }
+        next
+    }
+
+    pub(super) fn finish_upload(
+        &mut self,
+        done: Result<Result<FinishedUpload, ArchiveError>, JoinError>,
+    ) -> Result<(), ArchiveError> {
+        let done = done??;
+        self.queued_bytes -= done.queued;
+        let waited = self.waiting.remove(&done.first);
+        if let Some(state) = waited.as_ref().and_then(|waited| self.states.get_mut(&waited.database)) {
+            (state.archived, state.is_uploading) = (done.last, false);
+        }
+        let oldest = self.oldest();
+        self.node.archive().update(|status| {
+            status.uploaded(done.files);
+            status.waits_since = oldest;
+            if let Some(waited) = waited {
+                status.delay_ms = now().saturating_sub(waited.time);
+            }
+        });
+        Ok(())
+    }
+
+    /// Uploads the queued transactions of the selected databases, and waits for them.
+    pub(super) async fn flush(&mut self, is_selected: impl Fn(DbId) -> bool) -> Result<(), ArchiveError> {
+        while self.waiting.values().any(|waiting| is_selected(waiting.database)) {
+            self.start_uploads(&is_selected);
+            let Some(done) = self.uploads.join_next().await else { break };
+            self.finish_upload(done)?;
+        }
+        Ok(())
+    }
+
+    /// Starts uploading a large transaction, which gets its own files.
+    pub(super) async fn upload_large(
+        &mut self,
+        record: journal::JournalRecord,
+        head: &TransactionHead,
+        parts: Vec<u64>,
+        last: Bytes,
+    ) -> Result<(), ArchiveError> {
+        let index = record.index;
+        self.flush(|id| id == head.database).await?;
+        let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
+        let min = std::mem::replace(&mut state.sent, index) + 1;
+        state.is_uploading = true;
+        // The log must keep its parts until the upload ends.
+        let first = parts.first().copied().unwrap_or(index);
+        let waiting = PendingUpload { database: head.database, time: record.time, since: Instant::now() };
+        self.waiting.insert(first, waiting);
+        self.queued_bytes += last.len();
+        let queued = last.len();
+        let large = LargeUpload { name: state.name.clone(), min, record, parts, last };
+        let (archive, node) = (self.archive.clone(), self.node.clone());
+        self.uploads.spawn(async move {
+            Ok(FinishedUpload { first, last: index, queued, files: large.upload(&archive, &node).await? })
+        });
+        Ok(())
+    }
+}

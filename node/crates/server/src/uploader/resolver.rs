@@ -1,0 +1,269 @@
+//! Resolves a request's point in time to a historical view, and waits until the archive has all of it.
+
+use super::lineage::is_readable;
+use super::log::{add_recent, local_pages};
+use futures_util::future::BoxFuture;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::history::changes::Changes;
+use quire_node_archive::history::last::{before_last, is_before_creation};
+use quire_node_archive::history::locate::History;
+use quire_node_archive::history::point_in_time::PointInTime;
+use quire_node_archive::history::view::HistoricalView;
+use quire_node_archive::store::{Archive, Folder};
+use quire_node_core::settings::EPOCH_SPAN;
+use quire_node_engine::cluster::{PeerRequest, ask_leader, read_index};
+use quire_node_engine::gate::historical::ViewSource;
+use quire_node_engine::node::{Node, confirmed};
+use quire_node_util::lock::lock;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// A time this close to now means the newest state.
+const NOW_TOLERANCE_MS: u64 = 100;
+/// How often the archive is polled for a database that it doesn't have yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A larger entry number is probably meant as a Unix time.
+const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
+/// How many views stay cached for later requests.
+const MAX_CACHED_VIEWS: usize = 8;
+
+#[derive(Debug, Default)]
+pub(crate) struct ViewResolver {
+    /// The archive and its URL. It is opened on first use.
+    archive: Mutex<Option<(String, Archive)>>,
+    /// Recently requested views.
+    recent: Mutex<VecDeque<(String, PointInTime, Arc<HistoricalView>)>>,
+}
+
+impl ViewSource for ViewResolver {
+    fn view<'a>(
+        &'a self,
+        node: &'a Arc<Node>,
+        database: &'a str,
+        point: PointInTime,
+        max_wait: Duration,
+    ) -> BoxFuture<'a, Result<Arc<HistoricalView>, ArchiveError>> {
+        Box::pin(self.get(node, database, point, max_wait))
+    }
+}
+
+impl ViewResolver {
+    /// Opens the archive on a blocking thread, as a directory on a hung disk blocks.
+    async fn archive(&self, node: &Node, max_wait: Duration) -> Result<Archive, ArchiveError> {
+        let missing = || {
+            ArchiveError::Missing(
+                "this node knows no archive; start it with --archive, or use `quire config set archive URL`"
+                    .into(),
+            )
+        };
+        let url = node.archive().url().ok_or_else(missing)?;
+        if let Some((_, archive)) = lock(&self.archive).as_ref().filter(|(opened, _)| *opened == url) {
+            return Ok(archive.clone());
+        }
+        let (timed_out, owned_url) = (format!("{url} doesn't answer"), url.clone());
+        let opening = timeout(max_wait, spawn_blocking(move || Archive::open(&owned_url, false)));
+        let archive =
+            opening.await.ok().and_then(Result::ok).ok_or(ArchiveError::NotYetArchived(timed_out))??;
+        lock(&self.recent).clear();
+        *lock(&self.archive) = Some((url, archive.clone()));
+        Ok(archive)
+    }
+
+    /// A view of a database at a point in time, with everything committed before it.
+    pub(crate) async fn get(
+        &self,
+        node: &Arc<Node>,
+        database: &str,
+        point: PointInTime,
+        max_wait: Duration,
+    ) -> Result<Arc<HistoricalView>, ArchiveError> {
+        let folder = self.archive(node, max_wait).await?.of(database);
+        let point = resolve(node, point)?;
+        let known =
+            |(name, at, _): &&(String, PointInTime, Arc<HistoricalView>)| name == database && *at == point;
+        if let Some((_, _, view)) = lock(&self.recent).iter().find(known) {
+            return Ok(view.clone());
+        }
+        let deadline = Instant::now() + max_wait;
+        await_readable(node, &folder.archive, deadline).await?;
+        let needed = needed(node, point, deadline).await?;
+        let view = loop {
+            match find(node, &folder, point, needed, deadline).await {
+                // The database is older than the archive, and its snapshot is still being uploaded.
+                Err(ArchiveError::Empty(_) | ArchiveError::NotYetArchived(_))
+                    if Instant::now() < deadline && node.registry().id_of(database).is_some() =>
+                {
+                    sleep(POLL_INTERVAL).await;
+                }
+                found => {
+                    let mut view = found?;
+                    view.local = local_pages(&view, node).await;
+                    break view.share();
+                }
+            }
+        };
+        if point != PointInTime::Newest {
+            let mut recent = lock(&self.recent);
+            if recent.len() >= MAX_CACHED_VIEWS {
+                recent.pop_front();
+            }
+            recent.push_back((database.to_owned(), point, view.clone()));
+        }
+        Ok(view)
+    }
+
+    /// A database's transactions after `from` up to `to`; or at most the `last` ones up to `to`.
+    pub(crate) async fn changes(
+        &self,
+        node: &Arc<Node>,
+        database: &str,
+        (from, to): (PointInTime, PointInTime),
+        last: Option<usize>,
+        max_wait: Duration,
+    ) -> Result<Changes, ArchiveError> {
+        let (folder, deadline) =
+            (self.archive(node, max_wait).await?.of(database), Instant::now() + max_wait);
+        await_readable(node, &folder.archive, deadline).await?;
+        let from = resolve(node, from)?;
+        let through = through(node, &folder, to, deadline).await?;
+        if let (PointInTime::Entry(index), None) = (from, last) {
+            // A reader that continues from there into the next epoch may keep rows that the cluster has lost.
+            let cluster = node.settings().cluster().borrow().clone();
+            if let Some(why) = cluster.lost(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN) {
+                return Err(ArchiveError::Missing(why));
+            }
+        }
+        let from = match last {
+            Some(last) => PointInTime::Entry(Box::pin(before_last(&folder, last, through)).await?),
+            None => from,
+        };
+        let base = match is_before_creation(&folder, from).await? {
+            true => None,
+            false => Some(self.get(node, database, from, max_wait).await?),
+        };
+        Changes::new(&folder, base, through).await
+    }
+}
+
+/// Waits until the archive is known to have this cluster's history.
+async fn await_readable(node: &Node, archive: &Archive, deadline: Instant) -> Result<(), ArchiveError> {
+    while !is_readable(node, archive).await? {
+        if Instant::now() >= deadline {
+            return Err(ArchiveError::NotYetArchived(
+                "the archive has not been verified against the cluster's history yet".into(),
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// The last entry at a point in time, once the archive has everything up to it.
+async fn through(
+    node: &Arc<Node>,
+    folder: &Folder,
+    to: PointInTime,
+    deadline: Instant,
+) -> Result<u64, ArchiveError> {
+    let to = resolve(node, to)?;
+    let needed = needed(node, to, deadline).await?;
+    await_archived(node, needed, deadline).await?;
+    match to {
+        PointInTime::Time(_) => Ok(History::look_up(folder, to, true).await?.1.through),
+        _ => Ok(needed),
+    }
+}
+
+/// Converts a relative time to an absolute one, and a time close to now to the newest state.
+fn resolve(node: &Node, point: PointInTime) -> Result<PointInTime, ArchiveError> {
+    let now = node.machine().commit_clock().now();
+    match point {
+        // The clocks of clients and nodes may differ a little.
+        PointInTime::Time(time) if now.abs_diff(time) <= NOW_TOLERANCE_MS => Ok(PointInTime::Newest),
+        PointInTime::Ago(millis) if millis <= NOW_TOLERANCE_MS => Ok(PointInTime::Newest),
+        other => other.resolve(now).map_err(ArchiveError::Missing),
+    }
+}
+
+/// The last entry that a point in time may need.
+async fn needed(node: &Arc<Node>, point: PointInTime, deadline: Instant) -> Result<u64, ArchiveError> {
+    let newest = async || {
+        let index = confirmed::newest(node, read_index, deadline).await;
+        index.map_err(|why| ArchiveError::Node(format!("{why}; an earlier point in time can be read")))
+    };
+    let index = match point {
+        PointInTime::Entry(index) if index > node.dispatched_index() => {
+            let newest = newest().await?;
+            if index > newest {
+                let time = if index >= UNIX_TIME_THRESHOLD {
+                    format!("; a time in seconds is @{index}")
+                } else {
+                    String::new()
+                };
+                return Err(ArchiveError::Missing(format!(
+                    "entry {index} is yet to come: the newest one is {newest}{time}"
+                )));
+            }
+            index
+        }
+        PointInTime::Entry(index) => index,
+        PointInTime::Time(time) => match node.machine().commit_clock().last_by(time) {
+            Some(index) => index,
+            None => newest().await?,
+        },
+        PointInTime::Newest | PointInTime::Ago(_) => newest().await?,
+    };
+    let _ = timeout_at(deadline, node.wait_dispatched(index)).await;
+    Ok(index)
+}
+
+/// Finds the state at the needed entry: in the archive, with later transactions from this node's log.
+async fn find(
+    node: &Arc<Node>,
+    folder: &Folder,
+    point: PointInTime,
+    needed: u64,
+    deadline: Instant,
+) -> Result<HistoricalView, ArchiveError> {
+    // Only the archive has the times of entries.
+    let is_by_time = matches!(point, PointInTime::Time(_));
+    if !is_by_time && !node.archive().has(needed) {
+        let recorded = node.archive().status().map_or(0, |status| status.recorded);
+        match HistoricalView::find(folder, PointInTime::Entry(needed)).await {
+            Ok(mut view) => {
+                if add_recent(&mut view, node, recorded, needed).await? {
+                    return Ok(view);
+                }
+            }
+            // The archive may be starting again after a gap.
+            Err(ArchiveError::Gap(_) | ArchiveError::NotYetArchived(_)) => {}
+            Err(why) => return Err(why),
+        }
+    }
+    await_archived(node, needed, deadline).await?;
+    HistoricalView::find(folder, point).await
+}
+
+/// Asks the leader to upload everything up to an entry at once, and waits for that.
+async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> Result<(), ArchiveError> {
+    let max_wait = deadline.saturating_duration_since(Instant::now());
+    let confirmed_by_leader = async {
+        match ask_leader(node, PeerRequest::AwaitArchive { index }, max_wait).await {
+            Ok(_) => true,
+            // An earlier version doesn't know this request, and uploads continuously.
+            Err(_) => std::future::pending().await,
+        }
+    };
+    let is_archived = tokio::select! {
+        is_archived = node.archive().wait(index, max_wait) => is_archived,
+        is_archived = confirmed_by_leader => is_archived,
+    };
+    if is_archived {
+        return Ok(());
+    }
+    let why = node.archive().status().and_then(|status| status.error).unwrap_or_default();
+    Err(ArchiveError::Missing(format!("the archive has yet to get entry {index} {why}")))
+}

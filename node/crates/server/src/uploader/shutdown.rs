@@ -1,0 +1,102 @@
+//! Completes the archive when a node stops. If other nodes continue, the next leader uploads the rest. The
+//! last node to stop uploads it itself, for a bounded time; what is left then is uploaded after the next
+//! start.
+
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};
+use quire_node_engine::node::Node;
+use quire_node_engine::node::archived::Ending;
+use quire_raft::NodeId;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+/// Timeout for asking other nodes whether they keep running.
+const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time reserved for uploads after Raft has stopped.
+const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
+
+/// The node that stops last.
+pub(crate) struct LastNode<'a> {
+    node: &'a Arc<Node>,
+    deadline: Instant,
+}
+
+/// Returns this node if it has an archive and no other node will upload to it.
+pub(crate) async fn last_node(node: &Arc<Node>, deadline: Instant) -> Option<LastNode<'_>> {
+    // A node whose log has failed exits at once.
+    let status = node.raft_status();
+    let is_member =
+        status.running.is_ok() && !status.voters.is_empty() && node.leadership().removed().is_none();
+    if node.archive().url().is_none() || !is_member {
+        return None;
+    }
+    if !node.is_ready() {
+        info!(
+            "stopping before it is ready: this node will upload what the archive lacks after its next start"
+        );
+        return None;
+    }
+    if has_successor(node).await {
+        return None;
+    }
+    node.archive().end(Ending::Soon);
+    Some(LastNode { node, deadline })
+}
+
+/// Whether another leader keeps running, or enough nodes to elect one.
+async fn has_successor(node: &Arc<Node>) -> bool {
+    let status = node.raft_status();
+    let needed = status.voters.len() / 2 + 1;
+    let others = status.voters.iter().copied().filter(|id| *id != node.id());
+    let mut responses: FuturesUnordered<_> =
+        others.map(async |id| (id, keeps_running(node, id).await)).collect();
+    let mut running = 0;
+    while let Some((id, keeps_running)) = responses.next().await {
+        running += usize::from(keeps_running);
+        if running >= needed || keeps_running && status.leader == Some(id) {
+            return true;
+        }
+    }
+    false
+}
+
+async fn keeps_running(node: &Arc<Node>, id: NodeId) -> bool {
+    let response = cluster::ask(node, id, &PeerRequest::Hello, PEER_TIMEOUT).await;
+    matches!(response, PeerResponse::Hello { stopping, .. } if stopping != Some(true))
+}
+
+impl LastNode<'_> {
+    fn remaining(&self) -> Duration {
+        self.deadline.saturating_duration_since(Instant::now())
+    }
+
+    /// Lets the archive catch up, while apps can still write.
+    pub(crate) async fn catch_up(&self) {
+        let leads = self.node.raft_status().leader == Some(self.node.id());
+        let timeout = self.remaining().saturating_sub(MIN_FLUSH_TIME);
+        if leads && !self.node.archive().wait_once(self.node.dispatched_index(), timeout).await {
+            info!("the archive is behind");
+        }
+    }
+
+    /// Uploads the rest, after Raft has stopped.
+    pub(crate) async fn finish(self) {
+        let archive = self.node.archive();
+        archive.end(Ending::Now);
+        let done = archive.over(self.remaining().max(MIN_FLUSH_TIME)).await;
+        let Err(why) = done else {
+            return info!("all that was committed is archived");
+        };
+        // Cancels uploads that still run, so that they can be aborted.
+        archive.end(Ending::Over(Err(why.clone())));
+        let status = archive.status().unwrap_or_default();
+        let why = status.error.unwrap_or(why);
+        warn!(
+            committed = self.node.dispatched_index(),
+            archived = status.index,
+            "the archive lacks the last transactions: {why}. The next start of this node uploads them: keep its directory"
+        );
+    }
+}

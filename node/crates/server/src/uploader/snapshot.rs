@@ -1,0 +1,234 @@
+//! Uploads full snapshots: when the archive starts, after a gap, and when much has changed.
+//!
+//! A database that is unreadable, because it is corrupt or a stalled app blocks it, doesn't delay the others. It is
+//! retried later. Until then its log entries are skipped, as the snapshot will contain them.
+
+use super::upload::upload_snapshot;
+use super::{DatabaseState, Uploader};
+use quire_node_archive::{ArchiveError, compaction};
+use quire_node_core::command::DbId;
+use quire_node_engine::db::database::Database;
+use quire_node_engine::db::database::view::View;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+use tracing::{info, warn};
+
+/// Timeout for a database to open and publish its entries.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The backoff between attempts to read a database.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
+/// The retry delay if the archive is complete without the snapshot.
+const OPTIONAL_SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(600);
+
+/// Why a database can't be read for a snapshot.
+#[derive(Debug, thiserror::Error)]
+enum UnreadableError {
+    #[error("an app or the disk keeps it from being up to date")]
+    Timeout,
+    #[error("it is being replayed from the log; archiving starts after that")]
+    Replaying,
+    #[error("{0}")]
+    Fenced(String),
+    #[error(transparent)]
+    Open(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+/// A snapshot that is postponed because its database could not be read.
+#[derive(Debug)]
+pub(super) struct DeferredSnapshot {
+    pub(super) name: String,
+    retry_at: Instant,
+    backoff: Duration,
+    pub(super) why: String,
+}
+
+/// The result of a snapshot's upload.
+pub(super) struct SnapshotUpload {
+    id: DbId,
+    index: u64,
+    done: Result<u64, ArchiveError>,
+}
+
+impl Uploader<'_> {
+    /// Snapshots all databases, and continues from there.
+    pub(super) async fn snapshot_all(&mut self) -> Result<(), ArchiveError> {
+        self.flush(|_| true).await?;
+        self.next = self.node.dispatched_index() + 1;
+        self.states.clear();
+        for known in self.node.registry().known() {
+            self.snapshot_or_defer(known.database.id, &known.database.name).await;
+        }
+        Ok(())
+    }
+
+    /// Snapshots a database whose archived files have a gap.
+    pub(super) async fn snapshot_after_gap(&mut self, id: DbId) -> Result<(), ArchiveError> {
+        self.flush(|other| other == id).await?;
+        let Some(state) = self.states.remove(&id) else { return Ok(()) };
+        self.node.archive().update(|status| status.gaps += 1);
+        self.snapshot_or_defer(id, &state.name).await;
+        Ok(())
+    }
+
+    /// Starts uploading a snapshot of a database, or schedules a retry.
+    pub(super) async fn snapshot_or_defer(&mut self, id: DbId, name: &str) {
+        let view = self.view(id).await;
+        let Err(why) =
+            view.map(|view| view.map(|(database, view)| self.spawn_snapshot_upload(id, &database, view)))
+        else {
+            self.delayed.remove(&id);
+            return;
+        };
+        self.defer(id, name, why.to_string());
+    }
+
+    fn defer(&mut self, id: DbId, name: &str, why: String) {
+        let before = self.delayed.remove(&id);
+        if before.as_ref().is_none_or(|before| before.why != why) {
+            warn!(database = name, "can't read the database for a snapshot: {why}");
+        }
+        let backoff = before.map_or(MIN_BACKOFF, |before| (2 * before.backoff).min(MAX_BACKOFF));
+        let retry_at = Instant::now() + backoff;
+        self.delayed.insert(id, DeferredSnapshot { name: name.to_owned(), retry_at, backoff, why });
+    }
+
+    /// Opens a database, and waits until it has published all its entries, so that later entries follow
+    /// without a gap. `None`: it was dropped.
+    async fn view(&self, id: DbId) -> Result<Option<(Arc<Database>, View)>, UnreadableError> {
+        let ready = async {
+            let database =
+                self.node.registry().open(id).await.map_err(|error| UnreadableError::Open(error.into()))?;
+            if let Some(database) = &database {
+                database.fresh().await;
+            }
+            Ok(database)
+        };
+        let ready: Result<_, UnreadableError> =
+            timeout(OPEN_TIMEOUT, ready).await.map_err(|_| UnreadableError::Timeout)?;
+        let Some(database) = ready? else { return Ok(None) };
+        if let Some(why) = database.fenced() {
+            return Err(UnreadableError::Fenced(why));
+        }
+        let owned = database.clone();
+        let view = spawn_blocking(move || owned.wait_view()).await?;
+        let view = view.map_err(|error| UnreadableError::Open(error.into()))?;
+        match view.consistent {
+            true => Ok(Some((database, view))),
+            false => Err(UnreadableError::Replaying),
+        }
+    }
+
+    fn spawn_snapshot_upload(&mut self, id: DbId, database: &Arc<Database>, view: View) {
+        let last = view.position.index;
+        if view.pages == 0 {
+            self.states.insert(id, DatabaseState::new(&database.name, last, 0));
+            return;
+        }
+        let time = self.node.machine().commit_clock().time(last);
+        let state = self.states.entry(id).or_insert_with(|| DatabaseState {
+            has_base: false,
+            ..DatabaseState::new(&database.name, last, last)
+        });
+        let time = state.time(last, time);
+        if !state.has_base {
+            // Later transactions get a later time.
+            state.newest = (last, time);
+        }
+        state.is_uploading_snapshot = true;
+        let (archive, node, database) = (self.archive.clone(), self.node.clone(), database.clone());
+        self.snapshots.spawn(async move {
+            let done = upload_snapshot(&archive, &database, view, time).await;
+            node.archive().update(|status| status.uploaded(*done.as_ref().unwrap_or(&0)));
+            SnapshotUpload { id, index: last, done }
+        });
+    }
+
+    /// Handles finished snapshot uploads, and retries a deferred one that is due.
+    pub(super) async fn poll_snapshot_uploads(&mut self) -> Result<(), ArchiveError> {
+        while let Some(done) = self.snapshots.try_join_next() {
+            let SnapshotUpload { id, index, done } = done?;
+            let Some(state) = self.states.get_mut(&id) else { continue };
+            match done {
+                Ok(_) => {
+                    info!(database = state.name, index, "archived a full snapshot");
+                    (state.has_base, state.is_uploading_snapshot) = (true, false);
+                    state.snapshot_not_before = Instant::now();
+                }
+                // A database that has an earlier snapshot continues without this one.
+                Err(ArchiveError::Node(why)) if state.has_base => {
+                    warn!(database = state.name, "failed to upload a new snapshot; will retry: {why}");
+                    (state.is_uploading_snapshot, state.snapshot_not_before) =
+                        (false, Instant::now() + OPTIONAL_SNAPSHOT_RETRY_DELAY);
+                }
+                Err(ArchiveError::Node(why)) => {
+                    let name = state.name.clone();
+                    self.flush(|other| other == id).await?;
+                    self.states.remove(&id);
+                    self.defer(id, &name, why);
+                }
+                Err(why) => return Err(why),
+            }
+        }
+        let now = Instant::now();
+        let due = self.delayed.iter().find(|(_, delayed)| delayed.retry_at <= now);
+        if let Some((id, name)) = due.map(|(id, delayed)| (*id, delayed.name.clone())) {
+            self.snapshot_or_defer(id, &name).await;
+        }
+        Ok(())
+    }
+
+    /// Starts a new snapshot of a database that has changed much, so that a restore needs few files, or whose old
+    /// states must expire.
+    pub(super) async fn start_due_snapshot(&mut self) {
+        if !self.snapshots.is_empty() {
+            return;
+        }
+        let due =
+            self.states.iter_mut().find(|(_, state)| state.needs_snapshot && !state.is_uploading_snapshot);
+        let Some((&id, state)) = due else { return };
+        state.needs_snapshot = false;
+        match self.view(id).await {
+            Ok(Some((database, view))) => self.spawn_snapshot_upload(id, &database, view),
+            Ok(None) => {}
+            // Its files are complete, so this can wait.
+            Err(_) => {
+                let state = self.states.get_mut(&id).into_iter();
+                state.for_each(|state| {
+                    state.snapshot_not_before = Instant::now() + OPTIONAL_SNAPSHOT_RETRY_DELAY
+                });
+            }
+        }
+    }
+
+    /// Uploads tombstones for databases that the cluster no longer has, so that their files can expire.
+    pub(super) async fn record_dropped(&mut self, names: Vec<String>) {
+        // Read the index first: a database created from now on has a higher one.
+        let index = self.node.dispatched_index();
+        let (Some(_), false) = (self.node.settings().get(|shared| shared.archive_keep), names.is_empty())
+        else {
+            return;
+        };
+        let known = self.node.registry().known();
+        let is_known = |name: &str| {
+            known.iter().any(|known| known.database.name == name)
+                || self.states.values().any(|state| state.name == name)
+        };
+        let time = self.node.machine().commit_clock().now();
+        for name in names.into_iter().filter(|name| !is_known(name)) {
+            match compaction::ensure_tombstone(&self.archive.of(&name), index, time).await {
+                Ok(true) => info!(database = name, "recorded in the archive that the database was dropped"),
+                Ok(false) => {}
+                Err(why) => warn!(
+                    database = name,
+                    "failed to record in the archive that the database was dropped: {why}"
+                ),
+            }
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! The task that every node with an archive runs. It uploads while the node leads, and otherwise reads the
+//! manifest, so that [`super::monitor`] can compare it with the log.
+
+use super::monitor::{observe, record_failure};
+use super::{MANIFEST_INTERVAL, interval, is_uploader, lineage, monitor, run_uploader};
+use quire_node_archive::ArchiveError;
+use quire_node_archive::store::{Archive, abort_unfinished};
+use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};
+use quire_node_engine::node::Node;
+use quire_node_engine::node::archived::{Ending, LeaderReport};
+use quire_raft::{NodeId, ServerState};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+/// The backoff after a failure.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(15);
+/// A file system that takes longer to open the archive is reported as unavailable.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often abandoned uploads are removed.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(300);
+
+/// Keeps the cluster's archive complete for as long as the node runs, whichever archive the settings name.
+pub(crate) async fn run(node: Arc<Node>) {
+    let mut settings = node.settings().watch();
+    let mut superseding = BTreeMap::<String, JoinHandle<()>>::new();
+    loop {
+        let url = node.archive().url();
+        let switched = async {
+            let switched = settings.wait_for(|shared| shared.archive != url).await;
+            switched.map(|shared| shared.archive.clone())
+        };
+        tokio::select! {
+            () = maintain(node.clone(), url.clone().unwrap_or_default()), if url.is_some() => return,
+            () = monitor::run(&node), if url.is_some() => return,
+            switched = switched => match switched {
+                Ok(next) => {
+                    // The cluster may return to an archive.
+                    next.iter().filter_map(|next| superseding.remove(next)).for_each(|task| task.abort());
+                    if let Some(url) = url {
+                        let task = tokio::spawn(supersede(node.clone(), url.clone(), next.clone().unwrap_or_default()));
+                        superseding.insert(url, task);
+                    }
+                    node.archive().reset(next);
+                }
+                Err(_) => return,
+            },
+        }
+    }
+}
+
+/// Marks a former archive as out of date, as soon as it is reachable.
+async fn supersede(node: Arc<Node>, url: String, successor: String) {
+    loop {
+        let owned_url = url.clone();
+        let marked = async {
+            let archive = spawn_blocking(move || Archive::open(&owned_url, false)).await??;
+            lineage::supersede(&node, &archive, &successor).await
+        };
+        match marked.await {
+            Ok(()) | Err(ArchiveError::DirectoryMissing(_)) => return,
+            Err(why) => {
+                warn!("the former archive {url} can't be marked as out of date; don't restore it: {why}")
+            }
+        }
+        sleep(CLEANUP_INTERVAL).await;
+    }
+}
+
+/// Keeps one archive complete until the node stops. A store that is unavailable at startup may come back.
+async fn maintain(node: Arc<Node>, url: String) {
+    node.wait_ready().await;
+    // Until then, the node may still restore the archive, or get another one from the cluster.
+    let _ = node.consensus().watch().wait_for(|status| !status.voters.is_empty()).await;
+    let mut backoff = MIN_BACKOFF;
+    loop {
+        let (began, ending) = (Instant::now(), node.archive().ending());
+        let done = async {
+            let archive = open(&node, &url).await;
+            if let Err(ArchiveError::DirectoryMissing(_)) = &archive {
+                observe(&node, None)?;
+            }
+            let archive = archive?.for_node(&node.config().data_dir);
+            let was_uploader = is_uploader(&node);
+            let work = async {
+                match was_uploader {
+                    true => run_uploader(&node, &archive).await,
+                    false => follow(&node, &archive).await,
+                }
+            };
+            // The uploader blocks while the store is unavailable, so watch for other events beside it.
+            tokio::select! {
+                done = work => done,
+                () = role_changed(&node, was_uploader) => Ok(false),
+                () = report_errors(&node, &archive) => Ok(false),
+                () = clean_up(&node, &archive) => Ok(false),
+            }
+        };
+        let done = done.await;
+        let uploads = is_uploader(&node);
+        let is_foreign = matches!(done, Err(ArchiveError::Diverged(_)));
+        node.archive()
+            .update(|status| (status.uploads, status.foreign) = (uploads, status.foreign || is_foreign));
+        let is_changed = matches!(done, Err(ArchiveError::ManifestChanged));
+        let why = match done {
+            Ok(false) => continue,
+            Ok(true) => return node.archive().end(Ending::Over(Ok(()))),
+            Err(why) => why.to_string(),
+        };
+        warn!("the archive: {why}");
+        record_failure(&node, &why);
+        if ending == Ending::Now && !is_changed {
+            return node.archive().end(Ending::Over(Err(why)));
+        }
+        if began.elapsed() > MAX_BACKOFF || is_changed {
+            backoff = MIN_BACKOFF;
+        }
+        // A stopping node has no time for a backoff.
+        let _ = timeout(backoff, node.archive().ends(&ending)).await;
+        backoff = (2 * backoff).min(MAX_BACKOFF);
+    }
+}
+
+/// Opens the archive on a blocking thread, as an unavailable network file system hangs. Only one attempt runs at a
+/// time, so that no more threads block.
+async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
+    // A missing directory isn't created again at once, as its disk may return.
+    let (url, may_create) = (url.to_owned(), node.archive().may_begin());
+    let mut opening = spawn_blocking(move || Archive::open(&url, may_create));
+    let opened = match timeout(OPEN_TIMEOUT, &mut opening).await {
+        Ok(opened) => opened,
+        Err(_) => {
+            warn!("the archive: its file system doesn't answer");
+            record_failure(node, "its file system doesn't answer");
+            opening.await
+        }
+    };
+    opened?
+}
+
+/// Returns once this node has to upload, or no longer has to.
+async fn role_changed(node: &Node, was_uploader: bool) {
+    let mut raft = node.consensus().watch();
+    while is_uploader(node) == was_uploader {
+        let ending = node.archive().ending();
+        tokio::select! {
+            changed = raft.changed() => {
+                if changed.is_err() {
+                    // The node is shutting down.
+                    return std::future::pending().await;
+                }
+            }
+            () = node.archive().ends(&ending) => {}
+        }
+    }
+}
+
+/// Reports the store's errors. Never returns.
+async fn report_errors(node: &Node, archive: &Archive) {
+    loop {
+        if let Some(why) = archive.next_error().await {
+            record_failure(node, &why);
+        }
+    }
+}
+
+/// Removes abandoned uploads periodically. Never returns.
+async fn clean_up(node: &Node, archive: &Archive) {
+    loop {
+        archive.remove_abandoned().await;
+        abort_unfinished(&node.config().data_dir).await;
+        sleep(CLEANUP_INTERVAL).await;
+    }
+}
+
+/// Polls the archive and the leader for progress, for as long as another node leads.
+async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
+    let mut raft = node.consensus().watch();
+    let (mut awaited, interval) = (node.archive().watch_awaited(), interval(node, archive));
+    while !is_uploader(node) {
+        let ending = node.archive().ending();
+        // Ask the leader first, as this node may not reach the archive.
+        let report = tokio::select! {
+            report = leader_report(node) => report,
+            () = node.archive().ends(&ending) => None,
+        };
+        if let Some((leader, report)) = report {
+            node.archive().update(|status| status.record_report(leader, report));
+        }
+        let began = std::time::Instant::now();
+        let manifest = archive.manifest().await?;
+        manifest.iter().try_for_each(|manifest| lineage::check_manifest(node, manifest))?;
+        observe(node, manifest.as_ref())?;
+        let index = manifest.as_ref().map(|manifest| manifest.index);
+        node.archive().update(|status| {
+            status.record_followed(index);
+            status.read_at = index.and(Some(began));
+            if let Some(manifest) = &manifest {
+                (status.size, status.oldest) = (manifest.size, manifest.oldest);
+            }
+        });
+        let next = async {
+            sleep(MANIFEST_INTERVAL).await;
+            // A client waits for transactions that aren't archived yet.
+            let awaited = awaited.wait_for(|awaited| *awaited > index.unwrap_or_default());
+            let _ = timeout(interval.saturating_sub(MANIFEST_INTERVAL), awaited).await;
+        };
+        tokio::select! {
+            Ok(_) = raft.wait_for(|status| status.state == ServerState::Leader) => {}
+            () = node.archive().ends(&ending) => {}
+            () = next => {}
+        }
+    }
+    Ok(false)
+}
+
+/// The leader's report on its uploads, if it responds. Earlier versions refuse the request.
+async fn leader_report(node: &Arc<Node>) -> Option<(NodeId, LeaderReport)> {
+    let leader = node.raft_status().leader.filter(|leader| *leader != node.id())?;
+    match cluster::ask(node, leader, &PeerRequest::Archive, MANIFEST_INTERVAL).await {
+        PeerResponse::Report(report) => Some((leader, serde_json::from_value(report).ok()?)),
+        PeerResponse::Refused(_) => Some((leader, LeaderReport::default())),
+        _ => None,
+    }
+}

@@ -1,0 +1,214 @@
+//! Encodes and uploads transactions, as an LTX file and a journal, and full snapshots.
+
+use super::log;
+use bytes::Bytes;
+use quire_node_archive::ArchiveError;
+use quire_node_archive::format::chain::{File, JOURNAL, SNAPSHOT};
+use quire_node_archive::format::{journal, ltx};
+use quire_node_archive::store::Archive;
+use quire_node_engine::db::database::Database;
+use quire_node_engine::db::database::view::View;
+use quire_node_engine::node::Node;
+use quire_vfs::format::FormatError;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::transaction::Transaction;
+use quire_vfs::gate::proto::PART_BYTES;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+
+/// The size of the chunks in which a snapshot passes from the reading thread to the upload.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// Transactions could not be encoded.
+#[derive(Debug, thiserror::Error)]
+enum EncodeError {
+    #[error(transparent)]
+    Compress(#[from] std::io::Error),
+    #[error(transparent)]
+    Transaction(#[from] FormatError),
+    #[error("the batch is empty")]
+    Empty,
+}
+
+/// One database's part of an upload.
+pub(super) struct Batch {
+    pub(super) name: String,
+    /// The first entry that the files cover.
+    pub(super) min: u64,
+    pub(super) transactions: Vec<(journal::JournalRecord, Bytes)>,
+}
+
+fn header(record: &journal::JournalRecord, min: u64, txn: &Transaction<'_>) -> ltx::Header {
+    ltx::Header {
+        page_size: txn.page_size(),
+        pages: txn.db_size(),
+        min,
+        max: record.index,
+        time: record.time,
+        checksum: record.checksum,
+    }
+}
+
+fn file_of(header: &ltx::Header) -> File {
+    File::new(if header.min == 1 { SNAPSHOT } else { 0 }, header.min, header.max)
+}
+
+impl Batch {
+    /// The entry of the last transaction.
+    pub(super) fn last(&self) -> u64 {
+        self.transactions.last().map_or(self.min, |(record, _)| record.index)
+    }
+
+    /// Uploads both files, and returns their size.
+    pub(super) async fn upload(self, archive: &Archive) -> Result<u64, ArchiveError> {
+        let (name, min) = (self.name.clone(), self.min);
+        let encoded = spawn_blocking(move || self.encode()).await?;
+        let (header, pages, journal) = encoded.map_err(|why| ArchiveError::Node(format!("{name}: {why}")))?;
+        let bytes = (pages.len() + journal.len()) as u64;
+        // Write the journal first, so that it never lacks what the LTX file has.
+        let file = File::new(JOURNAL, min, header.max);
+        let folder = archive.of(&name);
+        folder.create(file, header.time).finish(journal).await?;
+        folder.create(file_of(&header), header.time).finish(pages).await?;
+        Ok(bytes)
+    }
+
+    fn encode(self) -> Result<(ltx::Header, Vec<u8>, Vec<u8>), EncodeError> {
+        let mut journal = journal::JournalEncoder::new()?;
+        let (mut pages, mut last) = (BTreeMap::<PageNo, &[u8]>::new(), None);
+        for (record, body) in &self.transactions {
+            let txn = Transaction::decode(body)?;
+            journal.record(record)?;
+            journal.piece(body)?;
+            pages.extend(txn.pages());
+            // Drop truncated pages, which may come back as zeros.
+            pages.split_off(&PageNo(txn.db_size() + 1));
+            last = Some(header(record, self.min, &txn));
+        }
+        let header = last.ok_or(EncodeError::Empty)?;
+        let mut encoder = ltx::LtxEncoder::new(header);
+        pages.iter().for_each(|(page, image)| encoder.page(*page, image));
+        Ok((header, encoder.finish(), journal.finish()?))
+    }
+}
+
+/// A large transaction, which gets its own files. Its parts are read from the log again.
+pub(super) struct LargeUpload {
+    pub(super) name: String,
+    /// The first entry that the files cover.
+    pub(super) min: u64,
+    pub(super) record: journal::JournalRecord,
+    /// The entries of its parts, except for the last one.
+    pub(super) parts: Vec<u64>,
+    pub(super) last: Bytes,
+}
+
+/// Encodes a large transaction, part by part.
+struct Encoders {
+    journal: journal::JournalEncoder,
+    pages: ltx::LtxEncoder,
+}
+
+impl Encoders {
+    /// Returns the next bytes for both files.
+    fn part(&mut self, body: &Bytes) -> Result<(Vec<u8>, Vec<u8>), EncodeError> {
+        self.journal.piece(body)?;
+        for (page, image) in Transaction::decode(body)?.pages() {
+            self.pages.page(page, image);
+        }
+        Ok((self.journal.take(), self.pages.take()))
+    }
+}
+
+impl LargeUpload {
+    /// Uploads both files, and returns their size.
+    pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, ArchiveError> {
+        let LargeUpload { name, min, record, parts, last } = self;
+        let failed = |why: &dyn std::fmt::Display| {
+            ArchiveError::Node(format!("{name}, entry {}: {why}", record.index))
+        };
+        let header = header(&record, min, &Transaction::decode(&last).map_err(|error| failed(&error))?);
+        let mut journal = journal::JournalEncoder::new().map_err(|error| failed(&error))?;
+        journal.record(&record).map_err(|error| failed(&error))?;
+        let mut encoders = Encoders { journal, pages: ltx::LtxEncoder::new(header) };
+        let size = (parts.len() as u64 + 1) * u64::from(PART_BYTES);
+        let file = File { size, ..File::new(JOURNAL, min, header.max) };
+        let folder = archive.of(&name);
+        let mut to_journal = folder.create(file, header.time);
+        let mut to_pages = folder.create(File { size, ..file_of(&header) }, header.time);
+        let mut bytes = 0;
+        for at in parts.into_iter().map(Some).chain([None]) {
+            let body = match at {
+                Some(index) => log::part(node, index).await?,
+                None => last.clone(),
+            };
+            let encoded = spawn_blocking(move || {
+                let encoded = encoders.part(&body);
+                (encoders, encoded)
+            });
+            let encoded = encoded.await.map_err(|error| failed(&error))?;
+            encoders = encoded.0;
+            let (journal, pages) = encoded.1.map_err(|why| failed(&why))?;
+            bytes += (journal.len() + pages.len()) as u64;
+            to_journal.put(journal).await?;
+            to_pages.put(pages).await?;
+            node.archive().record_progress();
+        }
+        let (journal, pages) =
+            (encoders.journal.finish().map_err(|error| failed(&error))?, encoders.pages.finish());
+        bytes += (journal.len() + pages.len()) as u64;
+        to_journal.finish(journal).await?;
+        to_pages.finish(pages).await?;
+        Ok(bytes)
+    }
+}
+
+/// Uploads a full snapshot of a database, and returns the file's size.
+pub(super) async fn upload_snapshot(
+    archive: &Archive,
+    database: &Arc<Database>,
+    view: View,
+    time: u64,
+) -> Result<u64, ArchiveError> {
+    let header = ltx::Header {
+        page_size: view.page_size(),
+        pages: view.pages,
+        min: 1,
+        max: view.position.index,
+        time,
+        checksum: view.checksum,
+    };
+    let (sender, mut chunks) = mpsc::channel(2);
+    let owned = database.clone();
+    let reading = spawn_blocking(move || {
+        let mut encoder = ltx::LtxEncoder::new(header);
+        let (mut image, mut chunk) = (vec![0; header.page_size.bytes()], Vec::new());
+        for page in (1..=view.pages).map(PageNo) {
+            let failed = |why: String| ArchiveError::Node(format!("{}: {why}", owned.name));
+            if !view.read_verified(page, &mut image).map_err(|error| failed(error.to_string()))? {
+                owned.report_corrupt_page(page, view.position.index);
+                return Err(failed(format!("page {page} is corrupt on this node, and is being repaired")));
+            }
+            encoder.page(page, &image);
+            chunk.append(&mut encoder.take());
+            if chunk.len() >= CHUNK_BYTES && sender.blocking_send(std::mem::take(&mut chunk)).is_err() {
+                return Err(failed("the upload was cancelled".into()));
+            }
+        }
+        chunk.append(&mut encoder.finish());
+        Ok(chunk)
+    });
+    let size = u64::from(header.pages) * header.page_size.bytes() as u64;
+    let file = File { size, ..file_of(&header) };
+    let (mut upload, mut bytes) = (archive.of(&database.name).create(file, time), 0);
+    while let Some(chunk) = chunks.recv().await {
+        bytes += chunk.len() as u64;
+        upload.put(chunk).await?;
+    }
+    let last = reading.await??;
+    bytes += last.len() as u64;
+    upload.finish(last).await?;
+    Ok(bytes)
+}

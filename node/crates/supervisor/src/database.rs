@@ -1,0 +1,536 @@
+//! Connects one process to one database: passes the system calls of the program's SQLite to the shim's own
+//! [`Connection`].
+//!
+//! SQLite takes each kernel lock once for all connections of a process, and only one of them can write at a
+//! time. So one connection of the shim is enough for all of them.
+//!
+//! | SQLite's lock of `-shm` | handling |
+//! |---|---|
+//! | a reader's slot, shared | the kernel takes it, and keeps it if this process ends |
+//! | the same exclusively, to give the slot another read mark or to restart the WAL | this process takes it, so that it can release it if the program fails to (`locks`) |
+//! | WRITE | the node's grant and the gate lock, of which the program gets a copy |
+//! | CKPT, RECOVER | refused: the node has them |
+//! | DMS, held by every process that maps the index | shared: the kernel takes it. Exclusive: refused, as the program would rebuild the index |
+//!
+//! **Each call is idempotent.** A signal can make the kernel discard a reply that it has accepted, and restart the
+//! call. The second time, it gets the same reply and has no further effect.
+
+use super::kernel::SyscallReply;
+use super::locks::{ReadMarks, ReaderSlots, iter_slots};
+use super::notification::Notification;
+use super::paths::{DbFile, FileKind};
+use super::process::{OpenFile, Process, last_pid};
+use memmap2::{MmapOptions, MmapRaw};
+use nix::errno::Errno;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc::{self, EAGAIN, EIO, ENOSPC};
+use quire_node_util::files::beside;
+use quire_node_util::lock::{lock, try_lock};
+use quire_vfs::capture::Action;
+use quire_vfs::format::wal::HEADER_SIZE;
+use quire_vfs::format::wal_index::{self, REGION_SIZE, Region};
+use quire_vfs::shim::connection::{Connection, Verdict};
+use quire_vfs::shim::ffi::*;
+use quire_vfs::shim::plain::PlainFile;
+use quire_vfs::shim::reads::{ReadLevel, Reads};
+use quire_vfs::shim::report;
+use quire_vfs::shim::vfs::{OpenError, OpenRequest, open_gate};
+use std::ffi::c_int;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+/// Where SQLite's locks begin in `-shm` (`UNIX_SHM_BASE`).
+const SHM_LOCK_BASE: i64 = 120;
+/// The lock that follows the eight others, held by every process that maps the index (`UNIX_SHM_DMS`).
+const DMS_LOCK: i64 = 8;
+/// How long a writer waits for others of its process. SQLite calls no busy handler for a transaction that has read.
+const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
+const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// After a writer's wait has timed out, the writers of its process are refused at once for this long, or until
+/// the next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
+const BUSY_BACKOFF: Duration = Duration::from_millis(80);
+/// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
+const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reader slot that is reported to the shim, whichever one the program really holds.
+const READER: c_int = WAL_READ_LOCK0;
+
+/// Why a process can't be connected to a database.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttachError {
+    #[error(transparent)]
+    Gate(#[from] OpenError),
+    #[error("{}: {error}", path.display())]
+    File { path: PathBuf, error: io::Error },
+    #[error("the wal-index: {0}")]
+    MapIndex(io::Error),
+}
+
+pub(super) struct SupervisedDb {
+    state: Mutex<State>,
+    target: DbFile,
+    /// Whether the process has loaded the extension, whose connections get their grants themselves.
+    has_extension: AtomicBool,
+    /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
+    is_unguarded: AtomicBool,
+}
+
+struct State {
+    connection: Connection,
+    wal: Box<PlainFile>,
+    /// The transaction's last write to the WAL.
+    last_write: Option<WalWrite>,
+    /// The wal-index header before the transaction's commit is published, once that is decided.
+    unpublished: Option<[u32; 12]>,
+    /// The system's newest pid when the program got its copy of the gate lock. A change means that it may have forked.
+    gate_lock_installed_at: Option<u32>,
+    /// When a writer was last refused, and the wal-index header then.
+    refused: Option<(Instant, [u32; 12])>,
+    /// Whether the watchdog (`locks`) revoked the last grant. All writes fail until the next grant.
+    is_revoked: bool,
+    index: &'static Region,
+    /// Dropped after the connection and `index`, which use it.
+    _region: MmapRaw,
+}
+
+/// A write to the WAL. It is remembered because the call may be restarted.
+struct WalWrite {
+    range: Range<u64>,
+    /// Its content, if it is a header.
+    head: [u8; HEADER_SIZE],
+    /// The reply once the write is done; until then, the pending action.
+    progress: Result<SyscallReply, Action>,
+}
+
+/// Where a write goes.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum WriteOffset {
+    Given(u64),
+    /// The file's position, which the caller advances if the supervisor performs the write.
+    Position(u64),
+}
+
+impl SupervisedDb {
+    /// Opens or creates a database at the node, for this process and under this claim.
+    pub(super) fn open(
+        api: Api,
+        target: DbFile,
+        create: bool,
+        (pid, claim): (u32, Option<u64>),
+    ) -> Result<SupervisedDb, AttachError> {
+        let path = target.path();
+        let reads = ReadLevel::Local;
+        let request = OpenRequest { path: path.clone(), create, reads, ..OpenRequest::default() };
+        let gate = open_gate(&request, pid, claim)?;
+        let open = |kind: FileKind| {
+            let path = beside(&path, kind.suffix());
+            let opened = File::options().read(true).write(true).open(&path);
+            opened.map_err(|error| AttachError::File { path, error })
+        };
+        let (index, wal) = (open(FileKind::Index)?, open(FileKind::Wal)?);
+        let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
+        let region = region.map_err(AttachError::MapIndex)?;
+        // SAFETY: it is mapped with the size of a region, which is made of atomics, and only the state uses the
+        // reference, which drops the mapping last.
+        let index: &'static Region = unsafe { &*region.as_mut_ptr().cast() };
+        let mut connection = Connection::new(api, gate, Reads::new(reads, 0));
+        connection.attach_index(index, false);
+        connection.guard(index.into());
+        let state = Mutex::new(State {
+            connection,
+            wal: PlainFile::new(wal),
+            last_write: None,
+            unpublished: None,
+            gate_lock_installed_at: None,
+            refused: None,
+            is_revoked: false,
+            index,
+            _region: region,
+        });
+        Ok(SupervisedDb { state, target, has_extension: false.into(), is_unguarded: false.into() })
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.target.path()
+    }
+
+    /// Records that the process has loaded the extension.
+    pub(super) fn allow_extension(&self) {
+        self.has_extension.store(true, Relaxed);
+    }
+
+    /// Refuses all writers, as a commit could bypass the node.
+    pub(super) fn refuse_writers(&self) {
+        self.is_unguarded.store(true, Relaxed);
+    }
+
+    /// Locks the state. Another thread may hold it until a commit reaches a quorum, so this yields the listener before
+    /// it blocks.
+    fn state_for(&self, notification: &Notification<'_>) -> MutexGuard<'_, State> {
+        try_lock(&self.state).unwrap_or_else(|| {
+            notification.yield_listener();
+            lock(&self.state)
+        })
+    }
+
+    /// Locks the state once no other connection of the process is writing. Returns `None` on timeout.
+    fn wait_for_writer(&self) -> Option<MutexGuard<'_, State>> {
+        let began = Instant::now();
+        loop {
+            match try_lock(&self.state) {
+                Some(state) if !state.connection.is_writing() => return Some(state),
+                _ if began.elapsed() >= WRITER_WAIT_TIMEOUT => return None,
+                other => drop(other),
+            }
+            std::thread::sleep(WRITER_POLL_INTERVAL);
+        }
+    }
+
+    /// Whether another database has replaced it. False during a commit, so that opening a connection needn't
+    /// wait for that.
+    pub(super) fn is_replaced(&self) -> bool {
+        try_lock(&self.state).is_some_and(|state| state.connection.is_replaced())
+    }
+
+    /// Handles a lock call on the `-shm` file `open`.
+    pub(super) fn lock_index(
+        &self,
+        notification: &Notification<'_>,
+        process: &Process,
+        open: &OpenFile,
+        request: &libc::flock,
+    ) -> SyscallReply {
+        let first = request.l_start.saturating_sub(SHM_LOCK_BASE);
+        let end = if request.l_len == 0 { i64::MAX } else { first.saturating_add(request.l_len) };
+        let covers = |number: c_int| first <= number.into() && i64::from(number) < end;
+        let slots = iter_slots(ReaderSlots::MAX).filter(|slot| covers(READER + *slot as c_int));
+        let slots = slots.fold(0, |all: ReaderSlots, slot| all | 1 << slot);
+        let is_write_lock = first == i64::from(WAL_WRITE_LOCK) && request.l_len == 1;
+        match c_int::from(request.l_type) {
+            libc::F_UNLCK => {
+                unlock_exclusive(open, slots);
+                lock(&open.locks).unlock_shared(slots);
+                if covers(WAL_WRITE_LOCK) {
+                    self.unlock_write(notification, open);
+                }
+                if is_write_lock { SyscallReply::Done(0) } else { SyscallReply::Continue }
+            }
+            libc::F_RDLCK if slots != 0 => self.lock_shared(notification, open, first as c_int, slots),
+            libc::F_WRLCK if is_write_lock => self.lock_write(notification, process, open),
+            libc::F_WRLCK if first < READER.into() && end > 0 || first <= DMS_LOCK && DMS_LOCK < end => {
+                SyscallReply::Fail(EAGAIN)
+            }
+            libc::F_WRLCK if slots != 0 => {
+                let mut locks = lock(&open.locks);
+                let locked = open
+                    .file
+                    .as_ref()
+                    .map(|file| set_lock(file, libc::F_WRLCK, request.l_start, request.l_len));
+                if locked != Some(Ok(())) {
+                    return SyscallReply::Fail(EAGAIN);
+                }
+                locks.lock_exclusive(slots, notification.interrupted());
+                SyscallReply::Done(0)
+            }
+            _ => SyscallReply::Continue,
+        }
+    }
+
+    fn lock_shared(
+        &self,
+        notification: &Notification<'_>,
+        open: &OpenFile,
+        first: c_int,
+        slots: ReaderSlots,
+    ) -> SyscallReply {
+        unlock_exclusive(open, slots);
+        if let Some(mut state) = try_lock(&self.state).filter(|state| !state.connection.allows_direct_read())
+        {
+            // SQLite holds a mutex during the call, but not between retries, so wait by failing the call. Waiting is
+            // useless if another connection of the process is reading: the WAL couldn't restart.
+            let is_alone = !lock(&open.locks).is_reading();
+            if first > READER && is_alone && state.connection.has_backpressure(BACKPRESSURE_TIMEOUT) {
+                return SyscallReply::Fail(EAGAIN);
+            }
+            // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
+            notification.yield_listener();
+            if state.connection.shm_lock(first, 1, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, 0) != Verdict::Forward
+            {
+                return SyscallReply::Fail(EAGAIN);
+            }
+        }
+        lock(&open.locks).lock_shared(slots);
+        SyscallReply::Continue
+    }
+
+    fn lock_write(
+        &self,
+        notification: &Notification<'_>,
+        process: &Process,
+        open: &OpenFile,
+    ) -> SyscallReply {
+        notification.yield_listener();
+        // A reader that found a torn header must retry. A writer whose WAL writes aren't intercepted must not proceed,
+        // as its commit would bypass the node.
+        let is_reading = lock(&open.locks).is_reading();
+        if !is_reading || !process.has_wal(&open.database) || self.is_unguarded.load(Relaxed) {
+            return SyscallReply::Fail(EAGAIN);
+        }
+        // SQLite doesn't take a lock that it holds: the call was restarted, or the last unlock was lost.
+        let is_held = lock(&open.locks).is_writing();
+        let Some(mut state) = (if is_held { Some(lock(&self.state)) } else { self.wait_for_writer() }) else {
+            return SyscallReply::Fail(EAGAIN);
+        };
+        if !lock(&open.locks).unlock_write() && state.connection.is_writing() {
+            return SyscallReply::Fail(EAGAIN);
+        }
+        if state.last_write.is_some() {
+            state.release();
+        }
+        if !state.connection.is_writing()
+            && let Err(error) = state.acquire()
+        {
+            return SyscallReply::Fail(error);
+        }
+        // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing
+        // or is gone, even if this process dies.
+        if state.gate_lock_installed_at.is_none() || !process.has_gate(&open.database) {
+            let newest = last_pid();
+            let installed = state
+                .connection
+                .gate_lock()
+                .map(|gate| process.install_gate_lock(notification, &open.database, gate));
+            if let Some(Err(error)) = &installed
+                && error.raw_os_error() == Some(libc::EMFILE)
+            {
+                report::log(&format!(
+                    "can't write to {}: {error}; raise the limit by LimitNOFILE= or ulimit -Hn",
+                    self.path().display()
+                ));
+            }
+            state.gate_lock_installed_at = matches!(installed, Some(Ok(()))).then_some(newest);
+        }
+        // An interrupted call keeps the grant for its restart. Otherwise the restart would wait for a new grant, and
+        // could be interrupted again.
+        if state.gate_lock_installed_at.is_none() && notification.is_pending() {
+            state.release();
+            return SyscallReply::Fail(EAGAIN);
+        }
+        let marks = std::array::from_fn(|slot| wal_index::read_mark(state.index, slot));
+        let is_backfilled = wal_index::backfilled(state.index) == wal_index::raw_max_frame(&state.header());
+        lock(&open.locks).lock_write(ReadMarks { marks, is_backfilled }, notification.interrupted());
+        SyscallReply::Done(0)
+    }
+
+    /// Ends the transaction that holds WRITE through this index descriptor, if any.
+    pub(super) fn unlock_write(&self, notification: &Notification<'_>, open: &OpenFile) {
+        if lock(&open.locks).is_writing() {
+            let mut state = self.state_for(notification);
+            if lock(&open.locks).unlock_write() {
+                state.release();
+            }
+        }
+    }
+
+    /// A tick of the watchdog: releases the locks of a descriptor whose unlock was lost. Returns whether there
+    /// were any. `interrupted` counts the program's interrupted calls.
+    pub(super) fn release_lost(&self, open: &OpenFile, interrupted: u64) -> bool {
+        let state = try_lock(&self.state);
+        let is_published = state.as_ref().is_some_and(|state| state.is_published());
+        let mut locks = lock(&open.locks);
+        let lost = locks.tick(interrupted, is_published);
+        unlock_slots(open, locks.unlock_exclusive(lost.exclusive));
+        let Some(mut state) = state.filter(|_| lost.write) else { return lost.exclusive != 0 };
+        locks.unlock_write();
+        drop(locks);
+        state.release();
+        state.is_revoked = !is_published;
+        true
+    }
+
+    /// Handles a write to the WAL from this address in the program's memory. The program performs the write itself,
+    /// except for a commit frame: the call with its second half returns when the outcome is known. Also returns the
+    /// file's new position, if the caller has to set it.
+    pub(super) fn write_wal(
+        &self,
+        notification: &Notification<'_>,
+        from: u64,
+        len: usize,
+        offset: WriteOffset,
+    ) -> io::Result<(SyscallReply, Option<u64>)> {
+        let state = &mut *self.state_for(notification);
+        if self.is_extension_writing(state) {
+            return Ok((SyscallReply::Continue, None));
+        }
+        let (WriteOffset::Given(at) | WriteOffset::Position(at)) = offset;
+        let range = at..at.saturating_add(len as u64);
+        if let Some(WalWrite { range: last, progress: Ok(reply), .. }) = &state.last_write {
+            // The disk filled up during the last write. Let the kernel report that error for the remainder.
+            let is_rest = *reply == SyscallReply::Continue && last.start < at && range.end == last.end;
+            // Headers and pages alternate, so a second write of the same length is a restarted call whose position has
+            // already advanced.
+            let has_moved = matches!(offset, WriteOffset::Position(_)) && at == last.end;
+            if is_rest || has_moved && *reply == SyscallReply::Done(len as i64) {
+                return Ok((*reply, None));
+            }
+        }
+        let mut head = [0; HEADER_SIZE];
+        let head_len = if len <= HEADER_SIZE { len } else { 0 };
+        notification.read(from, &mut head[..head_len])?;
+        let progress = match state.last_write.take().filter(|last| last.range == range && last.head == head) {
+            Some(restarted) => restarted.progress,
+            None => match state.connection.classify_wal_write(at, len, &head[..head_len]) {
+                Ok(None) => Ok(SyscallReply::Continue),
+                Ok(Some(Action::Hold)) => Ok(SyscallReply::Done(len as i64)),
+                Ok(Some(action)) => Err(action),
+                Err(_) => return Ok((SyscallReply::Fail(EIO), None)),
+            },
+        };
+        let end = range.end;
+        let write = WalWrite { range, head, progress };
+        let reply = match write.progress {
+            Ok(reply) => {
+                state.last_write = Some(write);
+                reply
+            }
+            Err(_) => state.perform_write(notification, from, write)?,
+        };
+        let moves = matches!((offset, reply), (WriteOffset::Position(_), SyscallReply::Done(_)));
+        Ok((reply, moves.then_some(end)))
+    }
+
+    /// Whether a WAL write comes from the extension. Any other SQLite must first get WRITE from the supervisor.
+    fn is_extension_writing(&self, state: &State) -> bool {
+        self.has_extension.load(Relaxed) && !state.connection.is_writing() && !state.is_revoked
+    }
+
+    pub(super) fn truncate_wal(&self, notification: &Notification<'_>) -> SyscallReply {
+        let state = self.state_for(notification);
+        let is_allowed =
+            self.is_extension_writing(&state) || state.connection.wal_truncate() == Verdict::Forward;
+        if is_allowed { SyscallReply::Continue } else { SyscallReply::Fail(EIO) }
+    }
+
+    /// A writer's sync succeeds without being run, as the Raft log makes commits durable.
+    pub(super) fn sync_wal(&self, notification: &Notification<'_>) -> SyscallReply {
+        if self.state_for(notification).connection.is_writing() {
+            SyscallReply::Done(0)
+        } else {
+            SyscallReply::Continue
+        }
+    }
+
+    /// Called when the process has exited. The node must see a broken connection, so nothing is sent. But the gate lock
+    /// is released, as a forked child may have a copy.
+    pub(super) fn end(&self) {
+        if let Some(gate) = lock(&self.state).connection.gate_lock() {
+            // Unlocking can't fail.
+            let _ = set_lock(gate, libc::F_UNLCK, 0, 0);
+        }
+    }
+}
+
+impl State {
+    fn header(&self) -> [u32; 12] {
+        wal_index::raw_header(self.index)
+    }
+
+    /// Whether the transaction's commit is in the wal-index. SQLite only unlocks after that.
+    fn is_published(&self) -> bool {
+        self.unpublished.is_some_and(|before| before != self.header())
+            && wal_index::read_header(self.index).is_some()
+    }
+
+    /// Gets the node's grant and the gate lock. The error is the errno for the program's call.
+    fn acquire(&mut self) -> Result<(), i32> {
+        if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
+            return Err(EAGAIN);
+        }
+        // A child that was forked since has a copy of the gate file, and would keep its lock if the program and
+        // this process were killed.
+        if self.gate_lock_installed_at.take_if(|newest| *newest != last_pid()).is_some() {
+            self.connection.close_gate_lock();
+        }
+        // The current header is that of the program's snapshot or a newer one; SQLite compares them itself.
+        self.connection.record_shm_lock(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+        let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);
+        if verdict == Verdict::Return(SQLITE_OK) {
+            (self.refused, self.is_revoked) = (None, false);
+            return Ok(());
+        }
+        self.release();
+        if verdict == Verdict::Return(SQLITE_FULL) {
+            return Err(ENOSPC);
+        }
+        self.refused = Some((Instant::now(), self.header()));
+        Err(EAGAIN)
+    }
+
+    /// Ends the shim's current transaction.
+    fn release(&mut self) {
+        (self.last_write, self.unpublished) = (None, None);
+        if self.connection.is_writing() {
+            self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE, 0);
+        }
+        self.connection.defer_backpressure();
+        self.connection.record_shm_lock(READER, SQLITE_SHM_UNLOCK | SQLITE_SHM_SHARED, SQLITE_OK);
+    }
+
+    /// Performs a write on the program's behalf, and commits if it completes the transaction.
+    fn perform_write(
+        &mut self,
+        notification: &Notification<'_>,
+        from: u64,
+        mut write: WalWrite,
+    ) -> io::Result<SyscallReply> {
+        notification.yield_listener();
+        let mut data = vec![0; (write.range.end - write.range.start) as usize];
+        if let Err(error) = notification.read(from, &mut data) {
+            self.last_write = Some(write);
+            return Err(error);
+        }
+        // A page may be written to its frame again, with other content.
+        let action = match std::mem::replace(&mut write.progress, Err(Action::Forward)) {
+            Ok(reply) => return Ok(reply),
+            Err(action) => action,
+        };
+        let commits = action != Action::Forward;
+        let reply = match self.wal.act(&mut self.connection, action, &data, write.range.start) {
+            SQLITE_OK => SyscallReply::Done(data.len() as i64),
+            SQLITE_FULL => SyscallReply::Fail(ENOSPC),
+            _ => SyscallReply::Fail(EIO),
+        };
+        if commits {
+            write.progress = Ok(reply);
+            self.unpublished = matches!(reply, SyscallReply::Done(_)).then(|| self.header());
+        }
+        self.last_write = Some(write);
+        Ok(reply)
+    }
+}
+
+/// Sets or releases a lock of an open file description.
+fn set_lock(file: impl AsFd, kind: c_int, start: i64, len: i64) -> Result<(), Errno> {
+    let (l_type, l_whence) = (kind as libc::c_short, libc::SEEK_SET as libc::c_short);
+    let request = libc::flock { l_type, l_whence, l_start: start, l_len: len, l_pid: 0 };
+    fcntl(file, FcntlArg::F_OFD_SETLK(&request)).map(drop)
+}
+
+/// Releases whichever of these slots the supervisor holds for the program.
+fn unlock_exclusive(open: &OpenFile, slots: ReaderSlots) {
+    let mut locks = lock(&open.locks);
+    unlock_slots(open, locks.unlock_exclusive(slots));
+}
+
+fn unlock_slots(open: &OpenFile, slots: ReaderSlots) {
+    for (file, slot) in iter_slots(slots).filter_map(|slot| Some((open.file.as_ref()?, slot))) {
+        // Unlocking can't fail.
+        let _ = set_lock(file, libc::F_UNLCK, SHM_LOCK_BASE + i64::from(READER) + slot as i64, 1);
+    }
+}

@@ -1,0 +1,217 @@
+//! Receives seccomp notifications, and dispatches them to threads.
+//!
+//! Only one thread listens at a time, as the kernel wakes all listeners. It handles quick calls itself and then listens
+//! again, which costs two context switches. Before it blocks, it lets another thread listen
+//! ([`Notification::yield_listener`]), so that no call of the program waits for another one.
+
+use super::kernel::{Installed, Listener, SyscallReply};
+use super::process;
+use nix::errno::Errno;
+use nix::libc::seccomp_notif;
+use quire_node_util::lock::lock;
+use std::cell::Cell;
+use std::collections::HashSet;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+
+/// The maximum number of idle threads. More are started while others wait for a quorum, and exit afterwards.
+const MAX_IDLE_THREADS: usize = 8;
+
+/// A call's number and its arguments.
+pub(super) type Syscall = (i32, [u64; 6]);
+
+/// Which threads are listening or idle.
+#[derive(Default)]
+struct ListenerState {
+    has_listener: bool,
+    idle: usize,
+    /// All supervised processes have exited.
+    is_finished: bool,
+}
+
+/// Returns the reply to a call, or `None` if the reply was already sent.
+type Handler = dyn Fn(&Notification<'_>) -> Option<SyscallReply> + Send + Sync;
+
+/// Dispatches the notifications of one program.
+pub(super) struct Dispatcher {
+    listener: Listener,
+    handler: Box<Handler>,
+    state: Mutex<ListenerState>,
+    listener_released: Condvar,
+    is_interruptible: bool,
+    /// The threads whose call is being handled, on kernels that can interrupt such a call.
+    in_progress: Mutex<HashSet<u32>>,
+    completed: Condvar,
+}
+
+impl Dispatcher {
+    pub(super) fn new(
+        installed: Installed,
+        handler: impl Fn(&Notification<'_>) -> Option<SyscallReply> + Send + Sync + 'static,
+    ) -> Arc<Dispatcher> {
+        Arc::new(Dispatcher {
+            listener: Listener::new(installed.listener),
+            handler: Box::new(handler),
+            state: Mutex::default(),
+            listener_released: Condvar::new(),
+            is_interruptible: installed.is_interruptible,
+            in_progress: Mutex::default(),
+            completed: Condvar::new(),
+        })
+    }
+
+    /// Handles notifications until all processes have exited, or enough other threads are idle.
+    pub(super) fn serve(self: &Arc<Self>) {
+        while self.become_listener() {
+            let Some(raw) = self.listener.next() else {
+                lock(&self.state).is_finished = true;
+                return self.listener_released.notify_all();
+            };
+            let interrupted = self.listener.interrupted();
+            let notification =
+                Notification { dispatcher: self, raw, interrupted, is_listener: Cell::new(true) };
+            if notification.begin()
+                && let Some(reply) = (self.handler)(&notification)
+            {
+                self.listener.reply(raw.id, reply);
+            }
+        }
+    }
+
+    /// A counter that increases whenever a call is found to have been interrupted.
+    pub(super) fn interrupted(&self) -> u64 {
+        self.listener.interrupted()
+    }
+
+    fn become_listener(&self) -> bool {
+        let mut state = lock(&self.state);
+        if state.has_listener && state.idle >= MAX_IDLE_THREADS {
+            return false;
+        }
+        state.idle += 1;
+        while state.has_listener && !state.is_finished {
+            state = self.listener_released.wait(state).unwrap_or_else(PoisonError::into_inner);
+        }
+        state.idle -= 1;
+        state.has_listener = true;
+        !state.is_finished
+    }
+}
+
+/// An intercepted system call.
+pub(super) struct Notification<'a> {
+    dispatcher: &'a Arc<Dispatcher>,
+    raw: seccomp_notif,
+    interrupted: u64,
+    is_listener: Cell<bool>,
+}
+
+impl Notification<'_> {
+    pub(super) fn thread(&self) -> u32 {
+        self.raw.pid
+    }
+
+    pub(super) fn call(&self) -> Syscall {
+        (self.raw.data.nr, self.raw.data.args)
+    }
+
+    /// The address from which the program made the call.
+    pub(super) fn instruction_pointer(&self) -> u64 {
+        self.raw.data.instruction_pointer
+    }
+
+    /// Lets another thread listen, because this one may block.
+    pub(super) fn yield_listener(&self) {
+        if !self.is_listener.get() {
+            return;
+        }
+        let mut state = lock(&self.dispatcher.state);
+        if state.idle == 0 {
+            let dispatcher = self.dispatcher.clone();
+            if std::thread::Builder::new().spawn(move || dispatcher.serve()).is_err() {
+                return; // Keep listening; other calls have to wait.
+            }
+        }
+        state.has_listener = false;
+        self.is_listener.set(false);
+        self.dispatcher.listener_released.notify_one();
+    }
+
+    /// The dispatcher that received this call.
+    pub(super) fn dispatcher(&self) -> &Arc<Dispatcher> {
+        self.dispatcher
+    }
+
+    /// [`Dispatcher::interrupted`] when this call was received.
+    pub(super) fn interrupted(&self) -> u64 {
+        self.interrupted
+    }
+
+    /// Whether the thread is still blocked in this call.
+    pub(super) fn is_pending(&self) -> bool {
+        self.dispatcher.listener.is_pending(self.raw.id)
+    }
+
+    /// Fails if a signal has interrupted the call, as its arguments may then point to other data.
+    pub(super) fn check_pending(&self) -> io::Result<()> {
+        if !self.dispatcher.is_interruptible || self.is_pending() { Ok(()) } else { Err(Errno::EINTR.into()) }
+    }
+
+    /// Fills `out` from the memory of the calling process.
+    pub(super) fn read(&self, at: u64, out: &mut [u8]) -> io::Result<()> {
+        if out.is_empty() {
+            return Ok(());
+        }
+        process::read_all(self.thread(), at, out)?;
+        self.check_pending()
+    }
+
+    /// Writes to the memory of the calling process, if it is still blocked in this call.
+    pub(super) fn write(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.is_pending() {
+            process::write_all(self.thread(), at, bytes)
+        } else {
+            Err(Errno::EINTR.into())
+        }
+    }
+
+    /// Installs a file in the calling process under `number`, replacing any descriptor with that number.
+    pub(super) fn add_fd(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
+        self.dispatcher.listener.add_fd(self.raw.id, file, number)
+    }
+
+    /// Like `add_fd`, and makes the call return `number`.
+    pub(super) fn reply_with_fd(&self, file: BorrowedFd<'_>, number: u32) -> nix::Result<()> {
+        self.dispatcher.listener.reply_with_fd(self.raw.id, file, number)
+    }
+
+    /// Waits until the same thread's previous, interrupted call has been handled, so that its calls take effect in
+    /// order. Returns false if this call was interrupted too.
+    fn begin(&self) -> bool {
+        if !self.dispatcher.is_interruptible {
+            return true;
+        }
+        let mut in_progress = lock(&self.dispatcher.in_progress);
+        while !in_progress.insert(self.raw.pid) {
+            self.yield_listener();
+            in_progress = self.dispatcher.completed.wait(in_progress).unwrap_or_else(PoisonError::into_inner);
+        }
+        self.is_pending()
+    }
+}
+
+impl Drop for Notification<'_> {
+    fn drop(&mut self) {
+        if self.dispatcher.is_interruptible {
+            lock(&self.dispatcher.in_progress).remove(&self.raw.pid);
+            self.dispatcher.completed.notify_all();
+        }
+        if std::thread::panicking() {
+            self.yield_listener();
+        } else if self.is_listener.get() {
+            // No wakeup is needed: this thread is about to listen again.
+            lock(&self.dispatcher.state).has_listener = false;
+        }
+    }
+}

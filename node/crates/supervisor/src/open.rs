@@ -1,0 +1,219 @@
+//! Handles calls that open a file for writing. A replicated database's files are opened here, and given to the program
+//! under reserved numbers.
+//!
+//! A process may have both the extension and another SQLite. For each database, the one that opens it first
+//! decides. If that is the extension, the kernel opens its files, and the node's locks keep the other one from
+//! writing. Otherwise all its files are opened here, so that no descriptor of the WAL escapes a writer's grant.
+
+use super::credentials::as_user_of;
+use super::database::{AttachError, SupervisedDb};
+use super::kernel::SyscallReply;
+use super::notification::Notification;
+use super::paths::{self, DbFile, FileKind, Resolved};
+use super::process::{self, Mappings, OpenFile, Process, TrackedFd};
+use super::{CANT_OPEN, Supervisor};
+use nix::errno::Errno;
+use nix::libc;
+use quire_node_util::files::beside;
+use quire_node_util::lock::lock;
+use quire_vfs::shim::report;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+
+impl Supervisor {
+    /// Handles an open of the path at `address`, relative to the descriptor `directory`.
+    pub(super) fn open(
+        self: &Arc<Self>,
+        notification: &Notification<'_>,
+        directory: i32,
+        address: u64,
+        flags: i32,
+    ) -> io::Result<Option<SyscallReply>> {
+        notification.yield_listener();
+        let thread = notification.thread();
+        let path = match process::read_path(thread, address) {
+            Ok(path) => path,
+            Err(error) if error.raw_os_error() == Some(libc::EPERM) => {
+                self.warn_once(&format!(
+                    "can't read the memory of one of the app's processes, so it can read databases but not write them: \
+                     {error}. Start it as the same user as quire run, without setuid or file capabilities"
+                ));
+                return Ok(Some(SyscallReply::Continue));
+            }
+            Err(error) if matches!(error.raw_os_error(), Some(libc::ENOMEM)) => return Err(error),
+            Err(_) => return Ok(Some(SyscallReply::Continue)), // Let the kernel report the error.
+        };
+        notification.check_pending()?;
+        let is_pseudo_fs = ["/dev", "/proc", "/sys"].iter().any(|prefix| path.starts_with(prefix));
+        if is_pseudo_fs && !path.starts_with("/dev/shm") {
+            return Ok(Some(SyscallReply::Continue));
+        }
+        let resolve = || paths::resolve(thread, directory, &path, &self.links);
+        let (mut resolved, mut flags) = (resolve(), flags);
+        if !self.matches_main_file(thread, &path, &resolved) {
+            let shown = path.display();
+            report::log(&format!(
+                "can't open {shown}: its database was renamed or deleted while it was open; close it first"
+            ));
+            return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
+        }
+        if let Ok(Resolved::Other(entry)) = &resolved {
+            match self.replicate(notification, entry, (address, &path), flags) {
+                Ok(true) => (resolved, flags) = (resolve(), flags & !libc::O_EXCL),
+                Ok(false) => {}
+                Err(why) => {
+                    report::log(&format!("can't open {}: {why}", entry.path().display()));
+                    return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
+                }
+            }
+        }
+        Ok(Some(match resolved {
+            Ok(Resolved::Database(_) | Resolved::MissingLink) if process::is_quire(thread) => {
+                SyscallReply::Continue
+            }
+            Ok(Resolved::Database(target)) => return self.open_database(notification, &path, target, flags),
+            Ok(Resolved::MissingLink) => {
+                report::log(&report::replaced_link(&path));
+                SyscallReply::Fail(CANT_OPEN)
+            }
+            // If the kernel opened it, writes to it would bypass the node.
+            Err(error) if paths::is_transient(error) => {
+                if let Errno::EMFILE | Errno::ENFILE = error {
+                    self.warn_of_limit(error);
+                }
+                // SQLite opens its files with `O_RDWR`.
+                let is_sqlite = flags & libc::O_ACCMODE == libc::O_RDWR;
+                SyscallReply::Fail(if is_sqlite { CANT_OPEN } else { error as i32 })
+            }
+            Ok(Resolved::Other(_) | Resolved::Directory) | Err(_) => SyscallReply::Continue,
+        }))
+    }
+
+    /// Returns false if `path` is a WAL that may belong to a different database than the connection's main file. SQLite
+    /// opens the WAL at its first read, by the name that it used for the main file. If the connection created the
+    /// database, that name has since become a link, whose target may have changed.
+    fn matches_main_file(&self, thread: u32, path: &Path, resolved: &nix::Result<Resolved>) -> bool {
+        let (FileKind::Wal, main) = FileKind::split(path.as_os_str()) else { return true };
+        let awaiting = self
+            .find_process(thread)
+            .map(|process| process.awaiting_wal(Path::new(main)))
+            .unwrap_or_default();
+        let fits = |open: &Arc<OpenFile>| match resolved {
+            Ok(Resolved::Database(target)) => target.path() == open.database.path(),
+            Ok(_) => false,
+            Err(_) => true, // It isn't opened.
+        };
+        let is_fit = awaiting.iter().all(fits);
+        if let Some(open) = awaiting.first().filter(|_| is_fit && resolved.is_ok()) {
+            lock(&open.awaits_wal).take();
+        }
+        is_fit
+    }
+
+    fn open_database(
+        self: &Arc<Self>,
+        notification: &Notification<'_>,
+        path: &Path,
+        target: DbFile,
+        flags: i32,
+    ) -> io::Result<Option<SyscallReply>> {
+        let (thread, main, kind) = (notification.thread(), target.path(), target.kind);
+        let mappings = Mappings::of(thread)?;
+        // SQLite never opens a file write-only. A program that does is copying a file, even if it has the extension.
+        let copies = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
+        let is_supervised =
+            || self.find_process(thread).is_some_and(|process| process.database(&main).is_some());
+        if !copies && mappings.has_opened(&main) && !is_supervised() {
+            return Ok(Some(SyscallReply::Continue));
+        }
+        if mappings.has_sqlcipher() {
+            self.warn_once(
+                "the app has loaded SQLCipher. Encrypted databases can't be replicated, and it will fail to open a replicated \
+                 one with a key. Encrypt the node's disk instead",
+            );
+        }
+        let file = beside(&main, kind.suffix());
+        let creates = flags & libc::O_CREAT != 0;
+        if flags & libc::O_EXCL != 0 && creates && file.is_file() {
+            return Ok(Some(SyscallReply::Fail(libc::EEXIST)));
+        }
+        // Replicated databases have no journal, and programs may not truncate their files.
+        let truncates = flags & libc::O_TRUNC != 0;
+        if kind == FileKind::Main && truncates {
+            log_refused_copy(path, &main);
+        }
+        if kind == FileKind::Journal || truncates {
+            return Ok(Some(SyscallReply::Fail(libc::EACCES)));
+        }
+        let process = self.register_process(notification)?;
+        let database = match self.database(notification, &process, target, creates && kind == FileKind::Main)
+        {
+            Ok(database) => database,
+            Err(why) => {
+                report::log(&format!("can't open {}: {why}", main.display()));
+                return Ok(Some(SyscallReply::Fail(CANT_OPEN)));
+            }
+        };
+        if mappings.has_extension() {
+            database.allow_extension();
+        }
+        let flags =
+            flags & !(libc::O_CREAT | libc::O_EXCL | libc::O_TRUNC | libc::O_ACCMODE | libc::O_NOFOLLOW);
+        let open = || File::options().read(true).write(true).custom_flags(flags).open(&file);
+        let opened = as_user_of(thread, None, open)?;
+        // Keep no duplicate of a file that carries locks: some drivers use locks that last until every duplicate is
+        // closed.
+        let own = match kind {
+            FileKind::Wal => Some(opened.try_clone()?),
+            FileKind::Index => Some(open()?),
+            FileKind::Main | FileKind::Journal => None,
+        };
+        let awaits_wal = Mutex::new((kind == FileKind::Main).then(|| path.to_owned()));
+        let tracked =
+            TrackedFd::File(Arc::new(OpenFile { awaits_wal, ..OpenFile::new(kind, database, own) }));
+        process
+            .install_fd(notification, tracked, |number| notification.reply_with_fd(opened.as_fd(), number))?;
+        Ok(None)
+    }
+
+    /// Returns the process's connection to a database, and opens it if necessary.
+    pub(super) fn database(
+        &self,
+        notification: &Notification<'_>,
+        process: &Process,
+        target: DbFile,
+        create: bool,
+    ) -> Result<Arc<SupervisedDb>, AttachError> {
+        let main = target.path();
+        let is_open = || process.database(&main).filter(|database| !database.is_replaced());
+        if let Some(open) = is_open() {
+            return Ok(open);
+        }
+        let _guard = lock(&process.opening);
+        if let Some(open) = is_open() {
+            return Ok(open);
+        }
+        let user = (process.pid, self.settings.claim);
+        let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
+        process.register_database(&main, &database);
+        // From here on, the supervisor opens all of the process's files of this database. If the extension has opened
+        // some before, their writes aren't intercepted.
+        if Mappings::of(notification.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
+            database.refuse_writers();
+        }
+        Ok(database)
+    }
+}
+
+/// Logs that a file can't be copied over a database, and what to do instead.
+pub(super) fn log_refused_copy(path: &Path, main: &Path) {
+    report::log(&format!(
+        "can't copy a file over {}, which is a replicated database: use `quire restore FILE --db {}`",
+        path.display(),
+        main.file_stem().unwrap_or_default().display()
+    ));
+}

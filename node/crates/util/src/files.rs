@@ -1,0 +1,71 @@
+//! Replaces, removes and names files.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// Replaces a file's content, durably and atomically. Only this user can access the file.
+pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    let new = path.with_extension("new");
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    std::fs::rename(&new, path)?;
+    sync_dir(path)
+}
+
+/// Makes a directory entry durable.
+pub fn sync_dir(file: &Path) -> io::Result<()> {
+    File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
+}
+
+/// Removes a file, if it exists; returns whether it did.
+pub fn remove_if_there(path: &Path) -> io::Result<bool> {
+    match std::fs::remove_file(path) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// A file's path with this suffix.
+pub fn beside(file: &Path, suffix: &str) -> PathBuf {
+    let mut path = file.as_os_str().to_owned();
+    path.push(suffix);
+    path.into()
+}
+
+/// Encodes a path for SQLite's URIs.
+pub fn uri_path(path: &Path) -> String {
+    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte);
+    let escape = |byte: &u8| if plain(*byte) { char::from(*byte).into() } else { format!("%{byte:02x}") };
+    path.as_os_str().as_bytes().iter().map(escape).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A node that met a full disk at its first start must be able to start later.
+    #[test]
+    fn a_file_that_can_not_be_replaced_is_not_left_half_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("identity");
+        let in_the_way = dir.path().join("identity.new");
+        std::fs::create_dir(&in_the_way).unwrap();
+        assert!(replace_file(&path, b"new").is_err());
+        assert!(!path.exists());
+        std::fs::remove_dir(&in_the_way).unwrap();
+        replace_file(&path, b"old").unwrap();
+        replace_file(&path, b"new").unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), b"new");
+        assert!(!in_the_way.exists());
+    }
+
+    #[test]
+    fn paths_in_uris_are_escaped() {
+        assert_eq!(uri_path(Path::new("/a b/c?d#e%f/x-1.db")), "/a%20b/c%3fd%23e%25f/x-1.db");
+    }
+}

@@ -1,0 +1,12 @@
+//! Small helpers that the node's other crates share. None of them knows Raft or a replicated database.
+
+pub mod allocator;
+pub mod files;
+pub mod header;
+pub mod journal_mode;
+pub mod limits;
+pub mod lock;
+pub mod name;
+pub mod process;
+pub mod replace;
+pub mod text;

@@ -1,0 +1,17 @@
+//! Takes locks, also after a panic under them. Such a panic has ended the node, or only the request that
+//! caused it.
+
+use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
+
+pub fn lock<T: ?Sized>(of: &Mutex<T>) -> MutexGuard<'_, T> {
+    of.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Takes a lock, unless another thread has it.
+pub fn try_lock<T: ?Sized>(of: &Mutex<T>) -> Option<MutexGuard<'_, T>> {
+    match of.try_lock() {
+        Ok(guard) => Some(guard),
+        Err(TryLockError::Poisoned(guard)) => Some(guard.into_inner()),
+        Err(TryLockError::WouldBlock) => None,
+    }
+}

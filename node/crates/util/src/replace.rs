@@ -1,0 +1,171 @@
+//! Creates or replaces an ordinary database file. The new one is written as `FILE.partial`; until it is
+//! complete, `FILE` stays unchanged.
+//!
+//! A WAL or a rollback journal beside the old file belongs to the old file. SQLite would apply it to the new
+//! one, too. So SQLite first copies it into the old file, and then one rename replaces the old database.
+
+use crate::files::{beside, remove_if_there};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Suffixes of the files that SQLite keeps beside a database.
+const JOURNALS: [&str; 3] = ["-journal", "-wal", "-shm"];
+/// How long others may keep the old file locked.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The path of the unfinished file.
+pub fn partial(file: &Path) -> PathBuf {
+    beside(file, ".partial")
+}
+
+/// Opens `FILE.partial`, with the content of an earlier attempt, and locks it while it is open.
+pub fn open_partial(file: &Path) -> io::Result<File> {
+    let path = partial(file);
+    // The unfinished file isn't readable for others.
+    let mode = if file.exists() { 0o600 } else { 0o666 };
+    let options = File::options().read(true).write(true).create(true).truncate(false).mode(mode).clone();
+    loop {
+        let opened = options.open(&path)?;
+        match opened.try_lock() {
+            // Some file systems know no locks.
+            Ok(()) | Err(TryLockError::Error(_)) => {}
+            Err(TryLockError::WouldBlock) => {
+                let why = format!("another command is writing {}", path.display());
+                return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
+            }
+        }
+        // The command that had it locked may have finished and renamed it meanwhile.
+        let found = opened.metadata()?;
+        if path.metadata().is_ok_and(|there| (there.dev(), there.ino()) == (found.dev(), found.ino())) {
+            return Ok(opened);
+        }
+    }
+}
+
+/// Gives `FILE.partial`, which is whole and synced, the name of the file, with the mode and the owner of the old one.
+pub fn replace(file: &Path, new: &File) -> io::Result<()> {
+    match file.metadata() {
+        Ok(old) => {
+            // Only root can give a file to somebody else.
+            let _ = fchown(new, Some(old.uid()), Some(old.gid()));
+            new.set_permissions(old.permissions())?;
+            settle(file)?;
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        Err(error) => return Err(error),
+    }
+    for ending in JOURNALS {
+        remove_if_there(&beside(file, ending))?;
+    }
+    std::fs::rename(partial(file), file)
+}
+
+/// Lets SQLite copy a database's journals into the file. Fails if another process uses them.
+fn settle(file: &Path) -> io::Result<()> {
+    if !JOURNALS.iter().any(|ending| beside(file, ending).exists()) {
+        return Ok(());
+    }
+    let settled = || {
+        let connection = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
+        connection.busy_timeout(PATIENCE)?;
+        // As the only user, SQLite removes the WAL when it closes.
+        connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")
+    };
+    match settled() {
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
+            let why = "another program has the old file open, and would damage the new one; stop it first";
+            Err(io::Error::new(io::ErrorKind::ResourceBusy, why))
+        }
+        // A file that SQLite can't open has nothing to save.
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write as _;
+    use std::os::unix::fs::PermissionsExt;
+
+    /// A file in WAL mode, as a killed app leaves it: its last row is only in the WAL.
+    fn killed(file: &Path) {
+        let other = beside(file, ".live");
+        let app = Connection::open(&other).unwrap();
+        app.execute_batch(
+            "PRAGMA journal_mode=WAL; PRAGMA wal_autocheckpoint=0; CREATE TABLE IF NOT EXISTS old(a)",
+        )
+        .unwrap();
+        app.execute_batch("PRAGMA wal_checkpoint(TRUNCATE); INSERT INTO old VALUES (1)").unwrap();
+        std::fs::copy(&other, file).unwrap();
+        std::fs::copy(beside(&other, "-wal"), beside(file, "-wal")).unwrap();
+    }
+
+    fn tables(file: &Path) -> String {
+        let connection = Connection::open(file).unwrap();
+        connection.query_row("SELECT group_concat(name) FROM sqlite_schema", [], |row| row.get(0)).unwrap()
+    }
+
+    fn new_database(file: &Path) -> File {
+        let made = beside(file, ".made");
+        Connection::open(&made).unwrap().execute_batch("CREATE TABLE IF NOT EXISTS new(b)").unwrap();
+        let mut partial = open_partial(file).unwrap();
+        partial.write_all(&std::fs::read(made).unwrap()).unwrap();
+        partial
+    }
+
+    /// The next open brought the old database back, or a mixture of both.
+    #[test]
+    fn nothing_of_the_old_database_gets_into_the_new_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("app.db");
+        killed(&file);
+        std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).unwrap();
+        let new = new_database(&file);
+        replace(&file, &new).unwrap();
+        assert!(JOURNALS.iter().all(|ending| !beside(&file, ending).exists()));
+        assert_eq!(tables(&file), "new");
+        assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o640);
+        assert!(!partial(&file).exists());
+        // Nor of one that is gone itself.
+        killed(&file);
+        std::fs::remove_file(&file).unwrap();
+        replace(&file, &new_database(&file)).unwrap();
+        assert_eq!(tables(&file), "new");
+    }
+
+    /// Its journals go into it before they are removed: whoever is killed then leaves all that was committed.
+    #[test]
+    fn the_old_database_is_whole_until_it_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("app.db");
+        killed(&file);
+        settle(&file).unwrap();
+        assert!(!beside(&file, "-wal").exists());
+        let rows = |file: &Path| {
+            Connection::open(file).unwrap().query_row("SELECT a FROM old", [], |row| row.get(0))
+        };
+        assert_eq!(rows(&file), Ok(1));
+
+        let app = Connection::open(&file).unwrap();
+        app.execute_batch("INSERT INTO old VALUES (2)").unwrap();
+        let why = replace(&file, &new_database(&file)).unwrap_err();
+        assert!(why.to_string().contains("another program has the old file open"), "{why}");
+        assert_eq!(app.query_row("SELECT count(*) FROM old", [], |row| row.get(0)), Ok(2));
+    }
+
+    #[test]
+    fn two_commands_do_not_write_one_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("app.db");
+        let first = new_database(&file);
+        let why = open_partial(&file).unwrap_err();
+        assert!(why.to_string().contains("another command is writing"), "{why}");
+        replace(&file, &first).unwrap();
+        drop(open_partial(&file).unwrap());
+        assert_eq!(tables(&file), "new");
+    }
+}

@@ -1,0 +1,191 @@
+//! Reads text as UTF-8, as SQLite takes it. Windows' tools begin a file with a byte-order mark, and
+//! PowerShell's `>` writes UTF-16. A mark is left out, and UTF-16 with one is converted, as is any encoding
+//! that the caller names. Everything else stays unchanged, as in SQLite's shell.
+//!
+//! [`read`] does the same for the node's own files, which must be valid text.
+
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::path::Path;
+
+/// The byte-order mark of UTF-8.
+const UTF8_BOM: [u8; 3] = [0xef, 0xbb, 0xbf];
+/// Bytes decoded at once.
+const CHUNK_BYTES: usize = 16 << 10;
+
+/// Whether a text begins with the byte-order mark of UTF-16.
+pub fn is_utf_16(head: &[u8]) -> bool {
+    head.starts_with(&[0xff, 0xfe]) || head.starts_with(&[0xfe, 0xff])
+}
+
+/// Formats bytes as hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    let mut text = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        text.push(char::from(DIGITS[usize::from(byte >> 4)]));
+        text.push(char::from(DIGITS[usize::from(byte & 15)]));
+    }
+    text
+}
+
+/// Reads all of a text file.
+pub fn read(path: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    Utf8::new(File::open(path)?).read_to_end(&mut bytes)?;
+    String::from_utf8(bytes).map_err(|error| {
+        let before = &error.as_bytes()[..error.utf8_error().valid_up_to()];
+        let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
+        io::Error::new(
+            ErrorKind::InvalidData,
+            format!("line {line} is no UTF-8 text; save the file as UTF-8"),
+        )
+    })
+}
+
+enum Form {
+    /// Nothing was read.
+    New,
+    /// It needs no conversion.
+    Plain,
+    Decoded(Decoder),
+    Ended,
+}
+
+/// Reads a text as UTF-8.
+pub struct Utf8<R> {
+    inner: R,
+    encoding: &'static Encoding,
+    form: Form,
+    /// Bytes that were read and not decoded yet.
+    raw: Vec<u8>,
+    /// Decoded bytes, of which those up to `at` were returned.
+    ready: Vec<u8>,
+    at: usize,
+}
+
+impl<R: Read> Utf8<R> {
+    /// Reads UTF-8, or UTF-16 with a byte-order mark.
+    pub fn new(inner: R) -> Utf8<R> {
+        Utf8::of(inner, UTF_8)
+    }
+
+    /// Reads a text in this encoding, unless it begins with the mark of another one.
+    pub fn of(inner: R, encoding: &'static Encoding) -> Utf8<R> {
+        Utf8 { inner, encoding, form: Form::New, raw: Vec::new(), ready: Vec::new(), at: 0 }
+    }
+
+    fn begin(&mut self) -> io::Result<()> {
+        let mut head = Vec::new();
+        self.inner.by_ref().take(UTF8_BOM.len() as u64).read_to_end(&mut head)?;
+        if is_utf_16(&head) || (self.encoding != UTF_8 && !head.starts_with(&UTF8_BOM)) {
+            self.form = Form::Decoded(self.encoding.new_decoder());
+            self.raw = head;
+        } else {
+            self.form = Form::Plain;
+            self.at = if head.starts_with(&UTF8_BOM) { UTF8_BOM.len() } else { 0 };
+            self.ready = head;
+        }
+        Ok(())
+    }
+
+    /// Decodes the next piece; nothing at the end.
+    fn decode(&mut self) -> io::Result<()> {
+        self.ready.clear();
+        self.at = 0;
+        while self.ready.is_empty() {
+            let Form::Decoded(decoder) = &mut self.form else { return Ok(()) };
+            let is_end = self.inner.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut self.raw)? == 0;
+            let most = decoder.max_utf8_buffer_length_without_replacement(self.raw.len());
+            self.ready.resize(most.unwrap_or(4 * CHUNK_BYTES), 0);
+            let (result, read, written) =
+                decoder.decode_to_utf8_without_replacement(&self.raw, &mut self.ready, is_end);
+            self.ready.truncate(written);
+            self.raw.drain(..read);
+            match result {
+                DecoderResult::InputEmpty if is_end => self.form = Form::Ended,
+                DecoderResult::InputEmpty | DecoderResult::OutputFull => {}
+                DecoderResult::Malformed(..) => {
+                    let why = format!("its text is not valid {}", decoder.encoding().name());
+                    return Err(io::Error::new(ErrorKind::InvalidData, why));
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl<R: Read> Read for Utf8<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if let Form::New = self.form {
+            self.begin()?;
+        }
+        if self.at == self.ready.len() {
+            if let Form::Plain = self.form {
+                return self.inner.read(into);
+            }
+            self.decode()?;
+        }
+        let n = (&self.ready[self.at..]).read(into)?;
+        self.at += n;
+        Ok(n)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Gives a byte at a time.
+    struct Slow<'a>(&'a [u8]);
+
+    impl Read for Slow<'_> {
+        fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+            let n = into.len().min(1);
+            self.0.read(&mut into[..n])
+        }
+    }
+
+    fn all(bytes: &[u8]) -> io::Result<Vec<u8>> {
+        let (mut at_once, mut slowly) = (Vec::new(), Vec::new());
+        let result = Utf8::new(bytes).read_to_end(&mut at_once);
+        assert_eq!(Utf8::new(Slow(bytes)).read_to_end(&mut slowly).is_ok(), result.is_ok());
+        result.map(|_| {
+            assert_eq!(at_once, slowly);
+            at_once
+        })
+    }
+
+    #[test]
+    fn the_nodes_own_files_must_be_text() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        std::fs::write(&path, b"\xff\xfe\xe9\0").unwrap();
+        assert_eq!(read(&path).unwrap(), "é");
+        std::fs::write(&path, b"a\nZo\xeb").unwrap();
+        assert!(read(&path).unwrap_err().to_string().starts_with("line 2 is no UTF-8 text"));
+    }
+
+    #[test]
+    fn a_script_is_read_as_people_save_it() {
+        let long = "SELECT 'größer, 漢字, 🦀';\r\n".repeat(3000);
+        for text in ["", "S", "é", long.as_str()] {
+            let utf_16 = |order: fn(u16) -> [u8; 2]| -> Vec<u8> {
+                std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(order).collect()
+            };
+            let marked = [&UTF8_BOM[..], text.as_bytes()].concat();
+            for saved in [text.into(), marked, utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes)] {
+                assert_eq!(all(&saved).unwrap(), text.as_bytes());
+            }
+        }
+        // Another encoding can't be guessed.
+        assert_eq!(all(b"SELECT 'gr\xf6\xdfer'").unwrap(), b"SELECT 'gr\xf6\xdfer'");
+        let mut text = String::new();
+        Utf8::of(&b"gr\xf6\xdfer \x80"[..], encoding_rs::WINDOWS_1252).read_to_string(&mut text).unwrap();
+        assert_eq!(text, "gr\u{f6}\u{df}er \u{20ac}");
+        for bad in [&b"\xff\xfeS"[..], b"\xff\xfe\0\xd8", b"\xff\xfe\0\xdcS\0", b"\xff\xfe\0\xd8S\0"] {
+            assert_eq!(all(bad).unwrap_err().kind(), ErrorKind::InvalidData, "{bad:?}");
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! The settings that a user may write on the command line, in the environment (`QUIRE_*`) and in a TOML file,
+//! as typed. [`quire_node_engine::config`] checks them.
+//!
+//! All commands share one grammar: `--db NAME`, `--table TABLE`, `--at`, `--from` and `--to TIME`, `--force` to
+//! overwrite, `--yes` to skip a question, and `--dry-run`. Former spellings are hidden aliases.
+
+mod bench;
+mod client;
+mod common;
+mod data;
+mod help;
+mod history;
+mod recover;
+mod run;
+#[cfg(test)]
+mod tests;
+
+use clap::parser::ValueSource;
+use clap::{Command, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use help::with_times;
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+pub use bench::{
+    BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs, BenchWhat,
+    BenchWritersArgs, DemoArgs, HostArgs,
+};
+pub use client::{ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};
+pub use common::{ConfirmArgs, DatabaseArgs, RequiredDatabaseArgs};
+pub use data::{
+    BackupArgs, BackupFormat, ChangesArgs, Db, DiffArgs, ForkArgs, ImportArgs, Inspect, RestoreArgs,
+    RevertArgs,
+};
+pub use history::{ChangeKind, HistoryArgs, UndoArgs};
+pub use quire_node_engine::config::args::NodeArgs;
+pub use recover::RecoverArgs;
+pub use run::{ClientAddress, ExtensionArgs, InviteArgs, Libc, RunArgs};
+
+/// Quire makes SQLite apps highly available: it replicates each committed transaction's pages by Raft.
+#[derive(Debug, Parser)]
+#[command(name = "quire", version, max_term_width = 100)]
+pub struct Cli {
+    #[command(subcommand)]
+    pub command: CliCommand,
+    /// Log filter, such as `info` or `quire_node=debug`.
+    #[arg(
+        long,
+        global = true,
+        env = "QUIRE_LOG",
+        default_value = "info,openraft=error",
+        value_name = "FILTER"
+    )]
+    pub log: String,
+    /// Write log lines as JSON.
+    #[arg(long, global = true, env = "QUIRE_LOG_JSON")]
+    pub log_json: bool,
+}
+
+impl Cli {
+    /// All commands and flags, with the overview that `quire --help` prints.
+    pub(crate) fn definition() -> Command {
+        help::with_overview(Cli::command())
+    }
+
+    /// Parses the command line, and records where values came from. Exits after `--help` or a usage error.
+    pub fn from_command_line() -> Cli {
+        let matches = Cli::definition().get_matches();
+        let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        match (&mut cli.command, matches.subcommand()) {
+            (CliCommand::Run(args), Some((_, given))) => args.raw = run::RawNodeArgs::new(given),
+            (CliCommand::Restore(args), Some((_, given))) => {
+                args.is_archive_from_env = given.value_source("archive") == Some(ValueSource::EnvVariable);
+            }
+            _ => {}
+        }
+        cli
+    }
+}
+
+#[derive(Debug, Subcommand)]
+pub enum CliCommand {
+    /// Run a node.
+    Node(Box<NodeArgs>),
+    /// Run an app on replicated databases.
+    #[command(
+        override_usage = "quire run [--db FILE]... [NODE'S FLAGS] -- APP [ARGUMENT]...\n       quire run --undo --db FILE...",
+        long_about = "Run an app on replicated databases. If no node runs on the data directory, start one, wait until it \
+        serves, and stop it after the app. Apps in Python, Node.js, Ruby, PHP, Perl, R and Java need no change: their runtime loads the extension. \
+        Signals are passed on, and the exit status is the app's."
+    )]
+    Run(Box<RunArgs>),
+    /// Print the command that adds a node to the cluster.
+    Invite(InviteArgs),
+    /// Give all members a new cluster key, and revoke the old one and its invitations.
+    RotateKey(ClientArgs),
+    /// Write the loadable SQLite extension to a file, and print its path.
+    Extension(ExtensionArgs),
+    /// Kill the leader of three nodes while an app writes, and verify that nothing is lost.
+    Demo(DemoArgs),
+    /// Show a cluster's nodes and databases.
+    Status(ClientArgs),
+    /// Show or change the settings that all nodes share.
+    #[command(subcommand)]
+    Config(ConfigAction),
+    /// Check that all nodes hold the same databases.
+    Verify(VerifyArgs),
+    /// List, create, drop, import, compare, fork or revert databases.
+    #[command(subcommand)]
+    Db(Db),
+    /// List commits with their row counts, or show the rows of one.
+    #[command(
+        long_about = "List a database's commits, newest first, with the number of rows that each changed. With INDEX, show \
+        the rows of that commit. The cluster needs an archive.",
+        after_help = with_times("Examples:\n  quire history --kind delete --min-rows 100\n  \
+        quire history --table orders --key 42 --from yesterday\n  quire history 4711")
+    )]
+    History(HistoryArgs),
+    /// Undo one commit, and keep the later ones.
+    #[command(
+        long_about = "Undo one commit in a new transaction, and keep the later ones. Rows that have changed since are \
+        skipped and listed. At a terminal, it shows a preview and asks first. The cluster needs an archive.",
+        after_help = "Examples:\n  quire undo 4711\n  quire undo 4711 --table orders --key 42\n  quire undo 4711 --dry-run"
+    )]
+    Undo(UndoArgs),
+    /// Stream row changes as JSON, or send them to a webhook.
+    #[command(
+        long_about = "Show which rows of a database each transaction has changed, with the values before and after: no triggers, \
+        and no change to the app. Each line is a transaction, as JSON; one that only names a log entry says that all was read up to \
+        there. Those of the past need an archive (quire node --archive), those that come need quire node --changes.",
+        after_help = with_times("Who changed this row, and when:\n  quire changes --db app --table orders --key 42 --from -7d\n\n\
+        All rows, then each change as it comes:\n  quire changes --db app --snapshot\n\n\
+        A webhook, sent from one node at a time:\n  quire run --single=hook --restart -- quire changes --db app --to https://example.org/hook")
+    )]
+    Changes(ChangesArgs),
+    /// Run SQL on any node, at a prompt or in a pipe.
+    #[command(
+        long_about = "Run SQL, at a prompt or in a pipe, on a node of Quire or any server with rqlite's API. At a prompt \
+        there are history, completion (Tab), statements of several lines, and commands that begin with a dot: .help \
+        lists them. BEGIN opens a transaction, which COMMIT ends. When a node dies, the shell goes on at another. Without \
+        a terminal it reads statements from standard input, prints results without headings, columns separated by '|', \
+        and fails if any statement did.",
+        after_help = with_times("Examples:\n  quire shell --db shop\n  quire shell 10.0.0.1:4001,10.0.0.2:4001 --db shop\n  \
+        quire shell 10.0.0.1:4001 'SELECT count(*) FROM orders'\n  quire shell --csv --headers <report.sql >report.csv")
+    )]
+    Shell(Box<ShellArgs>),
+    /// Back up a database, or all, while apps read and write.
+    #[command(
+        long_about = "Back up a database, or with --all each of them, from any node, while apps read and write. The \
+        backup contains everything that was committed before, and is consistent: the database as it was at one entry \
+        of the log. By default it is a SQLite file that can be opened anywhere, with a rollback journal; --format sql \
+        gives an SQL script. It is written under another name first, so that FILE is never half a backup.",
+        after_help = with_times("Examples:\n  quire backup night.db\n  quire backup --all /backups --force\n  \
+        quire backup orders.sql --db shop --format sql --table orders --at -1h")
+    )]
+    Backup(BackupArgs),
+    /// Load a backup into the cluster, or restore from an archive.
+    #[command(
+        long_about = "Replace a database's content with a backup, any SQLite file or an SQL script, in one \
+        transaction: apps that have it open see one switch, and if anything fails nothing is changed. A database \
+        that does not exist is created. With --all, each FILE.db and FILE.sql of a directory, as quire backup --all \
+        leaves it, becomes the database of its name. A database that has content is replaced with --force only.\n\n\
+        With --archive, it reads the archive and writes FILE instead, or with --into the cluster.",
+        after_help = with_times("Examples:\n  quire restore night.db --db app --force\n  \
+        quire restore --archive /var/archive --db app --at -1h copy.db\n  quire restore --archive s3://bucket/prefix --all --into")
+    )]
+    Restore(RestoreArgs),
+    /// Show the contents of a node's files, whether it runs or not.
+    #[command(subcommand)]
+    Inspect(Inspect),
+    /// Measure commits through the VFS against plain SQLite.
+    Bench(BenchArgs),
+    /// Remove a node from the cluster for good.
+    #[command(
+        long_about = "Remove a member from the cluster for good, voter or read replica, running or not. \
+        A leader that is to go hands the lead over first. It takes a majority of the voters to remove one. \
+        The removed node notices, says so in its log and its status, and serves no more writes; stop it. Its id \
+        must never be used again: the machine may come back under a new id, with an empty directory and --join."
+    )]
+    Remove(RemoveArgs),
+    /// Show the leader, or transfer the lead.
+    #[command(
+        long_about = "Without --to and --step-down: show which node leads. Otherwise transfer the lead to the \
+        node named, or to the voter that can best take it, and wait until that one leads."
+    )]
+    Leader(LeaderArgs),
+    /// Make a stopped node the only voter, after a majority was lost for good.
+    #[command(
+        long_about = "When a majority of the voters is gone for good: make one survivor, which must be \
+        stopped, the only voter of its cluster. It shows what may be lost, and asks; without a terminal it \
+        needs --yes. Afterwards start the node, and let others join under new \
+        node ids with empty directories. Check every survivor with --dry-run first, and recover the one with the greatest last \
+        entry. Members that are up again by themselves, or can be repaired, need no recovery."
+    )]
+    Recover(RecoverArgs),
+    /// Read a password from standard input, and print its hash for the file of --auth.
+    Passwd,
+    /// Look up the outcome of a transaction.
+    #[command(
+        long_about = "Look up the outcome of a transaction of which the app was not told: an error in COMMIT \
+        whose line in SQLite's error log says `outcome of transaction ID on NAME unknown`. Any node may be asked; it \
+        remembers the last 4096 transactions of each database, of those that it has read from its log since its start."
+    )]
+    Tx(TxArgs),
+    /// Print a completion script for a shell.
+    #[command(
+        after_help = "Example:\n  quire completions bash >~/.local/share/bash-completion/completions/quire"
+    )]
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages to a directory.
+    #[command(after_help = "Example:\n  quire man ~/.local/share/man/man1")]
+    Man {
+        /// The directory, created if it doesn't exist.
+        dir: PathBuf,
+    },
+    /// Start the app of a `quire run`, which ends with that command.
+    #[command(hide = true)]
+    App {
+        /// The app and its arguments.
+        #[arg(last = true, required = true)]
+        app: Vec<OsString>,
+    },
+    /// The app of the demo and the tests; not for other use.
+    #[command(hide = true)]
+    Host(HostArgs),
+}

@@ -1,9 +1,0 @@
-//! Background work of a node: checkpoints, scrubs and repairs databases, purges the log, handles a full or stalled disk,
-//! voids abandoned large transactions, verifies heads after an upgrade, and monitors the other members.
-
-pub(crate) mod checkpointer;
-pub mod disk;
-pub(crate) mod members;
-pub mod repair;
-pub(crate) mod runs;
-pub(crate) mod seeds;
