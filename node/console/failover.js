@@ -1,5 +1,5 @@
 // When the node has died: finds a member that responds, and opens its console with all queries.
-// node/src/api/console.rs explains why this page can't send its requests there.
+// node/crates/server/src/api/console.rs explains why this page can't send its requests there.
 
 import { notify, openDialog } from './dialog.js';
 import { h } from './dom.js';

@@ -1,5 +1,5 @@
 // Where one statement of an SQL text ends and the next begins, by the rules of `sqlite3_complete`, as the node has them
-// (node/src/sql/splitter.rs): at semicolons, but not those of strings, names, comments and the bodies of triggers.
+// (node/crates/server/src/sql/splitter.rs): at semicolons, but not those of strings, names, comments and the bodies of triggers.
 // tests/console/statements.json has texts that both are tested with.
 
 /** @typedef {'plain' | 'word' | 'dash' | 'slash' | 'line' | 'block' | 'star' | 'quote'} Lex */

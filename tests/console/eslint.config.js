@@ -109,7 +109,7 @@ const rules = {
 
 module.exports = [
   {
-    files: ['node/src/api/console/*.js'],
+    files: ['node/console/*.js'],
     languageOptions: { ecmaVersion: 2024, sourceType: 'module', globals: known(browser) },
     rules,
   },

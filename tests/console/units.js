@@ -8,7 +8,7 @@ const { readFileSync } = require('node:fs');
 const { join } = require('node:path');
 const { gzipSync } = require('node:zlib');
 
-const sources = join(__dirname, '../../node/src/api/console');
+const sources = join(__dirname, '../../node/console');
 const load = (name) => import(join(sources, name));
 
 /** The vectors that the node's own splitter is tested with. */

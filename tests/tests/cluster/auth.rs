@@ -58,7 +58,7 @@ const RULES: &[(&str, &str, &[&str])] = &[
 /// Methods and paths of all `.route("PATH", get(…).post(…))` in the sources of the API.
 fn routes() -> BTreeSet<(String, String)> {
     let mut found = BTreeSet::new();
-    let sources = quire_tests::package_file("../node/src/api");
+    let sources = quire_tests::package_file("../node/crates/server/src/api");
     let files = std::fs::read_dir(sources).unwrap().map(|file| file.unwrap().path());
     for file in files.filter(|file| file.extension().is_some_and(|extension| extension == "rs")) {
         let source = std::fs::read_to_string(file).unwrap();

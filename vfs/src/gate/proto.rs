@@ -48,7 +48,7 @@
 //!
 //! On another connection, every `quire run` sends Reports about its app instead of Hello; the first one is empty. The
 //! node answers each with a Summary of its own state, and keeps the last one until the connection ends.
-//! `node/src/core/apps.rs` defines the JSON of both.
+//! `node/crates/core/src/apps.rs` defines the JSON of both.
 //!
 //! An app that reads before it writes may send Reserve before it reads. The node answers Granted or Refused; Granted
 //! blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A node that

@@ -109,7 +109,7 @@ fn explain(seed: u64, faults: &[Fault]) -> String {
         }
     }
     let (text, why) = (worst.text, worst.failure.unwrap_or_default());
-    let replay = "cargo test -p quire-node --lib sim::tests::seeds -- --nocapture";
+    let replay = "cargo test -p quire-node-engine --lib sim::tests::seeds -- --nocapture";
     format!("{text}\n{why}\n\nreplay: SEED={seed} STEPS={high} SIM_FAULTS={} {replay}", names(faults))
 }
 
