@@ -126,6 +126,8 @@ fn build_as_today(source: &Path) -> io::Result<()> {
         let mut words = package.split(' ');
         if let (Some(name), Some(version)) = (words.next(), words.next())
             && !name.starts_with("quire-")
+            // A release keeps the SQLite that it was built with.
+            && !["rusqlite", "libsqlite3-sys"].contains(&name)
         {
             let version = version.trim_start_matches('v').split('+').next().unwrap_or_default();
             features.entry((name, version)).or_default().insert(chosen);

@@ -34,7 +34,8 @@ pub enum Fate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeadAt {
     pub head: Head,
-    pub(crate) index: u64,
+    /// The log index at which the head is valid.
+    pub index: u64,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -25,7 +25,6 @@ use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 const DB: DbId = DbId(4);
 const ID: TxnId = TxnId([0xa1; 16]);

@@ -79,11 +79,12 @@ pub async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<
 /// What the entries of one database show about a transaction.
 #[derive(Debug)]
 pub struct Evidence {
-    pub(crate) db: String,
+    /// The database whose log entries were searched.
+    pub db: String,
     /// `None` if it is there, but its outcome is undetermined.
-    pub(crate) fate: Option<Fate>,
+    pub fate: Option<Fate>,
     /// Whether this node remembers all entries from its base on, if that is given.
-    pub(crate) reaches: Option<bool>,
+    pub reaches: Option<bool>,
 }
 
 /// Combines what the log shows in each database.

@@ -6,10 +6,8 @@ use quire_node_archive::ArchiveError;
 use quire_node_archive::history::view::{HistoricalView, LocalPages, LocalReplica};
 use quire_node_core::command::{Command, date_of};
 use quire_node_core::cursor::{Cursor, Effect};
-use quire_node_engine::db::database::Database;
 use quire_node_engine::node::Node;
 use quire_raft::{Committed, Payload};
-use quire_vfs::format::PageNo;
 use quire_vfs::format::transaction::Transaction;
 use std::sync::Arc;
 
