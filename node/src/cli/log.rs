@@ -1,8 +1,8 @@
-//! Log lines, on standard error: each event is one line, whatever its text holds.
+//! Log lines, on standard error: each event is one line, whatever its text contains.
 //!
-//! A thread of its own writes them, as standard error may block for good: a pipe that nobody reads, or a file on a
+//! A dedicated thread writes them, as standard error may block forever: a pipe without a reader, or a file on a
 //! stalled disk. A caller waits briefly for its line, so that it is out before a crash. While the thread is behind,
-//! nobody waits, and lines beyond a bound are dropped and counted.
+//! callers don't wait, and lines beyond a bound are dropped and counted.
 
 use anyhow::anyhow;
 use quire_node_util::lock::lock;
@@ -13,11 +13,11 @@ use tracing_subscriber::EnvFilter;
 
 /// How long a caller waits for its line. Well below an election timeout, as Raft's thread logs, too.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Bytes of lines that wait, at most.
+/// Maximum size of the queued lines, in bytes.
 const MAX_QUEUED: usize = 1 << 20;
 
 pub(super) fn begin(filter: &str, as_json: bool) -> anyhow::Result<()> {
-    let parsed = EnvFilter::try_new(filter)
+    let parsed = EnvFilter::try_new(with_crate_targets(filter))
         .map_err(|why| anyhow!("--log {filter:?}: {why}; give a level, such as info, or TARGET=LEVEL"))?;
     let has_colours = io::stderr().is_terminal();
     let queue = LogQueue::start(io::stderr())?;
@@ -30,6 +30,19 @@ pub(super) fn begin(filter: &str, as_json: bool) -> anyhow::Result<()> {
         builder.init()
     }
     Ok(())
+}
+
+/// Makes `quire_node::MODULE` select that module in whichever of the node's crates has it.
+fn with_crate_targets(filter: &str) -> String {
+    let mut directives = vec![filter.to_owned()];
+    for module in filter.split(',').filter_map(|directive| directive.trim().strip_prefix("quire_node::")) {
+        let crates = ["quire_node_", "quire_node_engine::", "quire_node_server::"];
+        directives.extend(crates.map(|prefix| format!("{prefix}{module}")));
+        if let Some(level) = module.strip_prefix("archive").filter(|rest| !rest.starts_with(':')) {
+            directives.push(format!("quire_node_server::uploader{level}"));
+        }
+    }
+    directives.join(",")
 }
 
 /// The queue of the writer thread.
@@ -101,8 +114,7 @@ impl Write for LogQueue {
     }
 }
 
-/// Writes an event, which comes at once and ends with a line break. Others in it, as users' text may have them, could pass for
-/// the beginnings of lines of the node's own.
+/// Escapes line breaks inside an event, so that users' text can't forge a log line. Each event arrives in one write.
 struct OneLine<W>(W);
 
 impl<W: Write> Write for OneLine<W> {
@@ -123,9 +135,19 @@ impl<W: Write> Write for OneLine<W> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_filter_selects_a_module_in_any_crate() {
+        let filter = with_crate_targets("warn,quire_node::db=debug,quire_node::archive=info");
+        let targets: tracing_subscriber::filter::Targets = filter.parse().unwrap();
+        let is_on = |target| targets.would_enable(target, &tracing::Level::INFO);
+        assert!(is_on("quire_node_engine::db::database"));
+        assert!(is_on("quire_node_archive::store") && is_on("quire_node_server::uploader"));
+        assert!(!is_on("quire_node_engine::gate") && !is_on("quire_node_server::api"));
+    }
+
     /// A blocked standard error stalled the whole node.
     #[test]
-    fn a_blocked_output_drops_lines_and_blocks_nobody() {
+    fn a_blocked_output_drops_lines_without_blocking() {
         const LINES: usize = 4 * MAX_QUEUED / 1024;
         let (pipe, out) = io::pipe().unwrap();
         let mut queue = LogQueue::start(out).unwrap();
@@ -138,7 +160,7 @@ mod tests {
         assert!(lines.take(kept).map(|line| line.unwrap().trim().parse::<usize>().unwrap()).is_sorted());
     }
 
-    /// A client could have the node's log say anything, such as one of the alarms of the operations manual.
+    /// A client could forge any line in the node's log, such as one of the alarms of the operations manual.
     #[test]
     fn text_in_an_event_begins_no_line() {
         let mut out = Vec::new();
