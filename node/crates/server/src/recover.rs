@@ -16,11 +16,13 @@ use std::path::Path;
 /// A directory can't be recovered.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
+    /// The identity file or the lock file can't be opened.
     #[error(transparent)]
     Node(#[from] NodeError),
     /// The directory belongs to no node, or to another one.
     #[error("{0}")]
     Directory(String),
+    /// The Raft log can't be recovered.
     #[error(transparent)]
     Recover(#[from] RecoverError),
 }

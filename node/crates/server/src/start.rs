@@ -76,36 +76,70 @@ const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A node can't start or go on.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
+    /// A file in the data directory can't be read or written.
     #[error("{}: {error}", path.display())]
-    Io { path: PathBuf, error: io::Error },
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// Another process holds this lock file.
     #[error("{}: another node is running on this data directory; stop it first, or use another one", .0.display())]
     Locked(PathBuf),
+    /// The identity file or the cluster key is missing, is corrupt, or belongs to another node or cluster.
     #[error("{}: {reason}", path.display())]
-    Identity { path: PathBuf, reason: String },
+    Identity {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong, and how to fix it.
+        reason: String,
+    },
+    /// The archive's URL is not valid.
     #[error("--archive {0}")]
     Archive(#[from] ArchiveError),
+    /// The data directory's owner or permissions are wrong, or can't be set.
     #[error(transparent)]
     Access(#[from] AccessError),
+    /// The cluster key can't be loaded or stored.
     #[error(transparent)]
     Key(#[from] KeyError),
+    /// The node's VFS can't be registered with SQLite.
     #[error(transparent)]
     Sql(#[from] sql::SqlError),
+    /// The state machine can't be opened.
     #[error(transparent)]
     Machine(#[from] MachineError),
+    /// The directory of databases can't be opened.
     #[error(transparent)]
     Database(#[from] DbError),
+    /// Raft can't start.
     #[error(transparent)]
     Raft(StartError),
+    /// The node can't listen on an address.
     #[error("{flag} {address} ({protocol}) {}", unlistenable(error))]
-    Address { flag: &'static str, address: SocketAddr, protocol: &'static str, error: io::Error },
+    Address {
+        /// The flag that sets the address.
+        flag: &'static str,
+        /// The address.
+        address: SocketAddr,
+        /// `TCP` or `UDP`.
+        protocol: &'static str,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The HTTP threads can't be started.
     #[error(
         "can't start the threads for HTTP: {0}; lower --http-threads, or raise the limits of this process"
     )]
     Threads(io::Error),
+    /// The socket for apps can't be created.
     #[error(transparent)]
     Socket(#[from] SocketError),
+    /// The node can't form or join a cluster.
     #[error("can't become part of a cluster: {0}")]
     Cluster(String),
+    /// Raft or its state machine has stopped after a fatal error.
     #[error("raft has stopped: {0}")]
     Stopped(String),
 }
@@ -138,7 +172,9 @@ fn unlistenable(error: &io::Error) -> String {
 /// How HTTP is served.
 #[derive(Debug)]
 pub struct Http {
+    /// The users; `None` disables authentication.
     pub auth: Option<Arc<Auth>>,
+    /// The certificate; `None` serves plain HTTP.
     pub tls: Option<Arc<Tls>>,
 }
 

@@ -34,12 +34,30 @@ const MAX_PENDING_HASHES: usize = 64;
 /// Why the file of users can't be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
+    /// The file can't be read.
     #[error("--auth {}: {error}", path.display())]
-    Read { path: PathBuf, error: std::io::Error },
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        error: std::io::Error,
+    },
+    /// The file exceeds the size limit.
     #[error("--auth {}: {size} bytes; more than {} are not read", path.display(), MAX_FILE_BYTES)]
-    TooLarge { path: PathBuf, size: u64 },
+    TooLarge {
+        /// The file.
+        path: PathBuf,
+        /// Its size in bytes.
+        size: u64,
+    },
+    /// The file is not a valid list of users.
     #[error("--auth {}: {error}", path.display())]
-    Invalid { path: PathBuf, error: UsersError },
+    Invalid {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        error: UsersError,
+    },
 }
 
 /// The decision about a request.
@@ -52,6 +70,7 @@ pub(crate) enum Authorization {
     Later(u64),
 }
 
+/// Authenticates and authorizes HTTP requests against the users in the `--auth` file.
 #[derive(Debug)]
 pub struct Auth {
     path: PathBuf,
@@ -65,6 +84,7 @@ pub struct Auth {
 }
 
 impl Auth {
+    /// Loads the users from a file.
     pub fn load(path: &Path) -> Result<Auth, AuthError> {
         let mut key = [0; 32];
         for chunk in key.chunks_mut(8) {
@@ -221,6 +241,7 @@ fn read(path: &Path, key: &[u8; 32]) -> Result<Users, AuthError> {
     users::parse(&text, key).map_err(|error| AuthError::Invalid { path: path.to_owned(), error })
 }
 
+/// Hashes a password with Argon2 and a random salt. Returns a PHC string for the file of users.
 pub fn hash(password: &str) -> Result<String, argon2::password_hash::Error> {
     Argon2::default().hash_password(password.as_bytes()).map(|hash| hash.to_string())
 }

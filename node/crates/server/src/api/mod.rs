@@ -4,8 +4,8 @@
 //!
 //! | path | method | response |
 //! |---|---|---|
-//! | `/db/execute`, `/db/query`, `/db/request` | | SQL, see [`sql`] |
-//! | `/tx` | | transactions over several requests, see [`tx`] |
+//! | `/db/execute`, `/db/query`, `/db/request` | | SQL, see `sql` |
+//! | `/tx` | | transactions over several requests, see `tx` |
 //! | `/readyz` | GET | 200 or 503, lines such as `[+]leader ok`, which a quorum confirms within `timeout=2s`; `noleader` leaves the leader out, `sync` waits until it has what the leader has, `timeout=10s` |
 //! | `/status` | GET | JSON; `key=a.b` selects, `{}` if it isn't there; `pretty` indents |
 //! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds the state of each member's databases |
@@ -18,14 +18,14 @@
 //! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
 //! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}` |
 //! | `/verify?index=N` | GET | what this node's databases were at that entry; with `nodes`, those of each member |
-//! | `/db/backup` | GET | a database as a file or a script, see [`backup`] |
-//! | `/db/changes` | GET, POST | the rows that each transaction has changed, see [`changes`] |
-//! | `/db/diff` | GET, POST | what differs between two points in time of a database, see [`diff`] |
-//! | `/db/load` | POST | a file or a script becomes a database, see [`load`] |
+//! | `/db/backup` | GET | a database as a file or a script, see `backup` |
+//! | `/db/changes` | GET, POST | the rows that each transaction has changed, see `changes` |
+//! | `/db/diff` | GET, POST | what differs between two points in time of a database, see `diff` |
+//! | `/db/load` | POST | a file or a script becomes a database, see `load` |
 //! | `/boot` | POST | as `/db/load`, of a file, while the cluster has one node |
-//! | `/snapshot`, `/reap` | POST | purges the log, see [`snapshot`] |
-//! | `/`, `/console/`, `/console/{file}` | GET | the web console, see [`console`] |
-//! | `/db/list` | GET | JSON list of the databases, see [`databases`] |
+//! | `/snapshot`, `/reap` | POST | purges the log, see `snapshot` |
+//! | `/`, `/console/`, `/console/{file}` | GET | the web console, see `console` |
+//! | `/db/list` | GET | JSON list of the databases, see `databases` |
 //! | `/db/create` | POST | creates the database `db=NAME`, with `page_size=N` |
 //! | `/db/drop` | POST | drops the database `db=NAME` |
 

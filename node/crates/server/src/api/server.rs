@@ -36,20 +36,48 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Why a file has no valid certificate or key.
 #[derive(Debug, thiserror::Error)]
 pub enum PemError {
+    /// The file can't be read.
     #[error("{}: {error}", path.display())]
-    Read { path: PathBuf, error: std::io::Error },
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The operating system's error.
+        error: std::io::Error,
+    },
+    /// The file has no PEM section of the expected kind.
     #[error("{}: no {what} in PEM", path.display())]
-    Missing { path: PathBuf, what: &'static str },
+    Missing {
+        /// The file.
+        path: PathBuf,
+        /// The kind of item that was expected.
+        what: &'static str,
+    },
+    /// The file is not valid PEM.
     #[error("{}: no {what} in PEM: {error}", path.display())]
-    Malformed { path: PathBuf, what: &'static str, error: pem::Error },
+    Malformed {
+        /// The file.
+        path: PathBuf,
+        /// The kind of item that was expected.
+        what: &'static str,
+        /// The parser's error.
+        error: pem::Error,
+    },
 }
 
+/// Why TLS can't be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
+    /// The certificate or the key can't be loaded.
     #[error("--http-cert, --http-key: {0}")]
     Pem(PemError),
+    /// rustls rejects the certificate or the key, for example if they don't match.
     #[error("--http-cert, --http-key: {}: {error}", cert.display())]
-    Rejected { cert: PathBuf, error: rustls::Error },
+    Rejected {
+        /// The certificate file.
+        cert: PathBuf,
+        /// The error from rustls.
+        error: rustls::Error,
+    },
 }
 
 /// A certificate with its key, from files.
@@ -61,6 +89,7 @@ pub struct Tls {
 }
 
 impl Tls {
+    /// Loads a certificate chain and its private key from PEM files.
     pub fn load(cert: &Path, key: &Path) -> Result<Tls, TlsError> {
         let config = Mutex::new(read(cert, key)?);
         Ok(Tls { cert: cert.to_owned(), key: key.to_owned(), config })

@@ -12,10 +12,13 @@ use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row};
 use std::io::{self, Write};
 
+/// Why a dump has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
+    /// Reading the database failed.
     #[error("reading it: {0}")]
     Sqlite(#[from] rusqlite::Error),
+    /// Writing the dump failed.
     #[error("{0}")]
     Io(#[from] io::Error),
 }

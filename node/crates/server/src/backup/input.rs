@@ -8,16 +8,31 @@ use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Seek, stdin};
 use std::path::Path;
 
+/// Why an input can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum InputError {
+    /// The file can't be opened.
     #[error("{name}: {error}")]
-    Open { name: String, error: std::io::Error },
+    Open {
+        /// The input's name.
+        name: String,
+        /// The operating system's error.
+        error: std::io::Error,
+    },
+    /// The path names a directory.
     #[error("{0}: this is a directory")]
     IsDirectory(String),
+    /// A stream can't be copied to a temporary file.
     #[error("{name}: copying it to the temporary directory: {error}")]
-    Copy { name: String, error: std::io::Error },
+    Copy {
+        /// The input's name.
+        name: String,
+        /// The operating system's error.
+        error: std::io::Error,
+    },
 }
 
+/// A file to load or import, which can be read more than once.
 #[derive(Debug)]
 pub struct Input {
     file: File,
@@ -48,6 +63,7 @@ impl Input {
         Input { file, name: name.to_owned(), is_copy: false }
     }
 
+    /// Copies a stream to a temporary file. `name` is used in error messages.
     pub fn copy_of(from: impl Read, name: &str) -> Result<Input, InputError> {
         let file = copy(from).map_err(|error| InputError::Copy { name: name.to_owned(), error })?;
         Ok(Input { file, name: name.to_owned(), is_copy: true })

@@ -1,12 +1,12 @@
 //! Loads a database from a file: the file is staged, checked, and becomes the database's content in one
 //! transaction.
 //!
-//! 1. [`stage`]: the bytes go to a file in `DIR/staging`, as long as the disk has space. A gzip stream is
+//! 1. `stage`: the bytes go to a file in `DIR/staging`, as long as the disk has space. A gzip stream is
 //!    decompressed on the way. The first bytes identify the content: a SQLite file, or else an SQL script.
-//! 2. [`prepare`]: a SQLite file is validated (header, length, `PRAGMA quick_check`). A script that is to
+//! 2. `prepare`: a SQLite file is validated (header, length, `PRAGMA quick_check`). A script that is to
 //!    replace a database is run into an empty file first. A file whose pages have another size than the
 //!    database's is rewritten by `VACUUM INTO`.
-//! 3. [`replace`] or [`add`]: through a connection like an app's, with SQLite's own backup API or the script's
+//! 3. `replace` or `add`: through a connection like an app's, with SQLite's own backup API or the script's
 //!    statements. A large transaction travels in parts, as any app's does; readers see one switch, and whatever fails
 //!    before the end leaves nothing.
 //!
@@ -46,10 +46,13 @@ pub(super) const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pages that are copied at once.
 const PAGES_PER_STEP: i32 = 256;
 
+/// Why a load, an import or a revert has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
+    /// The body is empty.
     #[error("there is nothing to load: the body is empty")]
     Empty,
+    /// The node's disk has too little free space.
     #[error(
         "not enough room to load it: {need} bytes are needed on this node's disk, {free} are free; free \
          up space, or load something smaller"
@@ -60,31 +63,41 @@ pub enum LoadError {
         /// Bytes.
         free: u64,
     },
+    /// The content is neither a database nor a script. The text is a hint that is appended to the message.
     #[error("this is neither a SQLite database nor an SQL script{0}")]
     Foreign(&'static str),
+    /// The database file or the gzip stream is not valid.
     #[error("the file is {0}")]
     Corrupt(String),
+    /// The SQL script failed.
     #[error("the SQL script fails, and nothing was changed: {0}")]
     Script(ScriptError),
     /// The rows of a text file.
     #[error("{0}")]
     Rows(String),
+    /// The request was cancelled or timed out before the commit.
     #[error("it was cancelled, and nothing was changed: {0}")]
     Stopped(String),
+    /// The transaction was not committed.
     #[error("it could not be written, and nothing was changed: {0}")]
     Refused(String),
+    /// The transaction may or may not have been committed.
     #[error(
         "its outcome is unknown: it may or may not have been written; look before you load it again: {0}"
     )]
     Unknown(String),
+    /// The node's replica is unavailable.
     #[error(transparent)]
     Database(#[from] DbError),
+    /// Staging the file failed.
     #[error("staging it: {0}")]
     Io(#[from] io::Error),
+    /// A call to SQLite failed.
     #[error("{what}: {error}")]
     Sqlite {
         /// What was attempted.
         what: &'static str,
+        /// SQLite's error.
         error: rusqlite::Error,
     },
 }

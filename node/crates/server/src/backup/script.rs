@@ -5,7 +5,8 @@
 //! and so are statements that reach beyond the database. A [`Stop`] can end it at any time, also within a
 //! statement.
 //!
-//! Text may be in any encoding that SQLite's shell takes as it is, and in UTF-16 with a byte-order mark (`core/text.rs`).
+//! Text may be in any encoding that SQLite's shell takes as it is, and in UTF-16 with a byte-order mark
+//! ([`quire_node_util::text`]).
 
 use crate::backup::stop::Stop;
 use crate::sql::ffi::{Failed, execute};
@@ -48,8 +49,10 @@ const DUMP_PRAGMAS: [&str; 4] = ["encoding", "legacy_alter_table", "legacy_file_
 /// Why a script has failed; it has no effect then.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
+    /// The script can't be read.
     #[error("reading the script: {0}")]
     Io(#[from] io::Error),
+    /// A statement failed or is not allowed.
     #[error("line {line}: {why} (column {column}: {text})")]
     Statement {
         /// The line of the error if SQLite reports it, or else the one where the statement begins.
@@ -58,8 +61,10 @@ pub enum ScriptError {
         column: u64,
         /// The text at that position.
         text: String,
+        /// The error message.
         why: String,
     },
+    /// The script ends inside one of its own transactions.
     #[error(
         "the script ends within the transaction that begins on line {line}: it was cut off, or lacks a COMMIT"
     )]
@@ -67,14 +72,18 @@ pub enum ScriptError {
         /// The line of the `BEGIN` or `SAVEPOINT`.
         line: u64,
     },
+    /// The script was cancelled or timed out.
     #[error("line {line}: {why}")]
     Stopped {
         /// The line where the statement begins.
         line: u64,
+        /// Why it was stopped.
         why: &'static str,
     },
+    /// Setting up or ending the enclosing transaction failed.
     #[error("{what}: {error}")]
     Transaction {
+        /// What was attempted.
         what: &'static str,
         /// SQLite's error.
         error: rusqlite::Error,

@@ -4,7 +4,7 @@
 //!
 //! Only the node begins and ends transactions, as it groups requests into them. No client may use other
 //! files, extensions, or settings of the process. A setting of the connection would affect later requests, so
-//! it is permitted only if the connection is closed after the request ([`SqlOrigin::Exclusive`]).
+//! it is permitted only if the connection is closed after the request (`SqlOrigin::Exclusive`).
 
 use super::nesting::is_ours;
 use super::run::UNBALANCED_TRANSACTION;
@@ -55,7 +55,7 @@ impl Cancellation {
     }
 }
 
-/// Sets its [`Cancellation`] when dropped.
+/// Sets its `Cancellation` when dropped.
 #[derive(Debug)]
 pub struct CancelOnDrop(Cancellation);
 

@@ -36,14 +36,18 @@ enum Command {
 /// Why a transaction can't continue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndError {
+    /// No open transaction on this node has this id.
     #[error(
         "there is no such transaction on this node: it has ended, timed out, or was begun on another node"
     )]
     NotFound,
+    /// The transaction's request queue is full.
     #[error("the transaction is at work")]
     Busy,
+    /// The transaction was rolled back, for this reason.
     #[error("{0}; nothing was changed")]
     RolledBack(String),
+    /// The transaction may or may not have been committed.
     #[error("outcome unknown: {0}; look before you try again")]
     Unknown(String),
 }

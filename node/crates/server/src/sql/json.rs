@@ -113,10 +113,12 @@ impl Json {
         self.end(b'}');
     }
 
+    /// Opens an array.
     pub fn begin_array(&mut self) {
         self.begin(b'[');
     }
 
+    /// Closes the innermost array.
     pub fn end_array(&mut self) {
         self.end(b']');
     }

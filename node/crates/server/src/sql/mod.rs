@@ -4,31 +4,31 @@
 //! | module | what it is |
 //! |---|---|
 //! | [`request`] | statements and parameters, from JSON or text |
-//! | [`params`], [`options`] | the query string, and the options in it |
-//! | [`service`] | routes a request: local or to the leader, immediate or queued |
-//! | [`threads`] | the threads that serve connections and requests of other nodes |
-//! | [`forward`] | wire format of forwarded requests and their responses |
-//! | [`consent`] | resolves the outcome of a write whose response is lost |
+//! | [`params`], `options` | the query string, and the options in it |
+//! | `service` | routes a request: local or to the leader, immediate or queued |
+//! | `threads` | the threads that serve connections and requests of other nodes |
+//! | `forward` | wire format of forwarded requests and their responses |
+//! | `consent` | resolves the outcome of a write whose response is lost |
 //! | `freshness` | opens a request's database, and enforces the read consistency level |
 //! | [`writer`] | group commit: the thread |
 //! | `write_queue` | group commit: queues requests and forms batches |
 //! | `batch` | group commit: the requests of one transaction |
 //! | `autocommit` | the outcome of SQL that runs in autocommit mode |
-//! | [`reader`] | reads, on connections of their own |
+//! | `reader` | reads, on connections of their own |
 //! | `reader_pool` | the thread pool for reads |
 //! | `fast_reads` | predicts which reads can run inline |
 //! | [`interactive`] | transactions over several requests |
-//! | [`queue`] | writes that nobody waits for |
-//! | [`run`] | one statement, and its result |
-//! | [`results`] | the results of a write, from this node or a remote leader |
+//! | `queue` | writes that nobody waits for |
+//! | `run` | one statement, and its result |
+//! | `results` | the results of a write, from this node or a remote leader |
 //! | [`splitter`] | where a statement of a text ends |
 //! | [`guard`] | what a client's SQL may do, and for how long |
 //! | `nesting` | transactions that a client's SQL begins and ends |
 //! | [`words`] | a tokenizer, for checks before SQLite parses a statement |
 //! | `keywords` | names that have to be quoted |
-//! | [`connect`] | opens connections through the node's gate |
-//! | [`json`], [`time`] | how results are written |
-//! | [`stats`] | counters |
+//! | `connect` | opens connections through the node's gate |
+//! | [`json`], `time` | how results are written |
+//! | `stats` | counters |
 
 mod autocommit;
 mod batch;

@@ -8,12 +8,35 @@ pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
 /// An invalid query parameter. The message is for the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParamError {
+    /// The value can't be parsed.
     #[error("{key}={value}: give {expected}")]
-    Unexpected { key: String, value: String, expected: &'static str },
+    Unexpected {
+        /// The parameter's name.
+        key: String,
+        /// The value that was given.
+        value: String,
+        /// A description of the valid values.
+        expected: &'static str,
+    },
+    /// The value is not a valid point in time.
     #[error("{key}: {why}")]
-    PointInTime { key: &'static str, why: String },
+    PointInTime {
+        /// The parameter's name.
+        key: &'static str,
+        /// The parser's message.
+        why: String,
+    },
+    /// The parameter is valid only together with another one.
     #[error("{key} needs {other}, such as {example}")]
-    Requires { key: &'static str, other: &'static str, example: &'static str },
+    Requires {
+        /// The parameter's name.
+        key: &'static str,
+        /// The missing parameter.
+        other: &'static str,
+        /// An example of the missing parameter.
+        example: &'static str,
+    },
+    /// The name of the database is not valid.
     #[error("{0}")]
     DatabaseName(String),
 }

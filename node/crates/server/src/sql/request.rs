@@ -33,9 +33,12 @@ pub(crate) enum Kind {
     Request,
 }
 
+/// SQL text with its parameters.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Statement {
+    /// The SQL text.
     pub sql: String,
+    /// The values to bind.
     pub params: Vec<Param>,
 }
 
@@ -44,6 +47,7 @@ pub struct Statement {
 pub struct Param {
     /// Its name, without `:`, `@` or `$`.
     pub(crate) name: Option<String>,
+    /// The value to bind.
     pub value: Value,
 }
 
@@ -128,10 +132,13 @@ impl Request {
 /// The error for an invalid body. Its first words are rqlite's.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ParseError {
+    /// The body is not valid JSON.
     #[error("invalid JSON body: {0}")]
     Json(String),
+    /// The body doesn't have the expected form, or exceeds a limit.
     #[error("invalid request: {0}")]
     Invalid(String),
+    /// The body has no statements.
     #[error("no statements")]
     Empty,
 }

@@ -3,13 +3,16 @@
 /// A token: anything but white space and comments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Word<'a> {
+    /// A keyword, or another word without quotes.
     Plain(&'a [u8]),
     /// A name or a string, without its quotes.
     Quoted(&'a [u8]),
+    /// A punctuation character.
     Symbol(u8),
 }
 
 impl Word<'_> {
+    /// Whether this is the given unquoted word, ignoring ASCII case.
     pub fn is(self, word: &str) -> bool {
         matches!(self, Word::Plain(plain) if plain.eq_ignore_ascii_case(word.as_bytes()))
     }
@@ -20,6 +23,7 @@ impl Word<'_> {
         WORDS.iter().any(|word| self.is(word))
     }
 
+    /// The text without its quotes; empty for a symbol.
     pub fn name(self) -> String {
         let (Word::Plain(name) | Word::Quoted(name)) = self else { return String::new() };
         String::from_utf8_lossy(name).into_owned()

@@ -19,7 +19,7 @@
 //!   and the batch runs again, or each request alone if the transaction itself was refused. If the outcome is
 //!   unknown, all senders search the log.
 //! - Before a transaction is proposed, the nodes that wait for its requests have to consent
-//!   ([`super::consent`]).
+//!   (`consent`).
 
 use super::batch::BatchRunner;
 use super::consent::{Origin, PendingRequests};

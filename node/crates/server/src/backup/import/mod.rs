@@ -26,10 +26,13 @@ use serde_json::{Value, json};
 pub(crate) use staged::{ImportJob, import};
 use std::io::BufRead;
 
+/// Why an import has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
+    /// The file can't be read or imported. The message is for the user.
     #[error("{0}")]
     Invalid(String),
+    /// The import was cancelled or timed out.
     #[error("interrupted")]
     Interrupted,
 }
@@ -42,6 +45,7 @@ impl ImportError {
 
 /// A transaction that takes rows.
 pub trait ImportTarget {
+    /// The target's error, which also carries those of the import.
     type Error: From<ImportError>;
 
     /// Runs statements with their values. If one fails, returns its index and error; it has changed nothing.
@@ -72,10 +76,13 @@ pub struct ImportOptions {
     pub is_literal: bool,
 }
 
+/// An invalid option of an import.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportOptionError {
+    /// The separator is neither one ASCII character nor `tab`.
     #[error("columns can't be separated by {0:?}; give one ASCII character, or tab")]
     Separator(String),
+    /// The name of the encoding is unknown.
     #[error("there is no encoding {0:?}; give one such as utf-8, utf-16le or windows-1252")]
     Encoding(String),
 }
@@ -95,8 +102,10 @@ pub fn encoding(name: &str) -> Result<&'static Encoding, ImportOptionError> {
     found.ok_or_else(|| ImportOptionError::Encoding(name.to_owned()))
 }
 
+/// A column of the table that receives the rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImportColumn {
+    /// The name, without quotes.
     pub name: String,
     /// As declared.
     pub kind: String,
