@@ -21,10 +21,13 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A database can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
+    /// No database has this name.
     #[error("there is no database {0}: `quire db list` lists them, `quire db create {0}` creates it")]
     NotFound(String),
+    /// The request is invalid, for example in its name or page size. A retry fails, too.
     #[error("{0}")]
     Invalid(String),
+    /// The cluster or this node's replica isn't available now. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
 }

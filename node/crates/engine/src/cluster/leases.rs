@@ -1,5 +1,5 @@
 //! Asks the leader for what this node's writers need: leases, proposals, and the outcome of a proposal; over Raft's
-//! request streams. The database's lessor answers ([`crate::db::write`]). The bytes: `message.rs`.
+//! request streams. The database's lessor answers (`db/write/`). The bytes: `message.rs`.
 //!
 //! - **Acquire** is answered when the lease is granted, or the wait is over. The node repeats it, over elections, for
 //!   as long as the session waits, and returns a lease that comes too late.
@@ -9,7 +9,7 @@
 //!   barrier: what isn't in the log before the barrier never will be.
 //! - **Release** may be lost: the lease then ends with the session's next attempt, or by time. After a commit there is
 //!   none, as the lessor sees the commit itself.
-//! - The next lease may come with the answer to a Propose ([`crate::db::write::prefetch`]). If that answer is lost, the
+//! - The next lease may come with the answer to a Propose (`db/write/prefetch.rs`). If that answer is lost, the
 //!   lease ends as if its Release was.
 //! - **Probe** goes the other way: the leader asks the node of a lease's holder whether the holder is alive
 //!   (`db/write/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
@@ -374,7 +374,7 @@ async fn acquire(
         let one = database.lease_requests.acquire().await.ok()?;
         Some((one, node.lease_permits.acquire().await.ok()?))
     };
-    // If no permit is free in time, the session is notified by [`Database::poll_writers`].
+    // If no permit is free in time, the session is notified by `Database::poll_writers`.
     let Ok(Some(_places)) = tokio::time::timeout_at(deadline.into(), places).await else { return };
     let mut status = node.consensus().watch();
     let incarnation = node.incarnation;

@@ -14,14 +14,38 @@ pub enum PeerRequest {
     /// Asks a node who it is. Answered by [`PeerResponse::Hello`].
     Hello,
     /// Asks to join. For the leader.
-    Join { node_id: NodeId, raft_addr: String, http_addr: String, voter: bool },
+    Join {
+        /// The sender's id.
+        node_id: NodeId,
+        /// Its Raft address.
+        raft_addr: String,
+        /// Its HTTP address.
+        http_addr: String,
+        /// Whether it wants a vote.
+        voter: bool,
+    },
     /// Asks whether a node with an empty directory may join under this id. For the leader, but any node may
     /// refuse. Sent before [`PeerRequest::Join`], and before the sender takes part in Raft.
-    MayJoin { node_id: NodeId, raft_addr: String, http_addr: String },
+    MayJoin {
+        /// The sender's id.
+        node_id: NodeId,
+        /// Its Raft address.
+        raft_addr: String,
+        /// Its HTTP address.
+        http_addr: String,
+    },
     /// Create a database unless it exists. For the leader; answered by the index to wait for.
-    CreateDatabase { name: String, page_size: u32 },
+    CreateDatabase {
+        /// The database's name.
+        name: String,
+        /// Its page size, in bytes.
+        page_size: u32,
+    },
     /// Drop a database. For the leader; answered by the index to wait for.
-    DropDatabase { id: u64 },
+    DropDatabase {
+        /// The database's id.
+        id: u64,
+    },
     /// Append an entry that does nothing. For the leader; answered by its index.
     Barrier,
     /// Asks which entry a node must have applied to read what the leader would. For the leader; answered by
@@ -32,7 +56,12 @@ pub enum PeerRequest {
     },
     /// Appends that a large transaction has ended without a commit. For the leader; answered by the entry's
     /// index.
-    Void { database: u64, transaction: [u8; 16] },
+    Void {
+        /// The database's id.
+        database: u64,
+        /// The transaction's id.
+        transaction: [u8; 16],
+    },
     /// Appends a verification. For the leader; answered by the entry's index.
     Verify {
         /// Whether to hash the files, too.
@@ -43,34 +72,56 @@ pub enum PeerRequest {
     /// Announces a member's addresses, and its wish for a vote, which it gets when it has the log. For the
     /// leader. Other nodes that receive it learn the sender's address.
     Announce {
+        /// The sender's id.
         node_id: NodeId,
         /// Its Raft address.
         raft_addr: String,
         /// Its HTTP address.
         http_addr: String,
+        /// Whether it wants a vote.
         voter: bool,
         /// Term, leader and index of the last entry that it knows to be committed: shows whose history it shares.
         committed: Option<(u64, NodeId, u64)>,
     },
     /// Remove a member. For the leader.
-    Remove { node_id: NodeId },
+    Remove {
+        /// The member to remove.
+        node_id: NodeId,
+    },
     /// Lends the sender's vote, as it is about to stop and the receiver can't write without it. For the
     /// leader.
-    LendVote { node_id: NodeId },
+    LendVote {
+        /// The sender's id.
+        node_id: NodeId,
+    },
     /// Asks the leader to hand over to this voter, or to the one that can best take the lead.
-    StepDown { to: Option<NodeId> },
+    StepDown {
+        /// The new leader, if the caller chooses one.
+        to: Option<NodeId>,
+    },
     /// Claims the right to run an app that runs on one node at a time, or renews the claim
     /// ([`quire_node_core::claim`]). For the leader; answered by [`PeerResponse::Claim`].
     Claim {
+        /// The sender's id.
         node_id: NodeId,
+        /// The gate session that requests or holds the claim.
         session: u64,
+        /// The app's name.
         app: String,
         /// The app's address while it runs there.
         address: String,
+        /// The number of the claim to renew; `None` requests a new claim.
         number: Option<u64>,
     },
     /// Gives up such a claim. For the leader; answered by an index without meaning.
-    GiveUp { node_id: NodeId, session: u64, app: String },
+    GiveUp {
+        /// The sender's id.
+        node_id: NodeId,
+        /// The gate session that requests or holds the claim.
+        session: u64,
+        /// The app's name.
+        app: String,
+    },
     /// Appends a change of the cluster's settings. For the leader; answered by the entry's index.
     Configure(SettingChange),
     /// Asks whether a node can read such entries. For any node; answered by an index without meaning.
@@ -82,12 +133,18 @@ pub enum PeerRequest {
     /// Asks whether the disks have free space and aren't stalled. For any node; answered by an index without meaning.
     HasRoom,
     /// Waits until the archive has everything up to this entry. For the leader; answered by the entry.
-    AwaitArchive { index: u64 },
+    AwaitArchive {
+        /// A log index.
+        index: u64,
+    },
     /// Asks for the state of uploads to the archive. For the leader; answered by [`PeerResponse::Report`].
     Archive,
     /// Asks a follower whether it could take over the uploads at the entry `from`. Answered by the milliseconds since it
     /// has read the archive's record; all 1s if it can't read it now.
-    ReadsArchive { from: u64 },
+    ReadsArchive {
+        /// The first log index to upload.
+        from: u64,
+    },
     /// Asks for the state of a node's databases. For any node; answered by [`PeerResponse::Report`].
     Report {
         /// Asks for the results of this verification, too.
@@ -95,10 +152,12 @@ pub enum PeerRequest {
     },
 }
 
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
     /// To [`PeerRequest::Hello`].
     Hello {
+        /// The sender's id.
         node_id: NodeId,
         /// It is, or was, part of a cluster.
         initialized: bool,
@@ -127,7 +186,9 @@ pub enum PeerResponse {
     Index(u64),
     /// The sender doesn't lead. The leader's Raft address, if known.
     NotLeader(Option<String>),
+    /// The request failed for this reason; a retry may succeed.
     Unavailable(String),
+    /// The request was rejected for this reason; a retry would be, too.
     Refused(String),
     /// The node in the request isn't a member.
     NotMember,
@@ -202,6 +263,7 @@ impl PeerResponse {
             .unwrap_or_else(|error| PeerResponse::Refused(format!("malformed answer from the node: {error}")))
     }
 
+    /// Encodes the response as JSON.
     pub fn encode(&self) -> Bytes {
         serde_json::to_vec(self).unwrap_or_default().into()
     }

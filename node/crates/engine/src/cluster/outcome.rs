@@ -28,6 +28,7 @@ pub enum TxnOutcome {
     Logged {
         /// The database's name.
         db: String,
+        /// The log index of its entry.
         index: u64,
         /// False: it has no effect, as another transaction came first, or the leader had changed.
         is_committed: bool,

@@ -20,9 +20,12 @@ const RAW_KEY: u8 = 1;
 const VERSION: u8 = 2;
 const RAW_KEY_BYTES: usize = 32;
 
+/// What a new node needs to join a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Invitation {
+    /// The cluster's key.
     pub key: ClusterKey,
+    /// Raft addresses of the cluster's nodes.
     pub addresses: Vec<String>,
 }
 
@@ -46,6 +49,7 @@ fn read(bytes: &[u8]) -> Option<Invitation> {
 }
 
 impl Invitation {
+    /// Encodes the invitation as one word. It contains the key, and so is a secret.
     pub fn encode(&self) -> String {
         let (key, addresses) = (self.key.encode(), self.addresses.join(","));
         let head = match key.len() {

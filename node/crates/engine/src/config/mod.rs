@@ -21,27 +21,40 @@ use std::time::Duration;
 /// Raft's shortest election timeout between near nodes.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A configuration that a node can be started with. The flag of a field's name says what it is ([`NodeArgs`]); the rest is
-/// said here.
+/// A configuration that a node can be started with. [`NodeArgs`] documents the flags and their defaults.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// The node's data directory.
     pub data_dir: PathBuf,
+    /// The node's id, never 0.
     pub node_id: u64,
+    /// The node's name; by default, the host's.
     pub node_name: String,
+    /// Where the node listens for HTTP.
     pub http_addr: SocketAddr,
+    /// Where the node listens for other nodes, on UDP.
     pub raft_addr: SocketAddr,
+    /// The HTTP address that the node advertises, as `HOST:PORT`.
     pub http_adv_addr: String,
+    /// The Raft address that the node advertises, as `HOST:PORT`.
     pub raft_adv_addr: String,
     /// Raft addresses of nodes to join or to bootstrap with.
     pub join: Vec<String>,
     /// The cluster's key, from an invitation.
     pub invited: Option<ClusterKey>,
+    /// How many nodes start a new cluster together.
     pub bootstrap_expect: Option<usize>,
+    /// Whether the node joins as a read replica.
     pub non_voter: bool,
+    /// How long one attempt to join waits for the new node to catch up.
     pub catch_up: Duration,
+    /// The file with the cluster's key, if it isn't the default one.
     pub cluster_key: Option<PathBuf>,
+    /// The group whose members may open databases, too.
     pub socket_group: Option<String>,
+    /// Interval between the leader's heartbeats.
     pub heartbeat: Duration,
+    /// The shortest election timeout.
     pub election_timeout: Duration,
     /// Whether the election timeout grows with the distance, as the user gave none.
     pub adapts: bool,
@@ -49,6 +62,7 @@ pub struct Config {
     pub segment_bytes: u64,
     /// Bounds on a transaction.
     pub limits: Limits,
+    /// Settings that apply to each database.
     pub databases: Settings,
     /// How many unused databases stay open, and for how long.
     pub keep: Keep,
@@ -56,18 +70,27 @@ pub struct Config {
     pub log_retain_bytes: u64,
     /// Bytes that are scrubbed per second; 0: none.
     pub scrub_bytes_per_second: u64,
+    /// Interval from the end of a database's scrub to the start of its next one.
     pub scrub_pause: Duration,
+    /// The configured number of threads for HTTP.
     pub http_threads: usize,
+    /// The file with the users of HTTP; `None` disables authentication.
     pub auth: Option<PathBuf>,
+    /// The PEM files of the certificate chain and of its private key.
     pub https: Option<(PathBuf, PathBuf)>,
+    /// Origins whose pages may use HTTP, in lower case and without a trailing slash.
     pub http_allow_origin: Vec<String>,
+    /// Whether SQL over HTTP enforces foreign keys.
     pub foreign_keys: bool,
     /// The flags for settings of the whole cluster.
     pub shared: SettingValues,
+    /// The URL of an archive that a new cluster is restored from, and never writes to.
     pub restore_from: Option<String>,
+    /// Whether to take the archive over even if another node has written it recently.
     pub archive_takeover: bool,
     /// Maximum bytes of log that are kept while the archive can't be reached.
     pub archive_log_bytes: u64,
+    /// How long the last node of a cluster to stop may take to finish its uploads.
     pub archive_stop: Duration,
     /// Bytes of the feed that are kept.
     pub changes_bytes: u64,
@@ -85,12 +108,28 @@ pub struct Limits {
 /// A configuration that can't work.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
+    /// A required flag is missing.
     #[error("{0} is missing; give it as a flag, in the configuration file or in the environment")]
     Missing(&'static str),
+    /// A flag's value is invalid.
     #[error("{flag}: {reason}")]
-    Value { flag: &'static str, reason: String },
+    Value {
+        /// The flag, with its dashes.
+        flag: &'static str,
+        /// What is wrong with the value.
+        reason: String,
+    },
+    /// An archive's URL is invalid.
     #[error("{flag} {url}: {reason}")]
-    Url { flag: &'static str, url: String, reason: String },
+    Url {
+        /// The flag, with its dashes.
+        flag: &'static str,
+        /// The rejected URL.
+        url: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// No cluster setting has this key.
     #[error("{0:?} is not a cluster setting; those are {keys}", keys = KEYS.join(", "))]
     Key(String),
 }

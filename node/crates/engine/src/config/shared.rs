@@ -25,6 +25,7 @@ pub(crate) type SettingValues = BTreeMap<String, String>;
 /// The parsed values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SharedSettings {
+    /// The archive's URL.
     pub archive: Option<String>,
     /// Time between uploads; by default, that depends on the kind of archive.
     pub archive_interval: Option<Duration>,

@@ -1,6 +1,6 @@
 //! The gate for the node's own writers: SQL over HTTP, loads, imports and undo.
 //!
-//! Such a writer has a [`Session`] and the gate lock, as an app has. Its thread runs the session itself, without the
+//! Such a writer has a `Session` and the gate lock, as an app has. Its thread runs the session itself, without the
 //! socket: it gets a free turn without waking Raft's thread, and hashes its own pages.
 
 use super::reads;
@@ -34,6 +34,7 @@ pub struct WriteTarget {
 }
 
 impl WriteTarget {
+    /// Creates a target for one of the node's open databases.
     pub fn new(node: Arc<Node>, database: Arc<Database>) -> WriteTarget {
         WriteTarget { node, database, last_commit: Arc::default() }
     }

@@ -19,8 +19,15 @@ const MAX_SESSIONS: usize = 10_000;
 /// The socket can't be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
+    /// The socket can't be bound or moved to its path.
     #[error("{}: {error}", path.display())]
-    Io { path: PathBuf, error: io::Error },
+    Io {
+        /// The socket's path.
+        path: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// The socket's group or mode can't be set.
     #[error(transparent)]
     Access(#[from] AccessError),
 }

@@ -29,7 +29,7 @@
 //! [`LeaseRequest::since`] says since which version of the protocol nodes know a kind.
 //!
 //! The first byte tells the requests between nodes apart: these kinds are below 0x10, forwarded SQL has 0x10 to 0x12
-//! ([`quire_node_server::sql::forward`]), and everything else is JSON (`cluster/message.rs`).
+//! (`quire_node_server::sql::forward`), and everything else is JSON (`cluster/message.rs`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quire_node_core::command::DbId;
