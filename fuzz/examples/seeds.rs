@@ -1,8 +1,8 @@
-//! Writes the seed corpora under `fuzz/seeds`, always the same: `RUSTFLAGS="--cfg fuzzing" cargo run --example seeds` in `fuzz/`. Many are golden
-//! files (`tests/golden`), behind the bytes that tell the target what they are.
+//! Writes the seed corpora under `fuzz/seeds`, deterministically: `RUSTFLAGS="--cfg fuzzing" cargo run --example seeds` in
+//! `fuzz/`. Many seeds are golden files (`tests/golden`), prefixed with the bytes that select the decoder.
 
 use bytes::Bytes;
-use quire_fuzz::core::command::{Command, DbId, TransactionHead};
+use quire_node_core::command::{Command, DbId, TransactionHead};
 use quire_vfs::format::checksum::DbChecksum;
 use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_head, encode_piece};
 use quire_vfs::format::wal::{ByteOrder, FrameHeader, Salts, WalHeader};
@@ -13,7 +13,7 @@ use std::path::Path;
 fn wal(order: ByteOrder, page_size: PageSize, frames: &[(u32, u32)]) -> Vec<u8> {
     let header = WalHeader { order, page_size, checkpoint_seq: 1, salts: Salts([7; 8]) };
     let (head, mut sum) = header.encode();
-    let mut out = vec![0]; // The first byte says: a WAL as it is.
+    let mut out = vec![0]; // Selects a raw WAL.
     out.extend_from_slice(&head);
     for &(page, commit_size) in frames {
         let data = vec![page as u8; page_size.bytes()];
@@ -57,7 +57,7 @@ fn database() -> Vec<u8> {
     drop(db);
     let mut pages = std::fs::read(&path).expect("its file");
     std::fs::remove_file(&path).expect("its file");
-    // Which SQLite has written it.
+    // The version of SQLite that wrote it.
     pages[92..100].fill(0);
     pages
 }
@@ -72,7 +72,7 @@ fn main() -> std::io::Result<()> {
     write("wal_scan", "header-only", &wal(ByteOrder::Little, PageSize::DEFAULT, &[]))?;
     write("wal_scan", "two-commits", &wal(ByteOrder::Little, small, &[(1, 0), (2, 2), (1, 2)]))?;
     write("wal_scan", "big-endian", &wal(ByteOrder::Big, small, &[(1, 1), (3, 0)]))?;
-    // Odd: what `Arbitrary` makes of it is a log, and harm done to it.
+    // Odd: `Arbitrary` turns the rest into a log and a corruption of it.
     write("wal_scan", "structured", &[&[1u8][..], &[0x5a; 96]].concat())?;
     write("wal_scan", "structured-ascending", &(1..=160).collect::<Vec<u8>>())?;
 
@@ -100,7 +100,7 @@ fn main() -> std::io::Result<()> {
     let void = Command::Void { database: DbId(1), transaction: TxnId([9; 16]) };
     write("entry_decode", "void", &void.encode())?;
 
-    // The first byte says which way it goes; the length in front of each message is not part of it.
+    // The first byte selects the direction; the length in front of each message is not part of it.
     let (target, id) = (WalTarget { salts: Salts([7; 8]), frame: FrameNo(3) }, TxnId([9; 16]));
     let hello = Hello {
         create: true,
@@ -133,11 +133,11 @@ fn main() -> std::io::Result<()> {
     write("wal_index", "steps", &(1..=96).collect::<Vec<u8>>())?;
 
     let golden = seeds.join("../../tests/golden");
-    let kept = |target: &str, first: &[u8], name: &str| {
+    let from_golden = |target: &str, first: &[u8], name: &str| {
         let bytes = std::fs::read(golden.join(name))?;
         write(target, name, &[first, &bytes].concat())
     };
-    // Of a file of frames, each behind its length, each one.
+    // Writes one seed for each length-prefixed frame of a file.
     let frames = |target: &str, first: &[u8], name: &str| {
         let bytes = std::fs::read(golden.join(name))?;
         let (mut rest, mut n) = (&bytes[..], 0);
@@ -149,20 +149,20 @@ fn main() -> std::io::Result<()> {
         Ok::<_, std::io::Error>(())
     };
     for name in ["transaction-1-whole", "transaction-1-part", "transaction-1-last"] {
-        kept("transaction", &[0], name)?;
+        from_golden("transaction", &[0], name)?;
     }
     for name in ["vote-1-none", "vote-1-given", "vote-1-leader"] {
-        kept("vote", &[0, 0], name)?;
+        from_golden("vote", &[0, 0], name)?;
     }
-    kept("raft_wire", &[0, 255, 3], "raft-1-calls")?;
-    kept("raft_wire", &[1], "raft-1-hellos")?;
+    from_golden("raft_wire", &[0, 255, 3], "raft-1-calls")?;
+    from_golden("raft_wire", &[1], "raft-1-hellos")?;
     frames("raft_wire", &[2], "raft-1-calls")?;
-    kept("raft_wire", &[3], "raft-1-append")?;
+    from_golden("raft_wire", &[3], "raft-1-append")?;
     frames("raft_wire", &[4], "raft-1-append-results")?;
     frames("raft_wire", &[5], "raft-1-vote-answers")?;
     frames("raft_wire", &[6], "raft-1-transfer-answers")?;
-    kept("raft_wire", &[7], "membership-1")?;
-    kept("raft_wire", &[8], "raft-1-snapshot-offer")?;
+    from_golden("raft_wire", &[7], "membership-1")?;
+    from_golden("raft_wire", &[8], "raft-1-snapshot-offer")?;
     frames("raft_wire", &[9], "raft-1-snapshot-answers")?;
     // Two appends of one compressed stream, as in `raft/src/net/pack.rs`; one with an abridged command; an abridged command.
     let (first, second) = (
@@ -176,18 +176,18 @@ fn main() -> std::io::Result<()> {
     let command = b"\x09\x07\0\0\0\0\0\0\0\0\0\0\0\x04\0\0\0head\x05\0\0\0\x02\0\0\0";
     write("peer_proto", "abridged", command)?;
     for name in ["acquire", "propose", "propose-ahead", "release", "settle"] {
-        kept("peer_proto", &[0], &format!("writers-1-{name}"))?;
+        from_golden("peer_proto", &[0], &format!("writers-1-{name}"))?;
     }
     for name in ["leased", "refused", "done", "unknown", "not-leader"] {
-        kept("peer_proto", &[1], &format!("writers-1-{name}"))?;
+        from_golden("peer_proto", &[1], &format!("writers-1-{name}"))?;
     }
-    kept("peer_proto", &[2], "statements-1-request")?;
-    kept("peer_proto", &[2], "statements-1-numbered")?;
-    kept("peer_proto", &[3], "statements-1-answer")?;
-    kept("peer_proto", &[7], "statements-1-question")?;
-    kept("peer_proto", &[8], "statements-1-consent")?;
-    kept("peer_proto", &[4], "transfer-1-ask")?;
-    kept("peer_proto", &[5], "transfer-1-state")?;
+    from_golden("peer_proto", &[2], "statements-1-request")?;
+    from_golden("peer_proto", &[2], "statements-1-numbered")?;
+    from_golden("peer_proto", &[3], "statements-1-answer")?;
+    from_golden("peer_proto", &[7], "statements-1-question")?;
+    from_golden("peer_proto", &[8], "statements-1-consent")?;
+    from_golden("peer_proto", &[4], "transfer-1-ask")?;
+    from_golden("peer_proto", &[5], "transfer-1-state")?;
     let mut pages = vec![6, 0, 3, 0, 0, 0, 2, 0, 0, 0, 4, 0, 0, 0, 7, 0, 0, 0];
     pages.resize(pages.len() + 1024, 9);
     write("peer_proto", "pages", &pages)?;
@@ -203,7 +203,7 @@ fn main() -> std::io::Result<()> {
     ] {
         let bytes = std::fs::read(golden.join(name))?;
         write("node_files", name, &[&[first, 0], &bytes[..]].concat())?;
-        write("node_files", &format!("{name}-mended"), &[&[first, 1], &bytes[..]].concat())?;
+        write("node_files", &format!("{name}-fixed-checksums"), &[&[first, 1], &bytes[..]].concat())?;
     }
 
     let pages = database();
@@ -271,7 +271,7 @@ fn main() -> std::io::Result<()> {
     let page = quire_vfs::format::database::empty_database(quire_vfs::format::PageSize::DEFAULT);
     write("request_options", "header", &[&[4u8][..], &page[..100]].concat())?;
 
-    // What `Arbitrary` makes of these are steps.
+    // `Arbitrary` turns these into steps.
     for target in ["raft_log", "vote", "capture_model", "wal_model", "transaction"] {
         for (name, factor) in [("steps-ascending", 1u8), ("steps-mixed", 37), ("steps-few", 64)] {
             let bytes: Vec<u8> = (1..=192u8).map(|n| n.wrapping_mul(factor) | 1).collect();

@@ -1,5 +1,5 @@
-//! Files of an archive: `src/archive_files.rs`.
+//! Files of an archive: `node/crates/archive/src/fuzzing.rs`.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_fuzz::archive_files::run(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_node_archive::fuzzing::run(data));

@@ -1,5 +1,5 @@
-//! Users, passwords and what HTTP clients say that they are: `src/config.rs`.
+//! Users and credentials: `node/crates/server/src/api/fuzzing/users.rs`.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_fuzz::config::run(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_node_server::api::fuzzing::users::run(data));

@@ -1,13 +1,13 @@
-//! Log entries that nobody vouches for: what decodes must keep its promises and survive a round trip.
+//! Untrusted log entries: a decoded command must satisfy its invariants and survive a round trip.
 
 #![no_main]
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
+use quire_node_core::command::{self, Command};
+use quire_node_core::fuzzing::TRANSACTION_PREFIX;
+use quire_node_util::name;
 use quire_vfs::format::transaction::{HEADER_SIZE, LAST_HEADER_SIZE, Piece, Transaction, encoded_size};
-
-use quire_fuzz::core::command::{self, Command, TRANSACTION_PREFIX};
-use quire_fuzz::core::name;
 
 fuzz_target!(|data: &[u8]| {
     let bytes = Bytes::copy_from_slice(data);
@@ -45,7 +45,7 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// What whoever applies a transaction relies on.
+/// The invariants that the applier relies on.
 fn transaction(body: &[u8]) -> Piece {
     let txn = Transaction::decode(body).expect("a decoded command has a valid body");
     let last = matches!(txn.piece(), Piece::Last(_));

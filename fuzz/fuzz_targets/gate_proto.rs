@@ -1,5 +1,5 @@
-//! Messages of the gate's protocol, from apps and to them: what decodes means one thing, encodes to what decodes to
-//! the same, and never asks for more than its bounds. The first byte chooses the direction.
+//! Messages of the gate's protocol: a decoded message is unambiguous, survives a round trip and stays within the size
+//! limits. The first byte selects the direction.
 
 #![no_main]
 
@@ -38,8 +38,8 @@ fn request(message: &[u8]) {
             }
         }
         _ => {
-            assert!(Request::decode(&message[..message.len() - 1]).is_err(), "cut short");
-            assert!(Request::decode(&[message, &[0]].concat()).is_err(), "something follows");
+            assert!(Request::decode(&message[..message.len() - 1]).is_err(), "truncated");
+            assert!(Request::decode(&[message, &[0]].concat()).is_err(), "trailing byte");
         }
     }
 }
@@ -48,6 +48,6 @@ fn response(message: &[u8]) {
     let Ok(response) = Response::decode(message) else { return };
     let again = response.encode();
     assert_eq!(Response::decode(&again[4..]).as_ref(), Ok(&response));
-    assert!(Response::decode(&message[..message.len() - 1]).is_err(), "cut short");
-    assert!(Response::decode(&[message, &[0]].concat()).is_err(), "something follows");
+    assert!(Response::decode(&message[..message.len() - 1]).is_err(), "truncated");
+    assert!(Response::decode(&[message, &[0]].concat()).is_err(), "trailing byte");
 }

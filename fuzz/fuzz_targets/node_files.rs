@@ -1,4 +1,4 @@
-//! Manifest, side file and incoming state: `src/node_files.rs`.
+//! Files in a node's directory: `src/node_files.rs`.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! What nodes ask of each other above Raft: `src/peer_proto.rs`.
+//! Messages between nodes above Raft: `src/peer_proto.rs`.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! A log directory: `src/raft_log.rs`.
+//! A log directory: `raft/src/fuzzing/log.rs`.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_fuzz::raft_log::run(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_raft::fuzzing::log::run(data));

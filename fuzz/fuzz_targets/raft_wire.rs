@@ -1,5 +1,5 @@
-//! Raft on the wire: `src/raft_wire.rs`.
+//! Raft's wire format: `raft/src/fuzzing/wire.rs`.
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_fuzz::raft_wire::run(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| quire_raft::fuzzing::wire::run(data));

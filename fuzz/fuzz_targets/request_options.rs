@@ -1,4 +1,4 @@
-//! What requests, URIs and pragmas say beside SQL: `src/request_options.rs`.
+//! Options in requests, URIs and pragmas: `src/request_options.rs`.
 
 #![no_main]
 

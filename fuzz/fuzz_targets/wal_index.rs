@@ -1,5 +1,5 @@
-//! The wal-index, which every process that has a database open may write. Any bytes: the readers end, and what they
-//! find stands there. And a sequence of frames that are entered, looked up and swept, against a plain list.
+//! The wal-index, which every process that has a database open may write. Even first byte: arbitrary contents, on which
+//! lookups terminate and return frames in range. Odd: a sequence of appends, lookups and sweeps, compared with a plain list.
 
 #![no_main]
 
@@ -18,7 +18,7 @@ const BIG: usize = 4062;
 enum Step {
     /// So many frames, of pages that follow one another.
     Append { page: u16, count: u16 },
-    /// What is beyond this part of all is taken back.
+    /// Discards the frames after this one.
     Rollback { to: u16 },
 }
 
@@ -68,7 +68,8 @@ fn model(steps: &[Step]) {
                     }
                     let page = 1 + u32::from(page) + u32::from(n) % 700;
                     pages.push(page);
-                    append(&index, FrameNo(pages.len() as u32), PageNo(page)).expect("there is room");
+                    append(&index, FrameNo(pages.len() as u32), PageNo(page))
+                        .expect("the index has capacity");
                 }
             }
             Step::Rollback { to } => pages.truncate(usize::from(to) % (pages.len() + 1)),

@@ -1,5 +1,5 @@
-//! The WAL scan over bytes that nobody vouches for. The first byte chooses: even, the rest is taken as a
-//! WAL file; odd, it describes a valid WAL and one thing that happens to it, so that the scan's end is known.
+//! The WAL scan over untrusted bytes. Even first byte: the rest is a WAL file. Odd: the rest describes a valid WAL and one
+//! corruption of it, so that the scan's end is known.
 
 #![no_main]
 
@@ -18,7 +18,7 @@ struct Log {
     checkpoint_seq: u32,
     salts: [u8; 8],
     frames: Vec<Frame>,
-    harm: Harm,
+    corruption: Corruption,
 }
 
 #[derive(Debug, Arbitrary)]
@@ -29,7 +29,7 @@ struct Frame {
 }
 
 #[derive(Debug, Arbitrary)]
-enum Harm {
+enum Corruption {
     None,
     Flip { at: usize, mask: u8 },
     Cut { at: usize },
@@ -45,8 +45,8 @@ fuzz_target!(|data: &[u8]| {
     }
 });
 
-/// What holds of any bytes: what the scan yields is what stands there, frame after frame, and encoding it
-/// again makes the same bytes. Returns the number of frames, or `None` if the header is refused.
+/// Holds for any input: the scan yields consecutive frames of the file, and encoding them again
+/// gives the same bytes. Returns the number of frames, or `None` if the header is refused.
 fn check(bytes: &[u8]) -> Option<usize> {
     let scan = Scan::new(bytes).ok()?;
     let header = scan.header();
@@ -69,7 +69,7 @@ fn check(bytes: &[u8]) -> Option<usize> {
     Some(count)
 }
 
-/// Builds a valid WAL, harms it in one place, and demands that the scan ends exactly there.
+/// Builds a valid WAL, corrupts it at one offset, and checks that the scan ends exactly there.
 fn structured(log: Log) {
     let Some(page_size) = PageSize::new(512 << (log.shift % 3)) else { return };
     let order = if log.big_endian { ByteOrder::Big } else { ByteOrder::Little };
@@ -89,9 +89,9 @@ fn structured(log: Log) {
     let frame_of = |at: usize| at.checked_sub(HEADER_SIZE).map(|at| at / size);
     // SQLite's checksum is linear, so one changed byte never goes unnoticed; in the byte order bit of the
     // magic it changes the sum's own rules, which is no longer one byte.
-    let expected = match log.harm {
-        Harm::None => Some(frames),
-        Harm::Flip { at, mask } => {
+    let expected = match log.corruption {
+        Corruption::None => Some(frames),
+        Corruption::Flip { at, mask } => {
             let at = at % bytes.len();
             if mask == 0 || (at == 3 && mask == 1) {
                 return;
@@ -99,16 +99,16 @@ fn structured(log: Log) {
             bytes[at] ^= mask;
             frame_of(at)
         }
-        Harm::Cut { at } => {
+        Corruption::Cut { at } => {
             let at = at % (bytes.len() + 1);
             bytes.truncate(at);
             frame_of(at)
         }
-        Harm::Append(tail) if tail.len() < FRAME_HEADER_SIZE => {
+        Corruption::Append(tail) if tail.len() < FRAME_HEADER_SIZE => {
             bytes.extend_from_slice(&tail);
             Some(frames)
         }
-        Harm::Append(tail) => {
+        Corruption::Append(tail) => {
             bytes.extend_from_slice(&tail);
             assert!(check(&bytes).is_some_and(|found| found >= frames));
             return;

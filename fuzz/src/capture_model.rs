@@ -1,7 +1,7 @@
 //! What SQLite writes to the WAL from one grant of the write lock to its release, by the rules of `sqlite3WalFrames`: frames
 //! before the commit (spills), pages of its own frames written again in place, `ROLLBACK TO` a lower frame, a log that starts
 //! from its start, checksums rewritten after the commit. A frame's header is written before its page, as until SQLite 3.54, or after it.
-//! Capture's answers are carried out on a model of the file.
+//! Capture's actions are applied to a model of the file.
 //!
 //! At the commit frame, the pages that Capture names are the last image of each page in the file. Until its header is let through,
 //! no reader of the file can find a commit; afterwards, once SQLite has rewritten the checksums, the file is a valid log with
@@ -62,7 +62,7 @@ struct File {
 
 impl File {
     fn new(salts: Salts) -> File {
-        let page_size = PageSize::new(SIZE as u32).expect("it is one");
+        let page_size = PageSize::new(SIZE as u32).expect("a valid page size");
         let header = WalHeader { order: ByteOrder::NATIVE, page_size, checkpoint_seq: 0, salts };
         let (bytes, sum) = header.encode();
         File { bytes: bytes.to_vec(), salts, sums: vec![sum] }
@@ -106,10 +106,10 @@ struct Writer<'a> {
 }
 
 fn offset(frame: u32) -> u64 {
-    frame_offset(FrameNo(frame), PageSize::new(SIZE as u32).expect("it is one"))
+    frame_offset(FrameNo(frame), PageSize::new(SIZE as u32).expect("a valid page size"))
 }
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     if let Ok(run) = Run::arbitrary(&mut Unstructured::new(data)) {
         follow(&run);
@@ -127,7 +127,7 @@ fn follow(run: &Run) {
         file.sums.push(sum);
     }
     let mut capture =
-        Capture::new(PageSize::new(SIZE as u32).expect("it is one"), FrameNo(published), file.salts);
+        Capture::new(PageSize::new(SIZE as u32).expect("a valid page size"), FrameNo(published), file.salts);
     let mut writer =
         Writer { order: &run.order, base: published, frames: Vec::new(), headers: 0, written: 0 };
     for step in run.steps.iter().take(48) {
@@ -168,7 +168,7 @@ fn follow(run: &Run) {
                     Err(error) => panic!("SQLite writes so: {error}"),
                 };
                 let (base, frames) = (writer.base, &writer.frames);
-                assert_eq!(file.last_commit(), before, "nobody finds it before it is let through");
+                assert_eq!(file.last_commit(), before, "the commit is invisible until it is published");
                 let last = base + frames.len() as u32;
                 let mut expected = BTreeMap::new();
                 for (n, (page, image)) in frames.iter().enumerate().filter(|(_, frame)| frame.0 <= size) {
@@ -182,7 +182,7 @@ fn follow(run: &Run) {
                     return; // SQLite rolls back; the next writer begins after what is published.
                 }
                 publish(&mut capture, &mut file, base, frames, size);
-                assert_eq!(file.last_commit(), last, "now everybody finds it");
+                assert_eq!(file.last_commit(), last, "the commit is visible");
                 return;
             }
             Step::Odd { offset, len } => {
@@ -192,7 +192,7 @@ fn follow(run: &Run) {
                 if capture.write(at, &data).is_ok() {
                     assert!(!protected.contains(&at) && at > 0, "a published frame is overwritten");
                 }
-                // SQLite's own writes don't go on from there.
+                // SQLite's own writes don't continue from there.
                 return;
             }
         }

@@ -1,13 +1,12 @@
-//! Pages of a database, as a corrupt disk or archive may return them: 512 bytes each, then what the other state has otherwise, three
-//! bytes each (place, value). Both states are compared, in both directions. That ends, and takes little memory.
+//! Pages of a database, as a corrupt disk or archive may return them: 512 bytes each, followed by edits of three bytes each
+//! (offset, value) that produce a second state. Comparing the states, in both directions, terminates in bounded memory.
 
-use crate::core::rows::{Comparison, Pages, Parents, RowsError, ScanControl, Side, TablesAt};
-use crate::db::schema;
 use bytes::Bytes;
+use quire_node_rowdiff::{Comparison, Pages, Parents, RowsError, ScanControl, Side, TablesAt, schema};
 
 const SIZE: usize = 512;
 /// A database of more pages only takes longer.
-const MOST: usize = 64;
+const MAX_PAGES: usize = 64;
 
 struct Image(Vec<Bytes>);
 
@@ -21,10 +20,10 @@ impl Pages for Image {
     }
 }
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let (pages, edits) = data.split_at(data.len() / SIZE * SIZE);
-    if pages.len() > MOST * SIZE {
+    if pages.len() > MAX_PAGES * SIZE {
         return;
     }
     let image = |bytes: &[u8]| Image(bytes.chunks_exact(SIZE).map(Bytes::copy_from_slice).collect());

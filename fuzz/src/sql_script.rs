@@ -1,9 +1,7 @@
-//! SQL scripts, cut into statements. Where the splitter says that a statement ends, `sqlite3_complete` of the machine's
-//! SQLite says so of the statement, and of none of its beginnings that end in a semicolon outside; nothing of the script is lost, and
-//! where the script is cut into pieces makes no difference. Not compared: text with a NUL, which `sqlite3_complete` takes for the
-//! end and a script may not have.
+//! SQL scripts, split into statements. The splitter ends a statement at exactly the semicolons at which `sqlite3_complete`
+//! reports a complete one. Text with a NUL is not compared: `sqlite3_complete` stops there, and a script may not contain one.
 
-use crate::sql::splitter::Splitter;
+use quire_node_server::sql::splitter::Splitter;
 use std::ffi::CString;
 
 /// The offsets after which statements end.
@@ -18,7 +16,7 @@ fn is_complete(text: &[u8]) -> bool {
     unsafe { rusqlite::ffi::sqlite3_complete(text.as_ptr()) != 0 }
 }
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let script = &data[..data.len().min(4096)];
     let ends = ends(script);

@@ -1,6 +1,5 @@
-//! Transactions and pieces of them. Even first byte: any bytes, and what decodes is put together again from what its
-//! methods say, byte for byte. Odd: a valid piece, which comes back as it went in; every cut of it, a byte more, and
-//! each change of its fixed part that makes it mean something else than it is long are refused.
+//! Transactions and their pieces. Even first byte: arbitrary bytes; a decoded transaction encodes to the same bytes. Odd: a
+//! valid piece, which survives a round trip; a truncation, a trailing byte and a change to its fixed fields are rejected.
 
 use arbitrary::{Arbitrary, Unstructured};
 use quire_vfs::format::transaction::{
@@ -9,7 +8,7 @@ use quire_vfs::format::transaction::{
 use quire_vfs::format::{PageNo, PageSize};
 
 #[derive(Debug, Arbitrary)]
-struct Sound {
+struct Input {
     id: [u8; 16],
     piece: u8,
     word: u32,
@@ -21,18 +20,18 @@ struct Sound {
     corruption: (u16, u8),
 }
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let Some((&mode, rest)) = data.split_first() else { return };
     if mode % 2 == 0 {
-        again(rest);
-    } else if let Ok(sound) = Sound::arbitrary(&mut Unstructured::new(rest)) {
-        structured(&sound);
+        round_trip(rest);
+    } else if let Ok(input) = Input::arbitrary(&mut Unstructured::new(rest)) {
+        structured(&input);
     }
 }
 
 /// Takes any bytes; whether they are a transaction.
-fn again(bytes: &[u8]) -> bool {
+fn round_trip(bytes: &[u8]) -> bool {
     let Ok(txn) = Transaction::decode(bytes) else { return false };
     let numbers: Vec<PageNo> = txn.pages().map(|(page, _)| page).collect();
     let mut out = Vec::new();
@@ -54,39 +53,39 @@ fn again(bytes: &[u8]) -> bool {
     true
 }
 
-fn structured(sound: &Sound) {
-    let Some(size) = PageSize::new(512 << (sound.shift % 2)) else { return };
+fn structured(input: &Input) {
+    let Some(size) = PageSize::new(512 << (input.shift % 2)) else { return };
     let mut numbers: Vec<PageNo> = Vec::new();
-    for step in sound.steps.iter().take(12) {
+    for step in input.steps.iter().take(12) {
         let last = numbers.last().map_or(0, |page| page.0);
         numbers.push(PageNo(last + 1 + u32::from(*step)));
     }
     let Some(last) = numbers.last() else { return };
     let count = numbers.len() as u32;
-    let piece = match sound.piece % 3 {
+    let piece = match input.piece % 3 {
         0 => Piece::Whole,
-        1 => Piece::Part { sequence: sound.word },
+        1 => Piece::Part { sequence: input.word },
         _ => {
-            let pages = 1 + sound.before.0 % 1000;
-            Piece::Last(Before { parts: 1 + sound.word % pages, pages, fills: sound.before.1 % (pages + 1) })
+            let pages = 1 + input.before.0 % 1000;
+            Piece::Last(Before { parts: 1 + input.word % pages, pages, fills: input.before.1 % (pages + 1) })
         }
     };
     let ahead = if let Piece::Last(before) = piece { before.pages } else { 0 };
-    let db_size = (last.0 + ahead).saturating_add(sound.spare);
-    let fills = u32::from(sound.fills) % (count + 1);
+    let db_size = (last.0 + ahead).saturating_add(input.spare);
+    let fills = u32::from(input.fills) % (count + 1);
     let mut bytes = Vec::new();
-    encode_piece(&mut bytes, piece, TxnId(sound.id), size, db_size, &numbers, fills);
+    encode_piece(&mut bytes, piece, TxnId(input.id), size, db_size, &numbers, fills);
     let head = bytes.len() - 4 * numbers.len();
     assert_eq!(head, if ahead > 0 { LAST_HEADER_SIZE } else { HEADER_SIZE });
     numbers.iter().for_each(|page| bytes.extend(std::iter::repeat_n(page.0 as u8, size.bytes())));
     assert_eq!(bytes.len(), encoded_size(numbers.len(), size) + head - HEADER_SIZE);
-    let txn = Transaction::decode(&bytes).expect("it is sound");
-    assert_eq!((txn.id(), txn.piece(), txn.page_size()), (TxnId(sound.id), piece, size));
+    let txn = Transaction::decode(&bytes).expect("it is valid");
+    assert_eq!((txn.id(), txn.piece(), txn.page_size()), (TxnId(input.id), piece, size));
     assert_eq!((txn.db_size(), txn.fill_count()), (db_size, fills));
     assert!(txn.pages().map(|(page, _)| page).eq(numbers.iter().copied()));
-    assert!(again(&bytes));
+    assert!(round_trip(&bytes));
 
-    let (at, mask) = sound.corruption;
+    let (at, mask) = input.corruption;
     let cut = usize::from(at) % bytes.len();
     assert!(Transaction::decode(&bytes[..cut]).is_err(), "cut at {cut}");
     bytes.push(0);

@@ -53,7 +53,7 @@ struct Run {
 
 type Rows = BTreeMap<i64, Vec<u8>>;
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let Ok(run) = Run::arbitrary(&mut Unstructured::new(data)) else { return };
     let home = tempfile::tempdir_in(crate::scratch()).expect("a directory for the run");
@@ -104,7 +104,7 @@ fn put(key: i64, len: usize, fill: u8) -> String {
 }
 
 fn follow(home: &std::path::Path, run: &Run) {
-    let page_size = PageSize::new(512 << (run.shift % 4)).expect("it is one");
+    let page_size = PageSize::new(512 << (run.shift % 4)).expect("a valid page size");
     let origin_path = new_database(home, "a", page_size);
     let path = new_database(home, "b", page_size);
     let origin = stock(&origin_path);
@@ -123,9 +123,9 @@ fn follow(home: &std::path::Path, run: &Run) {
     let mut files = Vec::new();
     for db in [&origin_path, &path] {
         let connection = Connection::open(db).expect("SQLite opens it");
-        let sound: String =
+        let integrity: String =
             connection.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("SQLite checks it");
-        assert_eq!(sound, "ok");
+        assert_eq!(integrity, "ok");
         let done: (i64, i64, i64) = connection
             .query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| {
                 Ok((row.get(0)?, row.get(1)?, row.get(2)?))
@@ -176,7 +176,7 @@ fn take(world: &mut World, step: &Step) {
             }
             world.rows.insert(key, vec![9; 700]);
             if half {
-                // Whoever comes next brings the index to order, as the node does.
+                // The next reader repairs the index, as the node does.
                 let _ = world.replica().header();
             }
         }

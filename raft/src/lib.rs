@@ -122,6 +122,9 @@ mod config;
 mod election;
 mod encode;
 mod error;
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub mod fuzzing;
 #[cfg(test)]
 mod golden;
 mod histogram;

@@ -22,6 +22,9 @@
 
 pub mod compaction;
 pub mod format;
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod history;
 pub mod store;
 #[cfg(test)]

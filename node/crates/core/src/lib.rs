@@ -18,6 +18,9 @@ pub mod apps;
 pub mod claim;
 pub mod command;
 pub mod cursor;
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod head;
 pub mod head_table;
 pub mod heads;

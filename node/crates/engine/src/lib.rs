@@ -22,6 +22,9 @@
 pub mod cluster;
 pub mod config;
 pub mod db;
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod gate;
 #[cfg(test)]
 mod golden;

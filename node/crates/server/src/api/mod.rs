@@ -38,6 +38,9 @@ pub(crate) mod console;
 mod counts;
 pub(crate) mod databases;
 pub(crate) mod diff;
+#[cfg(fuzzing)]
+#[doc(hidden)]
+pub mod fuzzing;
 mod live;
 pub(crate) mod load;
 pub(crate) mod members;

@@ -1,10 +1,11 @@
-//! Files of an archive, as a corrupt store may return them: an LTX file, its index of pages, or a journal, by the first byte.
+//! The harness of the fuzz target `archive_files` (`fuzz/`): files as a corrupt store may return them. The first byte selects
+//! an LTX file, its page index or a journal.
 //!
-//! An LTX file that is accepted has ascending pages within its size, and each is again what its place in the file gives.
+//! An LTX file that is accepted has ascending pages within its size.
 
-use crate::archive::{journal, ltx};
+use crate::format::{journal, ltx};
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let Some((&mode, body)) = data.split_first() else { return };
     match mode % 3 {

@@ -1,15 +1,18 @@
-//! Raft's frames, and what packed appends are made of. The first byte chooses. Bodies (calls, appends, answers, memberships, snapshot offers and answers): what decodes
-//! encodes to what decodes to the same, a byte less or more is refused where the body has an end of its own, and no count makes
-//! more memory be taken than the frame is long (`-malloc_limit_mb`). Streams: however the bytes are cut into chunks, the same
-//! frames come out as by the lengths that stand there, and no length takes memory before its bytes have come.
+//! Raft's frames and packed appends. The first byte selects the decoder.
+//!
+//! - Bodies (calls, appends, responses, memberships, snapshot offers): a decoded value survives a round trip, a missing or
+//!   extra byte is rejected if the body is self-delimiting, and no count field causes an allocation out of proportion to
+//!   the frame (`-malloc_limit_mb`).
+//! - Streams: the frames match the length prefixes however the bytes are chunked, and a length prefix causes no large
+//!   allocation before its bytes arrive.
 
 use crate::encode;
-use crate::wire_buffer::{Buffer, PREALLOCATE_BYTES};
-use crate::wire_codec::{self as codec, Call, HELLO_BYTES};
-use crate::wire_pack::{Unpacked, Unpacker};
+use crate::net::buffer::{Buffer, PREALLOCATE_BYTES};
+use crate::net::codec::{self as codec, Call, HELLO_BYTES};
+use crate::net::pack::{Unpacked, Unpacker};
 use bytes::Bytes;
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let Some((&what, body)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(body);
@@ -30,14 +33,18 @@ pub fn run(data: &[u8]) {
             codec::read_append_result(b).ok().map(|result| codec::append_result(result.as_ref()).to_vec())
         }),
         5 => exact(&bytes, true, |b| {
-            let answer = codec::read_vote_response(b).ok()?;
-            Some(answer.map_or_else(codec::stopped_response, |answer| codec::vote_response(&answer)).to_vec())
+            let response = codec::read_vote_response(b).ok()?;
+            Some(
+                response
+                    .map_or_else(codec::stopped_response, |response| codec::vote_response(&response))
+                    .to_vec(),
+            )
         }),
         6 => exact(&bytes, true, |b| {
-            let answer = codec::read_transfer_response(b).ok()?;
+            let response = codec::read_transfer_response(b).ok()?;
             Some(
-                answer
-                    .map_or_else(codec::stopped_response, |answer| codec::transfer_response(&answer))
+                response
+                    .map_or_else(codec::stopped_response, |response| codec::transfer_response(&response))
                     .to_vec(),
             )
         }),
@@ -54,7 +61,7 @@ pub fn run(data: &[u8]) {
             let ends =
                 !matches!(codec::read_snapshot_reply(bytes.clone()), Ok(codec::SnapshotReply::Failed(_)));
             exact(&bytes, ends, |b| {
-                codec::read_snapshot_reply(b).ok().map(|answer| codec::snapshot_reply(&answer).to_vec())
+                codec::read_snapshot_reply(b).ok().map(|response| codec::snapshot_reply(&response).to_vec())
             });
         }
     }
@@ -69,12 +76,12 @@ fn exact(bytes: &Bytes, ends: bool, again: impl Fn(Bytes) -> Option<Vec<u8>>) {
     let second = again(Bytes::from(first.clone()));
     assert_eq!(second.as_deref(), Some(&first[..]), "what was encoded reads as the same");
     if ends {
-        assert!(again(bytes.slice(..bytes.len() - 1)).is_none(), "cut short");
-        assert!(again([&bytes[..], &[0]].concat().into()).is_none(), "something follows");
+        assert!(again(bytes.slice(..bytes.len() - 1)).is_none(), "truncated");
+        assert!(again([&bytes[..], &[0]].concat().into()).is_none(), "trailing byte");
     }
 }
 
-/// Packed appends of one stream, each behind its length: none is longer than it says, and than it may be.
+/// Packed appends of one stream, each prefixed by its length: none exceeds its declared size or the limit.
 fn packed(stream: &Bytes) {
     const MAX: usize = 1 << 16;
     let mut buffer = Buffer::default();
@@ -86,8 +93,8 @@ fn packed(stream: &Bytes) {
             Ok(Unpacked::Whole(append)) => assert_eq!(size.unwrap(), append.len()),
             Ok(Unpacked::Abridged(abridged)) => {
                 assert!(size.unwrap() <= MAX);
-                let whole = abridged.complete(|command, max| (command.len() <= max).then(|| command.clone()));
-                assert!(whole.is_none_or(|whole| whole.len() <= MAX));
+                let full = abridged.complete(|command, max| (command.len() <= max).then(|| command.clone()));
+                assert!(full.is_none_or(|full| full.len() <= MAX));
             }
             Err(_) => return,
         }

@@ -1,15 +1,15 @@
-//! A log directory: segments and a vote file on a disk in memory, opened as at a start. The segments are made of records with
-//! right checksums, in an order and with fields that may be wrong, and are then corrupted here and there.
+//! A log directory: segments and a vote file on an in-memory disk, opened as at startup. The segments consist of records with
+//! correct checksums whose order and fields may be wrong. Some bytes are then corrupted.
 //!
-//! An open log shows entries without a gap, each of which is read with its own position; what it shows survives a power cut and
-//! a further start. A valid log opens and shows exactly what was put there. Refusals name a file. Memory is taken for what is on
-//! the disk, not for what a field says.
+//! An open log has no gaps, each entry is read with its own position, and the entries survive a power cut and a restart. A
+//! valid log opens and contains exactly what was written. Errors name a file. Memory use depends on the data on disk, not on
+//! the value of a field.
 
 use crate::LogPosition;
 use crate::log::disk::Disk;
 use crate::log::open::open_on;
 use crate::log::record::{self, Header, Kind};
-use crate::log::segment::{DATA_START, Owner, SegmentHeader, file_name};
+use crate::log::segment::{Owner, SegmentHeader, file_name};
 use crate::log::simdisk::SimDisk;
 use crate::log::{LogOptions, LogStore, vote};
 use crate::types::position;
@@ -34,7 +34,7 @@ struct Segment {
     records: Vec<Record>,
 }
 
-/// One field of a header that is another than it should be.
+/// One header field with a wrong value.
 #[derive(Debug, Arbitrary)]
 enum Odd {
     Sequence(u64),
@@ -64,10 +64,10 @@ struct Corruption {
     mask: u8,
 }
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     if let Ok(log) = Log::arbitrary(&mut Unstructured::new(data)) {
-        try_out(&log);
+        build_and_open(&log);
     }
 }
 
@@ -79,8 +79,8 @@ struct Model {
     terms: Vec<u64>,
     purged: Option<LogPosition>,
     term: u64,
-    /// Whether all is as the writer would have it.
-    sound: bool,
+    /// Whether the log writer could have produced this log.
+    valid: bool,
 }
 
 impl Model {
@@ -89,13 +89,13 @@ impl Model {
     }
 }
 
-fn try_out(log: &Log) {
+fn build_and_open(log: &Log) {
     let disk = SimDisk::default();
-    let votes = disk.create(vote::FILE_NAME, vote::FILE_BYTES).expect("there is room");
+    let votes = disk.create(vote::FILE_NAME, vote::FILE_BYTES).expect("the disk has space");
     vote::VoteFile::init(votes, OWNER).expect("it is new");
-    let mut model = Model { sound: log.cut.is_none(), ..Model::default() };
+    let mut model = Model { valid: log.cut.is_none(), ..Model::default() };
     let first = log.first.unwrap_or(1).max(1);
-    model.sound &= first == 1;
+    model.valid &= first == 1;
     let (mut end, mut seed) = (0, 0);
     for (n, segment) in log.segments.iter().take(4).enumerate() {
         let sequence = first.wrapping_add(n as u64);
@@ -110,7 +110,7 @@ fn try_out(log: &Log) {
             prev_seed: prev.1,
             file_bytes: FILE as u64,
         };
-        model.sound &= segment.odd.is_none();
+        model.valid &= segment.odd.is_none();
         match segment.odd {
             Some(Odd::Sequence(it)) => header.sequence = it,
             Some(Odd::Next(it)) => {
@@ -132,7 +132,7 @@ fn try_out(log: &Log) {
         end = bytes.len() as u64;
         bytes.resize(FILE, 0);
         let name = file_name(sequence);
-        disk.create(&name, FILE as u64).expect("there is room");
+        disk.create(&name, FILE as u64).expect("the disk has space");
         disk.corrupt(&name, |file| *file = bytes);
     }
     for Corruption { segment, at, mask } in log.corruptions.iter().take(3) {
@@ -140,7 +140,7 @@ fn try_out(log: &Log) {
         let name = file_name(first.wrapping_add(n));
         if disk.contents().contains_key(&name) {
             disk.corrupt(&name, |file| file[usize::from(*at) % FILE] ^= mask);
-            model.sound &= *mask == 0;
+            model.valid &= *mask == 0;
         }
     }
     if let Some(cut) = log.cut
@@ -174,7 +174,7 @@ fn put(bytes: &mut Vec<u8>, seed: u64, record: &Record, model: &mut Model) {
             None => return,
         }
     }
-    model.sound &= record.index.is_none() && record.synced.is_none() && record.committed.is_none();
+    model.valid &= record.index.is_none() && record.synced.is_none() && record.committed.is_none();
     position.index = record.index.unwrap_or(position.index);
     let header = Header {
         kind,
@@ -204,7 +204,7 @@ thread_local! {
         tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
 }
 
-fn run_it<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     RUNTIME.with(|runtime| runtime.block_on(future))
 }
 
@@ -226,7 +226,7 @@ fn show(log: &LogStore) -> (Option<LogPosition>, Option<LogPosition>, Vec<LogPos
     if let Some(last) = last {
         let mut next = purged.map_or(0, |p| p.index.saturating_add(1));
         while next <= last.index {
-            let some = run_it(log.read_batch(next, last.index.saturating_add(1)));
+            let some = block_on(log.read_batch(next, last.index.saturating_add(1)));
             let Ok(some) = some else { break };
             assert!(!some.is_empty(), "entry {next} of {last} is missing");
             for entry in some {
@@ -248,23 +248,23 @@ fn check_open(disk: &SimDisk, model: &Model) {
     let log = match open(disk) {
         Ok(log) => log,
         Err(why) => {
-            assert!(!model.sound, "a sound log is refused: {why}");
+            assert!(!model.valid, "a valid log is refused: {why}");
             assert!(why.starts_with("sim"), "a refusal names its file: {why}");
             return;
         }
     };
     let shown = show(&log);
-    if model.sound {
+    if model.valid {
         let terms: Vec<u64> = shown.2.iter().map(|at| at.term).collect();
         assert_eq!((shown.0, &terms), (model.purged, &model.terms));
     }
     let cut = disk.image(|_, _| false, 0);
-    assert!(run_it(log.close(Duration::from_secs(20))), "it closes");
+    assert!(block_on(log.close(Duration::from_secs(20))), "it closes");
     assert!(disk.violations().is_empty(), "{:?}", disk.violations());
     drop(log);
     for disk in [cut, disk.fork()] {
         let log = open(&disk).unwrap_or_else(|why| panic!("what was open is refused: {why}"));
         assert_eq!(show(&log), shown, "what was shown stays");
-        assert!(run_it(log.close(Duration::from_secs(20))), "it closes");
+        assert!(block_on(log.close(Duration::from_secs(20))), "it closes");
     }
 }

@@ -1,12 +1,13 @@
-//! What an operator writes and an HTTP client says about users. Even first byte: the file of `--auth`. What is taken has only
-//! known permissions, names that are there once, and hashes that can be checked with bounded memory and time; plain passwords are not
-//! kept as they are. Odd: the value of an `Authorization` header. Name and password are what stands there in base64, and what was
-//! encoded is understood.
+//! Users and credentials.
+//!
+//! - Even first byte: the file of `--auth`. An accepted file has well-formed permissions, unique names, Argon2 hashes and no
+//!   empty password.
+//! - Odd: the value of an `Authorization` header. The name and password survive a round trip through base64.
 
-use crate::users::{Secret, credentials, digest, parse};
+use crate::api::users::{Secret, credentials, digest, parse};
 use std::collections::HashSet;
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let Some((&mode, body)) = data.split_first() else { return };
     let Ok(text) = std::str::from_utf8(body) else { return };

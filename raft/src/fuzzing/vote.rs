@@ -1,14 +1,16 @@
-//! The vote file. Even first byte: any bytes as a slot, with the checksum corrected when the second byte is odd; what is
-//! read encodes to what reads the same. Odd: a valid file that is then corrupted. A flip in one slot is never believed, and never
-//! loses the vote; flips in both are a refusal or one of the votes; what an open file shows survives a power cut and stays.
+//! The vote file.
+//!
+//! - Even first byte: arbitrary bytes as a slot, with the checksum corrected if the second byte is odd. A decoded slot
+//!   survives a round trip.
+//! - Odd: a valid file that is then corrupted. A bit flip in one slot is detected and never loses the vote. Flips in both
+//!   yield an error or the last vote. The vote of an open file survives a power cut and a restart.
 
 use crate::log::disk::Disk;
 use crate::log::segment::Owner;
 use crate::log::simdisk::SimDisk;
-use crate::log::vote::{FILE_BYTES, FILE_NAME, Slot, VoteFile, decode, encode};
+use crate::log::vote::{FILE_BYTES, FILE_NAME, VoteFile, decode, encode};
 use crate::types::Vote;
 use arbitrary::{Arbitrary, Unstructured};
-use std::sync::Arc;
 
 const OWNER: Owner = Owner { cluster: [5; 16], node: 2 };
 const SLOT: usize = 96;
@@ -22,7 +24,7 @@ struct Votes {
     length: Option<u16>,
 }
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let Some((&mode, rest)) = data.split_first() else { return };
     if mode % 2 == 0 {
@@ -59,7 +61,7 @@ fn vote(&(term, node, committed): &(u64, u64, bool)) -> Vote {
 
 fn file(votes: &Votes) {
     let disk = SimDisk::default();
-    let file = disk.create(FILE_NAME, FILE_BYTES).expect("there is room");
+    let file = disk.create(FILE_NAME, FILE_BYTES).expect("the disk has space");
     disk.sync_names().expect("it is a disk in memory");
     let mut open = VoteFile::init(file, OWNER).expect("it is new");
     for saved in votes.saved.iter().take(6) {
@@ -67,30 +69,30 @@ fn file(votes: &Votes) {
     }
     let last = open.vote();
     drop(open);
-    let mut harmed = [false; 2];
+    let mut corrupted = [false; 2];
     disk.corrupt(FILE_NAME, |bytes| {
         for (second, at, mask) in votes.corruptions.iter().take(4) {
             let before = bytes.clone();
             bytes[usize::from(*second) * STRIDE + usize::from(*at) % SLOT] ^= mask;
-            harmed[usize::from(*second)] |= *bytes != before;
+            corrupted[usize::from(*second)] |= *bytes != before;
         }
         if let Some(length) = votes.length {
             bytes.resize(usize::from(length), 0);
         }
     });
-    let whole = votes.length.is_none_or(|length| u64::from(length) == FILE_BYTES);
+    let full_length = votes.length.is_none_or(|length| u64::from(length) == FILE_BYTES);
     let reopen = |disk: &SimDisk| {
         let file = disk.open(FILE_NAME).expect("it is there");
         VoteFile::open(file, OWNER).map(|open| open.vote())
     };
     match reopen(&disk) {
         Ok(found) => {
-            assert!(whole, "its length is checked");
-            assert_eq!(found, last, "a flipped bit is not believed");
+            assert!(full_length, "its length is checked");
+            assert_eq!(found, last, "a flipped bit is detected");
             for disk in [disk.image(|_, _| false, 0), disk.fork()] {
                 assert_eq!(reopen(&disk).ok(), Some(last), "what was shown stays");
             }
         }
-        Err(_) => assert!(!whole || harmed == [true; 2], "one slot is enough"),
+        Err(_) => assert!(!full_length || corrupted == [true; 2], "one slot is enough"),
     }
 }

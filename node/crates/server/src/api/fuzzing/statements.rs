@@ -1,6 +1,8 @@
-//! Bodies of HTTP requests for SQL. Even first byte: JSON; odd: plain text. Against `serde_json`'s own tree: what is
-//! taken is JSON of the documented form, each statement and value means what stands there, bounds hold, no SQL has a NUL; and
-//! JSON of that form is taken. What a body costs in memory is in proportion to it (`-malloc_limit_mb`).
+//! Bodies of HTTP requests for SQL. Even first byte: JSON; odd: plain text.
+//!
+//! The parser is compared with `serde_json`'s own tree: it accepts exactly the JSON of the documented form, and yields the
+//! same statements and values. Limits hold, no SQL contains a NUL, and memory use is proportional to the body
+//! (`-malloc_limit_mb`).
 
 use crate::sql::request::{
     Kind, MAX_PARAMETERS, MAX_STATEMENTS, Output, Param, ParseError, Request, Statement, parse_json,
@@ -9,7 +11,7 @@ use crate::sql::request::{
 use rusqlite::types::Value;
 use serde_json::Value as Json;
 
-/// One run.
+/// Checks one input.
 pub fn run(data: &[u8]) {
     let Some((&mode, body)) = data.split_first() else { return };
     if mode % 2 == 1 {
@@ -27,11 +29,11 @@ pub fn run(data: &[u8]) {
             return;
         }
     };
-    // A tree doesn't say which came first of two equal names, nor that there were two.
+    // A tree keeps only one of two equal names.
     if let Ok(tree) = &tree
-        && !statements.iter().any(|s| has_twice(&s.params))
+        && !statements.iter().any(|s| has_duplicates(&s.params))
     {
-        let mut expected = form(tree).expect("what is taken has the form");
+        let mut expected = form(tree).expect("an accepted body has the documented form");
         let mut found = statements.clone();
         [&mut expected, &mut found].into_iter().for_each(|list| list.iter_mut().for_each(sort));
         assert_eq!(found, expected);
@@ -72,7 +74,7 @@ fn text(body: &[u8]) {
     }
 }
 
-fn has_twice(params: &[Param]) -> bool {
+fn has_duplicates(params: &[Param]) -> bool {
     let mut names: Vec<_> = params.iter().filter_map(|param| param.name.as_ref()).collect();
     names.sort();
     names.windows(2).any(|two| two[0] == two[1])
