@@ -1,6 +1,6 @@
-//! Lets blocking work wait. File access blocks, and a worker may wait for another process, so
-//! neither runs on the runtime's own threads. Blocking threads wait only through these functions (except for
-//! the disk), so that a simulation can let time pass meanwhile.
+//! Waits for blocking threads. File access blocks, and a worker may wait for another process, so neither runs on the
+//! runtime's own threads. Blocking threads wait only through these functions (except for the disk), so that a
+//! simulation can advance its clock meanwhile.
 
 use quire_node_util::lock;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -8,7 +8,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// What a thread of a simulation does instead.
+/// On a simulated thread, returns the result of the simulation's function instead.
 macro_rules! simulated {
     ($($instead:tt)*) => {
         #[cfg(test)]
@@ -18,8 +18,8 @@ macro_rules! simulated {
     };
 }
 
-/// Releases a lock until `changed` is notified, or for some time.
-pub(crate) fn pause<'a, T>(
+/// Releases a lock until `changed` is notified or `time` has passed, then takes it again.
+pub(crate) fn wait_timeout<'a, T>(
     _lock: &'a Mutex<T>,
     changed: &Condvar,
     guard: MutexGuard<'a, T>,
@@ -45,7 +45,7 @@ pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     lock::lock(of)
 }
 
-/// Waits for a task's next message; `None` when no more will come.
+/// Waits for a task's next message; `None` once the channel is closed.
 pub(crate) fn next<T>(from: &mut mpsc::Receiver<T>) -> Option<T> {
     simulated!(next(from));
     from.blocking_recv()

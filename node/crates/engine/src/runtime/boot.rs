@@ -8,16 +8,16 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The kernel's name for the time since it was started.
+/// Holds the kernel's random id of the current boot.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-/// The file with the last one, in the directory of databases.
+/// The file in the directory of databases that stores the boot id of the node's last run.
 const FILE: &str = ".boot";
 
-/// Its content after a simulated power cut, before the time of the boot.
+/// The prefix of that file's content after a simulated power cut; the boot time follows.
 #[cfg(test)]
 const CUT: &str = "cut ";
 
-/// The result of the comparison.
+/// The current boot, compared with that of the node's last run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Boot {
     last_run: LastRun,
@@ -88,7 +88,7 @@ impl Boot {
     }
 }
 
-/// Its name, and when it began.
+/// The id and the start time of the current boot.
 fn now() -> Option<(String, SystemTime)> {
     if let Some(began) = fault::booted() {
         return Some((format!("{began:?}"), began));

@@ -28,7 +28,7 @@ pub(crate) fn since(at: Instant) -> Duration {
     now().saturating_duration_since(at)
 }
 
-/// Formats a time, in seconds since 1970, by RFC 3339 in UTC. Empty for times that no calendar has.
+/// Formats seconds since 1970 as an RFC 3339 time in UTC. Empty if the time is out of range.
 pub fn rfc3339(seconds: u64) -> String {
     let time = i64::try_from(seconds).ok().and_then(|seconds| DateTime::from_timestamp(seconds, 0));
     time.map_or_else(String::new, |time| time.to_rfc3339_opts(SecondsFormat::Secs, true))

@@ -1,4 +1,4 @@
-//! The part of Raft that leases and commits ([`crate::cluster::leases`]), fresh reads and the transfer of databases
+//! The part of Raft that leases and commits (`cluster/leases.rs`), fresh reads and the transfer of databases
 //! ([`crate::transfer`]) use, so that they also run over a simulated Raft.
 
 use bytes::Bytes;
@@ -12,8 +12,11 @@ use tokio::sync::watch;
 
 /// A stream of frames between two nodes: the functions are those of [`Bulk`].
 pub trait Frames: Send {
+    /// Sends one frame, made of these pieces.
     fn send(&mut self, frame: Vec<Bytes>) -> BoxFuture<'_, Result<(), RequestError>>;
+    /// Receives the next frame; `None` when the peer has finished.
     fn recv(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, RequestError>>;
+    /// Signals the end of the stream to the peer.
     fn finish(&mut self);
 }
 
@@ -42,20 +45,30 @@ pub async fn replaced(
 
 /// A member's view of the cluster: the functions are those of [`Raft`].
 pub trait Consensus: Debug + Send + Sync + 'static {
+    /// Raft's current status.
     fn status(&self) -> RaftStatus;
+    /// Subscribes to changes of the status.
     fn watch(&self) -> watch::Receiver<RaftStatus>;
+    /// Proposes a command. Resolves when it is committed and was passed to this node's state machine.
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>>;
+    /// Sends a request to a member, and returns its response.
     fn request(
         &self,
         to: NodeId,
         message: Message,
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>>;
+    /// Confirms leadership with a quorum, and returns the index that a linearizable read must wait for (ReadIndex).
     fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>>;
+    /// Opens a bulk stream to a member.
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>>;
+    /// On the leader: briefly sends a member each entry and commit at once instead of in batches.
     fn notify_eagerly(&self, member: NodeId);
+    /// Why the log refuses proposals, while the disk is full.
     fn disk_full(&self) -> Option<String>;
+    /// On the leader: whether a member has recently responded to a heartbeat.
     fn is_responsive(&self, member: NodeId) -> bool;
+    /// Transfers leadership to `to`, or to a responsive voter if `None`. Returns the new leader.
     fn hand_over(&self, to: Option<NodeId>) -> BoxFuture<'_, Result<NodeId, RaftError>>;
 }
 

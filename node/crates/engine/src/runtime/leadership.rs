@@ -19,7 +19,7 @@ pub struct Leadership {
     status: OnceLock<watch::Receiver<RaftStatus>>,
     /// The highest term of an entry that was handed to the state machine.
     applied_term: AtomicU64,
-    /// Why this node takes no part any more, if its cluster has removed it.
+    /// Why this node is out of service, if its cluster has removed it.
     removed: Mutex<Option<String>>,
 }
 
@@ -34,23 +34,23 @@ impl Leadership {
         *lock(&self.removed) = why;
     }
 
-    /// Why this node takes no part any more, if its cluster has removed it.
+    /// Why this node is out of service, if its cluster has removed it.
     pub fn removed(&self) -> Option<String> {
         lock(&self.removed).clone()
     }
 
-    /// Notes that an entry of this term was handed over. True if it is the first of its term.
-    pub(crate) fn saw_term(&self, term: u64) -> bool {
+    /// Records that the state machine has received an entry of this term. True if it is the first of its term.
+    pub(crate) fn record_term(&self, term: u64) -> bool {
         self.applied_term.fetch_max(term, Ordering::SeqCst) < term
     }
 
-    /// The highest term of an entry that was handed over.
+    /// The highest term of an entry that the state machine has received.
     pub(crate) fn applied_term(&self) -> u64 {
         self.applied_term.load(Ordering::SeqCst)
     }
 
-    /// Leader only: whether a member that was last active at this time is up, by its answers to heartbeats.
-    /// False for nodes that aren't members.
+    /// Leader only: whether a member is up: `since`, or its last response to a heartbeat, is within the liveness
+    /// timeout. False for nodes that aren't members.
     pub(crate) fn has_heard_from(&self, node: u64, since: Instant) -> bool {
         let Some(status) = self.status.get() else { return false };
         let status = status.borrow();
@@ -63,7 +63,7 @@ impl Leadership {
         self.status.get().map(|status| status.borrow().clone())
     }
 
-    /// Whether a quorum has answered this leader lately.
+    /// Whether a quorum has responded to this leader within the liveness timeout.
     fn has_quorum(status: &RaftStatus) -> bool {
         status.voters.len() < 2
             || status.quorum_acked.is_none_or(|at| clock::since(at) <= status.liveness_timeout)

@@ -6,7 +6,8 @@ pub mod clock;
 pub mod consensus;
 pub mod leadership;
 
-/// Whether a rule of the product holds: always, but where a simulation takes it away, to see that this is noticed.
+/// Whether a safety rule is enforced. Always true, except when a simulation disables the rule to check that its tests
+/// notice.
 macro_rules! holds {
     ($rule:ident) => {{
         #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! receiver → source
-//!   ask      0  u8 1, u8 version 1, u16 0, u32 number of hashes
+//!   request  0  u8 1, u8 version 1, u16 0, u32 number of hashes
 //!            8  u64 database id, u64 entry that the state must contain at least
 //!   hashes   u64 each, in page order, in as many frames as it takes; 0: the page is not there
 //! source → receiver
@@ -22,6 +22,15 @@ use quire_vfs::format::{PageNo, PageSize};
 
 const VERSION: u8 = 1;
 
+/// Why the first frame of a transfer can't be decoded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    #[error("malformed transfer request")]
+    Malformed,
+    #[error("transfers of version {0} are not supported; this node supports version {VERSION}")]
+    Version(u8),
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransferRequest {
     pub(crate) hashes: u32,
@@ -39,12 +48,12 @@ impl TransferRequest {
         out.freeze()
     }
 
-    pub(crate) fn decode(mut frame: Bytes) -> Result<TransferRequest, String> {
+    pub(crate) fn decode(mut frame: Bytes) -> Result<TransferRequest, DecodeError> {
         if frame.len() != 24 || frame[0] != 1 {
-            return Err("malformed request for a state".into());
+            return Err(DecodeError::Malformed);
         }
         if frame[1] != VERSION {
-            return Err(format!("transfers of version {} are not spoken here, but {VERSION}", frame[1]));
+            return Err(DecodeError::Version(frame[1]));
         }
         frame.advance(4);
         Ok(TransferRequest {
@@ -108,7 +117,7 @@ pub(crate) enum Frame {
     Pages(Bytes),
     /// All pages have been sent.
     Done,
-    /// Why the state doesn't come.
+    /// Why the source refuses the transfer.
     Refused(String),
 }
 
@@ -125,14 +134,14 @@ impl Frame {
     }
 }
 
-/// Ends a state.
+/// The frame that ends a transfer.
 pub(crate) const DONE: &[u8] = &[4];
 
 pub(crate) fn encode_hashes(hashes: &[u64]) -> Bytes {
     hashes.iter().flat_map(|hash| hash.to_le_bytes()).collect::<BytesMut>().freeze()
 }
 
-/// Why the state doesn't come.
+/// Encodes the frame with which the source refuses a transfer.
 pub(crate) fn encode_refusal(why: &str) -> Bytes {
     [&[5], why.as_bytes()].concat().into()
 }
@@ -173,8 +182,8 @@ mod tests {
     proptest! {
         #[test]
         fn frames_round_trip(words in any::<(u32, u64, u64, u64, u64, u64)>(), pages in any::<u32>(), part in 0u32..100) {
-            let ask = TransferRequest { hashes: words.0, database: DbId(words.1), at_least: words.2 };
-            prop_assert_eq!(TransferRequest::decode(ask.encode()).unwrap(), ask);
+            let request = TransferRequest { hashes: words.0, database: DbId(words.1), at_least: words.2 };
+            prop_assert_eq!(TransferRequest::decode(request.encode()).unwrap(), request);
             let position = LogPosition { term: words.1, leader: words.2, index: words.3 };
             let differing = pages / 100 * part;
             let offer = Offer { page_size: words.0, position, as_of: words.5, checksum: DbChecksum(words.4), pages, differing };
@@ -191,7 +200,7 @@ mod tests {
         }
     }
 
-    /// Memory is taken by the number of pages, and by the highest number of one: no source may make them up.
+    /// The receiver allocates by the page count and the highest page number, so it must validate both.
     #[test]
     fn pages_that_are_not_of_the_state_are_refused() {
         let size = PageSize::new(512).unwrap();

@@ -1,12 +1,12 @@
-//! Transfers a database's state from one node to another: the receiver sends the hashes of the pages that it has, the
-//! source sends the pages that differ. The frames: `frames.rs`.
+//! Transfers a database's state from one node to another: the receiver sends the hashes of the pages that it has, and
+//! the source sends the pages that differ. `frames.rs` has the wire format.
 //!
-//! The source sends from a view ([`crate::db::database::view`]), so that its writers and readers continue. The receiver
-//! stages the pages ([`crate::db::storage::incoming`]). After an interruption it asks again, with the hashes of all
+//! The source reads from a view (`db/database/view.rs`), so that its writers and readers continue. The receiver stages
+//! the pages (`db/storage/incoming.rs`). After an interruption it sends a new request, with the hashes of all pages
 //! that it has by then.
 //!
-//! The receiver holds the offered state to its own head ([`quire_node_core::head`]), so that a stale source damages no
-//! other replica.
+//! The receiver checks the offered state against its own head ([`quire_node_core::head`]), so that a stale source can't
+//! corrupt another replica.
 
 pub(crate) mod frames;
 mod receive;
@@ -34,13 +34,13 @@ const MAX_QUEUED_FRAMES: usize = 8;
 pub(crate) enum TransferError {
     #[error(transparent)]
     Network(#[from] RequestError),
-    #[error("node {peer} can't give its state: {why}")]
+    #[error("node {peer} can't send its state: {why}")]
     Refused { peer: NodeId, why: String },
     #[error("node {peer} sent a malformed {what}")]
     Malformed { peer: NodeId, what: &'static str },
     #[error("the database {UNVERIFIED}")]
     Unverified,
-    #[error("this node's log has not come to entry {0}, which the state has to be checked against")]
+    #[error("this node's log has not reached entry {0}, which the state has to be checked against")]
     LogBehind(u64),
     #[error(transparent)]
     Db(#[from] DbError),

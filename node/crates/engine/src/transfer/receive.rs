@@ -22,7 +22,7 @@ use tracing::{info, warn};
 
 /// How often progress is logged.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// For this node's log to come to the state that a source offers.
+/// How long to wait for this node's log to reach the state that a source offers.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -33,7 +33,7 @@ pub(crate) enum Purpose {
     Snapshot,
 }
 
-/// Asks `peer` for the state of its replica, as of the entry `at_least` or later, without its pages.
+/// Requests the position and checksum of `peer`'s replica, as of the entry `at_least` or later, without its pages.
 pub(crate) async fn probe(
     consensus: &dyn Consensus,
     database: DbId,
@@ -135,8 +135,8 @@ pub(super) async fn receive(
         ours.keep_if_overruled(&view)?;
         let read = fenced || !view.consistent;
         let mut hashes = if read { view.read_hashes() } else { view.hashes.clone() };
-        // Pages that the file may not have as the view has them are to be sent again, so that what is sent leads to the new
-        // state from the file alone, too.
+        // Request the dirty pages again: the file may lack them, and the received pages must also lead to the new state
+        // from the file alone.
         for page in &view.dirty {
             hashes.get_mut(page.0 as usize - 1).into_iter().for_each(|hash| *hash = 0);
         }
@@ -175,7 +175,7 @@ pub(super) async fn receive(
         resumed,
         "receiving state"
     );
-    let result = take(stream, peer, database, staging, (offer.pages, total)).await;
+    let result = receive_pages(stream, peer, database, staging, (offer.pages, total)).await;
     database.set_transfer(None);
     let staging = result?;
     let target = Target { position: offer.position, as_of: offer.as_of, base, checksum: offer.checksum };
@@ -195,8 +195,8 @@ async fn next(stream: &mut dyn Frames, peer: NodeId) -> Result<Frame, TransferEr
     }
 }
 
-/// Takes the pages; the disk is written on a thread of its own.
-async fn take(
+/// Receives and stages the pages; a separate thread writes them to disk.
+async fn receive_pages(
     stream: &mut dyn Frames,
     peer: NodeId,
     database: &Arc<Database>,
@@ -234,7 +234,7 @@ async fn take(
             match next(stream, peer).await? {
                 Frame::Pages(pages) => {
                     if frames.send(pages).await.is_err() {
-                        return Ok(()); // The writer has failed, and says why.
+                        return Ok(()); // The writer has failed; its error is returned below.
                     }
                 }
                 Frame::Done => return Ok(()),

@@ -21,16 +21,16 @@ const FRAME_BYTES: usize = 256 << 10;
 /// How long a source that lags may take to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves one transfer, which another node has requested by this frame. `taken` is the last entry that this
-/// node has handed to its databases.
+/// Serves one transfer, which another node has requested with the frame `request`. `dispatched` is the last entry that
+/// this node has dispatched to its databases.
 pub async fn serve(
     registry: &Arc<Registry>,
-    taken: watch::Receiver<Option<u64>>,
+    dispatched: watch::Receiver<Option<u64>>,
     peer: NodeId,
-    ask: Bytes,
+    request: Bytes,
     mut stream: impl Frames,
 ) {
-    match give(registry, taken, peer, ask, &mut stream).await {
+    match send_state(registry, dispatched, peer, request, &mut stream).await {
         Ok(()) => {}
         Err(TransferError::Network(error)) => debug!(peer, "transfer: {error}"),
         Err(error) => {
@@ -41,22 +41,22 @@ pub async fn serve(
     stream.finish();
 }
 
-async fn give(
+async fn send_state(
     registry: &Arc<Registry>,
-    mut taken: watch::Receiver<Option<u64>>,
+    mut dispatched: watch::Receiver<Option<u64>>,
     peer: NodeId,
-    ask: Bytes,
+    request: Bytes,
     stream: &mut dyn Frames,
 ) -> Result<(), TransferError> {
     let here = registry.node_id();
     let refused = move |why: String| TransferError::Refused { peer: here, why };
     let lost = || TransferError::Network(RequestError::Lost("the stream ended".into()));
-    let ask = TransferRequest::decode(ask).map_err(refused)?;
-    let database = registry.open(ask.database).await.map_err(|error| refused(error.to_string()))?;
-    let database = database.ok_or_else(|| refused(format!("it has no database {}", ask.database)))?;
+    let request = TransferRequest::decode(request).map_err(|error| refused(error.to_string()))?;
+    let database = registry.open(request.database).await.map_err(|error| refused(error.to_string()))?;
+    let database = database.ok_or_else(|| refused(format!("it has no database {}", request.database)))?;
     // Hashes of pages that this node's replica doesn't have are ignored.
     let ours = database.pages() as usize;
-    let (mut theirs, mut left) = (Vec::<u64>::new(), ask.hashes as usize);
+    let (mut theirs, mut left) = (Vec::<u64>::new(), request.hashes as usize);
     while left > 0 {
         let frame = stream.recv().await?.ok_or_else(lost)?;
         if frame.is_empty() || frame.len() % 8 != 0 || frame.len() > 8 * MAX_HASHES_PER_FRAME {
@@ -67,13 +67,13 @@ async fn give(
         theirs.extend(hashes.take(ours - theirs.len().min(ours)));
     }
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, async {
-        let _ = taken.wait_for(|at| at.is_some_and(|at| at >= ask.at_least)).await;
-        let as_of = taken.borrow().unwrap_or_default();
+        let _ = dispatched.wait_for(|at| at.is_some_and(|at| at >= request.at_least)).await;
+        let as_of = dispatched.borrow().unwrap_or_default();
         database.settled().await;
         as_of
     });
-    let late = |_| refused(format!("it hasn't applied entry {} yet", ask.at_least));
-    let as_of = caught_up.await.map_err(late)?.max(ask.at_least);
+    let late = |_| refused(format!("it hasn't applied entry {} yet", request.at_least));
+    let as_of = caught_up.await.map_err(late)?.max(request.at_least);
 
     let (frames, mut ready) = mpsc::channel(MAX_QUEUED_FRAMES);
     let ours = database.clone();
@@ -83,13 +83,13 @@ async fn give(
         }
         let view = database.wait_view()?;
         if !view.consistent {
-            // An offline change hides the pages, but not the replica's state, which is all that a probe asks for.
-            if ask.hashes == 0 && database.vote() == Some((view.position.index, view.checksum)) {
+            // An offline change hides the pages, but a probe needs only the replica's position and checksum.
+            if request.hashes == 0 && database.vote() == Some((view.position.index, view.checksum)) {
                 blocking::send(&frames, vec![offer(&view, as_of, view.pages).encode()]);
             }
-            return Err(refused("it is reading its log again".into()));
+            return Err(refused("it is replaying its log".into()));
         }
-        read_out(&database, &view, as_of, &theirs, peer, &frames)
+        send_pages(&database, &view, as_of, &theirs, peer, &frames)
     });
     while let Some(frame) = ready.recv().await {
         stream.send(frame).await?;
@@ -110,7 +110,7 @@ fn offer(view: &View, as_of: u64, differing: u32) -> Offer {
 }
 
 /// Reads the pages that differ, and sends them in frames.
-fn read_out(
+fn send_pages(
     database: &Arc<Database>,
     view: &View,
     as_of: u64,
@@ -145,7 +145,7 @@ fn read_out(
         for page in pages {
             if !view.read_verified(*page, &mut image)? {
                 database.report_corrupt_page(*page, index);
-                let why = format!("its page {page} is damaged");
+                let why = format!("its page {page} is corrupt");
                 return Err(TransferError::Refused { peer: database.context.node_id, why });
             }
             frame.extend_from_slice(&image);

@@ -1,9 +1,9 @@
-//! Keeps the databases that a Raft snapshot names, and that this node doesn't have yet, until they have their state
-//! (`node/machine/fetch.rs`): they are not this node's so far.
+//! Tracks *arriving* databases: those that a Raft snapshot names and this node doesn't have yet. They can't be found by
+//! name or id until their state has been fetched (`node/machine/fetch.rs`).
 //!
-//! The snapshot may not be installed. Then the log creates the database, whose files may exist already, or an
-//! older one with its name, which replaces it ([`Registry::create`]). Or the next snapshot doesn't name it
-//! any more.
+//! The snapshot may never be installed. In that case the log creates the database, whose files may exist already, or
+//! creates an older one with the same name, which replaces it ([`Registry::create`]). A later snapshot that doesn't
+//! name the database discards it.
 
 use super::slots::{Open, Slot, Slots};
 use super::{Registry, clock};
@@ -36,16 +36,17 @@ pub(super) struct Arrival {
 
 #[derive(Clone, Debug)]
 enum Files {
-    /// Nothing has been done about them.
+    /// No thread has opened or created the files yet.
     None,
+    /// A thread is opening or creating the files.
     Busy,
-    /// They are open, and wait for the state.
+    /// The files are open, and wait for the state.
     Open(Arc<Database>),
 }
 
 impl Registry {
-    /// Takes the databases that a snapshot names: those that this node lacks will arrive. Discards arriving
-    /// databases that this snapshot doesn't name. Blocks.
+    /// Registers the databases that a snapshot names and this node lacks as arriving. Discards arriving databases that
+    /// the snapshot doesn't name. Blocks.
     pub(crate) fn expect(&self, named: &[Described]) -> Result<(), DbError> {
         let ids: BTreeSet<_> = named.iter().map(|database| database.id).collect();
         let stale: Vec<_> = {
@@ -72,7 +73,7 @@ impl Registry {
         let path = database_path(&self.directory, name);
         let arrival = |files| Slot::Arriving(Arrival { database: described.clone(), files });
         {
-            // A cancelled fetch may still be using them.
+            // A cancelled fetch may still be using the files.
             let mut slots = self.wait_arrived(|arrival| arrival.database.name == *name);
             let refused = |why| Err(DbError::io(&path, "creating it")(io::Error::other(why)));
             match slots.get(id) {
@@ -137,17 +138,20 @@ impl Registry {
     }
 
     /// Waits while a thread uses the files of one of these arriving databases.
-    pub(super) fn wait_arrived(&self, is_one: impl Fn(&Arrival) -> bool) -> MutexGuard<'_, Slots> {
+    pub(super) fn wait_arrived(&self, is_relevant: impl Fn(&Arrival) -> bool) -> MutexGuard<'_, Slots> {
         let mut slots = lock(&self.slots);
-        while slots.arriving().any(|(_, arrival)| matches!(arrival.files, Files::Busy) && is_one(arrival)) {
-            slots = blocking::pause(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
+        while slots
+            .arriving()
+            .any(|(_, arrival)| matches!(arrival.files, Files::Busy) && is_relevant(arrival))
+        {
+            slots = blocking::wait_timeout(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
         }
         slots
     }
 
-    /// A snapshot names this one, and a thread may be using its files.
+    /// Registers an arriving database; `is_busy` simulates a thread that is using its files.
     #[cfg(test)]
-    pub(crate) fn arrives(&self, id: DbId, name: &str, is_busy: bool) {
+    pub(crate) fn insert_arriving(&self, id: DbId, name: &str, is_busy: bool) {
         let files = if is_busy { Files::Busy } else { Files::None };
         let page_size = quire_vfs::format::PageSize::DEFAULT;
         let arrival = Arrival { database: Described { id, name: name.to_owned(), page_size }, files };
@@ -183,7 +187,7 @@ impl Slots {
         }
     }
 
-    /// The arriving database with this name, which has to give way to one that the log creates.
+    /// Takes the open files of the arriving database with this name, as one that the log creates needs the paths.
     pub(super) fn take_arrived(&mut self, name: &str) -> Option<Arc<Database>> {
         let arrived = self.arriving().find_map(|(_, arrival)| match &arrival.files {
             Files::Open(database) if arrival.database.name == name => {

@@ -29,10 +29,10 @@ use std::path::Path;
 pub(super) struct Closed {
     pub database: Described,
     pub durable: Durable,
-    /// How far the background scrub has come.
+    /// The progress of the background scrub.
     pub scrub: ScrubMark,
     pub verifications: VecDeque<Verification>,
-    /// The parts of the open run, while the database gets new files.
+    /// The parts of the open run, kept while the database's files are rebuilt.
     pub large: RunParts,
     /// Why the last attempt to open it failed.
     pub failure: Option<String>,
@@ -51,14 +51,14 @@ impl Closed {
         }
     }
 
-    /// A database whose files the entry at `position` creates, before they are there.
+    /// The initial state of the database that the entry at `position` creates, for use before its files exist.
     pub(super) fn before_creation(position: LogPosition, database: Described) -> Closed {
         let (.., durable) = empty_state(position, database.page_size);
         Closed::new(database, durable, ScrubMark::default())
     }
 
-    /// Reads the files of a database that this process doesn't have open. `None` if it wasn't closed
-    /// properly, or if another program has changed it; opening it finds out more.
+    /// Reads the files of a database that this process doesn't have open. `None` if it wasn't closed cleanly, or if
+    /// another program has changed it: then it has to be opened and inspected.
     pub(super) fn find(path: &Path, database: &Described) -> Result<Option<Closed>, DbError> {
         let (durable, published, scrub) = SideFile::read_summary(path, database.id, database.page_size)?;
         let index = durable.position.index;

@@ -10,7 +10,7 @@
 
 use super::arriving::FILES_POLL_INTERVAL;
 use super::slots::{Moving, Open, Slot, Slots, Step};
-use super::{RETRY_DELAY, Registry};
+use super::{FILES_RETRY_DELAY, Registry};
 use crate::db::DbError;
 use crate::db::registry::closed::Closed;
 use crate::db::registry::tombstone;
@@ -69,14 +69,14 @@ impl Registry {
                 warn!(database = name, "dropped, but its files are still there: {error}");
                 let registry = self.clone();
                 self.context.spawn(async move {
-                    tokio::time::sleep(RETRY_DELAY).await;
+                    tokio::time::sleep(FILES_RETRY_DELAY).await;
                     let context = registry.context.clone();
                     context.run_blocking(move || registry.finish_drop(id));
                 });
                 return;
             }
         };
-        // For a manifest without it.
+        // Request a manifest that no longer names it.
         let _ = self.context.checkpoints.send(id);
         if let Some(next) = next {
             self.finish_drop(next);
@@ -101,7 +101,7 @@ impl Registry {
         let mut slots = lock(&self.slots);
         let Some(moving) = slots.moving(next) else {
             if let Err(error) = created {
-                // There is nothing of it to be removed.
+                // Its files were not created, so there is nothing to remove.
                 slots.remove(next);
                 return Err(error);
             }
@@ -126,7 +126,7 @@ impl Registry {
         self.moved.notify_all();
     }
 
-    /// The next database with the name of a dropped one. If there is none, the dropped one is forgotten.
+    /// Claims the creation of the next database with a dropped one's name. If there is none, forgets the dropped one.
     fn claim_successor(&self, id: DbId, name: &str) -> Option<(DbId, LogPosition, PageSize)> {
         let mut slots = lock(&self.slots);
         let next = slots.names.get(name).copied();
@@ -145,7 +145,7 @@ impl Registry {
     pub(crate) fn wait_dropped(&self) {
         let mut slots = lock(&self.slots);
         while slots.dropped().next().is_some() {
-            slots = blocking::pause(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
+            slots = blocking::wait_timeout(&self.slots, &self.moved, slots, FILES_POLL_INTERVAL);
         }
     }
 }
@@ -166,7 +166,7 @@ impl Slots {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Keep;
+    use super::super::OpenLimits;
     use super::*;
     use crate::db::context::Context;
     use crate::db::storage::side_file::SideFile;
@@ -179,15 +179,15 @@ mod tests {
 
     fn registry(dir: &Path) -> Arc<Registry> {
         crate::db::sql::register().unwrap();
-        let keep = Keep { most: 16, idle: Duration::from_secs(60) };
-        Arc::new(Registry::new(&dir.join("db"), Arc::new(Context::alone()), keep).unwrap())
+        let limits = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
+        Arc::new(Registry::new(&dir.join("db"), Arc::new(Context::alone()), limits).unwrap())
     }
 
     fn at(index: u64) -> LogPosition {
         LogPosition { term: 1, leader: 1, index }
     }
 
-    /// As if a thread were at the files of a closed database.
+    /// Simulates a thread that has begun to open a closed database.
     fn begin_opening(registry: &Registry, id: u64) {
         let mut slots = lock(&registry.slots);
         let Some(Slot::Closed(closed)) = slots.remove(DbId(id)) else { panic!("{id} is not closed") };
@@ -203,13 +203,13 @@ mod tests {
         SideFile::identify(&path).unwrap().map(|(id, _)| id.0)
     }
 
-    /// What the manifest may name, and whether something keeps it back.
+    /// The ids that the manifest may name, and whether each holds the manifest's position back.
     fn named(registry: &Registry) -> Vec<(u64, bool)> {
         registry.known().iter().map(|known| (known.database.id.0, known.lacks_after.is_some())).collect()
     }
 
-    /// A thread opens a database, which may take as long as a stock writer likes. The thread that drops it, and
-    /// creates one of its name, doesn't wait: it applies the log, for all databases.
+    /// Opening a database can block for as long as a stock writer has it locked. The thread that applies the log serves
+    /// all databases, so it must drop that one and create its successor without waiting.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_drop_does_not_wait_for_an_open() {
         let dir = tempfile::tempdir().unwrap();
@@ -228,7 +228,7 @@ mod tests {
             let registry = registry.clone();
             async move { registry.open(DbId(5)).await }
         });
-        // The files are still the old one's, and so the manifest names that, and goes no further.
+        // The files are still the old database's, so the manifest names it and doesn't advance.
         assert_eq!((identity(&registry), named(&registry)), (Some(1), vec![(1, true)]));
         // The thread is done.
         let ours = registry.clone();
@@ -241,9 +241,9 @@ mod tests {
         assert_eq!(lock(&registry.tombstones).iter().map(|it| it.id).collect::<Vec<_>>(), [DbId(1)]);
     }
 
-    /// The next ones of the name are dropped, too, before the first one's files have gone.
+    /// Successors with the same name are dropped, too, before the first database's files are removed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_last_of_many_of_a_name_stays() {
+    async fn only_the_last_database_with_a_name_remains() {
         let dir = tempfile::tempdir().unwrap();
         let registry = registry(dir.path());
         create(&registry, 1, PageSize::DEFAULT);
@@ -262,7 +262,7 @@ mod tests {
         assert_eq!((identity(&registry), named(&registry)), (None, vec![]));
     }
 
-    /// The node is killed before the thread is done: the log says the same again, and the outcome is the same.
+    /// The node is killed before the thread is done. Replaying the log gives the same outcome.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restart_finishes_a_drop() {
         let dir = tempfile::tempdir().unwrap();

@@ -27,8 +27,8 @@ impl Registry {
         open.sort_by_key(|(used, ..)| std::cmp::Reverse(*used));
         let idle = open
             .into_iter()
-            .skip(self.keep.always())
-            .filter(|(used, _, is_free)| *is_free && now.duration_since(*used) >= self.keep.idle);
+            .skip(self.limits.min_open())
+            .filter(|(used, _, is_free)| *is_free && now.duration_since(*used) >= self.limits.idle_timeout);
         for (_, id, _) in idle {
             self.close(id, Some(now));
         }
@@ -41,7 +41,7 @@ impl Registry {
         loop {
             let id = {
                 let slots = lock(&self.slots);
-                if slots.occupied() < self.keep.most {
+                if slots.occupied() < self.limits.max_open {
                     return;
                 }
                 let free = slots.open().filter(|Open { database, .. }| {
@@ -55,7 +55,7 @@ impl Registry {
         }
     }
 
-    /// Closes a database if nobody uses it, nor has since `unused`. Blocks.
+    /// Closes a database unless it is in use, or has been used since `unused`. Blocks.
     pub(super) fn close(self: &Arc<Self>, id: DbId, unused: Option<Instant>) {
         let Some(database) = self.get(id) else { return };
         // The next attempt may succeed. The change feed may wait for the database that this one is
@@ -96,7 +96,7 @@ impl Registry {
         }
     }
 
-    /// A thread has closed a database.
+    /// Called when a thread has closed a database's files.
     pub(super) fn finish_close(self: &Arc<Self>, id: DbId) {
         let mut slots = lock(&self.slots);
         if slots.moving(id).is_some() {

@@ -17,7 +17,7 @@ pub(crate) struct Scrubbable {
     pub id: DbId,
     /// None of its files is open.
     pub is_closed: bool,
-    /// Its progress.
+    /// The progress of its scrub.
     pub mark: ScrubMark,
 }
 
@@ -33,8 +33,8 @@ impl Registry {
         })
     }
 
-    /// As [`Registry::open`], but for the scrub. To be returned by [`Registry::put_back`]. Also `None` while
-    /// another thread opens or closes it.
+    /// As [`Registry::open`], but for the scrub; pass the result to [`Registry::put_back`] afterwards. Also returns
+    /// `None` while another thread opens or closes the database.
     pub(crate) async fn open_for_scrub(
         self: &Arc<Self>,
         id: DbId,
@@ -88,7 +88,7 @@ impl Slots {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Keep;
+    use super::super::OpenLimits;
     use super::*;
     use crate::db::context::Context;
     use quire_raft::LogPosition;
@@ -98,8 +98,8 @@ mod tests {
 
     fn registry(dir: &Path, databases: u64) -> Arc<Registry> {
         crate::db::sql::register().unwrap();
-        let keep = Keep { most: 2, idle: Duration::from_secs(60) };
-        let registry = Arc::new(Registry::new(&dir.join("db"), Arc::new(Context::alone()), keep).unwrap());
+        let limits = OpenLimits { max_open: 2, idle_timeout: Duration::from_secs(60) };
+        let registry = Arc::new(Registry::new(&dir.join("db"), Arc::new(Context::alone()), limits).unwrap());
         for index in 1..=databases {
             let position = LogPosition { term: 1, leader: 1, index };
             assert!(registry.create(position, &format!("db{index}"), PageSize::DEFAULT).unwrap());
@@ -120,8 +120,8 @@ mod tests {
         registry.scrubbable().into_iter().find(|it| it.id == DbId(id)).unwrap()
     }
 
-    /// A scrub of all databases, as after a start: those that were used last stay open, and no more are open at any time than
-    /// one besides them.
+    /// During a scrub of all databases, as after a start, the most recently used ones stay open, and at most one other
+    /// is open at a time.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_scrub_evicts_no_database() {
         let dir = tempfile::tempdir().unwrap();
@@ -135,7 +135,7 @@ mod tests {
             assert!(open_databases(&registry).len() <= 3, "{:?}", open_databases(&registry));
             put_back(&registry, database).await;
             assert_eq!(open_databases(&registry), [2, 5], "after {id}");
-            // How far it has come is known without opening it again.
+            // The scrub's progress is known without opening the database again.
             let is_closed = ![2, 5].contains(&id);
             let mark_now = ScrubMark { next: Some(PageNo(7)), ended: id };
             assert_eq!(mark(&registry, id), Scrubbable { id: DbId(id), is_closed, mark: mark_now });

@@ -63,7 +63,7 @@ impl LogRetention {
 }
 
 impl Registry {
-    /// Tells something of all databases, without keeping the slots from others while it asks those that are open.
+    /// Maps all databases to values. Calls `open` after releasing the lock on the slots.
     pub(super) fn all<T>(
         &self,
         unopened: impl Fn(&Slot) -> Option<T>,
@@ -77,7 +77,7 @@ impl Registry {
         all
     }
 
-    /// What `/status` says of each, by id.
+    /// Each database's entry in `/status`, ordered by id.
     pub fn statuses(&self) -> Vec<DatabaseStatus> {
         let unopened = |slot: &Slot| {
             let queued = if let Slot::Moving(moving) = slot { moving.waiting.entries.len() } else { 0 };

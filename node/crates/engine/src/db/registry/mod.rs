@@ -49,34 +49,33 @@ use waiting::Waiting;
 /// Threads that open databases.
 const MAX_OPENERS: usize = 4;
 /// The delay before another attempt to open a database for which entries wait.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const FILES_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The last attempt to open a database has failed. All who waited for it share the error.
+/// An attempt to open a database failed. All callers that waited for it share the error.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("it can't be opened: {0}")]
 pub struct OpenFailed(Arc<DbError>);
 
 /// Limits on unused databases that stay open.
 #[derive(Clone, Copy, Debug)]
-pub struct Keep {
-    /// Their number.
-    pub most: usize,
-    /// How long they stay open. The most recently used ones, a quarter of `most`, stay open for ever.
-    pub idle: Duration,
+pub struct OpenLimits {
+    /// The number of open databases at which opening another evicts the least recently used one.
+    pub max_open: usize,
+    /// How long an unused database stays open. The most recently used ones, a quarter of `max_open`, are exempt.
+    pub idle_timeout: Duration,
 }
 
-impl Keep {
-    /// Reduces the limits to what fits into this number of descriptors, of which a quarter is for these
-    /// databases.
-    pub fn within(self, descriptors: u64) -> Keep {
-        const EACH: u64 = 6;
-        let most = usize::try_from(descriptors / 4 / EACH).unwrap_or(usize::MAX);
-        Keep { most: self.most.min(most).max(1), ..self }
+impl OpenLimits {
+    /// Lowers `max_open` so that these databases take at most a quarter of this many file descriptors.
+    pub fn within(self, descriptors: u64) -> OpenLimits {
+        const DESCRIPTORS_PER_DATABASE: u64 = 6;
+        let most = usize::try_from(descriptors / 4 / DESCRIPTORS_PER_DATABASE).unwrap_or(usize::MAX);
+        OpenLimits { max_open: self.max_open.min(most).max(1), ..self }
     }
 
     /// How many stay open however long they are idle.
-    fn always(&self) -> usize {
-        self.most.div_ceil(4)
+    fn min_open(&self) -> usize {
+        self.max_open.div_ceil(4)
     }
 }
 
@@ -85,7 +84,7 @@ impl Keep {
 pub struct Registry {
     directory: PathBuf,
     context: Arc<Context>,
-    keep: Keep,
+    limits: OpenLimits,
     /// When the node started: the last use of a database that is only open for the scrub.
     began: Instant,
     slots: Mutex<Slots>,
@@ -97,7 +96,7 @@ pub struct Registry {
 
 impl Registry {
     /// An empty registry over `DIR/db`, which is created and marked.
-    pub fn new(directory: &Path, context: Arc<Context>, keep: Keep) -> Result<Registry, DbError> {
+    pub fn new(directory: &Path, context: Arc<Context>, limits: OpenLimits) -> Result<Registry, DbError> {
         std::fs::create_dir_all(directory).map_err(DbError::io(directory, "creating it"))?;
         let marker = directory.join(MARKER);
         let text =
@@ -111,13 +110,14 @@ impl Registry {
         let (directory, slots) = (directory.to_owned(), Mutex::default());
         let (moved, tombstones) = (Condvar::new(), Mutex::default());
         let began = clock::now();
-        Ok(Registry { directory, context, keep, began, slots, moved, tombstones })
+        Ok(Registry { directory, context, limits, began, slots, moved, tombstones })
     }
 
     pub(crate) fn node_id(&self) -> u64 {
         self.context.node_id
     }
 
+    /// The directory of the database files, `DIR/db`.
     pub fn directory(&self) -> &Path {
         &self.directory
     }
@@ -127,14 +127,17 @@ impl Registry {
         std::fs::metadata(&self.directory).map(|m| (m.dev(), m.ino()))
     }
 
+    /// Whether this node has the database, open or not. False for dropped and arriving ones.
     pub fn contains(&self, id: DbId) -> bool {
         lock(&self.slots).has(id)
     }
 
+    /// The id of the database with this name, if this node has one.
     pub fn id_of(&self, name: &str) -> Option<DbId> {
         lock(&self.slots).names.get(name).copied()
     }
 
+    /// Returns a database only if it is open already. Doesn't count as a use; see [`Registry::open`].
     pub fn get(&self, id: DbId) -> Option<Arc<Database>> {
         match lock(&self.slots).get(id)? {
             Slot::Open(open) => Some(open.database.clone()),
@@ -147,6 +150,7 @@ impl Registry {
         lock(&self.slots).open_databases()
     }
 
+    /// The name of the database with this id, if this node has it.
     pub fn name_of(&self, id: DbId) -> Option<String> {
         lock(&self.slots).get(id)?.name_and_page_size().map(|(name, _)| name.to_owned())
     }
@@ -155,6 +159,7 @@ impl Registry {
         lock(&self.slots).get(id)?.name_and_page_size().map(|(_, page_size)| page_size)
     }
 
+    /// The ids of all databases of this node, open or not.
     pub fn ids(&self) -> BTreeSet<DbId> {
         lock(&self.slots).names.values().copied().collect()
     }
@@ -175,7 +180,7 @@ impl Registry {
                 let Some(moving) = slots.moving(id) else { return Ok(None) };
                 moving.attempts.subscribe()
             };
-            // An error only says that the wait has ended.
+            // `changed` fails when the slot has left the moving state: check it again.
             if attempts.changed().await.is_ok()
                 && let Some(error) = attempts.borrow().clone()
             {
@@ -200,7 +205,7 @@ impl Registry {
         before: Option<LogPosition>,
         decide: impl FnOnce(&mut Heads) -> Entry,
     ) {
-        // With the lock, so that a database that is just being opened gets the entry before the head after it.
+        // Hold the lock, so that a database that is being opened gets the entry before the head that follows from it.
         let mut slots = lock(&self.slots);
         let (entry, head) = {
             let mut heads = self.context.heads();
@@ -298,7 +303,7 @@ impl Registry {
         }
     }
 
-    /// Takes a database that a thread has opened, or couldn't close.
+    /// Registers a database as open, after a thread has opened it or failed to close it.
     fn finish_open(self: &Arc<Self>, id: DbId, database: Arc<Database>, is_new: bool) {
         let mut slots = lock(&self.slots);
         let Some(moving) = slots.take_moving(id) else {
@@ -339,7 +344,7 @@ impl Registry {
             moving.step = Step::Backoff;
             let registry = self.clone();
             self.context.spawn(async move {
-                tokio::time::sleep(RETRY_DELAY).await;
+                tokio::time::sleep(FILES_RETRY_DELAY).await;
                 let mut slots = lock(&registry.slots);
                 if slots.moving(id).is_some_and(|moving| moving.step == Step::Backoff) {
                     registry.queue(&mut slots, id);
@@ -352,13 +357,13 @@ impl Registry {
 }
 
 impl Registry {
-    /// Registers a database at the start. Opens it, unless it was closed properly, nobody has changed it, and
-    /// enough are open. If it can't be opened, that is tried again later.
+    /// Registers a database at startup. It stays closed only if it was closed cleanly, its files are unchanged, and
+    /// enough databases are open. A failure to open it is retried later.
     pub(crate) fn start(&self, database: &Described) {
         let path = database_path(&self.directory, &database.name);
         // Opening the files reports their faults.
         let closed = Closed::find(&path, database).ok().flatten();
-        match closed.filter(|_| lock(&self.slots).open().nth(self.keep.always() - 1).is_some()) {
+        match closed.filter(|_| lock(&self.slots).open().nth(self.limits.min_open() - 1).is_some()) {
             Some(closed) => self.insert_closed(closed),
             None => match self.open_files(database) {
                 Ok(open) => {
@@ -457,9 +462,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_descriptors_are_not_all_for_databases_that_nobody_uses() {
-        let keep = Keep { most: 256, idle: Duration::from_secs(300) };
-        let most = |descriptors| keep.within(descriptors).most;
+    fn the_descriptor_limit_bounds_idle_databases() {
+        let limits = OpenLimits { max_open: 256, idle_timeout: Duration::from_secs(300) };
+        let most = |descriptors| limits.within(descriptors).max_open;
         assert_eq!((most(65_536), most(6144), most(1024), most(10)), (256, 256, 42, 1));
     }
 }

@@ -2,7 +2,7 @@
 //! open ones new files. Meanwhile the node serves its other databases.
 
 use super::slots::{Moving, Slot, Step};
-use super::{RETRY_DELAY, Registry};
+use super::{FILES_RETRY_DELAY, Registry};
 use crate::db::DbError;
 use crate::db::database::Database;
 use crate::db::registry::closed::Closed;
@@ -17,11 +17,11 @@ use quire_raft::LogPosition;
 use std::sync::Arc;
 use tracing::{error, warn};
 
-/// How many closed databases are checked each time.
-const MAX_CHECKED: usize = 256;
+/// The maximum number of databases that one call of `check_closed` checks.
+const MAX_CHECKED_PER_PASS: usize = 256;
 
 impl Registry {
-    /// Opens a database's files, whatever was done to them.
+    /// Opens a database's files, and repairs or rebuilds them if necessary.
     pub(super) fn open_files(&self, described: &Described) -> Result<Arc<Database>, DbError> {
         let &Described { id, ref name, page_size } = described;
         let path = database_path(&self.directory, name);
@@ -100,7 +100,7 @@ impl Registry {
             if !is_wanted || self.context.leases().is_none() {
                 return self.finish_drop(id);
             }
-            blocking::sleep(RETRY_DELAY);
+            blocking::sleep(FILES_RETRY_DELAY);
         };
         // The old files' worker has ended by now, perhaps with further results.
         let verifications =
@@ -150,7 +150,7 @@ impl Registry {
                 all.into_iter().filter(|closed| after.is_none_or(|after| closed.database.id > after));
             let stamp = |it: &Closed| it.failure.is_none().then_some(it.durable.stamp);
             let some: Vec<_> = closed
-                .take(MAX_CHECKED)
+                .take(MAX_CHECKED_PER_PASS)
                 .map(|it| (it.database.id, it.database.name.clone(), stamp(it)))
                 .collect();
             slots.last_checked = some.last().map(|(id, ..)| *id);

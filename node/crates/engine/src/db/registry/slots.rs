@@ -4,9 +4,9 @@
 //!          it is requested, or an entry needs its files
 //! Closed ──────────────────────► Moving ──────────────────────► Open
 //!    ▲                             │  ▲                           │ ▲
-//!    └──── nobody came meanwhile ──┤  └── nobody has used it ─────┘ │
+//!    └──── no request meanwhile ───┤  └── it is idle ─────────────┘ │
 //!                                  │                                │
-//!                                  ▼ it was dropped                 │ its state has come
+//!                                  ▼ it was dropped                 │ its state was fetched
 //!                               Dropped                          Arriving ◄── a snapshot names it
 //! ```
 //!
@@ -56,20 +56,22 @@ pub(super) struct Moving {
     pub waiting: Waiting,
     /// Whether its files lack entries that were dispatched to it before.
     pub lacks_entries: bool,
-    /// Why the last attempt failed; its end shows that the move has ended.
+    /// The error of the last attempt to open it. Dropping the sender notifies waiters that the slot has changed.
     pub attempts: watch::Sender<Option<OpenFailed>>,
 }
 
 /// The stage of a moving database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
+    /// It waits for a thread to open its files.
     Queued,
-    /// A thread opens or closes them.
+    /// A thread is opening or closing its files.
     Busy,
-    /// They couldn't be opened; a timer starts another attempt.
+    /// Its files couldn't be opened; a timer starts another attempt.
     Backoff,
-    /// They will be created once those of a dropped database of its name are gone.
+    /// Its files will be created once those of a dropped database with the same name are gone.
     Blocked,
+    /// A thread is creating its files.
     Creating,
 }
 
@@ -83,7 +85,7 @@ impl Moving {
         !matches!(self.step, Step::Blocked | Step::Creating)
     }
 
-    /// Whether it was closed with everything in its file, and has got no entries since.
+    /// Whether it was closed with all commits in its file, and has received no entries since.
     pub(super) fn is_durable(&self) -> bool {
         self.waiting.is_empty() && !self.lacks_entries
     }
@@ -111,11 +113,11 @@ impl Slot {
     }
 }
 
-/// All of them.
+/// The slots of all databases, and the state that the registry's lock protects with them.
 #[derive(Debug, Default)]
 pub(super) struct Slots {
     all: BTreeMap<DbId, Slot>,
-    /// The databases of this node.
+    /// The ids of this node's databases, by name.
     pub names: BTreeMap<String, DbId>,
     /// The log entries that each one still needs.
     pub retention: LogRetention,
@@ -127,6 +129,7 @@ pub(super) struct Slots {
     pub(super) waiting: usize,
     /// Databases to be opened, in order.
     pub queue: VecDeque<DbId>,
+    /// The number of threads that are opening databases.
     pub openers: usize,
 }
 
@@ -139,7 +142,7 @@ impl Slots {
         self.all.iter().map(|(id, slot)| (*id, slot))
     }
 
-    /// Changes a database's slot, and wakes threads that wait for that.
+    /// Replaces a database's slot. Dropping a moving slot wakes the tasks that wait for it.
     pub(super) fn put(&mut self, id: DbId, slot: Slot) {
         self.remove(id);
         if let Some((name, _)) = slot.name_and_page_size().filter(|(name, _)| !self.names.contains_key(*name))

@@ -81,7 +81,7 @@ pub(super) fn sweep(directory: &Path, named: &BTreeSet<DbId>) -> Result<(), DbEr
 }
 
 impl Tombstone {
-    /// No restart needs it any more.
+    /// Removes the tombstone, once no restart needs it.
     pub(super) fn remove(&self) {
         debug!(path = %self.path.display(), "no manifest names it any more");
         // If it stays, the next start tries again.

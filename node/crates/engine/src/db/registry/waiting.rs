@@ -29,7 +29,7 @@ impl Waiting {
         self.entries.is_empty() && !self.has_discarded
     }
 
-    /// Adds an entry; returns the change in bytes.
+    /// Adds an entry, and returns the number of bytes added.
     fn push(&mut self, entry: Entry) -> usize {
         if self.has_discarded {
             return 0;
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_database_is_bounded() {
+    fn waiting_entries_are_bounded_per_database() {
         let mut slots = moving(2);
         let body = Bytes::from(vec![0; 16 << 20]);
         for _ in 0..3 {
@@ -117,20 +117,17 @@ mod tests {
         assert_eq!((lost(&mut slots), of(&mut slots, 1).entries.len()), (vec![1], 0));
         let left = of(&mut slots, 2).bytes;
         assert_eq!(slots.waiting, left);
-        assert!(
-            slots.take_moving(DbId(1)).unwrap().waiting.has_discarded,
-            "it knows that it lacks something"
-        );
+        assert!(slots.take_moving(DbId(1)).unwrap().waiting.has_discarded, "the loss is recorded");
         let Waiting { entries, has_discarded, .. } = slots.take_moving(DbId(2)).unwrap().waiting;
         assert_eq!((entries.len(), has_discarded, slots.waiting), (1, false, 0));
     }
 
-    /// Many databases, none of which has too much: those with the most lose it, those with little keep it.
+    /// No database exceeds its own limit. Those with the most bytes lose their entries, and the others keep them.
     #[test]
-    fn what_waits_for_all_databases_is_bounded() {
+    fn waiting_entries_are_bounded_in_total() {
         const ALL: u64 = 100;
         let mut slots = moving(ALL);
-        // Clones share their bytes: only what they count for is large.
+        // Clones share their bytes, so the test allocates far less than is accounted.
         let (large, small) = (Bytes::from(vec![0; 8 << 20]), Bytes::from(vec![0; 4096]));
         for round in 0..7 {
             for id in 1..=ALL {

@@ -1,4 +1,4 @@
-//! Compares a database file that nobody writes with what is on record of it.
+//! Compares a database file, while no process writes it, with its recorded stamp and page hashes.
 
 use crate::db::DbError;
 use crate::db::storage::stamp::Stamp;
@@ -19,8 +19,8 @@ pub(crate) fn is_corruption(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(DatabaseCorrupt | NotADatabase))
 }
 
-/// Why a database file differs from its hashes, if it does. Reads the whole file. Cuts off bytes that were
-/// added at its end.
+/// Describes the first difference between a database file and its hashes, if any. Reads the entire file, and truncates
+/// bytes that were appended to it.
 pub(crate) fn first_difference(holder: &Holder, hashes: &PageHashes) -> Result<Option<String>, DbError> {
     let size = hashes.page_size();
     let expected = u64::from(hashes.len()) * u64::from(size.get());

@@ -1,5 +1,5 @@
-//! Tracks a write by another program to the file of an open database, from its discovery until a complete scan without
-//! another one.
+//! Tracks a write by another program to the file of an open database, from its discovery until a full scan finishes
+//! without a further write.
 //!
 //! Meanwhile the side file gets only blank stamps. So a node that stops or closes the database scans all of it when it
 //! opens it again.
@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// Whether another program has written the database file.
 #[derive(Debug, Default)]
 pub(crate) struct ExternalWrites {
-    /// It has, and no scan has begun since.
+    /// A write was detected, and no scan has begun since.
     needs_scan: AtomicBool,
-    /// It has, and the file is being scanned.
+    /// A scan is running.
     is_scanning: AtomicBool,
 }
 
@@ -25,7 +25,7 @@ impl ExternalWrites {
         }
     }
 
-    /// The stamp as it may outlive the open database: blank while a write is unresolved.
+    /// The stamp to store in the side file: blank while an external write is unresolved.
     pub(crate) fn lasting_stamp(&self, stamp: Stamp) -> Stamp {
         let is_in_doubt = self.needs_scan() || self.is_scanning.load(Ordering::SeqCst);
         if is_in_doubt && stamp.mark.is_none() { stamp.blank() } else { stamp }
@@ -44,7 +44,7 @@ impl ExternalWrites {
         self.needs_scan() && !self.is_scanning.swap(true, Ordering::SeqCst)
     }
 
-    /// The scan covers all writes so far.
+    /// Clears the request, as the scan that begins now covers all writes so far.
     pub(crate) fn begin_scan(&self) {
         self.needs_scan.store(false, Ordering::SeqCst);
     }

@@ -10,7 +10,7 @@ pub(crate) struct Fence {
     why: String,
     /// Whether the disk was full, so that the log has what the files lack.
     is_disk_full: bool,
-    /// Why no other node has sent its state.
+    /// Why the last attempt to fetch the state from another node failed.
     unrepaired: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! A state that has come from another node ([`crate::db::storage::incoming`]), and its installation into closed files.
+//! Installs a state that was received from another node ([`crate::db::storage::incoming`]) into closed files.
 
 use crate::db::DbError;
 use crate::db::storage::incoming::Incoming;
@@ -35,7 +35,7 @@ pub(crate) struct Received {
     pub since: u64,
     /// Whether its pages were chosen by the actual content of this node's files.
     pub read: bool,
-    /// The database's turn (`Database::transfers`).
+    /// The database's transfer lock (`Database::transfers`).
     pub _turn: OwnedMutexGuard<()>,
 }
 

@@ -1,13 +1,13 @@
-//! What is wrong with a replica, and the means to put it right. [`Health`] is the part of a database's state that says
-//! so; the rest works on [`super::storage`] alone.
+//! Detects and repairs faults of a replica. `Health` is the part of a database's state that tracks them; the submodules
+//! work on [`super::storage`] alone.
 //!
 //! | module | |
 //! |---|---|
-//! | [`fence`], [`stats`] | why a replica isn't served; counters of fences and repairs |
-//! | [`verification`], [`compare`] | the results of `quire verify`; a file against its stamp and hashes |
-//! | [`offline`], [`external`] | changes by other programs while no node ran; while the database is open |
-//! | [`on_open`], [`rebuild`] | repairs what keeps a database from being opened; writes new files from the open ones |
-//! | [`install`] | a state from another node |
+//! | `fence`, `stats` | why a replica isn't served; counters of fences and repairs |
+//! | `verification`, `compare` | the results of `quire verify`; compares a file with its stamp and hashes |
+//! | [`offline`], `external` | changes by other programs while the database is closed; while it is open |
+//! | `on_open`, `rebuild` | repairs what keeps a database from being opened; writes new files from the open ones |
+//! | `install` | installs a state from another node |
 
 pub(crate) mod compare;
 pub(crate) mod external;
@@ -27,7 +27,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use verification::{Hashed, Scrubbed, Verification};
 
-/// Whether a replica may be served, and how far its checks and its repair have come.
+/// Whether a replica may be served, and the progress of its checks and its repair.
 #[derive(Debug)]
 pub(crate) struct Health {
     fence: Option<Fence>,
@@ -43,8 +43,9 @@ pub(crate) struct Health {
 /// The progress of a transfer, in pages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Progress {
+    /// Pages received so far.
     pub received: u64,
-    /// To be received.
+    /// Pages that the source sends in this transfer.
     pub total: u64,
 }
 
@@ -94,7 +95,7 @@ impl Health {
         self.fence = None;
     }
 
-    /// Notes why no other node has sent its state.
+    /// Records why fetching the state from another node failed.
     pub(super) fn set_unrepaired(&mut self, why: String) {
         if let Some(fence) = &mut self.fence {
             fence.set_unrepaired(why);
@@ -109,8 +110,8 @@ impl Health {
         self.scrub_mark = mark;
     }
 
-    /// Records the first results of a verification. Returns whether the file is to be hashed: that of a fenced replica
-    /// isn't.
+    /// Records the first results of a verification. Returns whether the file has to be hashed, which is never the case
+    /// for a fenced replica.
     pub(super) fn begin_verification(&mut self, mut found: Verification, files: bool, scrub: bool) -> bool {
         if scrub {
             found.scrubbed = Scrubbed::InProgress;

@@ -46,13 +46,13 @@ pub(crate) fn repair_files(database: &Path, page_size: PageSize) -> Result<Optio
         Err(error) if error.kind() == io::ErrorKind::NotFound => "removed or renamed".to_owned(),
         Err(error) => return Err(DbError::io(database, "reading its metadata")(error)),
     };
-    // No start may take the placeholder for an offline change. Without a side file, nothing is adopted anyway.
+    // A restart must not mistake the placeholder for an offline change. Without a side file, nothing is adopted anyway.
     if let Ok(Some((id, page_size))) = SideFile::identify(database)
         && let Ok((mut side, contents)) = SideFile::open(database, id, page_size)
     {
         side.set_durable(&Durable { stamp: Stamp::default().corrupt(), ..contents.durable })?;
     }
-    // SQLite is to open it, so that it can be filled.
+    // Write a placeholder that SQLite can open, so that the repair can fill it.
     let (image, ..) = empty_state(LogPosition::default(), page_size);
     let written = File::create(database).and_then(|mut file| {
         file.write_all(&image)?;
@@ -65,12 +65,12 @@ pub(crate) fn repair_files(database: &Path, page_size: PageSize) -> Result<Optio
 /// Apps that have outlived their node may have the database open. If the database file or its index has been
 /// replaced since, they use other files than the node will.
 fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
-    /// SQLite takes one lock after the other.
+    /// SQLite takes its locks one after the other, so a mismatch may be transient.
     const ATTEMPTS: u32 = 10;
     let io = |what| DbError::io(database, what);
     let mut used = Default::default();
     for _ in 0..ATTEMPTS {
-        used = used_by_others(database).map_err(io("asking for its locks"))?;
+        used = used_by_others(database).map_err(io("checking its locks"))?;
         if used.0 == used.1 {
             return Ok(());
         }
@@ -87,7 +87,7 @@ fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
             warn!("{} was taken away from apps that have it open", database.display());
             let index = File::options().write(true).open(beside(database, "-shm"));
             let ended = index.and_then(|file| file.write_all_at(&wal_index::retired_file(), 0));
-            ended.map_err(io("ending its wal-index"))
+            ended.map_err(io("retiring its wal-index"))
         }
     }
 }
@@ -102,7 +102,7 @@ pub(crate) fn remove_journal(database: &Path) -> Result<(), DbError> {
     Ok(())
 }
 
-/// Whether an error says that the side file is missing or corrupt.
+/// Whether an error means that the side file is missing or corrupt.
 pub(crate) fn is_of_side_file(database: &Path, error: &DbError) -> bool {
     match error {
         DbError::Format { path, .. } => *path == side_path(database),

@@ -1,14 +1,14 @@
 //! Makes new files for a database whose old ones were removed, replaced or truncated while the node had them open.
 //!
-//! The node still has the old files open, so it can read most of their pages, and the page hashes in memory tell which
-//! copy is right, that in the WAL or that in the database file. So only overwritten pages are lost, even without
+//! The node still has the old files open, so it can read most of their pages. The page hashes in memory show which
+//! image is right, that in the WAL or that in the database file. So only overwritten pages are lost, even without
 //! another node.
 //!
 //! 1. All pages are written to `NAME.db-renewing`, and their hashes to `NAME.db-renewed-quire`, synced. Then
 //!    `NAME.db-renewing` is renamed to `NAME.db-renewed`. From here on a start completes the rest ([`complete`]), as
 //!    the old files may be gone.
-//! 2. The old wal-index is ended: it tells apps that still map it to open the database again.
-//! 3. The new side file takes its place, then the new database file; WAL and wal-index are removed. The database is
+//! 2. The old wal-index is retired, which makes apps that still map it reopen the database.
+//! 3. The side file is replaced, then the database file; WAL and wal-index are removed. The database is
 //!    opened as after a start, which reads and checks all of it.
 //!
 //! Lost pages come from another node, as for any fenced database. Pages that only the WAL had are in the log,
@@ -38,21 +38,22 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use tracing::warn;
 
-/// The ending of the new file, and of that while it isn't complete.
-const RENEWED: &str = "-renewed";
-const RENEWING: &str = "-renewing";
+/// The suffix of the new database file once it is complete.
+const COMPLETE_SUFFIX: &str = "-renewed";
+/// Its suffix while it is being written.
+const PARTIAL_SUFFIX: &str = "-renewing";
 
 /// The frames of the WAL that may have a page, oldest first.
 type Frames = BTreeMap<PageNo, Vec<FrameNo>>;
 
-/// What new files are to hold, and the old ones from which they are written. No checkpoint may run meanwhile.
+/// Writes new files for a database from its old, open ones. No checkpoint may run meanwhile.
 pub(crate) struct Rebuild<'a> {
     pub storage: &'a Storage,
     pub id: DbId,
     /// The last applied entry, and the hashes after it.
     pub position: LogPosition,
     pub hashes: PageHashes,
-    /// What is on record of the old database file.
+    /// The recorded state of the old database file.
     pub durable: Durable,
     /// The pages that no checkpoint has copied.
     pub dirty: BTreeSet<PageNo>,
@@ -64,7 +65,8 @@ impl Rebuild<'_> {
     /// Writes the new files, and replaces the old ones. Returns the lost pages, and whether the log has them all.
     pub(crate) fn run(self) -> Result<(Vec<PageNo>, bool), DbError> {
         let Rebuild { position, durable, ref hashes, ref dirty, ref unpublished, .. } = self;
-        let (path, part) = (beside(self.storage.path(), RENEWED), beside(self.storage.path(), RENEWING));
+        let (path, part) =
+            (beside(self.storage.path(), COMPLETE_SUFFIX), beside(self.storage.path(), PARTIAL_SUFFIX));
         let frames = self.frames()?;
         let body = unpublished.as_ref().and_then(|body| Transaction::decode(body).ok());
         let unpublished_pages: BTreeMap<PageNo, &[u8]> = body.iter().flat_map(Transaction::pages).collect();
@@ -100,8 +102,7 @@ impl Rebuild<'_> {
         Ok((missing, in_log))
     }
 
-    /// Lists the frames of the WAL, also of transactions that don't count, as the hashes show which are
-    /// valid.
+    /// Lists all frames of the WAL, including uncommitted and stale ones: the page hashes show which are valid.
     fn frames(&self) -> Result<Frames, DbError> {
         let files = self.storage.files();
         let file = files.wal_file();
@@ -134,7 +135,8 @@ impl Rebuild<'_> {
 
         // The owner may have restored the right file. It isn't the one that the node has locked, so opening
         // and closing it drops no locks.
-        let placed = self.storage.ensure_in_place().err().and_then(|_| File::open(self.storage.path()).ok());
+        let replacement =
+            self.storage.ensure_in_place().err().and_then(|_| File::open(self.storage.path()).ok());
         let (mut missing, mut image) = (Vec::new(), vec![0; self.storage.page_size().bytes()]);
         for page in (1..=hashes.len()).map(PageNo) {
             let is_valid = |image: &[u8]| hashes.get(page) == Some(page_hash(page, image));
@@ -149,10 +151,10 @@ impl Rebuild<'_> {
                 }
             }
             if !is_valid(&image)
-                && let Some(placed) = &placed
+                && let Some(replacement) = &replacement
             {
                 let mut other = vec![0; image.len()];
-                let read = placed.read_exact_at(&mut other, self.storage.page_size().offset_of(page));
+                let read = replacement.read_exact_at(&mut other, self.storage.page_size().offset_of(page));
                 if read.is_ok() && is_valid(&other) {
                     image = other;
                 }
@@ -160,7 +162,7 @@ impl Rebuild<'_> {
             if !is_valid(&image) {
                 missing.push(page);
                 if page == PageNo(1) && !is_header(&image, self.storage.page_size()) {
-                    // SQLite is to open it, so that the others can be compared.
+                    // SQLite must be able to open the file, so that the other pages can be compared.
                     image = empty_state(Default::default(), self.storage.page_size()).0;
                 }
             }
@@ -181,9 +183,9 @@ pub(in crate::db) fn is_header(page: &[u8], size: PageSize) -> bool {
 /// Completes an interrupted [`Rebuild`], or removes its incomplete files. To be called before the
 /// database is opened.
 pub(in crate::db) fn complete(database: &Path) -> Result<(), DbError> {
-    let path = beside(database, RENEWED);
+    let path = beside(database, COMPLETE_SUFFIX);
     let remove = |path: PathBuf| remove_if_there(&path).map(drop).map_err(DbError::io(&path, "removing it"));
-    remove(beside(database, RENEWING))?;
+    remove(beside(database, PARTIAL_SUFFIX))?;
     if !path.exists() {
         return remove(side_path(&path));
     }
@@ -203,7 +205,7 @@ pub(in crate::db) fn complete(database: &Path) -> Result<(), DbError> {
 
 /// Replaces the database file by a copy, so that processes that have the old one open keep it.
 pub(in crate::db) fn copy(database: &Path) -> Result<(), DbError> {
-    let (path, part) = (beside(database, RENEWED), beside(database, RENEWING));
+    let (path, part) = (beside(database, COMPLETE_SUFFIX), beside(database, PARTIAL_SUFFIX));
     let copied = std::fs::copy(database, &part).and_then(|_| File::open(&part)?.sync_all());
     copied.and_then(|()| std::fs::rename(&part, &path)).map_err(DbError::io(&part, "copying to it"))?;
     complete(database)
@@ -234,14 +236,14 @@ mod tests {
 
     /// A node that dies at any step has either the old files or the new ones, complete, at its next start.
     #[test]
-    fn what_was_cut_short_is_completed_or_undone() {
+    fn an_interrupted_rebuild_is_completed_or_undone() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.db");
         let files: [(&str, &[&str], &str); 5] = [
             ("written in part", &["-renewing"], "old"),
             ("hashes written", &["-renewing", "-renewed-quire"], "old"),
             ("complete", &["-renewed", "-renewed-quire"], "new"),
-            ("the side file is in its place", &["-renewed"], "new"),
+            ("side file replaced", &["-renewed"], "new"),
             ("over", &[], "old"),
         ];
         for (step, suffixes, expected) in files {

@@ -1,4 +1,4 @@
-//! What a node has found at a verification entry.
+//! The results of a verification entry on this node.
 
 use quire_vfs::format::checksum::DbChecksum;
 

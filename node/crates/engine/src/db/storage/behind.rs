@@ -19,7 +19,7 @@ pub(crate) fn record(database: &Path) -> io::Result<()> {
 }
 
 /// Removes the mark, as the database has its state again.
-pub(crate) fn forget(database: &Path) {
+pub(crate) fn clear(database: &Path) {
     let path = behind_path(database);
     // If it stays, the next start fetches the state once more.
     if let Err(error) = remove_if_there(&path) {

@@ -47,10 +47,13 @@ pub(crate) fn create_files(
 /// The state of a restored database.
 #[derive(Debug)]
 pub struct RestoredFile {
-    /// Its last entry in the archive, and the commit time of that.
+    /// The index of its last entry in the archive, and that entry's commit time.
     pub archived: (u64, u64),
+    /// The database's checksum.
     pub checksum: DbChecksum,
+    /// The database's size in pages.
     pub pages: u32,
+    /// The image of page 1.
     pub first_page: Vec<u8>,
 }
 
@@ -82,7 +85,7 @@ pub fn import_file(
         Ok((file, first, hashes))
     };
     let (file, first, hashes) = hash().map_err(DbError::io(restored, "reading it"))?;
-    // What an interrupted restore has left is of no use.
+    // Remove the files of an interrupted restore.
     if SideFile::read_summary(path, database.id, size)
         .is_ok_and(|(found, ..)| found.position.term == 0 && found.stamp.is_of(path))
     {
@@ -99,7 +102,7 @@ pub fn import_file(
         file.sync_all()?;
         std::fs::rename(restored, path)
     };
-    rename().map_err(DbError::io(path, "putting the restored file in its place"))?;
+    rename().map_err(DbError::io(path, "replacing it with the restored file"))?;
     let durable =
         Durable { stamp: Stamp::of(path, &first)?, ..Durable::of(position, position.index, &hashes) };
     SideFile::create(path, database.id, &durable, &hashes)?;
@@ -107,13 +110,14 @@ pub fn import_file(
     Ok((first, hashes.len()))
 }
 
-/// The entry of a guard. An empty directory has the size 0 on some file systems, and SQLite would ignore it.
+/// The name of the entry in a guard directory. An empty directory has size 0 on some file systems, and SQLite would
+/// ignore it.
 const GUARD_ENTRY: &str = "not-created-yet";
 
-/// Keeps programs from creating an ordinary database in the place of one that doesn't exist yet, and leaves the
-/// path missing for those that check. The guard is a directory with the WAL's name: before its first read, SQLite
-/// fails to delete or open that (`pagerOpenWalIfPresent`). The node removes it when it creates the database; nodes
-/// of earlier versions move it aside.
+/// Keeps programs from creating an ordinary database at the path of one that doesn't exist yet, while the path itself
+/// stays missing. The guard is a directory with the WAL's name: before its first read, SQLite fails to delete or open
+/// that (`pagerOpenWalIfPresent`). The node removes it when it creates the database; nodes of earlier versions move it
+/// aside.
 pub fn guard(database: &Path) -> io::Result<()> {
     let (guard, like) =
         (crate::db::storage::wal::wal_path(database), database.with_file_name(".").metadata()?);
@@ -122,7 +126,7 @@ pub fn guard(database: &Path) -> io::Result<()> {
         remove_if_there(database)?;
     }
     let made = std::fs::create_dir(&guard).and_then(|()| {
-        // The node may be another user's. Only root can give it away; others share the group.
+        // The node may run as another user. Only root can change the owner; other users rely on the group.
         let _ = chown(&guard, Some(like.uid()), None);
         std::fs::set_permissions(&guard, like.permissions())?;
         symlink(".", guard.join(GUARD_ENTRY))

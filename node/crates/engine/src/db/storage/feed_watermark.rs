@@ -16,12 +16,12 @@ pub(crate) const SHORT_FEED_TIMEOUT: Duration = Duration::from_millis(100);
 /// The name that means all databases.
 const ALL: &str = "*";
 
-/// The feed of a node.
+/// The progress of a node's change feed, and the databases that it covers.
 #[derive(Debug)]
 pub struct FeedWatermark {
     names: Mutex<Vec<String>>,
     synced: watch::Sender<u64>,
-    asked: Notify,
+    sync_requested: Notify,
     /// When a checkpoint first stopped waiting, and the entry that the last one needed.
     late: Mutex<Option<(Instant, u64)>>,
 }
@@ -32,31 +32,33 @@ impl FeedWatermark {
         FeedWatermark {
             names: Mutex::new(names),
             synced: watch::Sender::default(),
-            asked: Notify::new(),
+            sync_requested: Notify::new(),
             late: Mutex::default(),
         }
     }
 
+    /// Whether the database with this name has a feed.
     pub fn has(&self, name: &str) -> bool {
         lock(&self.names).iter().any(|known| known == name || known == ALL)
     }
 
+    /// The names of the databases that have a feed; `*` stands for all.
     pub fn names(&self) -> Vec<String> {
         lock(&self.names).clone()
     }
 
-    /// Changes which databases have a feed. The caller isn't reading the log meanwhile.
+    /// Changes which databases have a feed. The caller must not read the log meanwhile.
     pub fn set_names(&self, names: Vec<String>) {
         *lock(&self.names) = names;
     }
 
-    /// The last entry whose changes it has read and synced.
+    /// The last entry whose changes the feed has read and synced.
     pub(crate) fn synced(&self) -> u64 {
         *self.synced.borrow()
     }
 
-    /// Notes that it has read and synced everything up to this entry.
-    pub fn moved_to(&self, index: u64) {
+    /// Records that the feed has read and synced everything up to this entry. Never moves back.
+    pub fn advance_to(&self, index: u64) {
         self.synced.send_if_modified(|synced| {
             let is_new = index > *synced;
             *synced = index.max(*synced);
@@ -64,35 +66,35 @@ impl FeedWatermark {
         });
     }
 
-    /// Waits until a checkpoint waits for the feed.
-    pub async fn asked(&self) {
-        self.asked.notified().await;
+    /// Resolves when a checkpoint needs the feed to sync.
+    pub async fn sync_requested(&self) {
+        self.sync_requested.notified().await;
     }
 
-    /// Waits until it has synced everything up to `index`. Also true if checkpoints have waited for too long.
-    /// A checkpoint that blocks writers doesn't wait if the feed hasn't even reached the entry that the last
-    /// one needed.
+    /// Waits until the feed has synced everything up to `index`, and returns whether the checkpoint may proceed. It
+    /// also may once the feed has lagged for `MAX_LAG`. A checkpoint that blocks writers doesn't wait if the feed
+    /// hasn't even reached the entry that the previous checkpoint needed.
     pub(crate) async fn wait(&self, index: u64, timeout: Duration) -> bool {
         let late = || lock(&self.late);
-        let there = self.synced();
-        if there >= index {
+        let current = self.synced();
+        if current >= index {
             *late() = None;
             return true;
         }
         let is_late =
             |late: Option<(Instant, u64)>| late.is_some_and(|(since, _)| since.elapsed() >= MAX_LAG);
-        let is_behind = |late: Option<(Instant, u64)>| late.is_some_and(|(_, index)| there < index);
+        let is_behind = |late: Option<(Instant, u64)>| late.is_some_and(|(_, index)| current < index);
         let last = *late();
         let is_futile = is_late(last) || timeout <= SHORT_FEED_TIMEOUT && is_behind(last);
         let timeout = if is_futile { Duration::ZERO } else { timeout };
         let mut synced = self.synced.subscribe();
-        self.asked.notify_one();
+        self.sync_requested.notify_one();
         let waited = tokio::time::timeout(timeout, synced.wait_for(|at| *at >= index)).await;
-        let is_there = matches!(waited, Ok(Ok(_)));
+        let is_synced = matches!(waited, Ok(Ok(_)));
         let mut late = late();
         let since = late.map_or_else(Instant::now, |(since, _)| since);
-        *late = (!is_there).then_some((since, index));
-        is_there || is_late(*late)
+        *late = (!is_synced).then_some((since, index));
+        is_synced || is_late(*late)
     }
 }
 
@@ -106,17 +108,17 @@ mod tests {
         assert!(fed.has("app") && !fed.has("shop") && FeedWatermark::new(vec!["*".into()]).has("shop"));
         let brief = Duration::from_millis(1);
         assert!(!fed.wait(7, brief).await);
-        fed.asked().await;
-        fed.moved_to(7);
-        fed.moved_to(6);
+        fed.sync_requested().await;
+        fed.advance_to(7);
+        fed.advance_to(6);
         assert!(fed.wait(7, brief).await && !fed.wait(8, brief).await);
-        // A machine that is up for less can't tell.
+        // The subtraction can fail on a machine that has just booted.
         let Some(before) = Instant::now().checked_sub(MAX_LAG) else { return };
         *fed.late.lock().unwrap() = Some((before, 8));
         assert!(fed.wait(8, brief).await);
     }
 
-    /// A feed that was behind for a minute took a fifth of it from the writers.
+    /// Regression: while the feed lagged for a minute, writers were blocked for a fifth of that time.
     #[tokio::test(start_paused = true)]
     async fn writers_wait_once_for_a_feed_that_is_behind() {
         let fed = FeedWatermark::new(vec!["app".into()]);
@@ -126,9 +128,9 @@ mod tests {
             began.elapsed() >= SHORT_FEED_TIMEOUT
         };
         assert!(waits(7).await && !waits(8).await);
-        fed.moved_to(7);
+        fed.advance_to(7);
         assert!(!waits(9).await);
-        fed.moved_to(9);
+        fed.advance_to(9);
         assert!(waits(10).await);
     }
 }

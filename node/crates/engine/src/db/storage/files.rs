@@ -1,7 +1,7 @@
 //! The lock on the two files that the node writes itself: the WAL and the side file.
 //!
-//! It is taken before the database's state, as a sync must not block threads that need the state. A thread that has
-//! the state may only try it.
+//! Lock order: this lock comes before that of the database's state, as a sync must not block threads that need the
+//! state. A thread that holds the state may only use `try_files`.
 
 use super::Storage;
 use super::side_file::{Durable, Record, ScrubMark, SideFile};
@@ -36,8 +36,8 @@ impl Storage {
         Some(LockedFiles { holder: &self.holder, files: self.files.try_lock().ok()? })
     }
 
-    /// Repairs the index after a writer that died, with the gate lock. Fails if another program has changed
-    /// it, too. A retired index stays invalid, or its apps would go on reading the old files.
+    /// Repairs the wal-index after a writer died; needs the gate lock. Fails if another program has changed the index.
+    /// A retired index stays invalid, or its apps would keep reading the old files.
     pub(in crate::db) fn repair_index(&self) -> Result<(), DbError> {
         if wal_index::is_retired(self.holder.region(0)?) && self.retired().is_some() {
             return Ok(());
@@ -72,7 +72,8 @@ impl LockedFiles<'_> {
         self.files.wal.publish(self.holder, prepared)
     }
 
-    /// Whether the wal-index shows a publication that an app was told to make. Repairs the index if the app has died.
+    /// Whether the wal-index shows a publication that an app was instructed to make. Repairs the index if the app has
+    /// died.
     pub(crate) fn confirm_published(&mut self, record: &Record) -> Result<bool, DbError> {
         let Publication { salts, frame, .. } = record.publication;
         let header = self.files.wal.repair_index(self.holder, Some((salts, frame)))?;

@@ -20,9 +20,9 @@ pub(crate) fn wal_limit(checkpoint_bytes: u64) -> u64 {
 /// The checkpoint that a WAL needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CheckpointKind {
-    /// Beside commits: the database file lacks much.
+    /// Runs concurrently with commits, when the database file is far behind the WAL.
     Background,
-    /// On the worker, while nobody publishes: the file lacks little, but the WAL is too long.
+    /// Runs on the worker and blocks publishing, when the file is nearly current but the WAL is too long.
     Full,
 }
 
@@ -82,7 +82,7 @@ impl Growth {
     ) -> Option<CheckpointKind> {
         let lacking = header.max_frame.0.saturating_sub(backfilled.0);
         let bytes = |frames: u64| frames * u64::from(self.page_size.get());
-        // As after an import. Programs that see only the file would take it for empty.
+        // The database has doubled, as after an import. Programs that read only the file might find it empty.
         let has_doubled = self.idle_timeout.is_some() && lacking > 0 && header.pages / 2 >= file_pages.max(1);
         if has_doubled || bytes(u64::from(lacking) + self.merged_frames) >= self.checkpoint_bytes {
             let was_requested = std::mem::replace(&mut self.is_checkpoint_requested, true);
@@ -96,8 +96,8 @@ impl Growth {
         })
     }
 
-    /// Whether the file, at entry `durable`, lacks commits, and none has followed `last` for a while. True once for
-    /// each such pause.
+    /// Whether the file, at entry `durable`, lacks commits, and none has followed `last` within the idle timeout. True
+    /// once per timeout.
     pub(crate) fn poll_idle(&mut self, last: u64, durable: u64, now: Instant) -> bool {
         let Some(timeout) = self.idle_timeout.filter(|_| last > durable) else { return false };
         let (_, since) =

@@ -1,5 +1,5 @@
 //! Detects files of an open database that were removed, renamed, replaced or truncated. The node still has the right
-//! ones open, but whoever opens them by name finds others.
+//! files open, but opening them by name yields other ones, or none.
 
 use super::Storage;
 use super::wal::wal_path;
@@ -29,7 +29,7 @@ impl Identities {
         Identities(OPEN.map(|suffix| identity(&beside(database, suffix))))
     }
 
-    /// Names the first of these files that isn't in its place, and the reason.
+    /// Describes the first of these files that was removed, renamed or replaced.
     fn missing(&self, database: &Path, suffixes: &[&str]) -> Option<String> {
         let all = OPEN.iter().zip(self.0).filter(|(suffix, _)| suffixes.contains(suffix));
         all.filter_map(|(suffix, before)| {
@@ -45,8 +45,8 @@ impl Identities {
 }
 
 impl Storage {
-    /// The file that was removed, replaced or truncated, and how; `None` if all are in their place. `exact_size`
-    /// gives the size that the database file must have, if that is known; no checkpoint runs during that call.
+    /// Describes the file that was removed, replaced or truncated, if any. `exact_size` gives the size that the
+    /// database file must have, if that is known; no checkpoint runs during that call.
     pub(in crate::db) fn find_displaced(&self, exact_size: impl FnOnce() -> Option<u64>) -> Option<String> {
         self.identities.missing(self.path(), &OPEN).or_else(|| self.find_truncated(exact_size))
     }
@@ -61,9 +61,9 @@ impl Storage {
         self.ensure_in_place().map_err(DbError::io(self.path(), "using it"))
     }
 
-    /// Fails unless the database file is the one that the node has open. To be called after the file was
-    /// opened by its name, and before it is read: SQLite considers another file a database that nobody has
-    /// open, and would empty the wal-index that is still in use.
+    /// Fails unless the database's path names the file that the node has open. Call it after opening the file by name
+    /// and before reading it: SQLite would treat another file as a database without connections, and reset the
+    /// wal-index that is still in use.
     pub(in crate::db) fn ensure_in_place(&self) -> io::Result<()> {
         match self.identities.missing(self.path(), &[""]) {
             None => Ok(()),

@@ -10,8 +10,8 @@
 //!                             u64 × pages hashes, u32 crc32 of the seal
 //! ```
 //!
-//! Pages are staged as they come, so that an interrupted transfer continues where it ended. Sealing syncs the
-//! file, which then stays until the database file has the state. The later of two records of one page counts.
+//! Pages are staged as they arrive, so that an interrupted transfer can resume. Sealing syncs the file, which then
+//! stays until the database file has the state. If a page has two records, the later one counts.
 //!
 //! A page without a record hasn't changed since two older states: that of this node's *file* when no checkpoint had
 //! begun beyond entry `base`, and that which readers saw at the database's last entry by then. So the records lead to
@@ -269,8 +269,8 @@ impl Incoming {
             None | Some(0) => return Ok(None),
             Some(at) => at,
         };
-        // SAFETY: the file is this node's own; sealed, it is neither written nor truncated by anybody while an
-        // `Incoming` exists: `Staging::open` goes to work on it only after the state was installed or refused.
+        // SAFETY: the file is this node's own. Once sealed, it is neither written nor truncated while an `Incoming`
+        // exists: `Staging::open` changes it only after the state was installed or refused.
         let map = unsafe { Mmap::map(file) }.map_err(DbError::io(path, "mapping it"))?;
         let err = |at: usize, reason: &str| {
             let error =
@@ -315,19 +315,21 @@ impl Incoming {
     pub(crate) fn pages(&self) -> impl ExactSizeIterator<Item = (PageNo, &[u8])> + Clone {
         let size = self.hashes.page_size().bytes();
         self.pages.iter().map(move |&(page, at)| {
-            self.pass(at, size);
+            self.release_before(at, size);
             (page, &self.map[at..at + size])
         })
     }
 
     /// Releases the memory of pages before `at`, which have been read: the state may be larger than this process's memory.
-    fn pass(&self, at: usize, size: usize) {
-        const EVERY: usize = 16 << 20;
-        if at / EVERY != (at + size) / EVERY && at >= EVERY {
-            let from = (at / EVERY - 1) * EVERY;
-            // SAFETY: a shared mapping of a file that nobody writes: what is dropped is read again when it is needed.
-            let passed = unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, from, EVERY) };
-            if let Err(error) = passed {
+    fn release_before(&self, at: usize, size: usize) {
+        const CHUNK_BYTES: usize = 16 << 20;
+        if at / CHUNK_BYTES != (at + size) / CHUNK_BYTES && at >= CHUNK_BYTES {
+            let from = (at / CHUNK_BYTES - 1) * CHUNK_BYTES;
+            // SAFETY: this is a shared mapping of a file that is not written, so dropped pages are read again on
+            // access.
+            let released =
+                unsafe { self.map.unchecked_advise_range(UncheckedAdvice::DontNeed, from, CHUNK_BYTES) };
+            if let Err(error) = released {
                 tracing::debug!("{}: {error}", self.path.display());
             }
         }
@@ -377,10 +379,10 @@ mod tests {
     }
 
     proptest! {
-        /// However often the transfer breaks, and wherever the file is cut, what is sealed in the end is the
-        /// state that was sent.
+        /// However often the transfer is interrupted, and wherever the file is truncated, the sealed state is the one
+        /// that was sent.
         #[test]
-        fn breaks_and_cuts_change_nothing(
+        fn interruptions_and_truncations_do_not_change_the_state(
             sent in proptest::collection::vec((1u32..12, any::<u8>(), any::<bool>(), 0u64..700), 1..40),
             pages in 1u32..14,
         ) {
@@ -398,7 +400,7 @@ mod tests {
                     staging = Staging::open(&db, ID, size()).unwrap();
                 }
             }
-            // What a cut lost is sent again, as its hash differs.
+            // Pages lost to a truncation are sent again, as their hashes differ.
             let mut wanted = base.clone();
             let mut newest = BTreeMap::new();
             for (page, version, ..) in &sent {
@@ -439,7 +441,7 @@ mod tests {
         }
     }
 
-    /// Found by fuzzing: no transfer could begin any more, as the file can't be made that long.
+    /// Found by fuzzing: extending the file to the seal's offset failed, so no transfer could begin.
     #[test]
     fn a_seal_beyond_the_file_does_not_keep_a_transfer_from_beginning() {
         let dir = tempfile::tempdir().unwrap();
@@ -454,9 +456,9 @@ mod tests {
         }
     }
 
-    /// One that lay in the header had the file cut there: without the rest of it, it was of no version.
+    /// Regression: the file was truncated at such an offset, which left a header without a version.
     #[test]
-    fn a_seal_within_the_header_is_none() {
+    fn a_seal_offset_within_the_header_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
         for seal in [1, 8, RECORDS_AT - 1] {
@@ -470,10 +472,10 @@ mod tests {
         }
     }
 
-    /// The seal was cut off while the head still spoke of it: after a crash in between the file passed for a damaged
-    /// promise, and the database was fenced.
+    /// Regression: the seal was truncated while the header still pointed to it. After a crash in between, the file
+    /// counted as corrupt, and the database was fenced.
     #[test]
-    fn a_transfer_that_dies_while_it_reopens_a_sealed_file_leaves_no_broken_promise() {
+    fn a_crash_while_reopening_a_sealed_file_leaves_it_unsealed() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
         let mut staging = Staging::open(&db, ID, size()).unwrap();
@@ -481,9 +483,9 @@ mod tests {
         let hashes = [page_hash(PageNo(1), &image(1, 1)), 5];
         let sealed = staging.seal(target(8, &hashes), 2, vec![0, 5]).unwrap();
         drop(sealed);
-        // It dies before it cuts the file, and then after that.
+        // Simulate a crash before the truncation, then one after it.
         let (file, cut) = Staging::unseal(&incoming_path(&db), ID, size()).unwrap();
-        assert!(Incoming::find(&db, ID, size()).unwrap().is_none(), "it promises nothing");
+        assert!(Incoming::find(&db, ID, size()).unwrap().is_none(), "it is unsealed");
         let cut = cut.unwrap();
         assert!(cut > RECORDS_AT && cut < file.metadata().unwrap().len());
         file.set_len(cut).unwrap();
@@ -504,7 +506,7 @@ mod tests {
             staging.seal(target(8, &[1, 2]), 2, vec![0, 5]),
             Err(DbError::Diverged { index: 8, .. })
         ));
-        assert!(!incoming_path(&db).exists(), "what adds up to nothing isn't kept");
+        assert!(!incoming_path(&db).exists(), "pages with a wrong checksum are discarded");
         let mut staging = Staging::open(&db, ID, size()).unwrap();
         staging.stage(PageNo(1), &image(1, 1)).unwrap();
         staging.seal(target(8, &hashes), 2, vec![0, 5]).unwrap();
@@ -515,15 +517,15 @@ mod tests {
             std::fs::write(incoming_path(&db), &bad).unwrap();
             let ok = match Incoming::find(&db, ID, size()) {
                 Ok(Some(incoming)) => incoming.check().is_ok(),
-                // A header that isn't ours says that nothing is there.
+                // A file with an invalid header counts as absent.
                 Ok(None) => !(0..HEADER_SIZE).contains(&at),
                 Err(_) => false,
             };
-            // Only what nothing reads may change unnoticed: padding, and the checksum for resuming.
+            // Only unread bytes may change unnoticed: the padding, and the record header that is used for resuming.
             let unread = (HEADER_SIZE..RECORDS_AT as usize + RECORD_HEADER).contains(&at);
             assert_eq!(ok, unread, "byte {at}");
         }
-        // Sealed but not installed: what is there is kept for the next state.
+        // Sealed but not installed: the staged pages are kept for the next transfer.
         std::fs::write(incoming_path(&db), &good).unwrap();
         assert_eq!(Staging::open(&db, ID, size()).unwrap().len(), 1);
     }

@@ -1,13 +1,13 @@
-//! The files of one database on this node, and the locks on them. This is all I/O on an open database's files; which
-//! entry they hold is [`super::apply`]'s knowledge.
+//! The files of one database on this node, and the locks on them. All I/O on an open database's files is here;
+//! `db/apply/` tracks which entry they hold.
 //!
 //! | module | |
 //! |---|---|
-//! | [`wal`], [`side_file`], [`files`] | the WAL; `NAME.db-quire`: durable index, page hashes, publications; the lock on both |
-//! | [`pages`] | reads pages from the WAL and the file, and copies them by a checkpoint |
-//! | [`growth`], [`feed_watermark`] | when a WAL needs a checkpoint; how far the change feed is, for which that waits |
-//! | `identity`, [`stamp`] | whether the open files are still in their place; who has written the database file |
-//! | [`incoming`], [`behind`] | `NAME.db-incoming`, a state from another node; `NAME.db-behind`, the need for one |
+//! | `wal`, [`side_file`], `files` | the WAL; `NAME.db-quire`: durable index, page hashes, publications; the lock on both |
+//! | `pages` | reads pages from the WAL and the file, and copies them by a checkpoint |
+//! | `growth`, [`feed_watermark`] | when a WAL needs a checkpoint; the change feed's progress, for which checkpoints wait |
+//! | `identity`, [`stamp`] | whether the paths still name the open files; who has written the database file |
+//! | `incoming`, `behind` | `NAME.db-incoming`, a state from another node; `NAME.db-behind`, the need for one |
 //! | [`creation`] | the files of a new database |
 
 pub(crate) mod behind;
@@ -53,11 +53,11 @@ pub struct Storage {
     holder: Holder,
     gate_lock: GateLock,
     files: Mutex<WritableFiles>,
-    /// Held by whoever changes the database file, or needs it unchanged.
+    /// Held while a thread changes the database file, or needs it unchanged.
     checkpointing: Mutex<()>,
     identities: Identities,
     is_dropped: AtomicBool,
-    /// Why the node uses other files by now.
+    /// Why the node has switched to other files, if it has.
     retired: OnceLock<String>,
     repair_requests: tokio::sync::mpsc::UnboundedSender<DbId>,
 }
@@ -98,7 +98,7 @@ impl Storage {
         &self.holder
     }
 
-    /// Asks the repair task to check this replica.
+    /// Requests a check of this replica from the repair task.
     pub(crate) fn request_repair(&self) {
         let _ = self.repair_requests.send(self.id);
     }
@@ -199,6 +199,7 @@ impl Storage {
     }
 }
 
+/// The path of a database's file, `NAME.db`, in the directory of databases.
 pub fn database_path(directory: &Path, name: &str) -> PathBuf {
     directory.join(format!("{name}.{}", quire_vfs::shim::vfs::EXTENSION))
 }

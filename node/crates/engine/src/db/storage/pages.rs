@@ -1,4 +1,4 @@
-//! Reads a database's pages past SQLite, from the WAL and the file, and has SQLite copy them from one to the other.
+//! Reads a database's pages directly from the WAL and the database file, and runs checkpoints through SQLite.
 
 use super::Storage;
 use super::stamp::Stamp;
@@ -134,8 +134,8 @@ mod tests {
     use super::*;
     use quire_vfs::format::wal_index::REGION_SIZE;
     use std::sync::atomic::{AtomicU32, Ordering};
-    /// A header whose copies differ counted as "all was copied", so that pages counted as durable which were in the WAL
-    /// alone.
+    /// Regression: a torn wal-index header counted as a complete checkpoint, so pages that were only in the WAL counted
+    /// as durable.
     #[test]
     fn a_checkpoint_beside_a_writer_that_publishes_is_not_taken_for_complete() {
         let region: Box<Region> = Box::new([const { AtomicU32::new(0) }; REGION_SIZE / 4]);
@@ -148,7 +148,7 @@ mod tests {
         wal_index::publish(&region, &of(7, 9));
         assert!(!is_copied(9), "nothing was copied");
         region[0].fetch_xor(1, Ordering::SeqCst);
-        assert!(!is_copied(9), "the header does not say of which WAL it is");
+        assert!(!is_copied(9), "a torn header identifies no WAL");
         wal_index::publish(&region, &of(8, 2));
         assert!(is_copied(9), "the next WAL has begun");
     }

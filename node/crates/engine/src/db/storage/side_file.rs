@@ -9,27 +9,27 @@
 //!                             u64 ctime (ns, with bit 63 set; without it, the mtime), u32 change counter,
 //!                             u64 mtime, u64 inode, u64 mtime of the gate file; u32 mark, u64 base,
 //!                             u64 proposed checksum, u32 crc32                          (120 bytes)
-//!  1536  scrub mark           u32 page to go on with, u32 0, u64 seconds since 1970 when the last scrub of all
-//!                             pages ended, u32 crc32; not valid: none was ever ended     (20 bytes)
+//!  1536  scrub mark           u32 next page to scrub, u32 0, u64 seconds since 1970 when the last scrub of all
+//!                             pages ended, u32 crc32; if invalid, no scrub has ended     (20 bytes)
 //!  2048  16 publications      u64 sequence, u64 index, u64 base, [u8;16] transaction id, [u8;8] salts,
 //!        of 128 bytes         u32 frame, u32 seen, u32 crc32                           (60 bytes)
 //!  4096  page hashes          u64 for each page
 //! ```
 //!
-//! A durable slot's place is its sequence modulo 2, a publication's modulo 16. The valid durable slot with the higher
-//! sequence counts. It says that the database *file* holds everything up to `index`, and that the hashes are those of
-//! that state, except for pages that later entries write. While a checkpoint is at work, `target` is the entry that it
-//! copies up to: after a crash the file may hold pages of entries up to there, so the node must read them again before
-//! it serves the database. The stamp ([`super::stamp`]) tells whether another program has changed the file. The mark
-//! is 0 for none, 1 for a corrupt file, 2 for an unresolved offline change, and 3 for one that has been proposed; a base
-//! of 0 is unknown.
+//! A durable slot is stored at its sequence modulo 2, a publication at its sequence modulo 16. The valid durable slot
+//! with the higher sequence counts. It records that the database *file* holds everything up to `index`, and that the
+//! hashes are those of that state, except for pages that later entries write. While a checkpoint runs, `target` is the
+//! entry that it copies up to: after a crash the file may hold pages of entries up to there, so the node must replay
+//! them before it serves the database. The stamp ([`super::stamp`]) shows whether another program has changed the file.
+//! The mark is 0 for none, 1 for a corrupt file, 2 for an unresolved offline change, and 3 for one that has been
+//! proposed; a base of 0 is unknown.
 //!
 //! In version 2, a slot ends with its crc32 after the change counter (76 bytes). Such a file is upgraded in place when
 //! its first slot is written: the header first, synced. So version 3 may have slots of either length.
 //!
-//! Slots and hashes are synced. Publications need not be, as they matter only while the operating system runs, nor the
-//! scrub mark: a scrub that lost it reads some pages once more. Of publications that are void (frame all 1s) only the
-//! index counts.
+//! Slots and hashes are synced. Publications are not, as they matter only while the operating system runs. Neither is
+//! the scrub mark: a scrub that lost it reads some pages again. In a void publication (frame all 1s), only the index
+//! counts.
 
 use super::stamp::FileMark;
 pub use super::stamp::Stamp;
@@ -99,8 +99,9 @@ impl Durable {
 pub struct Record {
     /// Entry, generation, frame, and whether it was seen.
     pub publication: Publication,
-    /// The entry that it was written on.
+    /// The transaction's base: the database's last entry when it was written.
     pub base: u64,
+    /// The transaction's id.
     pub txn: TxnId,
 }
 
@@ -113,6 +114,7 @@ pub(crate) struct ScrubMark {
     pub ended: u64,
 }
 
+/// A database's side file, open for writing.
 #[derive(Debug)]
 pub struct SideFile {
     path: PathBuf,
@@ -131,10 +133,11 @@ pub struct Contents {
     /// The publications on record, oldest first.
     pub records: Vec<Record>,
     pub(crate) scrub: ScrubMark,
-    /// The page hashes, as many as the durable slot says.
+    /// The page hashes, one for each page of the durable state.
     pub(crate) hashes: PageHashes,
 }
 
+/// The path of the side file of the database at this path.
 pub fn side_path(database: &Path) -> PathBuf {
     beside(database, "-quire")
 }
@@ -188,7 +191,7 @@ fn decode_header(bytes: &[u8]) -> Result<(DbId, PageSize), FormatError> {
     if !is_sealed(&bytes[..HEADER_SIZE]) {
         return Err(err(36, "crc32 does not match".into()));
     }
-    let page_size = PageSize::new(u32_at(bytes, 12)).ok_or_else(|| err(12, "no page size".into()))?;
+    let page_size = PageSize::new(u32_at(bytes, 12)).ok_or_else(|| err(12, "invalid page size".into()))?;
     Ok((DbId(u64_at(bytes, 16)), page_size))
 }
 
@@ -342,6 +345,8 @@ impl SideFile {
         decode_header(&header).map(Some).map_err(|error| DbError::Format { path, error })
     }
 
+    /// Opens and reads the side file of the database at this path. Fails if it is missing, is corrupt, has an
+    /// unsupported version, or has another id or page size.
     pub fn open(database: &Path, id: DbId, page_size: PageSize) -> Result<(SideFile, Contents), DbError> {
         let path = side_path(database);
         let file = OpenOptions::new().read(true).write(true).open(&path);
@@ -395,8 +400,8 @@ impl SideFile {
         Ok(())
     }
 
-    /// Writes hashes of pages, synced before the slot that speaks for them: of two unsynced writes, a power cut may leave
-    /// the later one alone.
+    /// Writes page hashes, and syncs them before the slot that refers to them is written: a power cut may persist only
+    /// the later of two unsynced writes.
     pub(crate) fn write_hashes(&self, hashes: &[(PageNo, u64)]) -> Result<(), DbError> {
         for run in hashes.chunk_by(|a, b| b.0.0 == a.0.0 + 1) {
             let bytes: Vec<u8> = run.iter().flat_map(|(_, hash)| hash.to_le_bytes()).collect();
@@ -420,7 +425,7 @@ impl SideFile {
     /// Makes all recorded publications void, oldest first (see [`quire_node_core::recovery`]); not synced.
     pub(crate) fn void(&mut self, records: &[Record]) -> Result<(), DbError> {
         let Some(newest) = records.last() else { return Ok(()) };
-        // Fills all places, so that no other record is left.
+        // Overwrites the entire ring, so that no other record is left.
         for record in records.iter().chain(std::iter::repeat(newest)).take(RING_LEN as usize) {
             self.record(&Record { publication: record.publication.void(), ..*record })?;
         }
@@ -474,7 +479,7 @@ fn decode_fixed(bytes: &[u8], id: DbId, page_size: PageSize) -> Result<Fixed, Fo
     Ok(Fixed { slot_sequence, durable, records, scrub })
 }
 
-/// Reads a whole side file: sequence of the durable slot and of the newest record, and the contents.
+/// Decodes an entire side file. Returns the sequences of the durable slot and of the newest record, and the contents.
 pub(crate) fn decode(
     bytes: &[u8],
     id: DbId,
@@ -489,7 +494,11 @@ pub(crate) fn decode(
         array.ok_or_else(|| err(bytes.len() as u64, format!("{} page hashes are missing", durable.pages)))?;
     let hashes = PageHashes::from_hashes(page_size, array.chunks_exact(8).map(|c| u64_at(c, 0)).collect());
     if durable.target == durable.position.index && hashes.checksum() != durable.checksum {
-        let reason = format!("page hashes make {}, the slot says {}", hashes.checksum(), durable.checksum);
+        let reason = format!(
+            "the page hashes give checksum {}, but the slot has {}",
+            hashes.checksum(),
+            durable.checksum
+        );
         return Err(err(HASHES_AT, reason));
     }
     let records = records.into_iter().map(|(_, record)| record).collect();
@@ -568,7 +577,8 @@ mod tests {
         }
     }
 
-    /// A node whose power was cut while it created a database found an empty side file at each start, and ended.
+    /// Regression: after a power cut during a database's creation, the node found an empty side file and exited at each
+    /// start.
     #[test]
     fn a_side_file_is_created_atomically() {
         let dir = tempfile::tempdir().unwrap();
@@ -626,15 +636,15 @@ mod tests {
         file.record(&record(30)).unwrap();
         drop(file);
 
-        // One durable slot torn: the older one counts, and its hashes no longer fit.
+        // A flipped bit is reported at the offset of the magic, the header's crc32, or the page hashes.
         let path = side_path(&db);
         let good = std::fs::read(&path).unwrap();
-        for (at, place) in [(0usize, 0u64), (20, 36), (4096 + 8, 4096)] {
+        for (at, offset) in [(0usize, 0u64), (20, 36), (4096 + 8, 4096)] {
             let mut bad = good.clone();
             bad[at] ^= 0x40;
             std::fs::write(&path, &bad).unwrap();
             match SideFile::open(&db, id, size) {
-                Err(DbError::Format { error, .. }) => assert_eq!(error.offset, place, "{error}"),
+                Err(DbError::Format { error, .. }) => assert_eq!(error.offset, offset, "{error}"),
                 other => panic!("byte {at}: {other:?}"),
             }
         }
@@ -646,7 +656,7 @@ mod tests {
             assert!(why.contains("a.db-quire: the side file has version 4"), "{why}");
             assert!(why.contains("reads version 3: a newer Quire"), "{why}");
         }
-        // Of a scrub mark that is torn nothing counts.
+        // A torn scrub mark is ignored.
         let mut bad = good.clone();
         bad[1536 + 8] ^= 1;
         std::fs::write(&path, &bad).unwrap();

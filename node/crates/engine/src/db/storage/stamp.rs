@@ -1,5 +1,5 @@
-//! What the node records about a database file besides its content, so that it can tell later who has changed the
-//! file. The side file stores it ([`super::side_file`]).
+//! The metadata that the node records about a database file, to determine later who has changed the file. The side file
+//! stores it ([`super::side_file`]).
 //!
 //! | since the stamp was taken | the file is |
 //! |---|---|
@@ -22,7 +22,7 @@ use std::time::UNIX_EPOCH;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
     pub(crate) size: u64,
-    /// With [`OF_INODE`] the ctime, which nobody can set back; otherwise the mtime.
+    /// The ctime, which programs can't set back, if [`OF_INODE`] is set; otherwise the mtime.
     pub(crate) changed: u64,
     /// SQLite's change counter in the file's header.
     pub(crate) counter: u32,
@@ -30,13 +30,14 @@ pub struct Stamp {
     pub(crate) modified: u64,
     /// The inode number; 0 in a stamp of side file version 2.
     pub(crate) inode: u64,
-    /// The mtime of `NAME.db-gate`; 0: unknown. Nothing writes that file, so its time only moves when the whole
-    /// directory is copied or touched.
+    /// The mtime of `NAME.db-gate`; 0: unknown. Nothing writes that file, so its time only changes when the entire
+    /// directory is copied, or its times are set.
     pub(crate) gate: u64,
+    /// Set while the file is known to differ from its page hashes.
     pub mark: Option<FileMark>,
 }
 
-/// Why a database file isn't what the side file's hashes say.
+/// Why a database file differs from the side file's hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileMark {
     /// A corrupt page was found. Stays until the file is repaired, or all its pages match their hashes.
@@ -147,7 +148,7 @@ fn ctime(metadata: &Metadata) -> u64 {
     OF_INODE | nanoseconds(metadata.ctime(), metadata.ctime_nsec())
 }
 
-/// Saturates, as anybody can set a file's mtime to any value.
+/// Saturates, as a program can set a file's mtime to any value.
 fn nanoseconds(seconds: i64, nanoseconds: i64) -> u64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds).max(0) as u64
 }

@@ -39,7 +39,7 @@ pub(crate) type TakePage<'a> = dyn FnMut(PageNo, &[u8]) -> Result<(), DbError> +
 /// The largest sector that SQLite assumes (`MAX_SECTOR_SIZE`).
 const MAX_SECTOR: usize = 1 << 16;
 /// Bytes of frames that are written at once.
-const BATCH: usize = 1 << 20;
+const BATCH_BYTES: usize = 1 << 20;
 
 pub(crate) fn wal_path(database: &Path) -> PathBuf {
     beside(database, "-wal")
@@ -68,10 +68,10 @@ impl Wal {
     /// Renames a long WAL that is no longer needed, so that it can be removed in the background: truncating one of
     /// some GB takes seconds. No app may be attached.
     pub(crate) fn discard(database: &Path) -> Result<(), DbError> {
-        const LONG: u64 = 64 << 20;
+        const MIN_BYTES: u64 = 64 << 20;
         let path = wal_path(database);
         let old = beside(&path, "-old");
-        if path.metadata().is_ok_and(|metadata| metadata.len() >= LONG) {
+        if path.metadata().is_ok_and(|metadata| metadata.len() >= MIN_BYTES) {
             std::fs::rename(&path, &old).map_err(DbError::io(&path, "moving it aside"))?;
         }
         // Also removes one that an earlier process has left.
@@ -144,9 +144,8 @@ impl Wal {
         })
     }
 
-    /// Whether the log ends with the transaction that an app was told to publish, which ends at that frame.
-    /// Copies of the last frame may follow, with which SQLite fills the sector unless the VFS reports
-    /// powersafe overwrite.
+    /// Whether the log ends with the transaction that an app was instructed to publish, whose last frame is `last`.
+    /// Copies of that frame may follow, with which SQLite pads the sector unless the VFS reports powersafe overwrite.
     pub(crate) fn ends_with(&self, header: &IndexHeader, (salts, last): (Salts, FrameNo)) -> bool {
         let size = FRAME_HEADER_SIZE + self.page_size.bytes();
         let Some(copies) = header.max_frame.0.checked_sub(last.0) else { return false };
@@ -167,20 +166,20 @@ impl Wal {
             })
     }
 
-    /// Repairs the index after a writer that died: the header, if the writer stopped between its two copies,
-    /// and the count of backfilled frames, if it stopped within a restart of the log. `told` is what an app
-    /// may have published since the last call. Fails if another program has changed the index, which is
-    /// restored then.
+    /// Repairs the index after a writer died: the header, if the writer stopped between its two copies, and the count
+    /// of backfilled frames, if it stopped within a restart of the log. `expected` is what an app may have published
+    /// since the last call. If another program has changed the index, restores it and fails.
     pub(crate) fn repair_index(
         &self,
         holder: &Holder,
-        told: Option<(Salts, FrameNo)>,
+        expected: Option<(Salts, FrameNo)>,
     ) -> Result<IndexHeader, DbError> {
         let region0 = holder.region(0)?;
         let index = |reason: String| DbError::Index { path: holder.path().to_owned(), reason };
         let header = wal_index::recover_header(region0);
-        let is_told = |header: &IndexHeader| told.is_some_and(|told| self.ends_with(header, told));
-        let header = match (header.filter(|header| is_told(header) || self.is_ours(header)), self.shown) {
+        let is_expected =
+            |header: &IndexHeader| expected.is_some_and(|expected| self.ends_with(header, expected));
+        let header = match (header.filter(|header| is_expected(header) || self.is_ours(header)), self.shown) {
             (Some(header), _) => header,
             (None, None) => return Err(index("the wal-index has no valid header".into())),
             (None, Some(shown)) => {
@@ -294,7 +293,7 @@ impl Wal {
         let frame = appender.frame(page, data, commit_size);
         self.batch.extend_from_slice(&frame.header);
         self.batch.extend_from_slice(data);
-        if commit_size != 0 || self.batch.len() >= BATCH {
+        if commit_size != 0 || self.batch.len() >= BATCH_BYTES {
             let end = frame.offset + (frame.header.len() + data.len()) as u64;
             let start = end - self.batch.len() as u64;
             let written = self.file.write_all_at(&self.batch, start);
@@ -329,7 +328,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let size = PageSize::new(512).unwrap();
         let wal = Wal::open(&dir.path().join("a.db"), size).unwrap();
-        // Frames 1 to 4: a transaction of two pages, two copies of its last frame; then one that is none.
+        // Frames 1 and 2 are a transaction, 3 and 4 are copies of its last frame, and 5 has other content.
         for (number, (page, fill)) in (1u8..).zip([(1, 1), (2, 2), (2, 2), (2, 2), (2, 3)]) {
             let mut frame = vec![fill; FRAME_HEADER_SIZE + size.bytes()];
             frame[..8].copy_from_slice(&[0, 0, 0, page, 0, 0, 0, 2]);

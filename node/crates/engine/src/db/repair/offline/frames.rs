@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use tracing::info;
 
 /// Bytes that are read at once.
-const BLOCK: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// The transactions in a WAL, up to the last one that is complete.
 pub(super) struct WalCommits {
@@ -104,7 +104,7 @@ impl WalCommits {
         let Some((file, header, mut sum)) = open(&path, size)? else { return Ok(None) };
         let (mut last, mut pages, mut open) = (FrameNo(0), 0, Vec::new());
         let mut written = BTreeMap::<PageNo, Vec<u64>>::new();
-        let mut reader = BufReader::with_capacity(BLOCK, &file);
+        let mut reader = BufReader::with_capacity(READ_BUFFER_BYTES, &file);
         io::copy(&mut reader.by_ref().take(HEADER_SIZE as u64), &mut io::sink()).map_err(io("reading it"))?;
         let mut frame = vec![0; FRAME_HEADER_SIZE + size.bytes()];
         for number in (1..).map(FrameNo) {

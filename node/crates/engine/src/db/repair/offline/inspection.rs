@@ -33,7 +33,7 @@ pub(crate) enum FileCondition {
     Changed(OfflineChange),
     /// It needs a repair.
     Corrupt(String),
-    /// Only the replayed log can tell (`database/unproven.rs`).
+    /// Undecided until the log has been replayed (`database/unproven.rs`).
     Unproven(FileHistory),
 }
 
@@ -41,9 +41,9 @@ pub(crate) enum FileCondition {
 enum WalOrigin {
     /// This node, or the WAL is about to be dropped and nothing proves another writer.
     Node,
-    /// Only the replayed log can tell.
+    /// Undecided until the log has been replayed.
     Unknown,
-    /// A process without the VFS. The text says where its commits are kept.
+    /// A process without the VFS. The text names the file in which its commits are kept.
     Foreign(String),
 }
 
@@ -57,7 +57,7 @@ pub(crate) struct Inspection<'a> {
 }
 
 impl Inspection<'_> {
-    /// Checks files that nobody else has open, and whose state the log alone defines.
+    /// Checks files that no other process has open, and whose state the log alone defines.
     pub(crate) fn inspect(mut self, records: &[Record]) -> Result<FileCondition, DbError> {
         let (path, size) = (self.holder.path(), self.hashes.page_size());
         let Durable { position, target, stamp, .. } = *self.durable;
@@ -96,7 +96,7 @@ impl Inspection<'_> {
                 corrupt => self.conclude(corrupt),
             };
         }
-        if let Some(why) = why_another(self.holder, size)? {
+        if let Some(why) = check_identity(self.holder, size)? {
             return self.conclude(Some(why));
         }
 
@@ -115,7 +115,7 @@ impl Inspection<'_> {
         };
         warn!(database = %path.display(), "its file was changed while the node was down; comparing it with the log");
         if !self.holder.exclude_readers()? {
-            let why = "a program has it open that has changed it; end that program";
+            let why = "a program has changed it and still has it open; end that program";
             return Err(DbError::io(path, "comparing it with the log")(io::Error::other(why)));
         }
         let mut compare = || {
@@ -123,7 +123,7 @@ impl Inspection<'_> {
             if let Some(wal) = foreign {
                 wal.copy(self.holder, size)?;
             }
-            if let Some(why) = why_short(self.holder, size)? {
+            if let Some(why) = check_length(self.holder, size)? {
                 return self.conclude(Some(why));
             }
             let hashes = match foreign {
@@ -138,7 +138,8 @@ impl Inspection<'_> {
                 self.holder.truncate_and_sync(self.hashes.len(), size)?;
                 return self.conclude(None);
             }
-            // A checkpoint of the node's WAL is incomplete: a program's, or its own in a directory that was copied.
+            // An incomplete checkpoint of the node's WAL: either another program's, or the node's own in a copied
+            // directory.
             let is_copy = !is_settled && history == FileHistory::Unknown;
             let is_in = |wal: &WalCommits, page| wal.has(page, found.hashes.get(page).filter(|_| !is_copy));
             let is_complete = found.hashes.len() >= self.hashes.len() || is_copy;
@@ -300,8 +301,8 @@ pub(crate) fn keep_file(holder: &Holder, size: PageSize) -> Result<Option<KeptFi
     Ok(kept::keep(holder, size, count_pages(holder, size)?.0, tag)?.as_deref().map(KeptFile::new))
 }
 
-/// Why the file isn't this database. Another intact database is set aside.
-fn why_another(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
+/// Returns why the file can't be this database, if so. Another intact database is set aside.
+fn check_identity(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
     let mut head = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut head)?;
     if !head.starts_with(MAGIC) {
@@ -320,8 +321,8 @@ fn why_another(holder: &Holder, size: PageSize) -> Result<Option<String>, DbErro
     }))
 }
 
-/// Why the file lacks pages.
-fn why_short(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
+/// Returns how the file was truncated, if it has fewer pages than its header names.
+fn check_length(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
     let (present, named) = count_pages(holder, size)?;
     let why = || format!("the file was truncated while the node was down: it has {present} of {named} pages");
     Ok((named > present).then(why))

@@ -209,7 +209,7 @@ mod tests {
         path
     }
 
-    /// A check that couldn't run counted as passed, so that corruption was committed on all nodes.
+    /// Regression: a check that couldn't run counted as passed, so corruption was committed on all nodes.
     #[test]
     fn a_file_with_a_collation_of_the_app_is_checked() {
         let dir = tempfile::tempdir().unwrap();
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(integrity_check(&path).unwrap(), Integrity::Corrupt);
     }
 
-    /// The repair overwrote such a migration, and kept no copy.
+    /// Regression: the repair overwrote such a migration, and kept no copy.
     #[test]
     fn a_file_that_only_violates_a_constraint_is_not_corrupt() {
         let dir = tempfile::tempdir().unwrap();

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | was not written ([`crate::db::storage::stamp`]) | marks it corrupt, and repairs it |
 //! | was written on top of the database's last entry, by the node's records, and is intact | commits the difference (`crate::gate::takeover`) |
-//! | anything else | sets it aside ([`kept`]) if it is intact, and repairs it |
+//! | anything else | sets it aside (`kept.rs`) if it is intact, and repairs it |
 //!
 //! Until then the database can't be read, and no checkpoint changes its file. The evidence is recorded before the
 //! node touches the files ([`FileMark::Changed`]), so a restart reaches the same decision. A file without any
@@ -38,13 +38,13 @@ pub(crate) struct OfflineChange {
 }
 
 impl OfflineChange {
-    /// The pages that are not as the log has them.
+    /// The pages that differ from the log's state.
     pub(crate) fn differing(&self, log: &PageHashes) -> impl Iterator<Item = PageNo> {
         let all = (1..=self.hashes.len().max(log.len())).map(PageNo);
         all.filter(|page| self.hashes.get(*page) != log.get(*page))
     }
 
-    /// An entry has been applied; `log` has the hashes after it.
+    /// Compares the file with the state after the applied entry `index`, whose hashes are `log`.
     pub(crate) fn follow(&mut self, index: u64, log: &PageHashes) {
         if let Some(proposed) = self.proposed {
             // The file has been in the proposed state, so a match with an earlier one is a change that undoes it.
@@ -83,7 +83,7 @@ impl OfflineChange {
         let is_stale = |page: &PageNo| self.hashes.get(*page) == self.checkpointed.get(*page);
         match self.base {
             None => {
-                FileChange::Doubtful("nothing proves that a program wrote this to an intact, current copy")
+                FileChange::Doubtful("nothing proves that a program wrote this to an intact, current replica")
             }
             Some(base) if base != last && holds!(Proof) => {
                 FileChange::Doubtful("the database has commits that the file is not known to contain")
