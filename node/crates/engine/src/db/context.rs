@@ -41,6 +41,7 @@ pub(crate) trait Leases: Debug + Send + Sync {
 #[derive(Debug)]
 pub struct Context {
     pub(crate) node_id: u64,
+    /// Who leads the cluster, as far as this node knows.
     pub leadership: Leadership,
     /// Locked last, and briefly.
     pub(crate) heads: Mutex<Heads>,
@@ -55,6 +56,7 @@ pub struct Context {
     pub(crate) settings: Settings,
     /// Those of `settings`, or what the cluster's settings have changed them to.
     pub(crate) lease_timeouts: Mutex<LeaseTimeouts>,
+    /// Counts the fences and repairs of each database.
     pub repair_stats: Repairs,
     /// Entries that wait for workers.
     pub(crate) backlog: Backlog,
@@ -90,7 +92,9 @@ pub struct Settings {
 /// The receivers of requests from databases.
 #[derive(Debug)]
 pub struct MaintenanceRequests {
+    /// Databases that need a checkpoint.
     pub checkpoints: mpsc::UnboundedReceiver<DbId>,
+    /// Databases that need a repair.
     pub repairs: mpsc::UnboundedReceiver<DbId>,
     /// Databases with changes that a start has found.
     pub changed: mpsc::UnboundedReceiver<DbId>,

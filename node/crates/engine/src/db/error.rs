@@ -6,32 +6,89 @@ use quire_vfs::holder::HoldError;
 use std::io;
 use std::path::PathBuf;
 
+/// Why an operation on a database's files failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DbError {
+    /// A file operation failed.
     #[error("{}: {what}: {error}", path.display())]
-    Io { path: PathBuf, what: &'static str, error: io::Error },
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The operation, such as "opening it".
+        what: &'static str,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// A file, or a log entry of the database, can't be decoded.
     #[error("{}: {error}; remove this node, and join under a new id with an empty data directory", path.display())]
-    Format { path: PathBuf, error: FormatError },
+    Format {
+        /// The file.
+        path: PathBuf,
+        /// What is malformed.
+        error: FormatError,
+    },
+    /// A file has a format version that this program doesn't read.
     #[error("{}: {error}", path.display())]
-    Version { path: PathBuf, error: VersionError },
+    Version {
+        /// The file.
+        path: PathBuf,
+        /// The version mismatch.
+        error: VersionError,
+    },
     /// The thread of a blocking call has panicked, or the node is stopping.
     #[error(transparent)]
     Interrupted(#[from] tokio::sync::oneshot::error::RecvError),
+    /// Opening, locking or accessing the database through SQLite's VFS failed.
     #[error(transparent)]
     Hold(#[from] HoldError),
+    /// The wal-index is invalid, or can't be read or updated.
     #[error("{}: {reason}", path.display())]
-    Index { path: PathBuf, reason: String },
+    Index {
+        /// The database file.
+        path: PathBuf,
+        /// What is wrong with its wal-index.
+        reason: String,
+    },
+    /// A call on one of the node's own SQLite connections failed.
     #[error("{}: {what}: {error}", path.display())]
-    Sqlite { path: PathBuf, what: &'static str, error: rusqlite::Error },
+    Sqlite {
+        /// The database file.
+        path: PathBuf,
+        /// The operation, such as "taking a snapshot".
+        what: &'static str,
+        /// SQLite's error.
+        error: rusqlite::Error,
+    },
+    /// A committed transaction is not based on the replica's last entry.
     #[error("{}: entry {index} stands on entry {base}, but the last one here is {last}: some are missing", path.display())]
-    Missing { path: PathBuf, index: u64, base: u64, last: u64 },
+    Missing {
+        /// The database file.
+        path: PathBuf,
+        /// The transaction's log index.
+        index: u64,
+        /// The entry that the transaction is based on.
+        base: u64,
+        /// The replica's last applied entry.
+        last: u64,
+    },
+    /// The replica lacks earlier parts of a committed large transaction.
     #[error("{}: entry {index} commits a large transaction, whose first parts are missing here", path.display())]
-    MissingParts { path: PathBuf, index: u64 },
+    MissingParts {
+        /// The database file.
+        path: PathBuf,
+        /// The log index of the transaction's last part.
+        index: u64,
+    },
+    /// The replica's checksum after a transaction differs from the one in the log.
     #[error("{}: after entry {index} the checksum is {found}, the log says {expected}", path.display())]
     Diverged {
+        /// The database file.
         path: PathBuf,
+        /// The transaction's log index.
         index: u64,
+        /// The checksum that the replica computes.
         found: quire_vfs::format::checksum::DbChecksum,
+        /// The checksum in the log entry.
         expected: quire_vfs::format::checksum::DbChecksum,
     },
 }

@@ -7,7 +7,7 @@
 //! slowly delays the others by `SLOW_CLIENT_TIMEOUT` at most, and many clients by `MAX_WAIT`: after that the limit is
 //! `CEILING`.
 //!
-//! SQLite would call its allocator under a lock of the whole process to keep statistics of memory. [`install`] turns them
+//! SQLite would call its allocator under a lock of the whole process to keep statistics of memory. `install` turns them
 //! off.
 
 use quire_node_util::lock::lock;

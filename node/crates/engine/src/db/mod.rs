@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`registry`] | all databases of the node: which are open, closed, arriving or dropped |
 //! | [`database`], [`context`] | one open database: the lock over its parts, and its worker; what all of them share |
-//! | [`apply`] | the queue of committed entries, and the state after the last applied one |
+//! | `apply` | the queue of committed entries, and the state after the last applied one |
 //! | [`repair`] | the fence, verifications, and changes by other programs |
 //! | [`storage`] | the files and their locks |
 //! | [`mod@write`] | who may write, and the outcome of each transaction; a state machine without I/O |

@@ -14,6 +14,7 @@ use std::io;
 /// Pages that were read from the database file, and are held in memory for the next transactions.
 const MAX_CACHED_PAGES: usize = 128;
 
+/// A database's pages before the next transaction that the change feed reads.
 #[derive(Debug)]
 pub struct PreImages {
     /// The last entry of the database file, when that was last checked.
@@ -25,9 +26,11 @@ pub struct PreImages {
 
 /// One of the two states.
 pub struct FeedState<'a> {
+    /// The pages before the transaction.
     pub before: &'a PreImages,
     /// `None`: that before the transaction.
     pub next: Option<&'a NextPages>,
+    /// Supplies the pages that no entry has written since the durable one.
     pub database: &'a Database,
 }
 

@@ -45,10 +45,12 @@ pub fn api() -> Api {
 /// Why the node can't use its SQLite.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
+    /// The linked SQLite, with this version number, is too old.
     #[error(
         "linked with SQLite {0}, which loses commits when a checkpoint races a WAL reset; 3.51.3 is needed"
     )]
     Version(i32),
+    /// Registering the VFS failed.
     #[error(transparent)]
     Register(#[from] RegisterError),
 }
@@ -88,6 +90,7 @@ pub fn open(database: &Path, flags: OpenFlags, gate: Box<dyn Gate>) -> Result<Co
     opened.map_err(error(database, "opening it"))
 }
 
+/// Opens a connection that may read and checkpoint the database, but writes no transactions.
 pub fn checkpointer(database: &Path) -> Result<Connection, DbError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     Connection::open_with_flags_and_vfs(database, flags, c"quire").map_err(error(database, "opening it"))
@@ -113,6 +116,7 @@ pub struct ReadOnlyGate {
 }
 
 impl ReadOnlyGate {
+    /// A gate for the named database. With `is_checkpointer`, its connection may write the database file.
     pub fn new(name: String, page_size: PageSize, is_checkpointer: bool) -> ReadOnlyGate {
         let info = DatabaseInfo {
             name,

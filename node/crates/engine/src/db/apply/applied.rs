@@ -19,6 +19,7 @@ use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
 use quire_vfs::format::{PageNo, PageSize};
 use std::collections::BTreeSet;
 
+/// A database's state after its last applied entry.
 #[derive(Debug)]
 pub struct Applied {
     /// Position of the last entry that changed the database.
@@ -158,6 +159,7 @@ impl Applied {
         self.position.index
     }
 
+    /// The hash of each page after the last entry.
     pub fn hashes(&self) -> &PageHashes {
         &self.hashes
     }

@@ -8,16 +8,16 @@
 //! ```
 //!
 //! One lock, held only briefly, protects the state; the worker and checkpoints do their file work outside it. The parts
-//! ([`super::write`], [`super::apply`], [`super::repair`], [`super::storage`]) know nothing of this module.
+//! ([`super::write`], `super::apply`, [`super::repair`], [`super::storage`]) know nothing of this module.
 //!
 //! | to | modules |
 //! |---|---|
 //! | write | `writing` runs the write path |
-//! | apply the log | `dispatch` takes entries for the `worker`, which does `publish` and `merge`; [`backlog`] and `lag` bound what waits |
+//! | apply the log | `dispatch` takes entries for the `worker`, which does `publish` and `merge`; `backlog` and `lag` bound what waits |
 //! | keep the files current | `checkpoint`; [`view`] reads the database at one entry |
-//! | find faults | `head`, [`scrub`], `verify`, `external`, `offline`, `unproven`, `recovering` |
+//! | find faults | `head`, `scrub`, `verify`, `external`, `offline`, `unproven`, `recovering` |
 //! | repair them | `fencing`, `install` |
-//! | begin and end | `open`, [`lifecycle`]; [`status`] describes it |
+//! | begin and end | `open`, `lifecycle`; `status` describes it |
 
 pub(crate) mod backlog;
 mod checkpoint;
@@ -94,12 +94,17 @@ impl State {
     }
 }
 
+/// An open database: this node's replica, its writers, and its queue of committed entries.
 #[derive(Debug)]
 pub struct Database {
+    /// The database's id in the cluster.
     pub id: DbId,
+    /// The name by which apps and clients open it.
     pub name: String,
+    /// The size of its pages.
     pub page_size: PageSize,
     pub(crate) context: Arc<Context>,
+    /// Its files and their locks.
     pub storage: Storage,
     state: Mutex<State>,
     /// Notified when an app asks for its outcome, for a worker that waits for the gate lock.
@@ -114,6 +119,7 @@ pub struct Database {
 }
 
 impl Database {
+    /// The path of the database file.
     pub fn path(&self) -> &Path {
         self.storage.path()
     }
@@ -132,6 +138,7 @@ impl Database {
         read(&self.state().health)
     }
 
+    /// Whether the database has been dropped.
     pub fn is_dropped(&self) -> bool {
         self.storage.is_dropped()
     }
@@ -141,6 +148,7 @@ impl Database {
         self.state().applied.durable()
     }
 
+    /// The size in pages after the last applied entry.
     pub fn pages(&self) -> u32 {
         self.state().applied.pages()
     }

@@ -12,11 +12,15 @@ use std::sync::Arc;
 /// A database in `/status`.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct DatabaseStatus {
+    /// The database's id in the cluster.
     pub id: u64,
+    /// The database's name.
     pub name: String,
+    /// The page size in bytes.
     pub page_size: u32,
     /// Whether this node has it open. Unused databases are closed.
     pub open: bool,
+    /// The size in pages at `index`.
     pub pages: u32,
     /// Last entry applied.
     pub index: u64,
@@ -24,6 +28,7 @@ pub struct DatabaseStatus {
     pub durable_index: u64,
     /// Checksum at `index`.
     pub checksum: String,
+    /// Committed frames in the WAL.
     pub wal_frames: u32,
     /// Frames that are also in the database file.
     pub wal_backfilled: u32,
@@ -59,6 +64,7 @@ pub struct DatabaseStatus {
 }
 
 impl Database {
+    /// Describes the database for `/status`. Leaves `kept` and `repairs` empty, for the registry to fill in.
     pub fn status(self: &Arc<Self>) -> DatabaseStatus {
         let region0 = self.storage.holder().region(0).ok();
         let header = region0.and_then(wal_index::read_header);

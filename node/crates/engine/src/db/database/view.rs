@@ -50,6 +50,7 @@ pub struct View {
     pub consistent: bool,
     /// Whether they should be, so that a page that differs from its hash is corrupt.
     pub(crate) comparable: bool,
+    /// The database's size in pages.
     pub pages: u32,
     /// The first page whose hash is in `hashes`.
     pub(crate) first: PageNo,
@@ -135,6 +136,7 @@ impl Database {
 }
 
 impl View {
+    /// The database's page size.
     pub fn page_size(&self) -> PageSize {
         self.database.page_size
     }
@@ -184,21 +186,32 @@ impl Database {
 /// Why a view was not written as a file.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
+    /// Reading the database failed.
     #[error(transparent)]
     Db(#[from] DbError),
+    /// A page doesn't match its hash.
     #[error(
         "page {page} of {name} is corrupt on this node, and is being repaired; take the backup from another node"
     )]
-    Corrupt { name: String, page: PageNo },
+    Corrupt {
+        /// The database's name.
+        name: String,
+        /// The corrupt page.
+        page: PageNo,
+    },
+    /// Writing to the output failed.
     #[error("{0}")]
     Receiver(#[from] io::Error),
 }
 
 impl View {
+    /// The number of bytes that [`View::write_file`] writes.
     pub fn file_size(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.page_size().get())
     }
 
+    /// Writes the view as a database file in this journal mode. Verifies each page; a corrupt one is reported to
+    /// `database` and ends the export. Blocks.
     pub fn write_file(
         &self,
         database: &Arc<Database>,

@@ -32,6 +32,7 @@ pub struct AppProcess {
 /// A writer that has had the lease for a while.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct LongWriter {
+    /// The id of the writer's node.
     pub node: u64,
     /// Its process there; 0: unknown.
     pub pid: u32,

@@ -7,12 +7,12 @@
 //!
 //! | module | state | decides |
 //! |---|---|---|
-//! | `admission`, [`prefetch`] | the sessions of this node | which of them may write now |
+//! | `admission`, `prefetch` | the sessions of this node | which of them may write now |
 //! | `lessor` | on the leader: the lease, and the proposal in flight | whose turn it is, on all nodes |
 //! | `pending` | the transaction that an app here has sent | its outcome |
 //! | `liveness` | | whether the holder of the lease has to be probed, and how to name it |
 //!
-//! The caller begins a [`Transition`] with the present [`ReplicaPosition`], applies events to it, and performs the
+//! The caller begins a `Transition` with the current `ReplicaPosition`, applies events to it, and performs the
 //! resulting actions in order before it releases the database's lock. The machine reads no clock, touches no file and
 //! starts no task. It keeps the reply channels of those who wait, and hands each back in an action with its reply.
 //!
