@@ -37,13 +37,25 @@ const MANIFEST: &str = "quire.json";
 /// An archive operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
+    /// The archive's URL, or the configuration of its store, is not valid.
     #[error("{url}: {reason}")]
-    Url { url: String, reason: String },
+    Url {
+        /// The archive's URL.
+        url: String,
+        /// What is wrong with it.
+        reason: String,
+    },
     /// The store rejected the request, or is unreachable.
     #[error("{}", with_causes(.0))]
     Store(object_store::Error),
+    /// A file in the archive fails validation.
     #[error("{path} is corrupt: {reason}")]
-    Corrupt { path: String, reason: String },
+    Corrupt {
+        /// The file's path in the archive.
+        path: String,
+        /// What is wrong with it.
+        reason: String,
+    },
     /// The archive doesn't have the requested state.
     #[error("{0}")]
     Missing(String),
@@ -53,16 +65,26 @@ pub enum ArchiveError {
     /// The state isn't completely archived yet.
     #[error("{0}")]
     NotYetArchived(String),
+    /// The manifest, which existed before, is gone.
     #[error(
         "quire.json is missing: if the archive's disk is unmounted, mount it; otherwise a new archive will be started shortly"
     )]
     ManifestMissing,
+    /// The manifest is not the one that this writer last read or wrote.
     #[error("quire.json was changed by another writer; reloading it")]
     ManifestChanged,
+    /// The database with this name has no snapshot to restore from.
     #[error("the archive has no snapshot of database {0}")]
     Empty(String),
+    /// An operation on a local file failed.
     #[error("{}: {error}", path.display())]
-    Io { path: PathBuf, error: std::io::Error },
+    Io {
+        /// The file's path.
+        path: PathBuf,
+        /// The operating system's error.
+        error: std::io::Error,
+    },
+    /// The archive is a directory, and that directory doesn't exist.
     #[error("there is no directory {}: mount its disk, or correct the archive's URL", .0.display())]
     DirectoryMissing(PathBuf),
     /// The archive's history has diverged from the cluster's.

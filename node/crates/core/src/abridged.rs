@@ -10,7 +10,9 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quire_vfs::format::PageNo;
 use std::sync::Arc;
 
+/// The pages of the database that an abridged command refers to.
 pub trait PageSource {
+    /// The size of a page, in bytes.
     fn page_size(&self) -> usize;
     /// Reads pages that follow each other. False if that fails.
     fn read(&self, first: PageNo, out: &mut [u8]) -> bool;

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// So many failures within [`FAILURE_WINDOW`] are a crash loop.
+/// This many failures within `FAILURE_WINDOW` count as a crash loop.
 pub const CRASH_LOOP_FAILURES: usize = 3;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// A crash loop is over once the app has run this long.
@@ -23,6 +23,7 @@ const MAX_EXITS: usize = 5;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RunReport {
+    /// The app's name.
     pub app: String,
     /// Whether the app runs on one node at a time.
     pub single: bool,
@@ -30,16 +31,21 @@ pub struct RunReport {
     pub since: Option<u64>,
     /// Newest first.
     pub exits: Vec<ExitRecord>,
+    /// The paths that the app has changed on this machine only.
     pub unreplicated: Unreplicated,
 }
 
+/// One exit of an app's process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExitRecord {
+    /// When it exited, in milliseconds since 1970.
     pub time: u64,
+    /// How long it had run, in milliseconds.
     pub uptime_ms: u64,
     /// False if Quire ended the app, as it had lost its claim.
     pub failed: bool,
+    /// Why it exited, as shown to the user.
     pub reason: String,
 }
 
@@ -47,6 +53,7 @@ pub struct ExitRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Unreplicated {
+    /// SQLite databases that Quire doesn't replicate.
     pub databases: Vec<String>,
     /// A path that ends in `/` stands for files below it.
     pub files: Vec<String>,
@@ -58,6 +65,7 @@ pub struct Unreplicated {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClaimReport {
+    /// The app's name.
     pub app: String,
     /// The node that has the claim instead, according to the leader's last answer.
     pub holder: Option<u64>,
@@ -71,7 +79,9 @@ pub struct ClaimReport {
 pub struct NodeApps {
     /// The node's clock.
     pub time: u64,
+    /// The latest report of each connected `quire run`.
     pub runs: Vec<RunReport>,
+    /// The claims that the node holds or has requested.
     pub claims: Vec<ClaimReport>,
 }
 
@@ -85,8 +95,11 @@ pub struct NodeSummary {
     pub auth: bool,
     /// Includes this node if it is waiting for its vote.
     pub voters: usize,
+    /// The number of members that don't vote.
     pub replicas: usize,
+    /// Whether the cluster has an archive.
     pub archive: bool,
+    /// Whether archiving is currently failing.
     pub archive_fails: bool,
     /// Secrets that authenticate connections forwarded between machines. The first signs; all are accepted.
     pub forwarding_keys: Vec<String>,
@@ -96,43 +109,55 @@ pub struct NodeSummary {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppStatus {
+    /// The app's name.
     pub name: String,
     pub(crate) single: bool,
+    /// The app's health.
     pub state: AppState,
     /// Where it runs.
     pub node: Option<String>,
+    /// When it was started, by the clock of its node; `None` if it isn't running, or that is unknown.
     pub since: Option<u64>,
     /// The other nodes with a command for it.
     pub standby: Vec<String>,
     /// Newest first.
     pub exits: Vec<OnNode<ExitRecord>>,
+    /// The paths that it has changed on one machine only, by node.
     pub unreplicated: Vec<OnNode<Unreplicated>>,
 }
 
+/// The health of an app.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AppState {
+    /// It runs on some node.
     Running,
+    /// It has failed repeatedly in the last minutes, and hasn't recovered.
     CrashLooping,
+    /// It isn't running. Also stands for states that this version doesn't know.
     #[default]
     #[serde(other)]
     Down,
 }
 
+/// An item with the node that reported it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnNode<T> {
+    /// The node's id.
     pub node: String,
+    /// The item. In JSON, its keys are beside `node`.
     #[serde(flatten)]
     pub item: T,
 }
 
 impl RunReport {
+    /// Adds an exit as the newest one, and drops the oldest beyond the limit.
     pub fn record_exit(&mut self, exit: ExitRecord) {
         self.exits.insert(0, exit);
         self.exits.truncate(MAX_EXITS);
     }
 
-    /// Failures within [`FAILURE_WINDOW`].
+    /// The number of failures within `FAILURE_WINDOW` before `now`.
     pub fn recent_failures(&self, now: u64) -> usize {
         self.exits.iter().filter(|exit| exit.failed && elapsed(exit.time, now) < FAILURE_WINDOW).count()
     }

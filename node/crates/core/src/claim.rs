@@ -40,12 +40,16 @@ struct Claim {
 pub enum ClaimAnswer {
     /// The claim is reserved for it. The leases of the previous holder must end first.
     Reserved {
+        /// The node of the previous holder, if it may still have leases.
         before: Option<u64>,
     },
     /// It has the claim already, under this number.
     Held(u64),
+    /// Another session holds or has reserved the claim.
     Taken {
+        /// That session's node.
         node: u64,
+        /// The app's address there.
         address: String,
     },
     /// Its holder may not have reached this leader yet.
@@ -60,9 +64,11 @@ pub enum Renewal {
         /// A node that had taken the claim with an older number.
         evicted: Option<u64>,
     },
+    /// The claim is no longer its own: it must stop the app.
     Lost,
 }
 
+/// The leader's claims, by app name.
 #[derive(Debug, Default)]
 pub struct ClaimTable {
     /// The term, and how long holders of the last term may still renew their claims.

@@ -28,7 +28,7 @@
 //! ```
 //!
 //! A database's id is the index of the entry that created it. The 48 bytes of a transaction or part take the
-//! place of the 48 in the gate's message, so that no page is copied between socket and log. `core::run`
+//! place of the 48 in the gate's message, so that no page is copied between socket and log. [`crate::run`]
 //! decides which parts count.
 //!
 //! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions write 0
@@ -62,17 +62,22 @@ impl std::fmt::Display for DbId {
 /// A database, as it was created.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Described {
+    /// The index of the entry that created it.
     pub id: DbId,
+    /// Its name.
     pub name: String,
+    /// Its page size.
     pub page_size: PageSize,
 }
 
 /// The fixed part of the entry of a transaction, or of a part of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionHead {
+    /// The database that it writes to.
     pub database: DbId,
     /// The entry on which the transaction was written.
     pub base: u64,
+    /// The term of the lease under which it was written.
     pub lease_term: u64,
     /// The database's checksum after it; 0 for a part, which changes nothing by itself.
     pub checksum: DbChecksum,
@@ -80,32 +85,43 @@ pub struct TransactionHead {
     pub origin: u64,
 }
 
+/// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// A transaction, or the last part of a large one; `body` is one that [`Transaction::decode`] accepts.
     Transaction {
+        /// The fixed part of the entry.
         head: TransactionHead,
+        /// The encoded transaction, with its pages.
         body: Bytes,
     },
     /// A part of a large transaction; `body` likewise.
     Part {
+        /// The fixed part of the entry.
         head: TransactionHead,
+        /// The encoded part, with its pages.
         body: Bytes,
     },
     /// A large transaction has ended without a commit: its app is gone, or has given up.
     Void {
+        /// The database that it was writing to.
         database: DbId,
+        /// The transaction's id.
         transaction: TxnId,
     },
     /// Creates a database, unless one has that name.
     CreateDatabase {
         /// Its name, valid by [`quire_node_util::name`].
         name: String,
+        /// Its page size.
         page_size: PageSize,
     },
+    /// Drops a database.
     DropDatabase {
+        /// The database's id.
         database: DbId,
     },
+    /// Changes a cluster setting, or begins an epoch.
     Configure(SettingChange),
     /// Changes nothing. When it is applied, so is everything before it.
     Barrier {
@@ -141,6 +157,7 @@ impl TransactionHead {
 }
 
 impl Command {
+    /// Encodes the command. A transaction's time is left 0, for [`date`] to set.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {

@@ -26,6 +26,7 @@ struct PartEntries {
 /// The effect of an entry on its database.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect {
+    /// It was rejected, or the reader has it already.
     Nothing,
     /// It changes the database, together with the parts in these entries.
     Change(Vec<u64>),
@@ -34,6 +35,7 @@ pub enum Effect {
 }
 
 impl Cursor {
+    /// A cursor for a reader whose last commit is the entry `last`.
     pub fn new(last: u64) -> Cursor {
         Cursor { last, unfinished: None }
     }
@@ -53,6 +55,7 @@ impl Cursor {
         self.unfinished.take_if(|parts| parts.id == id);
     }
 
+    /// Processes a part of a large transaction, other than the last one.
     pub fn part(&mut self, decision: Decision, at: LogPosition, txn: &Transaction<'_>) {
         let id = txn.id();
         if decision != Decision::Accepted || at.index <= self.last {
@@ -64,6 +67,7 @@ impl Cursor {
         }
     }
 
+    /// Processes a transaction, or the last part of a large one. Advances if it changes the database.
     pub fn transaction(
         &mut self,
         decision: Decision,

@@ -3,7 +3,7 @@
 //! ([`super::run`]) are applied. A node's files are a cache of it, and never affect a decision.
 //!
 //! Manifests before version 4 have no heads. A node that starts from one seeds each head from its own replica,
-//! which may be stale. [`HeadSource`] tracks how far such a head can be trusted:
+//! which may be stale. `HeadSource` tracks how far such a head can be trusted:
 //!
 //! ```text
 //!            the members' replicas agree              a transaction commits
@@ -31,10 +31,13 @@ pub enum Decision {
 /// Why an entry has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
+    /// Its base is no longer the database's last entry.
     #[error("another transaction came first")]
     Conflict,
+    /// It was appended in another term than that of its lease.
     #[error("the leader changed after it was written")]
     LateTerm,
+    /// It is a part of a large transaction that doesn't continue the open run.
     #[error("the parts before it are void, or it does not continue them")]
     BrokenRun,
 }
@@ -57,6 +60,7 @@ pub struct Head {
     pub last: u64,
     /// Its checksum at `last`. Only a head that comes from a replica lacks it.
     pub checksum: Option<DbChecksum>,
+    /// The large transaction in progress, if there is one.
     pub runs: Runs,
     pub(crate) source: HeadSource,
     /// The last entry of a state that other members have overruled. A replica in that state may have commits
@@ -75,6 +79,7 @@ impl Head {
         Head { last, checksum: None, runs: Runs::default(), source: HeadSource::Replica, overruled: None }
     }
 
+    /// Whether the log or a quorum of replicas has confirmed this head.
     pub fn is_verified(&self) -> bool {
         self.source != HeadSource::Replica
     }

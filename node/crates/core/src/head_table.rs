@@ -34,6 +34,7 @@ const EXCEPTIONS: [Decision; 4] = [
     Decision::Rejected(Rejection::BrokenRun),
 ];
 
+/// The heads of all databases, and the decisions on the entries that are still in the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeadTable {
     /// The term of the last entry that was decided.
@@ -42,6 +43,7 @@ pub struct HeadTable {
     pub decided: u64,
     /// Decisions up to this entry are unknown: the entries were purged, or decided by a version without heads.
     pub since: u64,
+    /// The head of each database.
     pub heads: BTreeMap<DbId, Head>,
     /// The entries after `since` that were not accepted.
     pub exceptions: BTreeMap<u64, Decision>,
@@ -56,6 +58,7 @@ impl HeadTable {
         self.exceptions.get(&index).copied().unwrap_or(Decision::Accepted)
     }
 
+    /// Appends the table to `out`, in the layout that the module describes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         [self.term, self.decided, self.since].into_iter().for_each(|word| out.put_u64_le(word));
         out.put_u32_le(self.heads.len() as u32);

@@ -23,6 +23,7 @@ pub(crate) const MAX_RECENT: usize = 4096;
 /// What the log shows about a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
+    /// It was committed at this index.
     Committed(u64),
     /// It is in the log, at this index, and has no effect.
     Refused(u64),
@@ -33,6 +34,7 @@ pub enum Fate {
 /// A head, and an entry up to which it is the database's head.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeadAt {
+    /// The database's head.
     pub head: Head,
     /// The log index at which the head is valid.
     pub index: u64,
@@ -90,6 +92,7 @@ impl Heads {
         let recent = table.heads.iter().map(|(id, head)| (*id, recent(head))).collect();
         Heads { node, restored: table.decided, table, dispatched, recent }
     }
+    /// The heads and decisions, as a manifest stores them.
 
     pub fn table(&self) -> &HeadTable {
         &self.table

@@ -74,9 +74,12 @@ pub struct ProbeReply {
     pub is_alive: bool,
 }
 
+/// Identifies a writer in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Who {
+    /// The id of its node.
     pub node: u64,
+    /// Its connection to that node's gate.
     pub session: SessionId,
 }
 
@@ -85,6 +88,7 @@ pub struct Who {
 pub struct Lease {
     /// Its fence.
     pub token: u64,
+    /// The term of the leader that granted it.
     pub term: u64,
     /// The database's last entry when it was granted.
     pub head: u64,
@@ -102,9 +106,13 @@ pub struct GrantCondition {
 /// A message to a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
+    /// It has been granted the lease.
     Grant {
+        /// The writer.
         who: Who,
+        /// The attempt that the grant responds to.
         ticket: u64,
+        /// The new lease.
         lease: Lease,
     },
     /// Its attempt is over.
@@ -169,6 +177,7 @@ impl LeaseTable {
         LeaseTable { next_token: first_token, timeouts, ..LeaseTable::default() }
     }
 
+    /// The writer that has the lease, and that lease.
     pub fn holder(&self) -> Option<(Who, Lease)> {
         self.holder.map(|holder| (holder.who, holder.lease))
     }
@@ -196,6 +205,7 @@ impl LeaseTable {
         }
     }
 
+    /// The number of writers in the queue.
     pub fn waiting(&self) -> usize {
         self.waiters.len()
     }
@@ -377,6 +387,7 @@ impl LeaseTable {
         actions
     }
 
+    /// Changes the timeouts, also for the current holder.
     pub fn set_timeouts(&mut self, timeouts: LeaseTimeouts) {
         self.timeouts = timeouts;
     }

@@ -19,10 +19,13 @@ use quire_vfs::format::wal_index::IndexHeader;
 /// A publication's record, as far as it is needed here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publication {
+    /// The log index of the transaction.
     pub index: u64,
     /// WAL generation.
     pub salts: Salts,
+    /// The transaction's last frame in the WAL.
     pub frame: FrameNo,
+    /// Whether the node has seen that the transaction was published.
     pub seen: bool,
 }
 

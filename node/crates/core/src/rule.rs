@@ -12,6 +12,7 @@ use quire_raft::LogPosition;
 /// The fields of an entry that the rule needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
+    /// Its log index.
     pub index: u64,
     /// The term in which it was appended.
     pub term: u64,

@@ -68,6 +68,7 @@ impl LastPart {
 /// The parts of a large transaction so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
+    /// The transaction's id.
     pub id: TxnId,
     pub(crate) base: u64,
     /// The term of its lease.
@@ -80,6 +81,7 @@ pub struct Run {
     pub before: Before,
 }
 
+/// Tracks the open run of a database, of which there is at most one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Runs {
     open: Option<Run>,
@@ -99,6 +101,7 @@ impl Run {
 }
 
 impl Runs {
+    /// The run that is neither committed nor void, if there is one.
     pub fn open(&self) -> Option<&Run> {
         self.open.as_ref()
     }

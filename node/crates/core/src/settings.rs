@@ -53,17 +53,23 @@ pub struct ClusterSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettingChange {
+    /// Sets or unsets a value.
     Set {
+        /// The setting's name.
         key: String,
+        /// Its new value; `None` unsets it.
         value: Option<String>,
     },
     /// Sets a value unless the setting was ever set or unset.
     Default {
+        /// The setting's name.
         key: String,
+        /// Its initial value.
         value: String,
     },
     /// Begins an epoch, if [`ClusterSettings::needs_epoch`].
     Epoch {
+        /// The new epoch's random id.
         id: String,
         /// The entry of the last recovery; 0: none.
         recovered: u64,

@@ -1,21 +1,28 @@
-//! Periods in which a time doesn't identify a state. The archive's record lists them, and restores refuse such times.
+//! Periods in which a time doesn't identify a state. The archive's manifest lists them, and restores refuse such times.
 
 use serde::{Deserialize, Serialize};
 
 /// The times between `from` and `to`, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UncertainPeriod {
+    /// The start of the period.
     pub from: u64,
+    /// The end of the period.
     pub to: u64,
+    /// Why its times are ambiguous.
     #[serde(flatten)]
     pub cause: Uncertainty,
 }
 
+/// Why the times in a period don't identify a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "cause", rename_all = "snake_case")]
 pub enum Uncertainty {
     /// The clock passed the period a second time. Meanwhile, commits got the later time `paused_at`.
-    Clock { paused_at: u64 },
+    Clock {
+        /// The time at which the commit clock stood still, in milliseconds since 1970.
+        paused_at: u64,
+    },
     /// The archive was complete until `from`, and a cluster was restored from it at `to`.
     Restore,
 }

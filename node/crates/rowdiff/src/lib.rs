@@ -47,7 +47,9 @@ use tree::RowAddress;
 /// Memory for pairing the changed rows of a table.
 const MAX_PAIRING_BYTES: usize = 64 << 20;
 
+/// The pages of one state of a database.
 pub trait Pages {
+    /// The size of the database, in pages.
     fn count(&self) -> u32;
     /// The bytes of a page; the first has the number 1.
     fn read(&self, page: u32) -> Result<Bytes, RowsError>;
@@ -56,10 +58,13 @@ pub trait Pages {
 /// Rows can't be compared.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
+    /// The page with this number is not valid, or doesn't exist.
     #[error("page {0} is damaged")]
     Corrupt(u32),
+    /// SQLite rejects the definition of a table.
     #[error("the schema can't be read: {0}")]
     Schema(String),
+    /// A page can't be read, for the reason that [`Pages::read`] gave.
     #[error("{0}")]
     Read(String),
     /// The receiver of the rows has failed.
@@ -70,13 +75,16 @@ pub enum RowsError {
 /// Whether the receiver of the rows wants more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanControl {
+    /// Deliver the next row.
     Continue,
+    /// End the scan.
     Stop,
 }
 
 /// A state with its tables.
 #[derive(Clone, Copy)]
 pub struct TablesAt<'s> {
+    /// The state's pages.
     pub side: &'s Side<'s>,
     /// The tables whose rows are compared.
     pub tables: &'s [Arc<Table>],

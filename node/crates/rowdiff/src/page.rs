@@ -129,18 +129,23 @@ impl Page {
     }
 }
 
+/// A value in one of SQLite's storage classes. The derived order is not SQLite's.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Value {
+    /// NULL.
     Null,
+    /// A signed integer.
     Integer(i64),
     /// The bits of a number.
     Real(u64),
     /// A text in UTF-8, which may contain invalid bytes that an app has stored.
     Text(Vec<u8>),
+    /// A blob.
     Blob(Vec<u8>),
 }
 
 impl Value {
+    /// A floating-point value. Negative zero becomes zero.
     pub fn real(number: f64) -> Value {
         Value::Real((number + 0.0).to_bits()) // -0.0 becomes 0.0, as in SQLite
     }

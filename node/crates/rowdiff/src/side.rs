@@ -25,6 +25,7 @@ const MIN_READ_BUDGET: u64 = 1000;
 pub struct Object {
     /// `table`, `index`, `view` or `trigger`.
     pub kind: String,
+    /// Its name.
     pub name: String,
     /// Its first page; 0 if it has none.
     pub(crate) root: u32,

@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 /// A table, as its SQL defines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
+    /// Its name.
     pub name: String,
     /// Its first page.
     pub(crate) root: u32,
@@ -21,8 +22,10 @@ pub struct Table {
     pub order: Option<Vec<SortOrder>>,
 }
 
+/// A stored column of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
+    /// Its name.
     pub name: String,
     /// Empty if it has none.
     pub declared_type: String,
@@ -30,6 +33,7 @@ pub struct Column {
     pub(crate) field: usize,
     /// SQLite stores whole numbers as integers there, and reads them as reals.
     pub(crate) is_real: bool,
+    /// Whether it is a stored generated column.
     pub is_generated: bool,
     /// Its position in the table. In a table without rowids, the record has another order.
     pub(crate) place: u32,
@@ -45,6 +49,7 @@ pub struct SortOrder {
     pub(crate) is_descending: bool,
 }
 
+/// A row of a table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Row {
     /// 0 in a table without rowids.
@@ -56,7 +61,9 @@ pub struct Row {
 /// A row that was changed, inserted or deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
+    /// The old row; `None` if it was inserted.
     pub before: Option<Row>,
+    /// The new row; `None` if it was deleted.
     pub after: Option<Row>,
 }
 

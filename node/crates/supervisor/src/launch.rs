@@ -17,7 +17,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Environment variable with the socket's descriptor number, followed by the [`Extras`] to enable.
+/// Environment variable with the socket's descriptor number, followed by the `Extras` to enable.
 pub const VARIABLE: &str = "QUIRE_SUPERVISOR";
 /// Environment variable that marks a program with a supervisor.
 pub const SUPERVISED: &str = "QUIRE_SUPERVISED";

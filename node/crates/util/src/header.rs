@@ -22,6 +22,7 @@ static LOCKED: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
 pub struct Locked((u64, u64));
 
 impl Locked {
+    /// Registers the file. Call this before taking locks on it.
     pub fn new(file: &Metadata) -> Locked {
         lock(&LOCKED).push((file.dev(), file.ino()));
         Locked((file.dev(), file.ino()))

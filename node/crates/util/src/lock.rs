@@ -3,6 +3,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 
+/// Locks a mutex, even if it is poisoned.
 pub fn lock<T: ?Sized>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -31,6 +31,7 @@ fn expires_with(file: &File, cut: &File) -> bool {
 }
 
 impl Retention {
+    /// Keeps states restorable for `period` before `now`, which is in milliseconds since 1970.
     pub fn new(period: Duration, now: u64) -> Retention {
         Retention { period: period.as_millis() as u64, now }
     }

@@ -9,8 +9,10 @@ use crate::store::Archive;
 use crate::{ArchiveError, compaction};
 use std::collections::{BTreeMap, VecDeque};
 
+/// The result of surveying an archive.
 #[derive(Debug, Default)]
 pub struct Survey {
+    /// Size of all files, in bytes.
     pub size: u64,
     /// The oldest restorable time, in milliseconds since 1970.
     pub oldest: Option<u64>,

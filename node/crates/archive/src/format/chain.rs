@@ -18,8 +18,10 @@ pub(crate) const MAX_LEVEL: u8 = 3;
 /// The pseudo-level of journals.
 pub const JOURNAL: u8 = u8::MAX;
 
+/// An LTX file or a journal of a database, as a listing describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct File {
+    /// Its compaction level, or [`SNAPSHOT`], or [`JOURNAL`].
     pub level: u8,
     /// The first entry that it covers.
     pub min: u64,
@@ -54,6 +56,7 @@ impl File {
     }
 }
 
+/// The files of one database in the archive.
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveFiles {
     /// Sorted by `max`.

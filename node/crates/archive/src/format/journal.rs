@@ -44,17 +44,21 @@ pub(crate) enum JournalError {
 /// A transaction without its pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JournalRecord {
+    /// The log index of the entry that committed it.
     pub index: u64,
     /// When it was committed, in milliseconds since 1970.
     pub time: u64,
     /// The database's checksum after it.
     pub checksum: DbChecksum,
+    /// The number of pieces that follow: more than 1 in a large transaction.
     pub pieces: u32,
 }
 
+/// Writes a journal incrementally: each record, followed by its pieces.
 pub struct JournalEncoder(zstd::stream::write::Encoder<'static, Vec<u8>>);
 
 impl JournalEncoder {
+    /// Starts an empty journal. Fails if the compressor can't be initialized.
     pub fn new() -> std::io::Result<JournalEncoder> {
         let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL)?;
         encoder.window_log(ZSTD_WINDOW_LOG)?;
@@ -72,6 +76,7 @@ impl JournalEncoder {
         self.0.write_all(&head)
     }
 
+    /// Appends the next piece of the current transaction.
     pub fn piece(&mut self, body: &[u8]) -> std::io::Result<()> {
         self.0.write_all(&(body.len() as u32).to_le_bytes())?;
         self.0.write_all(body)
@@ -82,6 +87,7 @@ impl JournalEncoder {
         std::mem::take(self.0.get_mut())
     }
 
+    /// Writes the end marker, and returns the bytes that were not taken yet.
     pub fn finish(mut self) -> std::io::Result<Vec<u8>> {
         self.0.write_all(&[0; HEAD_SIZE])?;
         self.0.finish()

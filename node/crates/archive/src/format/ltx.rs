@@ -65,6 +65,7 @@ pub(crate) enum LtxError {
 /// A file's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
+    /// The database's page size.
     pub page_size: PageSize,
     /// Size of the database after `max`, in pages.
     pub pages: u32,
@@ -149,6 +150,7 @@ pub struct LtxEncoder {
 }
 
 impl LtxEncoder {
+    /// Starts a file with this header.
     pub fn new(header: Header) -> LtxEncoder {
         let digest = Digest::new(CrcAlgorithm::Crc64GoIso);
         let mut encoder = LtxEncoder { header, digest, index: vec![], offset: 0, out: vec![], last: 0 };
@@ -192,6 +194,7 @@ impl LtxEncoder {
         std::mem::take(&mut self.out)
     }
 
+    /// Writes the page index and the trailer, and returns the bytes that were not taken yet.
     pub fn finish(mut self) -> Vec<u8> {
         self.put(&[0; 6]);
         let mut index = std::mem::take(&mut self.index);

@@ -46,25 +46,33 @@ pub struct ChangeFilter {
 pub enum Event<'a> {
     /// A table was created, altered or dropped.
     Schema(&'a Pair),
+    /// A row of this table was inserted, updated or deleted.
     Row(&'a Pair, &'a Change),
+    /// The database was dropped.
     Dropped,
 }
 
 /// The time of a change: the entry, and milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
+    /// The log index of the commit.
     pub index: u64,
+    /// The commit time, in milliseconds since 1970.
     pub time: u64,
 }
 
 pub(crate) type TakeEvent<'a> = &'a mut dyn FnMut(At, Event<'_>) -> io::Result<()>;
 
+/// Why row changes can't be read from the archive.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangesError {
+    /// The archive can't be read, or lacks the requested transactions.
     #[error("the archive: {0}")]
     Archive(#[from] ArchiveError),
+    /// The rows of the commit at this log index can't be compared.
     #[error("the rows at entry {0}: {1}")]
     Rows(u64, rowdiff::RowsError),
+    /// A requested table didn't exist anywhere in the requested range.
     #[error("there was no table {0} in that time")]
     NoTable(String),
     /// The pages can't be spilled to disk, or the consumer has stopped.

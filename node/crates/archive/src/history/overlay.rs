@@ -122,6 +122,7 @@ impl PageOverlay {
         }
     }
 
+    /// Whether the overlay holds no pages.
     pub fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }
@@ -156,6 +157,7 @@ impl Drop for PageOverlay {
 }
 
 impl NextPages {
+    /// The numbers of the pages that the transaction writes, in no particular order.
     pub fn pages(&self) -> Vec<u32> {
         self.pages.keys().copied().collect()
     }

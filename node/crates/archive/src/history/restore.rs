@@ -39,6 +39,7 @@ pub struct Restored {
     pub index: u64,
     /// When that was committed, in milliseconds since 1970.
     pub time: u64,
+    /// The database's page size.
     pub page_size: PageSize,
     pages: u32,
     /// The checksum of the whole database, which the file was checked against.
@@ -46,6 +47,7 @@ pub struct Restored {
 }
 
 impl Restored {
+    /// The size of the restored file, in bytes.
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.page_size.get())
     }

@@ -24,6 +24,7 @@ pub struct Summary {
     pub gaps: Vec<(ArchivedState, Option<ArchivedState>)>,
     /// Size of all its files.
     pub bytes: u64,
+    /// The number of its files.
     pub files: usize,
 }
 

@@ -66,6 +66,7 @@ impl LocalPages {
     }
 }
 
+/// A read-only state of a database at a point in time. Pages are fetched from the archive on demand.
 #[derive(Debug)]
 pub struct HistoricalView {
     folder: Folder,
@@ -81,6 +82,7 @@ pub struct HistoricalView {
     addresses: Vec<PageAddress>,
     /// Pages of that state that no LTX file has.
     newer: BTreeMap<PageNo, Bytes>,
+    /// A local source of pages, which saves fetching those that haven't changed since.
     pub local: Option<LocalPages>,
     /// The most recently fetched blocks, by file and block number.
     blocks: Mutex<VecDeque<((u32, u64), Bytes)>>,
@@ -176,18 +178,22 @@ impl HistoricalView {
         self.addresses.resize(txn.db_size() as usize, PageAddress::default());
     }
 
+    /// The database's name.
     pub fn database(&self) -> &str {
         &self.folder.database
     }
 
+    /// The database's page size.
     pub fn page_size(&self) -> PageSize {
         self.page_size
     }
 
+    /// The size of the database, in pages.
     pub fn pages(&self) -> u32 {
         self.addresses.len() as u32
     }
 
+    /// The size of the database, in bytes.
     pub fn size(&self) -> u64 {
         self.addresses.len() as u64 * u64::from(self.page_size.get())
     }

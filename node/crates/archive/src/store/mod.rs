@@ -57,6 +57,7 @@ const VERSION_WITH_EPOCHS: u32 = 2;
 /// complete, and to renew its writer's lease.
 pub const MANIFEST_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
+/// A handle to an archive in an object store or a directory. Clones share the client.
 #[derive(Clone, Debug)]
 pub struct Archive {
     store: Arc<dyn ObjectStore>,
@@ -76,10 +77,13 @@ enum Backend {
 /// The content of `quire.json`. Its field names are part of the format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveManifest {
+    /// The format version: 2 if the manifest has epochs, otherwise 1.
     pub version: u32,
+    /// Identifies the cluster that owns the archive.
     pub cluster: String,
-    /// Everything up to this entry is archived; `term` is that entry's term.
+    /// Everything up to this entry is archived.
     pub index: u64,
+    /// The term of the entry at `index`.
     pub term: u64,
     /// What is archived of each database, by its id.
     pub databases: BTreeMap<u64, Archived>,
@@ -90,9 +94,10 @@ pub struct ArchiveManifest {
     /// Databases whose current state isn't archived yet, by id.
     #[serde(default)]
     pub open: BTreeMap<u64, String>,
-    /// The size of all files, and the oldest restorable time, in milliseconds since 1970.
+    /// The size of all files, in bytes.
     #[serde(default)]
     pub size: u64,
+    /// The oldest restorable time, in milliseconds since 1970, if it is known.
     #[serde(default)]
     pub oldest: Option<u64>,
     /// How often the leader uploads, in milliseconds.
@@ -115,7 +120,9 @@ pub struct ArchiveManifest {
 /// The process that last wrote the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveWriter {
+    /// Its node's id.
     pub node: u64,
+    /// The name of its machine.
     pub host: String,
     /// Equal only for processes that can't run at the same time.
     pub instance: String,
@@ -136,6 +143,7 @@ impl std::fmt::Display for ArchiveWriter {
 /// The archived part of a database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Archived {
+    /// The database's name.
     pub name: String,
     /// The last entry that has changed it.
     pub last: u64,
@@ -417,7 +425,9 @@ impl Archive {
 /// The files of a database in an archive.
 #[derive(Clone, Debug)]
 pub struct Folder {
+    /// The archive that holds the files.
     pub archive: Archive,
+    /// The database's name.
     pub database: String,
 }
 
@@ -426,6 +436,7 @@ impl Folder {
         self.archive.path(&self.database, file)
     }
 
+    /// Lists the database's LTX files and journals.
     pub async fn list(&self) -> Result<ArchiveFiles, ArchiveError> {
         let (archive, mut files) = (&self.archive, ArchiveFiles::default());
         let mut found =
@@ -529,11 +540,14 @@ pub(super) async fn with_timeout<T>(
 
 /// A file that is being written to the archive.
 pub enum Upload {
+    /// An upload to an object store.
     Store(StoreUpload),
+    /// An upload to a directory.
     Directory(DirectoryUpload),
 }
 
 impl Upload {
+    /// Appends bytes to the file.
     pub async fn put(&mut self, bytes: Vec<u8>) -> Result<(), ArchiveError> {
         match self {
             _ if bytes.is_empty() => Ok(()),
@@ -542,6 +556,7 @@ impl Upload {
         }
     }
 
+    /// Appends the last bytes and completes the file, which makes it visible in the archive.
     pub async fn finish(mut self, last: Vec<u8>) -> Result<(), ArchiveError> {
         self.put(last).await?;
         match self {
