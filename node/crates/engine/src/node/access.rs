@@ -26,30 +26,78 @@ const NODE_FILES: [&str; 11] = [
     "staging",
 ];
 
-/// The access rights can't be set.
+/// The access rights can't be set, or are unsafe.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
+    /// A file operation failed.
     #[error("{}: {error}", path.display())]
-    Io { path: PathBuf, error: io::Error },
-    #[error("{}: its mode {mode:04o} lets others than its owner change what is in it; run: chmod {cure} {}", path.display(), path.display())]
-    Loose { path: PathBuf, mode: u32, cure: &'static str },
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// Other users can write to a directory.
+    #[error("{}: its mode {mode:04o} lets others than its owner change what is in it; run: chmod {remedy} {}", path.display(), path.display())]
+    Writable {
+        /// The directory.
+        path: PathBuf,
+        /// Its permission bits.
+        mode: u32,
+        /// The argument of `chmod` that corrects them.
+        remedy: &'static str,
+    },
+    /// A directory belongs to another user.
     #[error("{}: it belongs to user {owner}, but this node runs as {user}; run the node as its owner, or: chown -R {user} {}", path.display(), path.display())]
-    Owner { path: PathBuf, owner: u32, user: u32 },
+    Owner {
+        /// The directory.
+        path: PathBuf,
+        /// Its owner's user id.
+        owner: u32,
+        /// The node's effective user id.
+        user: u32,
+    },
+    /// The node runs as root in another user's data directory.
     #[error(
         "{}: it belongs to user {owner}, and this node runs as root: what it writes there, that user could not open \
          afterwards. Start it as that user (`setpriv --reuid {owner} --regid {group} --init-groups quire node …`), or give \
          the directory to root: chown -R root {}", path.display(), path.display()
     )]
-    Root { path: PathBuf, owner: u32, group: u32 },
+    Root {
+        /// The data directory.
+        path: PathBuf,
+        /// Its owner's user id.
+        owner: u32,
+        /// Its group id.
+        group: u32,
+    },
+    /// The data directory contains a file of root's that the node can't open.
     #[error(
         "{}: it belongs to root, and this node runs as user {user}, who may not open it; run as root: chown -R {user} {}",
         file.display(), data_dir.display()
     )]
-    Left { file: PathBuf, data_dir: PathBuf, user: u32 },
+    RootOwnedFile {
+        /// The file.
+        file: PathBuf,
+        /// The data directory.
+        data_dir: PathBuf,
+        /// The node's effective user id.
+        user: u32,
+    },
+    /// This path, or one of its parents, exists but is not a directory.
     #[error("{}: a file is in the way; name a directory that is the node's alone", .0.display())]
     File(PathBuf),
+    /// The node's user has no permission to create a directory.
     #[error("{}: this user may not make it: {error}; make it as root, and run: chown {user} {}", path.display(), path.display())]
-    Unmade { path: PathBuf, user: u32, error: io::Error },
+    CreateDenied {
+        /// The directory.
+        path: PathBuf,
+        /// The node's effective user id.
+        user: u32,
+        /// The cause.
+        error: io::Error,
+    },
+    /// The group that `--socket-group` names doesn't exist.
     #[error("--socket-group {0}: there is no such group on this machine")]
     Group(String),
 }
@@ -81,7 +129,7 @@ impl Access {
         made.map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => AccessError::File(path.to_owned()),
             io::ErrorKind::PermissionDenied => {
-                AccessError::Unmade { path: path.to_owned(), user: geteuid().as_raw(), error }
+                AccessError::CreateDenied { path: path.to_owned(), user: geteuid().as_raw(), error }
             }
             _ => failed(path)(error),
         })
@@ -105,7 +153,7 @@ impl Access {
         Ok(())
     }
 
-    /// Whether a directory is meant for its whole group, as Kubernetes' `fsGroup` sets up a volume: it is
+    /// Whether a directory is shared with its group, as Kubernetes' `fsGroup` sets up a volume: it is
     /// set-group-ID and writable for that group. Its owner is root then.
     pub fn is_group_volume(path: &Path) -> bool {
         std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o2070 == 0o2070)
@@ -120,9 +168,9 @@ impl Access {
         if owner != user && user != 0 && !(owner == 0 && Access::is_group_volume(path)) {
             return Err(AccessError::Owner { path: path.to_owned(), owner, user });
         }
-        let (loose, cure) = if group_may_write { (0o002, "o-w") } else { (0o022, "go-w") };
+        let (loose, remedy) = if group_may_write { (0o002, "o-w") } else { (0o022, "go-w") };
         if mode & loose != 0 {
-            return Err(AccessError::Loose { path: path.to_owned(), mode, cure });
+            return Err(AccessError::Writable { path: path.to_owned(), mode, remedy });
         }
         Ok(())
     }
@@ -145,7 +193,7 @@ impl Access {
             let needs = AccessFlags::R_OK | AccessFlags::W_OK;
             if metadata.uid() == 0 && !metadata.is_symlink() && access(&file, needs) == Err(Errno::EACCES) {
                 let (data_dir, user) = (data_dir.to_owned(), user.as_raw());
-                return Err(AccessError::Left { file, data_dir, user });
+                return Err(AccessError::RootOwnedFile { file, data_dir, user });
             }
             if metadata.is_dir() {
                 let entries = std::fs::read_dir(&file).map_err(failed(&file))?;
@@ -166,7 +214,7 @@ impl Access {
         set_mode(db_dir, 0o2770)
     }
 
-    /// Gives a socket its owner's mode, or the group's.
+    /// Makes a socket accessible to its owner, and to the group if there is one.
     pub(crate) fn share_socket(&self, socket: &Path) -> Result<(), AccessError> {
         if let Some(gid) = self.group {
             chown(socket, None, Some(gid)).map_err(failed(socket))?;
@@ -190,13 +238,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_the_nodes_own_is_closed_to_others() {
+    fn the_nodes_own_files_are_closed_to_other_users() {
         let dir = tempfile::tempdir().unwrap();
         let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o7777;
         let data = dir.path().join("a/b");
         Access::make(&data).unwrap();
         assert_eq!(mode(&data), 0o700);
-        // Whatever the umask is, which belongs to the process.
+        // Regardless of the process's umask.
         quire_node_util::files::replace_file(&data.join("identity"), b"x").unwrap();
         assert_eq!(mode(&data.join("identity")), 0o600);
         Access::make(&data.join("raft")).unwrap();
@@ -209,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_that_others_may_change_are_refused_with_the_cure() {
+    fn directories_that_others_may_change_are_refused_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         for (mode, alone, shared) in [
             (0o700, true, true),
@@ -227,8 +275,11 @@ mod tests {
                     Ok(()) => assert!(fine, "{mode:04o} {group}"),
                     Err(why) => {
                         let why = why.to_string();
-                        let cure = if group { "chmod o-w" } else { "chmod go-w" };
-                        assert!(!fine && why.contains(&format!("{mode:04o}")) && why.contains(cure), "{why}");
+                        let remedy = if group { "chmod o-w" } else { "chmod go-w" };
+                        assert!(
+                            !fine && why.contains(&format!("{mode:04o}")) && why.contains(remedy),
+                            "{why}"
+                        );
                     }
                 }
             }

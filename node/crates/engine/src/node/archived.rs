@@ -1,6 +1,6 @@
 //! Tracks the state of the archive: which entries the log must keep for it, and what `/status` shows.
 //!
-//! The leader uploads, and the other nodes ask for its state every few seconds, so that all show the same.
+//! The leader uploads, and the other nodes poll its state every few seconds, so that all show the same.
 
 use crate::runtime::clock::{rfc3339, unix_millis};
 use quire_node_core::uncertain::UncertainPeriod;
@@ -24,7 +24,9 @@ const DELAY_REPORT_WINDOW: Duration = Duration::from_secs(60);
 /// The state of the archive.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ArchiveStatus {
+    /// The archive's URL.
     pub url: String,
+    /// Whether this node is the one that uploads.
     pub uploads: bool,
     /// The archive has everything up to this entry.
     pub index: Option<u64>,
@@ -39,6 +41,7 @@ pub struct ArchiveStatus {
     pub delay_ms: u64,
     /// Bytes that this node has uploaded.
     pub(crate) bytes: u64,
+    /// The archive's size, in bytes.
     pub size: u64,
     /// Its oldest point in time, in milliseconds since 1970.
     pub oldest: Option<u64>,
@@ -46,7 +49,7 @@ pub struct ArchiveStatus {
     pub error: Option<String>,
     /// The node that has found the fault.
     pub(crate) failed_on: Option<u64>,
-    /// Whether the archive has another history than the cluster. No past state is read from it then.
+    /// Whether the archive has a different history than the cluster. No historical state is read from it then.
     pub foreign: bool,
     /// The latest commit time that this node has found in the archive, in milliseconds since 1970.
     #[serde(skip)]
@@ -69,7 +72,7 @@ pub struct ArchiveStatus {
     /// When this node, as a follower, began its last successful read of the record.
     #[serde(skip)]
     pub read_at: Option<Instant>,
-    /// The leader's report.
+    /// The leader's id, and the fault that it has reported.
     #[serde(skip)]
     leader_fault: Option<(u64, String)>,
     /// When the last upload succeeded, and how many attempts have failed since.
@@ -123,12 +126,13 @@ impl ArchiveStatus {
         }
     }
 
+    /// Records a successful write to the archive.
     pub fn written(&mut self) {
         self.moved = Some(Instant::now());
         self.fault.iter_mut().for_each(|fault| fault.is_over = true);
     }
 
-    /// Notes that the archive has everything up to this entry, if this node uploads; `None`: it lacks the
+    /// Records that the archive has everything up to this entry, if this node uploads; `None`: it lacks the
     /// first pages of a database.
     pub fn reached(&mut self, index: Option<u64>) {
         self.index = index.or(self.index);
@@ -137,7 +141,7 @@ impl ArchiveStatus {
         self.fault.take_if(|fault| fault.is_over && index >= Some(fault.until));
     }
 
-    /// Notes that this node could read the archive's record.
+    /// Records that this node could read the archive's record.
     pub fn record_followed(&mut self, index: Option<u64>) {
         (self.index, self.fault, self.delayed, self.lacks_since) = (index, None, None, None);
     }
@@ -159,7 +163,7 @@ impl ArchiveStatus {
         }
     }
 
-    /// What has been missing for too long.
+    /// Describes the commits that the archive has lacked for too long.
     fn overdue(&self) -> Option<String> {
         let backlog = self.backlog.as_ref().filter(|backlog| Instant::now() >= backlog.deadline)?;
         let (last, name) = backlog.databases.values().next()?;
@@ -208,19 +212,30 @@ impl ArchiveStatus {
 /// How long this node waits for a missing archive, whose disk may return, before it begins a new one.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The progress of this node's stop. The last node of a cluster to stop uploads the rest, as no other leader
+/// The phase of this node's shutdown. The last node of a cluster to stop uploads the rest, as no other leader
 /// will.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
-    /// It doesn't stop, or isn't the last one.
+    /// The node isn't stopping, or isn't the last one to stop.
     #[default]
     No,
-    /// It will stop soon, and uploads everything at once.
+    /// The node will stop soon, and uploads everything at once.
     Soon,
     /// No more transactions will be committed here.
     Now,
-    /// Everything is archived, or this is the reason why not.
-    Over(Result<(), String>),
+    /// The final upload has ended, with this result.
+    Over(Result<(), FinalUploadError>),
+}
+
+/// A stopping node could not archive everything that was committed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FinalUploadError {
+    /// The time limit of the shutdown expired.
+    #[error("it took longer than --archive-stop-s allows")]
+    TimedOut,
+    /// The uploader gave up, with this fault.
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// The state of a node's archive, if it has one.
@@ -243,7 +258,7 @@ pub struct ArchiveState {
 /// What this node knows of the archive's own record.
 #[derive(Debug, Default)]
 struct Seen {
-    /// It was there.
+    /// Whether this node has ever seen the record.
     is_known: bool,
     /// Since when it is missing.
     gone: Option<Instant>,
@@ -257,10 +272,10 @@ impl Seen {
 
 /// Whether the node of a directory has seen this archive before.
 pub(crate) fn is_known(directory: &Path, url: &str) -> bool {
-    std::fs::read_to_string(note(directory)).is_ok_and(|noted| noted.trim_end() == url)
+    std::fs::read_to_string(marker_path(directory)).is_ok_and(|noted| noted.trim_end() == url)
 }
 
-fn note(directory: &Path) -> PathBuf {
+fn marker_path(directory: &Path) -> PathBuf {
     directory.join("archive")
 }
 
@@ -283,10 +298,12 @@ impl ArchiveState {
         lock(&self.uncertain)
     }
 
+    /// The last entry of each database in the archive's record, by database id.
     pub fn recorded(&self) -> Arc<BTreeMap<u64, u64>> {
         lock(&self.recorded).clone()
     }
 
+    /// Replaces what [`Self::recorded`] returns.
     pub fn set_recorded(&self, databases: BTreeMap<u64, u64>) {
         *lock(&self.recorded) = Arc::new(databases);
     }
@@ -296,6 +313,7 @@ impl ArchiveState {
         self.status.borrow().as_ref().map(|status| status.url.clone())
     }
 
+    /// The current status, with its delay and fault; `None` if there is no archive.
     pub fn status(&self) -> Option<ArchiveStatus> {
         let mut status = self.status.borrow().clone()?;
         status.waits_since = status.waits_since.into_iter().chain(status.lacks_since).min();
@@ -308,23 +326,24 @@ impl ArchiveState {
         Some(status)
     }
 
-    /// Its faults, for users of this node.
+    /// The current fault, prefixed with the node that found it if that is another one.
     pub fn fault(&self) -> Option<String> {
         let status = self.status()?;
         let (why, on) = (status.error?, status.failed_on?);
         Some(if on == self.node { why } else { format!("node {on}: {why}") })
     }
 
+    /// Modifies the status and wakes those that wait for it. Does nothing if there is no archive.
     pub fn update(&self, change: impl FnOnce(&mut ArchiveStatus)) {
         self.status.send_modify(|status| _ = status.as_mut().map(change));
     }
 
-    /// Notes that a part of a large upload has succeeded.
+    /// Records that a part of a large upload has succeeded.
     pub fn record_progress(&self) {
         self.update(|status| status.moved = Some(Instant::now()));
     }
 
-    /// Notes a failed attempt. `dispatched` is the last committed entry, and `waits` the commit time of the first
+    /// Records a failed attempt. `dispatched` is the last committed entry, and `waits` the commit time of the first
     /// one that the archive lacks.
     pub fn failed(&self, why: String, dispatched: u64, waits: Option<u64>) {
         self.update(|status| {
@@ -335,7 +354,7 @@ impl ArchiveState {
         });
     }
 
-    /// Notes that this node uploads from now on. Earlier faults stay until they are over.
+    /// Records that this node uploads from now on. Earlier faults stay until they are over.
     pub fn take_over(&self, dispatched: u64) {
         self.update(|status| {
             status.moved = Some(Instant::now());
@@ -351,8 +370,8 @@ impl ArchiveState {
         });
     }
 
-    /// Takes the entry in the archive's own record, or that there is none. False: there was one, which may
-    /// return.
+    /// Records the last entry in the archive's record, or `None` if the record is missing. Returns false if a record
+    /// that this node has seen is missing, and may still return.
     pub fn found(&self, index: Option<u64>) -> bool {
         let mut seen = lock(&self.seen);
         match index {
@@ -360,36 +379,36 @@ impl ArchiveState {
             None if seen.is_known => _ = seen.gone.get_or_insert_with(Instant::now),
             None => {}
         }
-        let is_away = index.is_none() && !seen.may_begin();
+        let is_missing = index.is_none() && !seen.may_begin();
         drop(seen);
         // From now on, the log keeps all later entries.
         self.update(|status| status.recorded = index.unwrap_or_default());
-        !is_away
+        !is_missing
     }
 
-    /// Notes that the archive exists. Returns whether it was known.
+    /// Records that the archive exists. Returns whether it was known.
     fn record_seen(&self, seen: &mut Seen) -> bool {
         let before = std::mem::replace(seen, Seen { is_known: true, gone: None });
         if !before.is_known {
             let url = self.url().unwrap_or_default();
-            let note = note(&self.directory);
+            let path = marker_path(&self.directory);
             // On another thread, as Raft's must not wait for a sync.
             tokio::task::spawn_blocking(move || {
-                if let Err(error) = replace_file(&note, format!("{url}\n").as_bytes()) {
-                    let note = note.display();
-                    warn!("{note}: {error}; after a restart, this node won't miss an archive that is away");
+                if let Err(error) = replace_file(&path, format!("{url}\n").as_bytes()) {
+                    let path = path.display();
+                    warn!("{path}: {error}; after a restart, this node can't detect a missing archive");
                 }
             });
         }
         before.is_known
     }
 
-    /// Whether a new archive may begin in place of a missing one.
+    /// Whether a new archive may replace a missing one.
     pub fn may_begin(&self) -> bool {
         lock(&self.seen).may_begin()
     }
 
-    /// Notes that a new archive has begun. True: there was one before.
+    /// Records that a new archive has begun. Returns whether there was one before.
     pub fn record_new_archive(&self) -> bool {
         self.record_seen(&mut lock(&self.seen))
     }
@@ -404,13 +423,13 @@ impl ArchiveState {
         *self.awaited.borrow()
     }
 
-    /// The same, as it moves.
+    /// Subscribes to changes of [`Self::awaited`].
     pub fn watch_awaited(&self) -> watch::Receiver<u64> {
         self.awaited.subscribe()
     }
 
     /// Waits until everything up to an entry is archived, which is uploaded at once if this node uploads.
-    /// False: it wasn't in time.
+    /// Returns false on a timeout.
     pub async fn wait(&self, index: u64, timeout: Duration) -> bool {
         self.request_upload(index);
         self.wait_for(timeout, |status| status.index >= Some(index)).await
@@ -425,7 +444,7 @@ impl ArchiveState {
         });
     }
 
-    /// The same, but no longer than until the next attempt fails.
+    /// Like [`Self::wait`], but also returns false as soon as an upload attempt fails.
     pub async fn wait_once(&self, index: u64, timeout: Duration) -> bool {
         self.request_upload(index);
         let failures = self.status.borrow().as_ref().map_or(0, |status| status.failures);
@@ -439,22 +458,23 @@ impl ArchiveState {
         tokio::time::timeout(timeout, waited).await.is_ok_and(|waited| waited.is_ok())
     }
 
+    /// The current phase of this node's shutdown.
     pub fn ending(&self) -> Ending {
         self.ending.borrow().clone()
     }
 
-    /// Notes the next step of a stop.
+    /// Enters the next phase of the shutdown.
     pub fn end(&self, ending: Ending) {
         self.ending.send_replace(ending);
     }
 
-    /// Waits for the next step of a stop.
+    /// Waits until the shutdown has left the phase `from`.
     pub async fn ends(&self, from: &Ending) {
         let _ = self.ending.subscribe().wait_for(|ending| ending != from).await;
     }
 
-    /// Waits until the rest is uploaded, after [`Ending::Now`]. Fails with the reason if it can't be.
-    pub async fn over(&self, timeout: Duration) -> Result<(), String> {
+    /// Waits for the result of the final upload, after [`Ending::Now`].
+    pub async fn over(&self, timeout: Duration) -> Result<(), FinalUploadError> {
         let mut ending = self.ending.subscribe();
         let over = ending.wait_for(|ending| matches!(ending, Ending::Over(_)));
         match tokio::time::timeout(timeout, over).await {
@@ -462,7 +482,7 @@ impl ArchiveState {
                 Ending::Over(done) => done.clone(),
                 _ => Ok(()),
             },
-            _ => Err("it took longer than --archive-stop-s allows".into()),
+            _ => Err(FinalUploadError::TimedOut),
         }
     }
 }
@@ -477,9 +497,9 @@ mod tests {
         archive
     }
 
-    /// Every check was green while a leader without `--archive` uploaded nothing.
+    /// A leader without `--archive` uploads nothing, and reports no fault.
     #[test]
-    fn a_commit_that_stays_out_of_the_record_is_a_fault_without_the_leaders_word() {
+    fn a_commit_that_stays_out_of_the_record_is_a_fault_even_if_the_leader_reports_none() {
         let archive = archive();
         let audit = |archived: u64, last: u64, timeout| {
             let missing = (archived < last).then(|| (4, (last, "app".to_owned()))).into_iter().collect();
@@ -494,9 +514,9 @@ mod tests {
         assert_eq!(audit(40, 40, Duration::ZERO), None);
     }
 
-    /// It was well again between two attempts.
+    /// The archive must not appear healthy between two failed attempts.
     #[test]
-    fn a_failure_counts_until_what_waited_is_there() {
+    fn a_failure_counts_until_the_pending_commits_are_archived() {
         let archive = archive();
         let reached = |index| archive.update(|status| status.reached(index));
         archive.failed("denied".into(), 20, Some(1000));
@@ -526,7 +546,7 @@ mod tests {
         };
         follow(Some((2, report(Some("denied")))));
         assert_eq!(archive.fault().as_deref(), Some("node 2: denied"));
-        // The leader doesn't answer now.
+        // The leader doesn't respond now.
         follow(None);
         let status = archive.status().unwrap();
         assert_eq!((status.failed_on, status.error.as_deref()), (Some(2), Some("denied")));

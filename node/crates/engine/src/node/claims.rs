@@ -24,7 +24,7 @@ struct Here {
 }
 
 impl Claims {
-    /// Notes that this node leads in this term. If it is the only member, no other node can have a claim.
+    /// Records that this node leads in this term. If it is the only member, no other node can have a claim.
     pub(crate) fn begin(&self, term: u64, is_alone: bool) {
         let early = if is_alone { Duration::ZERO } else { EXPIRY };
         lock(&self.table).begin(term, clock::now() + early);
@@ -37,7 +37,7 @@ impl Claims {
         table
     }
 
-    /// Notes a claim of this node.
+    /// Records a claim of this node.
     pub(crate) fn hold(&self, number: u64) {
         lock(&self.here).held.insert(number);
     }
@@ -51,12 +51,12 @@ impl Claims {
         lock(&self.here).held.contains(&number)
     }
 
-    /// Notes that a connection writes under this claim.
+    /// Records that a connection writes under this claim.
     pub(crate) fn bind(&self, session: SessionId, number: u64) {
         lock(&self.here).sessions.insert(session, number);
     }
 
-    /// Notes the end of a connection.
+    /// Records the end of a connection.
     pub(crate) fn gone(&self, session: SessionId) {
         lock(&self.here).sessions.remove(&session);
     }

@@ -1,5 +1,5 @@
-//! The commit clock: records when transactions were committed. Their entries have the time; those of earlier versions get the
-//! time at which this node reads them from the log.
+//! The commit clock: records when transactions were committed. A log entry contains its commit time. Entries of
+//! earlier versions don't, and get the time at which this node reads them from the log.
 //!
 //! Times never go back, so a time that is a day ahead would stop the commit clock for a day. So the node follows
 //! its wall clock only while that runs evenly. A step counts once the clocks of other nodes confirm it
@@ -15,10 +15,10 @@ use tracing::warn;
 /// How many times are remembered, and the shortest distance between them, in milliseconds.
 const MAX_SAMPLES: usize = 1 << 16;
 const SAMPLE_INTERVAL_MS: u64 = 50;
-/// Differences of clocks from which the log names them, in milliseconds, and how often it does.
+/// Clock skew above which a warning is logged, in milliseconds, and the minimum interval between warnings.
 const SKEW_WARNING_MS: u64 = 5000;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// A step of the wall clock from which it counts as set, in milliseconds.
+/// A larger step of the wall clock means that the clock was set, in milliseconds.
 const STEP_THRESHOLD_MS: u64 = 500;
 
 /// The commit times of the latest transactions, in milliseconds since 1970. They never go back.
@@ -112,7 +112,7 @@ impl CommitClock {
         dates.compared.is_some().then(|| own.until(dates.now()))
     }
 
-    /// The time of the last transaction, continued from when this node took it.
+    /// The time of the last transaction, plus the time since this node recorded it.
     pub(crate) fn of_log(&self) -> Option<u64> {
         lock(&self.0).log.map(SteadyClock::now)
     }
@@ -144,7 +144,7 @@ impl CommitClock {
         }
     }
 
-    /// The time for new transactions. It pauses instead of going back if clocks differ.
+    /// The time for new transactions. It stands still instead of going back if clocks differ.
     pub fn now(&self) -> u64 {
         let dates = lock(&self.0);
         dates.now().max(dates.last)
@@ -176,7 +176,7 @@ impl CommitClock {
 mod tests {
     use super::*;
 
-    /// A lone node said that the clocks of nodes differ, after every crash.
+    /// Recovery from a crash must not be mistaken for clock skew.
     #[test]
     fn a_replay_of_old_entries_raises_no_warning() {
         let (commit_clock, now) = (CommitClock::default(), unix_millis());
@@ -214,13 +214,13 @@ mod tests {
         assert!((future + 200_000..future + 300_000).contains(&commit_clock.now()));
     }
 
-    /// A clock that was a day ahead for some seconds held up the log's time for that day.
+    /// Otherwise, a clock that is a day ahead for a few seconds would stop the log's time for a day.
     #[test]
     fn a_clock_that_is_set_counts_once_others_confirm_it() {
         let commit_clock = CommitClock::default();
         let date = unix_millis() - 60_000;
         commit_clock.record(1, Some(date));
-        assert!(commit_clock.now() < date + 1000, "of a restart, only the log's time is known");
+        assert!(commit_clock.now() < date + 1000, "after a restart, only the log's time is known");
         commit_clock.correct(SteadyClock::read(), 0);
         assert!(commit_clock.is_compared() && commit_clock.now() + 1000 > unix_millis());
         // As if the clock had been set by a day.
@@ -230,18 +230,18 @@ mod tests {
         assert!(commit_clock.is_compared() && commit_clock.now() + 1000 > unix_millis());
     }
 
-    /// The clock was set right while a comparison waited for a dead node. Its correction was then added to the new time,
-    /// which put the log two hours ahead.
+    /// The wall clock may be set while a comparison waits for a dead node. Adding the correction to the new time would
+    /// put the log two hours ahead here.
     #[test]
     fn a_correction_applies_to_the_clock_that_was_compared() {
         let commit_clock = CommitClock::default();
         let compared = SteadyClock::starting_at(unix_millis() - 7_200_000);
         commit_clock.correct(compared, 7_200_000);
         assert!(commit_clock.now().abs_diff(unix_millis()) < 60_000);
-        assert!(!commit_clock.is_compared(), "the new clock is compared anew");
+        assert!(!commit_clock.is_compared(), "the new clock must be compared again");
     }
 
-    /// Many commits just after a node's start held up the log's time, and restores by time had some that came later.
+    /// If many commits just after a start slowed the log's time, a point-in-time restore would include later commits.
     #[tokio::test(start_paused = true)]
     async fn commits_do_not_slow_down_the_time() {
         let commit_clock = CommitClock::default();

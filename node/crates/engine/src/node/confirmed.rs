@@ -3,7 +3,7 @@
 //! before that instant. No clock but this node's own monotonic one is needed.
 //!
 //! A confirmation takes a round trip from the leader to a quorum, and on a follower one more to the leader.
-//! It serves all readers that asked before it began. The next round begins when the last one has ended, or
+//! It serves all readers whose requests arrived before it began. The next round begins when the last one has ended, or
 //! after `ROUND_INTERVAL` if the nodes are far apart. So many readers cost little more than one, and none waits much
 //! longer than for a round of its own. A read that permits an older state uses the last round, if that is
 //! recent enough.
@@ -21,22 +21,34 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay after a failed round.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The result of one question to the leader.
+/// The result of one ReadIndex request to the leader.
 #[derive(Clone, Debug)]
 pub enum Confirmation {
     /// A quorum has confirmed that it leads, and it has committed up to this index.
     Confirmed(u64),
-    /// The refusal is definite.
+    /// The leader refused for this reason; a retry won't help.
     Refused(String),
+    /// The request failed for this reason, and may be retried.
     Failed(String),
 }
 
-/// Asks the leader once.
-pub(crate) type AskLeader = fn(Arc<Node>) -> BoxFuture<'static, Confirmation>;
+/// No confirmed position is available.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfirmError {
+    /// The leader refused, with this reason.
+    #[error("{0}")]
+    Refused(String),
+    /// The deadline expired. The text describes the last failed round.
+    #[error("{0} in time")]
+    TimedOut(String),
+}
+
+/// Sends one ReadIndex request to the leader.
+pub(crate) type ReadIndexFn = fn(Arc<Node>) -> BoxFuture<'static, Confirmation>;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Confirmed {
-    /// Everything that was committed before `since` is at or below the index.
+    /// Everything that was committed before this instant is at or below the index.
     pub(crate) at: Instant,
     pub(crate) index: u64,
 }
@@ -50,11 +62,11 @@ pub(crate) struct Confirmations {
     round: Mutex<Option<Round>>,
 }
 
-/// A question to the leader.
+/// A ReadIndex request to the leader.
 #[derive(Clone, Debug)]
 struct Round {
     began: Instant,
-    answer: watch::Receiver<Option<Confirmation>>,
+    response: watch::Receiver<Option<Confirmation>>,
 }
 
 impl Confirmations {
@@ -65,9 +77,9 @@ impl Confirmations {
         format!("no leader has confirmed what is committed ({why})")
     }
 
-    /// Takes the answer to a question that was sent `at` this time.
-    fn take(&self, at: Instant, answer: &Confirmation) {
-        let failed = match answer {
+    /// Records the response to a request that was sent at `at`.
+    fn record(&self, at: Instant, response: &Confirmation) {
+        let failed = match response {
             Confirmation::Confirmed(index) => {
                 let mut last = lock(&self.last);
                 // A later round may have ended earlier.
@@ -81,56 +93,64 @@ impl Confirmations {
     }
 }
 
-/// The index that a replica needs to have everything that is committed now; or why no leader has confirmed one
-/// in time.
-pub async fn newest(node: &Arc<Node>, question: AskLeader, deadline: Instant) -> Result<u64, String> {
-    match timeout_at(deadline, get(node, question, Instant::now())).await {
+/// The index that a replica needs to have everything that is committed now. Fails if the leader refuses, or if
+/// no leader confirms one before the deadline.
+pub async fn newest(
+    node: &Arc<Node>,
+    read_index: ReadIndexFn,
+    deadline: Instant,
+) -> Result<u64, ConfirmError> {
+    match timeout_at(deadline, get(node, read_index, Instant::now())).await {
         Ok(confirmed) => confirmed.map(|confirmed| confirmed.index),
-        Err(_) => Err(format!("{} in time", node.confirmations.late())),
+        Err(_) => Err(ConfirmError::TimedOut(node.confirmations.late())),
     }
 }
 
 /// Waits for a position that was confirmed at `since` or later. The caller sets a deadline. Fails if the
 /// leader refuses.
-pub(crate) async fn get(node: &Arc<Node>, question: AskLeader, since: Instant) -> Result<Confirmed, String> {
+pub(crate) async fn get(
+    node: &Arc<Node>,
+    read_index: ReadIndexFn,
+    since: Instant,
+) -> Result<Confirmed, ConfirmError> {
     loop {
         let last = *lock(&node.confirmations.last);
         if let Some(confirmed) = last.filter(|confirmed| confirmed.at >= since) {
             return Ok(confirmed);
         }
-        let Round { began: at, mut answer } = join(node, question);
-        let answer = async { answer.wait_for(Option::is_some).await.ok()?.clone() };
+        let Round { began: at, mut response } = join(node, read_index);
+        let response = async { response.wait_for(Option::is_some).await.ok()?.clone() };
         if at < since {
-            // This round began too early to answer the question.
-            let _ = timeout_at(at + ROUND_INTERVAL, answer).await;
+            // This round began too early for this caller.
+            let _ = timeout_at(at + ROUND_INTERVAL, response).await;
             continue;
         }
-        match answer.await {
+        match response.await {
             Some(Confirmation::Confirmed(index)) => return Ok(Confirmed { at, index }),
-            Some(Confirmation::Refused(why)) => return Err(why),
+            Some(Confirmation::Refused(why)) => return Err(ConfirmError::Refused(why)),
             Some(Confirmation::Failed(_)) | None => sleep(RETRY_DELAY).await,
         }
     }
 }
 
 /// The running round, or a new one if that is due.
-fn join(node: &Arc<Node>, question: AskLeader) -> Round {
+fn join(node: &Arc<Node>, read_index: ReadIndexFn) -> Round {
     let mut round = lock(&node.confirmations.round);
     let is_recent = |round: &&Round| {
-        round.answer.borrow().is_none()
-            && round.answer.has_changed().is_ok()
+        round.response.borrow().is_none()
+            && round.response.has_changed().is_ok()
             && round.began.elapsed() < ROUND_INTERVAL
     };
     if let Some(round) = round.as_ref().filter(is_recent) {
         return round.clone();
     }
-    let (answered, answer) = watch::channel(None);
-    let new = Round { began: Instant::now(), answer };
+    let (sender, response) = watch::channel(None);
+    let new = Round { began: Instant::now(), response };
     let (began, ours) = (new.began, node.clone());
     node.spawn(async move {
-        let answer = question(ours.clone()).await;
-        ours.confirmations.take(began, &answer);
-        answered.send_replace(Some(answer));
+        let response = read_index(ours.clone()).await;
+        ours.confirmations.record(began, &response);
+        sender.send_replace(Some(response));
     });
     *round = Some(new.clone());
     new

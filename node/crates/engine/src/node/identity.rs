@@ -13,11 +13,32 @@ const VERSION: &str = "quire data directory, version 1";
 /// The node and the cluster that a directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
+    /// The cluster's id.
     pub cluster: [u8; 16],
+    /// The node's id.
     pub node: u64,
 }
 
+/// The identity file is invalid. Each message ends with a remedy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// The file begins with this line, which names no supported version.
+    #[error(
+        "this build of Quire reads a {expected:?}, but it says {0:?}: run the version of Quire that made the \
+         directory, or remove this node from the cluster and let the machine join again under a new id",
+        expected = VERSION
+    )]
+    Version(String),
+    /// The lines with the ids can't be parsed.
+    #[error(
+        "its lines \"cluster ID\" and \"node ID\" are corrupt: write them again, if you know both ids, or remove this \
+         node from the cluster and let the machine join again under a new id"
+    )]
+    Corrupt,
+}
+
 impl Identity {
+    /// The contents of the file.
     pub fn encode(&self) -> String {
         format!("{VERSION}\ncluster {}\nnode {}\n", self.cluster_id(), self.node)
     }
@@ -27,21 +48,14 @@ impl Identity {
         hex(&self.cluster)
     }
 
-    /// Reads the file; the error has the reason and the remedy.
-    pub fn decode(text: &str) -> Result<Identity, String> {
+    /// Parses the contents of the file.
+    pub fn decode(text: &str) -> Result<Identity, IdentityError> {
         let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
         if first != VERSION {
-            return Err(format!(
-                "this build of Quire reads a {VERSION:?}, but it says {first:?}: run the version of Quire that made the \
-                 directory, or remove this node from the cluster and let the machine join again under a new id"
-            ));
+            return Err(IdentityError::Version(first.to_owned()));
         }
         // Accepts only the exact text that a node writes.
-        parse(rest).filter(|identity| identity.encode() == text).ok_or_else(|| {
-            "its lines \"cluster ID\" and \"node ID\" are damaged: write them again, if you know both ids, or remove this node \
-             from the cluster and let the machine join again under a new id"
-                .into()
-        })
+        parse(rest).filter(|identity| identity.encode() == text).ok_or(IdentityError::Corrupt)
     }
 }
 
@@ -64,7 +78,7 @@ mod tests {
         assert_eq!(text, format!("{VERSION}\ncluster 000100000000000000000000000000ff\nnode 7\n"));
         assert_eq!(Identity::decode(&text), Ok(identity));
         for bad in ["", "x\ny\nz", &text[..20], &text.replace("version 1", "version 2")] {
-            let why = Identity::decode(bad).unwrap_err();
+            let why = Identity::decode(bad).unwrap_err().to_string();
             assert!(why.contains("run the version of Quire that made the directory"), "{bad:?}: {why}");
         }
         for (from, to) in [
@@ -77,7 +91,7 @@ mod tests {
             ("7\n", "7\nx"),
         ] {
             let bad = text.replace(from, to);
-            assert!(Identity::decode(&bad).unwrap_err().contains("damaged"), "{bad:?}");
+            assert_eq!(Identity::decode(&bad), Err(IdentityError::Corrupt), "{bad:?}");
         }
     }
 }

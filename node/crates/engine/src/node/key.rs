@@ -1,17 +1,17 @@
-//! The cluster key of a running node. A rotation ([`crate::cluster::rotation`]) stores it as `DIR/cluster.key`, also if
+//! The cluster key of a running node. A rotation (`cluster::rotation`) stores it as `DIR/cluster.key`, also if
 //! `--cluster-key` names another file, which may be read-only and so outdated.
 
 use crate::node::Node;
 use quire_node_util::files::replace_file;
 use quire_node_util::lock::lock;
 use quire_node_util::text::hex;
-use quire_raft::{ClusterKey, KeyError, KeyPhase, KeySecret};
+use quire_raft::{ClusterKey, KeyError, KeyPhase, KeySecret, RotationError, StartError};
 use ring::hmac;
-use std::io::ErrorKind::NotFound;
-use std::path::Path;
+use std::io::{self, ErrorKind::NotFound};
+use std::path::{Path, PathBuf};
 use tracing::info;
 
-/// The name of its file in a data directory.
+/// The name of the key file in a data directory.
 pub const KEY_FILE: &str = "cluster.key";
 
 /// The rotated key in a data directory, if that is of the same cluster as `given` and not older; else `given`. Fails
@@ -30,19 +30,30 @@ pub fn newest(data_dir: &Path, given: ClusterKey) -> Result<ClusterKey, KeyError
     })
 }
 
+/// A phase of a key rotation failed on this node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RotateKeyError {
+    #[error(transparent)]
+    Rotation(#[from] RotationError),
+    #[error("{}: {error}", path.display())]
+    Store { path: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Transport(#[from] StartError),
+}
+
 impl Node {
     /// The generation of the secret that this node signs with.
     pub fn key_generation(&self) -> u64 {
         lock(&self.parts.key).generation()
     }
 
-    /// The latest generation that it trusts.
+    /// The latest generation that this node trusts.
     pub(crate) fn latest_key_generation(&self) -> u64 {
         lock(&self.parts.key).secrets().map(|secret| secret.generation).max().unwrap_or_default()
     }
 
-    /// Keys for the connections that `quire run --listen` forwards between machines: one per trusted secret, first that
-    /// of the one that signs. They reveal nothing of the secrets.
+    /// Keys for the connections that `quire run --listen` forwards between machines: one per trusted secret, the signing
+    /// secret's first. They reveal nothing of the secrets.
     pub(crate) fn forwarding_keys(&self) -> Vec<String> {
         let derive = |secret: &KeySecret| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.bytes);
@@ -51,16 +62,16 @@ impl Node {
         lock(&self.parts.key).secrets().map(derive).collect()
     }
 
-    /// Takes a phase of a rotation, durably. Blocks.
-    pub(crate) fn rotate_key(&self, secret: KeySecret, phase: KeyPhase) -> Result<(), String> {
+    /// Applies one phase of a key rotation, and stores the key durably. Blocks.
+    pub(crate) fn rotate_key(&self, secret: KeySecret, phase: KeyPhase) -> Result<(), RotateKeyError> {
         // Not the key's own lock, which must not wait for a disk.
         let _one = lock(&self.rotating);
         let before = lock(&self.parts.key).clone();
-        let key = before.rotated(secret, phase).map_err(|error| error.to_string())?;
+        let key = before.rotated(secret, phase)?;
         if key != before {
             let path = self.config().data_dir.join(KEY_FILE);
-            replace_file(&path, &key.encode()).map_err(|error| format!("{}: {error}", path.display()))?;
-            self.raft().set_key(&key).map_err(|error| error.to_string())?;
+            replace_file(&path, &key.encode()).map_err(|error| RotateKeyError::Store { path, error })?;
+            self.raft().set_key(&key)?;
             *lock(&self.parts.key) = key;
             info!(generation = secret.generation, ?phase, "rotating the cluster key");
         }

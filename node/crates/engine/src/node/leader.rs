@@ -1,7 +1,7 @@
 //! Reports who leads, as far as this node knows, and how long requests should wait for a leader.
 //!
-//! Raft's status names a dead or unreachable leader until another one is elected, without a majority for
-//! ever. So clients get the leader from here.
+//! Raft's status names a dead or unreachable leader until another one is elected, which never happens
+//! without a majority. So clients get the leader from here.
 
 use crate::node::Node;
 use quire_raft::{NodeId, Peer};
@@ -24,20 +24,20 @@ pub fn elsewhere(node: &Node) -> Option<(NodeId, Peer)> {
 
 /// Whether there has been no leader for so long that requests shouldn't wait for one.
 pub fn is_given_up(node: &Node) -> bool {
-    left(node).is_zero()
+    remaining(node).is_zero()
 }
 
 /// Returns once [`is_given_up`].
 pub async fn given_up(node: &Node) {
     loop {
-        match left(node) {
+        match remaining(node) {
             Duration::ZERO => return,
-            left => tokio::time::sleep(left).await,
+            remaining => tokio::time::sleep(remaining).await,
         }
     }
 }
 
-fn left(node: &Node) -> Duration {
-    let most = ELECTION_WAIT + node.raft().liveness_timeout();
-    node.raft().leader().map_or_else(|silence| most.saturating_sub(silence), |_| most)
+fn remaining(node: &Node) -> Duration {
+    let limit = ELECTION_WAIT + node.raft().liveness_timeout();
+    node.raft().leader().map_or_else(|silence| limit.saturating_sub(silence), |_| limit)
 }

@@ -1,4 +1,4 @@
-//! When a leader's log has reached which index, to express a member's replication lag in seconds.
+//! Samples when the leader's log reached each index, to express a member's replication lag in seconds.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -1,13 +1,13 @@
 //! The state machine: takes committed entries from Raft and hands each to its database's own queue, so that
 //! no database waits for another. Keeps the manifest.
 //!
-//! `apply` decides each entry ([`quire_node_core::heads`]) and queues it. The manifest names the *durable* position, up to which all databases have
-//! everything in their files. After a restart, later entries come again, and each database skips those that
-//! it has.
+//! `apply` decides each entry ([`quire_node_core::heads`]) and queues it. The manifest names the *durable* position,
+//! up to which all databases have everything in their files. After a restart, later entries are replayed, and each
+//! database skips those that it has.
 //!
 //! A Raft snapshot is the manifest (`fetch.rs`). A member that needs one gets each database's present state
 //! from the leader ([`crate::transfer`]), which may be newer than the manifest's position. The entries in
-//! between come again, and are skipped as after a restart.
+//! between are replayed, and are skipped as after a restart.
 
 mod abridged;
 mod fetch;
@@ -42,7 +42,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-/// Timeout for the log to have an entry on disk that the manifest is to name.
+/// How long the manifest waits for the log to flush the entry that it names.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The first version of the protocol between nodes whose snapshots have heads.
@@ -51,8 +51,15 @@ const PROTOCOL_WITH_HEADS: u8 = 4;
 /// The state machine can't be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum MachineError {
+    /// The manifest can't be loaded.
     #[error("{}: {error}", path.display())]
-    Manifest { path: PathBuf, error: ManifestError },
+    Manifest {
+        /// The manifest's path.
+        path: PathBuf,
+        /// The cause.
+        error: ManifestError,
+    },
+    /// The databases' directory can't be read or cleaned up.
     #[error(transparent)]
     Database(#[from] DbError),
 }
@@ -66,7 +73,7 @@ struct State {
     memberships: Vec<(u64, Vec<u8>)>,
     /// Ids of members that were removed.
     removed: BTreeSet<NodeId>,
-    /// Dropped databases, for as long as earlier entries may come again.
+    /// Dropped databases, for as long as earlier entries may be replayed.
     dropped: Vec<Dropped>,
 }
 
@@ -162,6 +169,7 @@ impl Machine {
         let _ = self.consensus.set(consensus);
     }
 
+    /// The manifest's position: all databases have everything up to it in their files.
     pub fn durable(&self) -> Option<LogPosition> {
         lock(&self.state).manifest.position
     }
@@ -203,7 +211,7 @@ impl Machine {
         &self.commit_clock
     }
 
-    /// Notes the term of the next entry.
+    /// Records the term of the next entry.
     fn begin_term(&self, term: u64) {
         if self.context.leadership.saw_term(term) {
             self.context.heads().new_term(term);
@@ -211,7 +219,7 @@ impl Machine {
         }
     }
 
-    fn take(&self, state: &mut State, entry: Committed) -> Result<(), DbError> {
+    fn dispatch(&self, state: &mut State, entry: Committed) -> Result<(), DbError> {
         let Committed { position, payload } = entry;
         if self.context.heads().is_contradicted_by(position) {
             warn!(%position, "the log differs from the one that the last snapshot was made of");
@@ -411,7 +419,7 @@ impl StateMachine for Machine {
         let mut state = lock(&self.state);
         for entry in batch {
             let position = entry.position;
-            self.take(&mut state, entry).map_err(|why| {
+            self.dispatch(&mut state, entry).map_err(|why| {
                 error!(%position, "can't apply: {why}");
                 io::Error::other(why.to_string())
             })?;
@@ -439,7 +447,7 @@ mod tests {
         Machine::open(dir, registry, context).unwrap()
     }
 
-    /// Hands over entries, and says which database has the name in the end.
+    /// Applies entries, and returns the id of the database named `x` afterwards.
     pub(super) fn apply(machine: &Machine, entries: &[(u64, Command)]) -> Option<u64> {
         let committed = |(index, command): &(u64, Command)| Committed {
             position: LogPosition { term: 1, leader: 1, index: *index },
@@ -485,8 +493,8 @@ mod tests {
         }
     }
 
-    /// Opening one that a snapshot brings takes as long as a stock writer likes. The thread that takes the log's
-    /// entries waited for that, whatever they were of, and so did `/status`.
+    /// A stock SQLite writer can delay the opening of a snapshot's database indefinitely. That must block neither the
+    /// entries of other databases nor `/status`.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn entries_do_not_wait_for_another_database_to_be_opened_for_a_snapshot() {
         let dir = tempfile::tempdir().unwrap();
@@ -494,7 +502,7 @@ mod tests {
         machine.registry.arrives(DbId(2), "y", true);
         assert_eq!(apply(&machine, &[(1, create())]), Some(1));
         assert_eq!(machine.registry.arriving(), [("y".to_owned(), None)]);
-        // That very one is waited for: two threads would be at its files.
+        // An entry of the same database does wait, or two threads would access its files.
         let ours = machine.clone();
         let other = Command::CreateDatabase { name: "y".into(), page_size: PageSize::DEFAULT };
         let created = tokio::task::spawn_blocking(move || apply(&ours, &[(2, other)]));
@@ -505,10 +513,9 @@ mod tests {
         assert_eq!(machine.registry.id_of("y"), Some(DbId(2)));
     }
 
-    /// While a snapshot came, the node created a database by its log. The entry that drops it was passed over, and this node alone
-    /// had the database from then on.
+    /// The log creates a database while a snapshot is fetched, and the snapshot skips the entry that drops it.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_database_that_came_and_went_while_a_snapshot_came_is_gone() {
+    async fn a_snapshot_drops_a_database_that_it_does_not_name() {
         let dir = tempfile::tempdir().unwrap();
         let machine = machine(dir.path());
         assert_eq!(apply(&machine, &[(1, create())]), Some(1));
@@ -518,8 +525,8 @@ mod tests {
         assert_eq!(machine.registry.id_of("x"), None);
     }
 
-    /// A snapshot had prepared the files of a database, and was not installed. The log then created an older one of that name in
-    /// their place, and dropped it: the newer one went on in files that were gone, and a restart did not find it.
+    /// A snapshot prepares the files of a database, but isn't installed. The log then creates and drops an older database
+    /// of that name. The newer one must not continue in the deleted files.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_database_that_a_snapshot_prepared_makes_way_for_an_older_one_of_its_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -547,8 +554,8 @@ mod tests {
         Command::Transaction { head, body: body.into() }
     }
 
-    /// A database that was not written for long is, from when it is, until it is checkpointed. With many of them there
-    /// was always one, and each kept the log back to the entry that wrote it last: it grew for as long as that went on.
+    /// A database with changes that aren't checkpointed must retain the log only from its first such change, not from its
+    /// previous write. Otherwise, the log grows without bound when many databases are written rarely.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_database_that_was_idle_for_long_keeps_no_more_log_than_it_needs() {
         let dir = tempfile::tempdir().unwrap();
@@ -573,7 +580,7 @@ mod tests {
             machine.store_manifest().unwrap();
             machine.durable().unwrap().index
         };
-        // Just handed over, opened, and published: at no time is more kept than from there on.
+        // Whether an entry is only dispatched or already published, the log is retained from that entry on.
         let mut base = 1;
         let mut busy = async |machine: &Machine, index: u64| {
             apply(machine, &[(index, write(1, std::mem::replace(&mut base, index), index as u8))]);
@@ -608,7 +615,7 @@ mod tests {
         }
         assert_eq!(stored(&machine), 10);
 
-        // One that is fenced, perhaps forever, needs what comes for it from then on.
+        // A fenced database, which may stay fenced forever, retains the log only from its next entry on.
         let b = machine.registry.open(DbId(3)).await.unwrap().unwrap();
         let ours = b.clone();
         tokio::task::spawn_blocking(move || ours.report_corrupt_page(PageNo(1), 7)).await.unwrap();
@@ -635,7 +642,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_was_removed_is_remembered_over_restarts_and_in_snapshots() {
+    async fn removed_members_are_remembered_across_restarts_and_in_snapshots() {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let at = |index| LogPosition { term: 1, leader: 1, index };
         let change = |machine: &Machine, index, ids: &[u64]| {

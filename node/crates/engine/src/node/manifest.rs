@@ -1,5 +1,5 @@
 //! The manifest `DIR/manifest` has the durable state of the state machine, apart from the databases
-//! themselves. Little-endian, replaced as a whole.
+//! themselves. Little-endian, replaced atomically.
 //!
 //! ```text
 //!  0  "QUIREMAN", u32 version 5
@@ -40,6 +40,7 @@ const WITHOUT_REMOVED: u32 = 2;
 /// Largest manifest that is accepted, in bytes.
 const MAX_SIZE: u64 = 64 << 20;
 
+/// The contents of the manifest file, which is also the payload of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Manifest {
     /// The last entry up to which everything is on disk.
@@ -80,10 +81,13 @@ impl Dropped {
 /// The manifest can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ManifestError {
+    /// The file can't be read.
     #[error(transparent)]
     Io(#[from] io::Error),
+    /// This build doesn't support the file's format version.
     #[error(transparent)]
     Version(#[from] VersionError),
+    /// The file is corrupt.
     #[error("{0}; remove this node from its cluster, and let it join again with an empty directory")]
     Format(#[from] FormatError),
 }
@@ -158,7 +162,7 @@ impl Manifest {
             reason: reason.to_owned(),
         };
         if bytes.get(..8) != Some(MAGIC) {
-            return Err(err(0, "this is no manifest of Quire's"));
+            return Err(err(0, "this is not a Quire manifest"));
         }
         let Some((body, crc)) = bytes.split_last_chunk::<4>() else { return Err(err(0, "too short")) };
         if crc32fast::hash(body).to_le_bytes() != *crc {
@@ -183,7 +187,7 @@ impl Manifest {
         let mut databases = Vec::new();
         for _ in 0..u32(take(4)?) {
             let id = DbId(u64(take(8)?));
-            let page_size = PageSize::new(u32(take(4)?)).ok_or_else(|| err(0, "no page size"))?;
+            let page_size = PageSize::new(u32(take(4)?)).ok_or_else(|| err(0, "invalid page size"))?;
             let len = u16(take(2)?);
             databases.push(Described { id, name: name(take(usize::from(len))?)?, page_size });
         }
@@ -221,7 +225,7 @@ impl Manifest {
             WITHOUT_SETTINGS | VERSION => {
                 Some(HeadTable::decode(&body[at..]).ok_or_else(|| err(at, "malformed heads"))?)
             }
-            _ if at != body.len() => return Err(err(at, "something follows")),
+            _ if at != body.len() => return Err(err(at, "unexpected trailing bytes")),
             _ => None,
         };
         Ok(Manifest { position, membership, databases, dropped, removed, ahead, heads, settings })

@@ -1,4 +1,4 @@
-//! A running node: a handle to its parts. What starts and stops them is in [`quire_node_server::start`].
+//! A running node: a handle to its parts. `quire_node_server::start` starts and stops them.
 
 pub mod access;
 pub(crate) mod apps;
@@ -50,28 +50,38 @@ const MAX_LEASE_REQUESTS: usize = 160;
 /// Bytes of pages in an entry between near nodes.
 const SHORT_PART: u32 = 1 << 20;
 
-/// What a node is made of.
+/// The running components of a node.
 #[derive(Debug)]
 pub struct Parts {
+    /// The validated configuration.
     pub config: Config,
+    /// The access rights to the node's files.
     pub access: Access,
+    /// The cluster key, which a rotation replaces.
     pub key: Mutex<ClusterKey>,
+    /// The state that all databases share.
     pub context: Arc<Context>,
+    /// The node's databases.
     pub registry: Arc<Registry>,
+    /// The Raft state machine.
     pub machine: Arc<Machine>,
+    /// The cluster-wide settings in effect on this node.
     pub settings: NodeSettings,
-    /// `None` in a simulated node.
+    /// The Raft instance; `None` in a simulated node.
     pub raft: Option<Raft>,
+    /// The part of Raft that leases and commits use, real or simulated.
     pub consensus: Arc<dyn Consensus>,
     /// The lock of the data directory.
     pub _lock: Flock<File>,
 }
 
+/// A running node, shared by all its tasks.
 #[derive(Debug)]
 pub struct Node {
     parts: Parts,
     /// This node's addresses.
     pub peer: Peer,
+    /// The names of the cluster's members.
     pub names: MemberNames,
     /// Confirmed positions of the leader.
     pub(crate) confirmations: Confirmations,
@@ -83,7 +93,9 @@ pub struct Node {
     pub(crate) ready: watch::Sender<bool>,
     /// What a new cluster's first node waits for or does, until it has restored its archive.
     pub restoring: watch::Sender<Option<String>>,
+    /// The latencies of commits through this node's gate.
     pub commit_latencies: Latencies,
+    /// When the log reached each index, while this node leads.
     pub log_times: Mutex<LogTimes>,
     /// Why the node has to stop.
     pub fatal: watch::Sender<Option<String>>,
@@ -94,7 +106,7 @@ pub struct Node {
     stopping: AtomicBool,
     started: SystemTime,
     started_at: Instant,
-    /// Why the databases' disk is full ([`crate::maintenance::disk`]).
+    /// Why the databases' disk is full (`maintenance::disk`).
     space_error: Mutex<Option<String>>,
     /// Which write has not finished, while a disk is stalled.
     disk_stalled: Mutex<Option<String>>,
@@ -141,6 +153,7 @@ impl Node {
         })
     }
 
+    /// This node's id.
     pub fn id(&self) -> u64 {
         self.parts.config.node_id
     }
@@ -150,11 +163,12 @@ impl Node {
         &self.parts.access
     }
 
+    /// The validated configuration.
     pub fn config(&self) -> &Config {
         &self.parts.config
     }
 
-    /// In hexadecimal.
+    /// The cluster's id, in hexadecimal.
     pub fn cluster_id(&self) -> String {
         hex(&lock(&self.parts.key).cluster_id())
     }
@@ -187,10 +201,12 @@ impl Node {
         self.parts.raft.as_ref().is_none_or(|raft| raft.is_far(is_meant))
     }
 
+    /// This node's databases.
     pub fn registry(&self) -> &Arc<Registry> {
         &self.parts.registry
     }
 
+    /// The Raft state machine.
     pub fn machine(&self) -> &Arc<Machine> {
         &self.parts.machine
     }
@@ -205,6 +221,7 @@ impl Node {
         &self.parts.context.leadership
     }
 
+    /// The state of the archive.
     pub fn archive(&self) -> &ArchiveState {
         &self.archive
     }
@@ -228,6 +245,7 @@ impl Node {
         *self.ready.borrow()
     }
 
+    /// Records that the node has begun to shut down.
     pub fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Relaxed);
     }
@@ -236,9 +254,10 @@ impl Node {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    #[allow(clippy::expect_used, reason = "a simulated node runs nothing that asks for it")]
+    /// The Raft instance. Panics in a simulated node, which has none.
+    #[allow(clippy::expect_used, reason = "a simulated node never calls this")]
     pub fn raft(&self) -> &Raft {
-        self.parts.raft.as_ref().expect("this node is no simulated one")
+        self.parts.raft.as_ref().expect("only a simulated node has no Raft instance")
     }
 
     /// The part of Raft that leases and commits use.
@@ -253,6 +272,7 @@ impl Node {
         self.parts.context.spawn(task)
     }
 
+    /// Raft's current status on this node.
     pub fn raft_status(&self) -> RaftStatus {
         self.parts.consensus.status()
     }
@@ -262,7 +282,7 @@ impl Node {
         self.parts.consensus.disk_full().or_else(|| self.space_error())
     }
 
-    /// Why writes are refused, if one of the two is stalled.
+    /// Why writes are refused, if the disk of the log or of the databases is stalled.
     pub fn disk_stalled(&self) -> Option<String> {
         lock(&self.disk_stalled).clone()
     }
@@ -288,6 +308,7 @@ impl Node {
         *lock(&self.space_error) = why;
     }
 
+    /// The path of the gate's Unix socket.
     pub fn socket_path(&self) -> PathBuf {
         self.parts.registry.directory().join(SOCKET)
     }
@@ -298,7 +319,7 @@ impl Node {
         let _ = dispatched.wait_for(|at| at.is_some_and(|at| at >= index)).await;
     }
 
-    /// What was decided about the transaction or part at an entry that has been handed over.
+    /// What was decided about the transaction or part at an entry that has been dispatched.
     pub fn decision(&self, index: u64) -> Decision {
         self.parts.context.heads().table().decision(index)
     }

@@ -1,4 +1,4 @@
-//! The names of a cluster's members, as this node has learned them from each ([`crate::cluster::names`]).
+//! The names of a cluster's members, as this node has learned them from each (`cluster::names`).
 //!
 //! `DIR/names` has them as a JSON object by id, so that a node still knows the name of a member that is down after a
 //! restart. It is a cache: if it can't be read, the names are learned again.
@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use tracing::info;
 
+/// The known names of the members, including this node's.
 #[derive(Debug)]
 pub struct MemberNames {
     path: PathBuf,
@@ -27,16 +28,17 @@ impl MemberNames {
         MemberNames { path, own, others: Mutex::new(stored.unwrap_or_default()) }
     }
 
+    /// A member's name, if it is known.
     pub fn get(&self, id: NodeId) -> Option<String> {
         if id == self.own.0 { Some(self.own.1.clone()) } else { lock(&self.others).get(&id).cloned() }
     }
 
-    /// Those of these members that have this name.
+    /// The `members` that have this name.
     pub(crate) fn find(&self, name: &str, members: impl IntoIterator<Item = NodeId>) -> Vec<NodeId> {
         members.into_iter().filter(|id| self.get(*id).as_deref() == Some(name)).collect()
     }
 
-    /// Takes the name that another node has given itself, if it is valid.
+    /// Records the name that another node has given itself, if it is valid.
     pub(crate) fn set(&self, id: NodeId, name: &str) {
         if check_node_name(name).is_ok()
             && lock(&self.others).insert(id, name.into()).as_deref() != Some(name)
@@ -52,7 +54,7 @@ impl MemberNames {
         others
     }
 
-    /// Blocks.
+    /// Writes the cache file. Blocks.
     pub(crate) fn store(&self, names: &BTreeMap<NodeId, String>) -> io::Result<()> {
         replace_file(&self.path, &serde_json::to_vec(names)?)
     }

@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use tokio::sync::{RwLock, watch};
 
+/// The cluster-wide settings, combined with this node's flags.
 #[derive(Debug)]
 pub struct NodeSettings {
     path: PathBuf,
@@ -35,6 +36,7 @@ fn read(path: &Path) -> Option<SettingValues> {
 }
 
 impl NodeSettings {
+    /// Compares `flags` with those of the last start, which are stored in `directory`.
     pub fn new(
         directory: &Path,
         flags: SettingValues,
@@ -79,13 +81,13 @@ impl NodeSettings {
         self.effective.subscribe()
     }
 
-    /// Takes a change of the cluster's settings.
+    /// Recomputes the values in effect, after the cluster's settings have changed.
     pub(crate) fn refresh(&self) {
         let now = SharedSettings::of(&self.values());
         self.effective.send_if_modified(|effective| std::mem::replace(effective, now.clone()) != now);
     }
 
-    /// The next flag that the log has to get.
+    /// The next flag that must be proposed to the log.
     pub(crate) fn next_change(&self) -> Option<SettingChange> {
         if let Some((key, value)) = lock(&self.changed).first_key_value() {
             return Some(SettingChange::Set { key: key.clone(), value: Some(value.clone()) });
@@ -95,7 +97,7 @@ impl NodeSettings {
         Some(SettingChange::Default { key: key.clone(), value: value.clone() })
     }
 
-    /// Notes that this node has applied one of those changes.
+    /// Records that this node has applied one of those changes.
     pub(crate) fn applied(&self, change: &SettingChange) {
         if let SettingChange::Set { key, .. } = change {
             lock(&self.changed).remove(key);

@@ -2,7 +2,7 @@
 //! backup of another one, shares most pages with that database, which the other nodes have, too.
 //!
 //! The leader finds its pages by their hashes. The receiver reads them without a lock, so they may have changed: Raft compares
-//! the digest of the completed append, and the leader sends the whole append if it differs.
+//! the digest of the completed append, and the leader sends the full append if it differs.
 
 use super::Machine;
 use crate::db::database::Database;

@@ -1,16 +1,15 @@
-//! What happens to the databases that a Raft snapshot brings to this node. The snapshot is the manifest: it names them. Their
-//! pages come by [`crate::transfer`], from the leader, as they are by then.
+//! Fetches and installs the databases of a Raft snapshot. The snapshot is the manifest, which only names them. Their
+//! pages are streamed from the leader ([`crate::transfer`]), in the state that they have by then.
 //!
-//! 1. Databases that it doesn't name are dropped. Those that it names, and that this node doesn't have yet, are *arriving*
-//!    from then on, as `/status` and `/readyz` say (`db/registry/arriving.rs`).
-//! 2. One after the other gets its state, and installs it as a repair does it (`db/database/install.rs`). For one that arrives,
-//!    files are created first. So a node that gets thousands of databases has no more of them open than any other.
-//! 3. With its state, a database is this node's: apps may open it, and entries are handed to it. Not before: they would find
-//!    it empty.
-//! 4. Once all are there, the snapshot is installed: what is installed then is the manifest, with the heads.
+//! 1. Databases that the snapshot doesn't name are dropped. Those that it names and this node lacks are *arriving* from
+//!    then on, which `/status` and `/readyz` report (`db/registry/arriving.rs`).
+//! 2. Each database in turn fetches its state, and installs it as a repair does (`db/repair/install.rs`). The files of an
+//!    arriving database are created first. So a node that fetches thousands of databases keeps no more open than usual.
+//! 3. Once a database has its state, apps may open it and entries are dispatched to it. Earlier, they would find it empty.
+//! 4. Once all databases have their state, the manifest is installed, with the heads.
 //!
-//! If the snapshot comes to nothing after all, some databases are ahead of this node's log: what they have was committed, and
-//! it is in a synced file until it is in the database's own.
+//! If the snapshot is abandoned, some databases are ahead of this node's log. That is safe: their state was committed,
+//! and it stays in a synced file until the database file has it.
 //!
 //! One database doesn't delay the others, or this node's vote. If it can't get its state, because of a
 //! stalled app or of corruption, it is left behind: fenced, and repaired later (`db/database/lag.rs`).
@@ -87,7 +86,8 @@ impl Machine {
         let consensus = self.consensus.get().and_then(Weak::upgrade);
         let consensus = consensus.ok_or_else(|| io::Error::other("the node is starting or stopping"))?;
         let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
-        let position = manifest.position.ok_or_else(|| io::Error::other("the snapshot is of nothing"))?;
+        let position =
+            manifest.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
         // Databases that it doesn't name were dropped by an entry that this node won't get.
         let named = manifest.ids();
         self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
@@ -98,16 +98,16 @@ impl Machine {
             let (id, at) = (database.id, position.index);
             // The log is applied while earlier databases are fetched.
             self.refuse_dropped(database, at)?;
-            // One that it has got before still has at least that state.
+            // A database that was fetched earlier still has at least that state.
             if !self.registry.contains(id) || !lock(&self.fetches).has(id, at) {
-                let got = self.get_one(&consensus, from, at, database).await;
+                let got = self.fetch_one(&consensus, from, at, database).await;
                 self.settle(id, &database.name, at, got).await?;
             }
         }
         Ok(())
     }
 
-    /// Has the databases arrive that a snapshot as of `at` names, and that this node lacks. Blocks.
+    /// Marks the databases as arriving that a snapshot as of `at` names and this node lacks. Blocks.
     fn expect(&self, named: &[Described], at: u64) -> io::Result<()> {
         self.registry.expect(named).map_err(io::Error::other)?;
         // Only now, as the log is applied concurrently. What it drops later isn't arriving.
@@ -115,7 +115,7 @@ impl Machine {
             self.registry.expect(&[]).map_err(io::Error::other)?;
             return Err(error);
         }
-        // Another one may have their names.
+        // A dropped database may still hold one of their names.
         self.registry.wait_dropped();
         Ok(())
     }
@@ -152,7 +152,7 @@ impl Machine {
         };
         // From now on, apps and requests may open the database.
         self.registry.admit(id);
-        // A database that was fenced earlier asks for its repair again.
+        // A database that was fenced earlier requests its repair again.
         if let Some(database) = self.registry.get(id).filter(|database| database.fenced().is_some()) {
             database.storage.request_repair();
         }
@@ -164,7 +164,7 @@ impl Machine {
 
     /// Fetches a database's state as of `at_least` or later, and installs it. Returns the entry up to which
     /// the database is complete then.
-    async fn get_one(
+    async fn fetch_one(
         self: &Arc<Self>,
         consensus: &Arc<dyn Consensus>,
         from: NodeId,
@@ -184,12 +184,12 @@ impl Machine {
         };
         let (machine, consensus, theirs) = (self.clone(), consensus.clone(), database.clone());
         // On a task of its own: this function doesn't wait for a stalled app, but the installation must end.
-        let mut getting = self
+        let mut fetching = self
             .context
             .spawn(async move { machine.install_one(&*consensus, &theirs, from, at_least).await });
         loop {
             tokio::select! {
-                got = &mut getting => {
+                got = &mut fetching => {
                     return got.unwrap_or_else(|_| Err(FetchError::Lost("the node is shutting down".into())));
                 }
                 () = tokio::time::sleep(BLOCKED_POLL_INTERVAL) => {}
@@ -253,7 +253,7 @@ impl Machine {
         self.registry.ids().into_iter().filter(gone).try_for_each(|id| self.drop_early(id))
     }
 
-    /// Opens databases whose files were restored as of `position`, in place of a fetch. Returns the snapshot that
+    /// Opens databases whose files were restored as of `position`, instead of fetching them. Returns the snapshot that
     /// names them. Blocks.
     pub fn open_restored(
         &self,
@@ -296,12 +296,12 @@ impl Machine {
         self.context.on_thread(adopt).await.map_err(io::Error::other)?
     }
 
-    /// All databases have at least the state of a snapshot: so has the manifest.
+    /// Advances the manifest to a snapshot, once all databases have at least its state.
     pub(super) fn adopt(&self, applied: AppliedState, of: Manifest) -> io::Result<()> {
         // The log may have created databases meanwhile, and this node skips the entries that drop them.
         let at = applied.position.map_or(0, |position| position.index);
         self.drop_unnamed(at, &of.ids()).map_err(io::Error::other)?;
-        // It names no dropped database.
+        // The manifest must not name a dropped database.
         self.registry.wait_dropped();
         let _one = blocking::lock(&self.storing);
         let databases = self.registry.known();
@@ -342,7 +342,7 @@ mod tests {
     use quire_raft::LogPosition;
     use quire_vfs::format::PageSize;
 
-    /// The log dropped a database just as a snapshot that names it came. The node expected it forever, and was never ready.
+    /// If the node expected a database that the log drops while a snapshot is fetched, it would never become ready.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_database_that_the_log_has_dropped_does_not_arrive() {
         let dir = tempfile::tempdir().unwrap();
@@ -357,8 +357,8 @@ mod tests {
         assert!(machine.registry.arriving().is_empty());
     }
 
-    /// The files of a new database could not be opened. It was left behind again and again, but never became this node's: so no
-    /// snapshot was installed, and the node had no vote.
+    /// A new database whose files can't be opened is left behind. It must still be admitted: until a snapshot is
+    /// installed, the node can't vote.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_new_database_that_cannot_be_opened_does_not_keep_a_snapshot_from_being_installed() {
         let dir = tempfile::tempdir().unwrap();
@@ -376,7 +376,7 @@ mod tests {
         machine.install_all(manifest.applied(), &manifest.encode().into()).await.unwrap();
         assert_eq!(machine.durable(), position);
         assert!(machine.registry.open(id).await.is_err());
-        // The way is free: it is fenced, and a repair gets its state.
+        // Without the obstacle, the database opens fenced, and a repair gets its state.
         std::fs::remove_dir(&obstacle).unwrap();
         let database = machine.registry.open(id).await.unwrap().unwrap();
         assert!(database.fenced().is_some());
