@@ -20,9 +20,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Asks other nodes for leases, for databases.
+/// Sends the lease requests of databases to other nodes.
 pub(crate) trait Leases: Debug + Send + Sync {
-    /// Asks the leader for the lease until `deadline`, for a waiting session. `attempt` is the session's
+    /// Requests the lease from the leader until `deadline`, for a waiting session. `attempt` is the session's
     /// ticket, and the number of earlier attempts.
     fn acquire(
         self: Arc<Self>,
@@ -31,9 +31,9 @@ pub(crate) trait Leases: Debug + Send + Sync {
         attempt: (u64, u32),
         deadline: Instant,
     );
-    /// Gives a lease back to the node that granted it.
+    /// Returns a lease to the node that granted it.
     fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool);
-    /// Asks the node of a lease's holder whether the holder is alive, and passes the reply to the write path.
+    /// Sends a liveness probe to the node of a lease's holder, and passes the reply to the write path.
     fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64);
 }
 
@@ -43,7 +43,7 @@ pub struct Context {
     pub(crate) node_id: u64,
     /// Who leads the cluster, as far as this node knows.
     pub leadership: Leadership,
-    /// Locked last, and briefly.
+    /// The heads of all databases. This lock is last in the lock order, and is held only briefly.
     pub(crate) heads: Mutex<Heads>,
     /// Where workers run.
     pub(crate) runtime: tokio::runtime::Handle,
@@ -54,21 +54,21 @@ pub struct Context {
     /// Databases whose file was changed while the node was down.
     pub(crate) changed: mpsc::UnboundedSender<DbId>,
     pub(crate) settings: Settings,
-    /// Those of `settings`, or what the cluster's settings have changed them to.
+    /// The timeouts from `settings`, unless a cluster setting has overridden them.
     pub(crate) lease_timeouts: Mutex<LeaseTimeouts>,
     /// Counts the fences and repairs of each database.
     pub repair_stats: Repairs,
     /// Entries that wait for workers.
     pub(crate) backlog: Backlog,
-    /// Reads the parts of large transactions back from the log, once that is open.
+    /// Reads the parts of large transactions back from the log, once the log is open.
     pub(crate) commands: OnceLock<Commands>,
-    /// The boot of the operating system, once there is a registry.
+    /// Identifies the operating system's current boot. Set with the registry.
     pub(crate) boot: OnceLock<Boot>,
     /// The last log entry on this node's disk, once Raft has started.
     pub flushed: OnceLock<watch::Receiver<u64>>,
     /// The progress of the change feed, if there is one.
     pub fed: OnceLock<FeedWatermark>,
-    /// The leases of other nodes, once this one has started.
+    /// Sends lease requests to other nodes. Set when this node has started.
     pub(crate) leases: OnceLock<Weak<dyn Leases>>,
     /// When the node started: in microseconds on the wall clock, and on the monotonic one.
     pub(crate) started: (u64, Instant),
@@ -96,7 +96,7 @@ pub struct MaintenanceRequests {
     pub checkpoints: mpsc::UnboundedReceiver<DbId>,
     /// Databases that need a repair.
     pub repairs: mpsc::UnboundedReceiver<DbId>,
-    /// Databases with changes that a start has found.
+    /// Databases whose file was or may have been changed while the node was down.
     pub changed: mpsc::UnboundedReceiver<DbId>,
 }
 
@@ -155,8 +155,8 @@ impl Context {
         lock(&self.lease_timeouts).progress = timeout;
     }
 
-    /// Where a new sequence of tokens, tickets or session numbers begins: above all that the node has used, as it uses
-    /// fewer than one in a microsecond. Only the start of a process depends on the wall clock, which may step back.
+    /// The start of a new sequence of tokens, tickets or session numbers. It exceeds all that the node has used, as
+    /// the node uses fewer than one per microsecond. The wall clock may step back, so it is read only at startup.
     pub(crate) fn first_token(&self) -> u64 {
         self.started.0 + clock::since(self.started.1).as_micros() as u64
     }
@@ -185,7 +185,7 @@ impl Context {
         self.runtime.spawn_blocking(work);
     }
 
-    /// Runs blocking work, and sends its result. An error: it has panicked, or the node stops.
+    /// Runs blocking work, and sends its result. The receiver fails if the work panics or the node stops.
     pub(crate) fn on_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -195,7 +195,7 @@ impl Context {
         result
     }
 
-    /// The leases of other nodes, while this one runs.
+    /// The sender of lease requests. `None` unless the node is running.
     pub(crate) fn leases(&self) -> Option<Arc<dyn Leases>> {
         self.leases.get().and_then(Weak::upgrade)
     }

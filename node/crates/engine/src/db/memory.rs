@@ -1,13 +1,13 @@
 //! Bounds what reads hold in memory for long values.
 //!
-//! SQLite copies a whole value into memory before its reader gets the first byte. So requests that read long
+//! SQLite copies an entire value into memory before its reader gets the first byte. So requests that read long
 //! values at the same time take turns: a thread that called [`take_turns`] waits inside SQLite's allocator
 //! until the long values of this process fit into `BUDGET`. A thread that holds one gets more without
 //! waiting, up to `MAX_HELD`; otherwise two could wait for each other. A client that receives its value
 //! slowly delays the others by `SLOW_CLIENT_TIMEOUT` at most, and many clients by `MAX_WAIT`: after that the limit is
 //! `CEILING`.
 //!
-//! SQLite would call its allocator under a lock of the whole process to keep statistics of memory. `install` turns them
+//! SQLite would call its allocator under a process-wide lock to keep statistics of memory. `install` turns them
 //! off.
 
 use quire_node_util::lock::lock;
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const LONG: usize = 4 << 20;
 /// Bytes of long values in memory at the same time, unless a single one is longer.
 const BUDGET: usize = 128 << 20;
-/// The same, while clients receive theirs slowly.
+/// Replaces `BUDGET` while slow clients hold long values.
 const CEILING: usize = 1 << 30;
 /// Bytes of long values that one thread may hold: a value of 256 MiB and one that SQL computes from it.
 const MAX_HELD: usize = 520 << 20;
@@ -32,11 +32,11 @@ const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_WAIT: Duration = Duration::from_secs(15);
 /// The time between two checks whether a waiting request has ended.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Why SQLite didn't get memory.
+/// The error message for a statement whose allocation was refused.
 pub const EXHAUSTED: &str = "out of memory: the long values of one statement may take 520 MiB at a time";
 
 /// SQLite's own allocator.
-static SQLITES: OnceLock<Allocator> = OnceLock::new();
+static SYSTEM_ALLOCATOR: OnceLock<Allocator> = OnceLock::new();
 static TOTAL: Mutex<Total> = Mutex::new(Total { bytes: 0, freed: None });
 static FREED: Condvar = Condvar::new();
 
@@ -55,18 +55,18 @@ struct Allocator {
     size: unsafe extern "C" fn(*mut c_void) -> c_int,
 }
 
-/// Whether a request has ended, so that nobody needs its value any more.
-type IsOver = Box<dyn Fn() -> bool>;
+/// Returns whether the request has ended, so that its value is no longer needed.
+type IsCancelled = Box<dyn Fn() -> bool>;
 
 thread_local! {
     /// Bytes of the long values that this thread has allocated.
     static HELD: Cell<usize> = const { Cell::new(0) };
-    static IS_OVER: RefCell<Option<IsOver>> = const { RefCell::new(None) };
+    static IS_CANCELLED: RefCell<Option<IsCancelled>> = const { RefCell::new(None) };
 }
 
 /// Makes SQLite allocate through this module. Has an effect only before the process uses SQLite for the first time.
 pub(crate) fn install() {
-    let mut sqlites = ffi::sqlite3_mem_methods {
+    let mut system = ffi::sqlite3_mem_methods {
         xMalloc: None,
         xFree: None,
         xRealloc: None,
@@ -78,22 +78,22 @@ pub(crate) fn install() {
     };
     // SAFETY: each option takes the argument that is given. SQLite refuses them once it is in use, and copies the methods.
     unsafe {
-        if ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut sqlites) != ffi::SQLITE_OK {
+        if ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut system) != ffi::SQLITE_OK {
             return;
         }
         let (Some(malloc), Some(free), Some(realloc), Some(size)) =
-            (sqlites.xMalloc, sqlites.xFree, sqlites.xRealloc, sqlites.xSize)
+            (system.xMalloc, system.xFree, system.xRealloc, system.xSize)
         else {
             return;
         };
-        if SQLITES.set(Allocator { malloc, free, realloc, size }).is_err() {
+        if SYSTEM_ALLOCATOR.set(Allocator { malloc, free, realloc, size }).is_err() {
             return;
         }
         let ours = ffi::sqlite3_mem_methods {
             xMalloc: Some(allocate),
             xFree: Some(release),
             xRealloc: Some(reallocate),
-            ..sqlites
+            ..system
         };
         ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int);
         ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const ours);
@@ -106,8 +106,8 @@ pub struct Turns(());
 
 /// Makes this thread wait for its turn when SQLite needs memory for a long value. If the request has ended,
 /// its statement fails instead.
-pub fn take_turns(is_over: impl Fn() -> bool + 'static) -> Turns {
-    IS_OVER.set(Some(Box::new(is_over)));
+pub fn take_turns(is_cancelled: impl Fn() -> bool + 'static) -> Turns {
+    IS_CANCELLED.set(Some(Box::new(is_cancelled)));
     // Memory that another thread has freed would count for ever.
     HELD.set(0);
     Turns(())
@@ -115,37 +115,36 @@ pub fn take_turns(is_over: impl Fn() -> bool + 'static) -> Turns {
 
 impl Drop for Turns {
     fn drop(&mut self) {
-        IS_OVER.set(None);
+        IS_CANCELLED.set(None);
     }
 }
 
 /// Whether `BUDGET` still applies to a thread that has waited since `began`.
-fn keeps_budget(now: Instant, began: Instant, freed: Option<Instant>) -> bool {
+fn budget_applies(now: Instant, began: Instant, freed: Option<Instant>) -> bool {
     let progress = freed.map_or(began, |freed| freed.max(began));
     now - progress < SLOW_CLIENT_TIMEOUT && now - began < MAX_WAIT
 }
 
 /// Whether a thread may allocate this much more. `None`: not yet.
-fn may_have(bytes: usize, held: usize, total: usize, keeps_budget: bool) -> Option<bool> {
+fn may_allocate(bytes: usize, held: usize, total: usize, budget_applies: bool) -> Option<bool> {
     if held > 0 {
         return Some(held + bytes <= MAX_HELD);
     }
-    let limit = if keeps_budget { BUDGET } else { CEILING };
+    let limit = if budget_applies { BUDGET } else { CEILING };
     (total == 0 || total + bytes <= limit).then_some(true)
 }
 
 /// Waits until this thread may allocate a long value, and keeps the total locked until it has done so.
-fn turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
+fn wait_for_turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
     let mut total = lock(&TOTAL);
     let began = Instant::now();
     loop {
-        let keeps_budget =
-            fault::disables_client_timeouts() || keeps_budget(Instant::now(), began, total.freed);
-        let may = IS_OVER.try_with(|is_over| match &*is_over.borrow() {
+        let budget_applies =
+            fault::disables_client_timeouts() || budget_applies(Instant::now(), began, total.freed);
+        let may = IS_CANCELLED.try_with(|is_cancelled| match &*is_cancelled.borrow() {
             None => Some(true),
-            Some(is_over) => {
-                may_have(bytes, HELD.get(), total.bytes, keeps_budget).or_else(|| is_over().then_some(false))
-            }
+            Some(is_cancelled) => may_allocate(bytes, HELD.get(), total.bytes, budget_applies)
+                .or_else(|| is_cancelled().then_some(false)),
         });
         // The thread is ending, and takes no turns any more.
         match may.unwrap_or(Some(true)) {
@@ -160,7 +159,7 @@ fn turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
 }
 
 /// Updates the totals for an allocation whose size changes.
-fn count(mut total: MutexGuard<'_, Total>, before: usize, now: usize) {
+fn update_totals(mut total: MutexGuard<'_, Total>, before: usize, now: usize) {
     total.bytes = (total.bytes + now).saturating_sub(before);
     if now < before {
         total.freed = Some(Instant::now());
@@ -177,10 +176,10 @@ fn count(mut total: MutexGuard<'_, Total>, before: usize, now: usize) {
 ///
 /// # Safety
 /// `memory` is null or comes from SQLite's allocator.
-unsafe fn long(memory: *mut c_void) -> usize {
-    let sqlites = SQLITES.get().filter(|_| !memory.is_null());
+unsafe fn long_size(memory: *mut c_void) -> usize {
+    let system = SYSTEM_ALLOCATOR.get().filter(|_| !memory.is_null());
     // SAFETY: the caller's promise.
-    let size = sqlites.map_or(0, |sqlites| unsafe { (sqlites.size)(memory) });
+    let size = system.map_or(0, |system| unsafe { (system.size)(memory) });
     usize::try_from(size).ok().filter(|size| *size >= LONG).unwrap_or(0)
 }
 
@@ -193,22 +192,22 @@ unsafe extern "C" fn allocate(bytes: c_int) -> *mut c_void {
 /// SQLite's `xRealloc`, and `xMalloc` where there is nothing yet. Returns null if there is no memory; then the old
 /// allocation stays as it is.
 unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_void {
-    let Some(sqlites) = SQLITES.get() else { return std::ptr::null_mut() };
+    let Some(system) = SYSTEM_ALLOCATOR.get() else { return std::ptr::null_mut() };
     let resize = || {
-        // SAFETY: SQLite passes what its allocator returned, and asks for at least one byte.
-        unsafe { if memory.is_null() { (sqlites.malloc)(bytes) } else { (sqlites.realloc)(memory, bytes) } }
+        // SAFETY: SQLite passes what its allocator returned, and requests at least one byte.
+        unsafe { if memory.is_null() { (system.malloc)(bytes) } else { (system.realloc)(memory, bytes) } }
     };
     // SAFETY: as above.
-    let before = unsafe { long(memory) };
+    let before = unsafe { long_size(memory) };
     let wanted = usize::try_from(bytes).unwrap_or(0);
     if wanted < LONG && before == 0 {
         return resize();
     }
-    let Some(total) = turn(wanted.saturating_sub(before)) else { return std::ptr::null_mut() };
+    let Some(total) = wait_for_turn(wanted.saturating_sub(before)) else { return std::ptr::null_mut() };
     let new = resize();
     if !new.is_null() {
         // SAFETY: SQLite's allocator has just returned it.
-        count(total, before, unsafe { long(new) });
+        update_totals(total, before, unsafe { long_size(new) });
     }
     new
 }
@@ -216,13 +215,13 @@ unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_voi
 /// SQLite's `xFree`.
 unsafe extern "C" fn release(memory: *mut c_void) {
     // SAFETY: SQLite passes what its allocator returned.
-    let held = unsafe { long(memory) };
-    if let Some(sqlites) = SQLITES.get() {
+    let held = unsafe { long_size(memory) };
+    if let Some(system) = SYSTEM_ALLOCATOR.get() {
         // SAFETY: as above.
-        unsafe { (sqlites.free)(memory) };
+        unsafe { (system.free)(memory) };
     }
     if held > 0 {
-        count(lock(&TOTAL), held, 0);
+        update_totals(lock(&TOTAL), held, 0);
     }
 }
 
@@ -231,14 +230,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_holds_nothing_waits_and_who_holds_something_has_a_limit() {
+    fn a_first_long_value_waits_and_further_ones_have_a_limit() {
         let mb = 1 << 20;
-        assert_eq!(may_have(200 * mb, 0, 0, true), Some(true), "alone");
-        assert_eq!(may_have(100 * mb, 0, 100 * mb, true), None);
-        assert_eq!(may_have(100 * mb, 0, 100 * mb, false), Some(true), "a slow client holds the other");
-        assert_eq!(may_have(100 * mb, 0, 1000 * mb, false), None);
-        assert_eq!(may_have(100 * mb, 200 * mb, 1000 * mb, true), Some(true), "it may not wait for itself");
-        assert_eq!(may_have(100 * mb, 500 * mb, 500 * mb, true), Some(false));
+        assert_eq!(may_allocate(200 * mb, 0, 0, true), Some(true), "alone");
+        assert_eq!(may_allocate(100 * mb, 0, 100 * mb, true), None);
+        assert_eq!(may_allocate(100 * mb, 0, 100 * mb, false), Some(true), "a slow client holds the other");
+        assert_eq!(may_allocate(100 * mb, 0, 1000 * mb, false), None);
+        assert_eq!(
+            may_allocate(100 * mb, 200 * mb, 1000 * mb, true),
+            Some(true),
+            "it may not wait for itself"
+        );
+        assert_eq!(may_allocate(100 * mb, 500 * mb, 500 * mb, true), Some(false));
     }
 
     /// Readers that waited for several fast ones in turn took more than the budget, as if a client had been slow.
@@ -246,9 +249,9 @@ mod tests {
     fn a_queue_of_fast_clients_keeps_to_the_budget() {
         let began = Instant::now();
         let after = |seconds| began + Duration::from_secs(seconds);
-        assert!(keeps_budget(after(4), began, None) && !keeps_budget(after(5), began, None));
-        assert!(keeps_budget(after(9), began, Some(after(5))), "one has just gone");
-        assert!(!keeps_budget(after(15), began, Some(after(14))), "there are too many");
-        assert!(keeps_budget(after(4), began, Some(began - SLOW_CLIENT_TIMEOUT)), "that was before");
+        assert!(budget_applies(after(4), began, None) && !budget_applies(after(5), began, None));
+        assert!(budget_applies(after(9), began, Some(after(5))), "a value was just freed");
+        assert!(!budget_applies(after(15), began, Some(after(14))), "the maximum wait has passed");
+        assert!(budget_applies(after(4), began, Some(began - SLOW_CLIENT_TIMEOUT)), "freed before the wait");
     }
 }

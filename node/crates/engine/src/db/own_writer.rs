@@ -1,4 +1,4 @@
-//! Keeps the gate's answers to the node's own SQL writers, as SQLite's result codes don't show whether the
+//! Records the gate's responses to the node's own SQL writers, as SQLite's result codes don't show whether the
 //! outcome of a transaction is unknown.
 
 use quire_node_util::lock::lock;
@@ -11,10 +11,10 @@ use std::time::Duration;
 /// How long a writer waits for its turn before it checks whether its clients still wait.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The gate's answers to a writer.
+/// The gate's responses to a writer.
 #[derive(Debug, Default)]
-pub struct Answers {
-    /// Why there is no lease.
+pub struct GateResponses {
+    /// Why the last request for the lease was refused.
     pub refusal: Option<Refusal>,
     /// The outcome of the last transaction.
     pub outcome: Option<Outcome>,
@@ -22,44 +22,45 @@ pub struct Answers {
     pub committed: Option<u64>,
 }
 
-/// Gets the id of each transaction before it is proposed; an error prevents the proposal.
+/// Gets the id of each transaction before it is proposed; an error prevents the proposal, and its text becomes the
+/// [`Outcome::Refused`].
 pub(crate) type BeforeProposal = Box<dyn FnMut(TxnId) -> Result<(), String> + Send>;
 
-/// Gives a writer the gate's answers.
+/// Gives a writer the gate's responses.
 #[derive(Clone, Default)]
 pub struct GateLog {
-    answers: Arc<Mutex<Answers>>,
+    responses: Arc<Mutex<GateResponses>>,
     before_proposal: Arc<Mutex<Option<BeforeProposal>>>,
 }
 
 impl GateLog {
-    /// Calls this before each later transaction is proposed.
-    pub fn ask_first(&self, hook: Option<BeforeProposal>) {
+    /// Sets or removes the hook that runs before each transaction is proposed.
+    pub fn set_before_proposal(&self, hook: Option<BeforeProposal>) {
         *lock(&self.before_proposal) = hook;
     }
 
     fn record(&self, outcome: &Outcome) {
-        let mut answers = lock(&self.answers);
+        let mut responses = lock(&self.responses);
         if let Outcome::Committed(index) = outcome {
-            answers.committed = Some(*index);
+            responses.committed = Some(*index);
         }
-        answers.outcome = Some(outcome.clone());
+        responses.outcome = Some(outcome.clone());
     }
 
-    /// Takes the answers since the last call.
-    pub fn take(&self) -> Answers {
-        std::mem::take(&mut *lock(&self.answers))
+    /// Takes the responses since the last call.
+    pub fn take(&self) -> GateResponses {
+        std::mem::take(&mut *lock(&self.responses))
     }
 }
 
-/// A writer's gate that keeps the answers.
+/// A writer's gate that records its responses.
 pub(crate) struct WatchedGate {
     inner: Box<dyn Gate>,
     gate_log: GateLog,
 }
 
 impl WatchedGate {
-    /// Keeps the answers of this gate.
+    /// Wraps a gate, and returns the log of its responses.
     pub(crate) fn to(inner: Box<dyn Gate>) -> (WatchedGate, GateLog) {
         let gate_log = GateLog::default();
         (WatchedGate { inner, gate_log: gate_log.clone() }, gate_log)
@@ -74,22 +75,22 @@ impl Gate for WatchedGate {
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal> {
         // Connections that write for clients have no busy handler, and try again for as long as the clients
         // wait.
-        let answer = self.inner.acquire(wait.max(ACQUIRE_TIMEOUT));
-        lock(&self.gate_log.answers).refusal = answer.as_ref().err().cloned();
-        answer
+        let response = self.inner.acquire(wait.max(ACQUIRE_TIMEOUT));
+        lock(&self.gate_log.responses).refusal = response.as_ref().err().cloned();
+        response
     }
 
     fn part(&mut self, grant: &Grant, message: Vec<u8>) -> Result<(), Refusal> {
-        let answer = self.inner.part(grant, message);
-        if let Err(why) = &answer {
+        let response = self.inner.part(grant, message);
+        if let Err(why) = &response {
             self.gate_log.record(&Outcome::Refused(why.message.clone()));
         }
-        answer
+        response
     }
 
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome {
-        let answer = lock(&self.gate_log.before_proposal).as_mut().map_or(Ok(()), |hook| hook(id));
-        let outcome = match answer {
+        let response = lock(&self.gate_log.before_proposal).as_mut().map_or(Ok(()), |hook| hook(id));
+        let outcome = match response {
             Ok(()) => self.inner.commit(grant, id, target, message),
             Err(why) => Outcome::Refused(why),
         };
@@ -119,13 +120,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commit_is_remembered_whatever_comes_after_it() {
+    fn a_later_outcome_does_not_erase_the_commit_index() {
         let gate_log = GateLog::default();
         gate_log.record(&Outcome::Committed(7));
         gate_log.record(&Outcome::Refused("the leader has changed".into()));
-        let answers = gate_log.take();
-        assert_eq!(answers.committed, Some(7));
-        assert!(matches!(answers.outcome, Some(Outcome::Refused(_))));
+        let responses = gate_log.take();
+        assert_eq!(responses.committed, Some(7));
+        assert!(matches!(responses.outcome, Some(Outcome::Refused(_))));
         assert_eq!(gate_log.take().committed, None);
     }
 }

@@ -24,18 +24,18 @@ pub struct PreImages {
     cache: RefCell<HashMap<u32, Bytes>>,
 }
 
-/// One of the two states.
+/// The database's pages before or after a transaction.
 pub struct FeedState<'a> {
     /// The pages before the transaction.
     pub before: &'a PreImages,
-    /// `None`: that before the transaction.
+    /// The pages that the transaction writes. `None` selects the state before it.
     pub next: Option<&'a NextPages>,
     /// Supplies the pages that no entry has written since the durable one.
     pub database: &'a Database,
 }
 
 impl PreImages {
-    /// A database as its file has it: with so many pages, up to this entry.
+    /// Starts from the database file, which has `count` pages and all entries up to `durable`.
     pub fn new(images: SharedPool, durable: u64, count: u32) -> PreImages {
         PreImages { durable, written: PageOverlay::new(images, count), cache: RefCell::default() }
     }
@@ -48,7 +48,7 @@ impl PreImages {
         })
     }
 
-    /// Moves on to the state after the transaction.
+    /// Advances to the state after the transaction.
     pub fn apply(&mut self, index: u64, next: NextPages) {
         let (cache, count) = (self.cache.get_mut(), self.written.count(Some(&next)));
         next.pages().iter().for_each(|page| _ = cache.remove(page));

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 
-/// Recent transactions, and verifications, that are remembered: as many as the side file has publications.
+/// How many recent transactions and verifications are remembered: as many as the side file has publications.
 pub(crate) const REMEMBERED: usize = 16;
 
-/// Adds one to the latest, and forgets the oldest if they are too many.
+/// Appends an item, and evicts the oldest if the list is full.
 pub(crate) fn remember<T>(latest: &mut VecDeque<T>, one: T) {
     if latest.len() == REMEMBERED {
         latest.pop_front();

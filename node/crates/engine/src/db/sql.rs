@@ -1,5 +1,5 @@
 //! Opens the node's own SQL connections. They go through the quire VFS like an app's, with the gate that the
-//! caller hands in. A connection without one is the checkpointer's, which alone may write a database file.
+//! caller provides. A connection without one is the checkpointer's, which alone may write a database file.
 
 use super::DbError;
 use super::own_writer::{GateLog, WatchedGate};
@@ -97,13 +97,13 @@ pub fn checkpointer(database: &Path) -> Result<Connection, DbError> {
 }
 
 /// Opens a connection that writes through this gate. For threads that may block. The [`GateLog`] has the gate's
-/// answers.
+/// responses.
 pub fn writer(database: &Path, gate: Box<dyn Gate>) -> Result<(Connection, GateLog), DbError> {
     let (gate, gate_log) = WatchedGate::to(gate);
     Ok((open(database, OpenFlags::SQLITE_OPEN_READ_WRITE, Box::new(gate))?, gate_log))
 }
 
-/// Names file and attempt in an error of SQLite's.
+/// Adds the file and the operation to a SQLite error.
 pub(crate) fn error(database: &Path, what: &'static str) -> impl Fn(rusqlite::Error) -> DbError {
     move |error| DbError::Sqlite { path: database.to_owned(), what, error }
 }

@@ -7,7 +7,7 @@
 //! position ─── verified, its checksum is right ────┘
 //! ```
 //!
-//! After a start the files may be ahead of `position`: the node reads the log again from the durable entry on, and up
+//! After a start the files may be ahead of `position`: the node replays the log from the durable entry on, and up
 //! to `consistent_from` it hashes pages that are in the files already.
 
 use crate::db::repair::offline::{FileChange, OfflineChange};
@@ -27,17 +27,17 @@ pub struct Applied {
     hashes: PageHashes,
     /// Pages whose hashes the side file doesn't have yet.
     dirty: BTreeSet<PageNo>,
-    /// The same for pages that a checkpoint is copying.
+    /// Dirty pages that a running checkpoint is copying.
     copying: BTreeSet<PageNo>,
     /// The last entry that is in the WAL or the file.
     published: u64,
     /// The file may have pages of entries up to here, so it can't be read before they are applied.
     consistent_from: u64,
-    /// What is on record of the database file.
+    /// The side file's record of the database file.
     durable: Durable,
     /// An installed state that the database file doesn't have yet.
     installed: Option<Incoming>,
-    /// A change that the start has found in the database file, until it is accounted for.
+    /// A change that was found at startup in the database file, until it is accounted for.
     offline_change: Option<OfflineChange>,
     /// Set while nothing proves that the files are as the node left them (`database/unproven.rs`).
     unproven: Option<FileHistory>,
@@ -60,7 +60,7 @@ impl Applied {
         }
     }
 
-    /// Notes what the inspection of the files has left open when they were opened.
+    /// Records the unresolved findings of the inspection at open.
     pub(crate) fn set_doubts(&mut self, change: Option<OfflineChange>, unproven: Option<FileHistory>) {
         (self.offline_change, self.unproven) = (change, unproven);
     }
@@ -83,12 +83,12 @@ impl Applied {
         self.durable
     }
 
-    /// Notes the slot that was written to the side file.
+    /// Records the slot that was written to the side file.
     pub(crate) fn set_durable(&mut self, durable: Durable) {
         self.durable = durable;
     }
 
-    /// Notes that readers see this entry.
+    /// Records that readers see this entry.
     pub(crate) fn mark_published(&mut self, index: u64) {
         self.published = index;
     }
@@ -97,7 +97,7 @@ impl Applied {
         self.installed.as_ref()
     }
 
-    /// Keeps the file of a state that equals the present one, until a checkpoint has all pages.
+    /// Keeps the file of a state that equals the current one, until a checkpoint has all pages.
     pub(crate) fn keep_installed(&mut self, incoming: &Incoming) {
         self.installed = Some(incoming.clone());
     }
@@ -119,7 +119,7 @@ impl Applied {
         self.offline_change.take()
     }
 
-    /// Forgets an offline change whose state the log has had.
+    /// Forgets an offline change whose state the log has reached.
     pub(crate) fn forget_known_change(&mut self) {
         self.offline_change.take_if(|found| found.is_known());
     }
@@ -217,7 +217,7 @@ impl Applied {
             && self.installed.is_none()
     }
 
-    /// Moves on to the state after an entry, which isn't published yet.
+    /// Advances to the state after an entry, which isn't published yet.
     pub(crate) fn advance(&mut self, position: LogPosition, delta: &HashDelta) {
         let old_size = self.hashes.len();
         self.position = position;
@@ -230,7 +230,7 @@ impl Applied {
         self.forget_beyond_end();
     }
 
-    /// Moves on to an installed state. The caller knows whether the files have it.
+    /// Advances to an installed state. The caller knows whether the files have it.
     pub(crate) fn install(&mut self, incoming: &Incoming) {
         self.position = incoming.target.position;
         let old = std::mem::replace(&mut self.hashes, incoming.hashes.clone());
@@ -245,13 +245,13 @@ impl Applied {
         (self.offline_change, self.unproven) = (None, None);
     }
 
-    /// A checkpoint is about to write the hashes of the dirty pages, which this returns.
+    /// Begins a checkpoint: returns the hashes of the dirty pages, for it to write.
     pub(crate) fn begin_copying(&mut self) -> Vec<(PageNo, u64)> {
         self.copying = std::mem::take(&mut self.dirty);
         self.copying.iter().filter_map(|&page| Some((page, self.hashes.get(page)?))).collect()
     }
 
-    /// The checkpoint has ended, and has written them or not.
+    /// Ends a checkpoint. Unless it has written the hashes, their pages become dirty again.
     pub(crate) fn end_copying(&mut self, is_written: bool) {
         let copied = std::mem::take(&mut self.copying);
         if !is_written {

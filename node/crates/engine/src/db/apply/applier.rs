@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 /// Writes transactions into a database's WAL.
 pub(crate) struct Applier<'a> {
     storage: &'a Storage,
-    /// Has the pages of large transactions; `None` until it is open.
+    /// The log, which holds the pages of large transactions; `None` until it is open.
     log: Option<&'a Commands>,
 }
 

@@ -116,7 +116,7 @@ impl Unpublished {
         &self.body
     }
 
-    /// The record of its publication at this place in the WAL.
+    /// The record of its publication at this position in the WAL.
     pub(crate) fn record(&self, target: WalTarget) -> Record {
         let publication =
             Publication { index: self.index, salts: target.salts, frame: target.frame, seen: false };

@@ -16,7 +16,7 @@ pub(crate) struct Logged {
     pub body: Bytes,
 }
 
-/// An entry of the log that is one database's.
+/// A log entry that belongs to one database.
 #[derive(Debug)]
 pub(crate) enum Entry {
     /// A committed transaction, or the last part of one.
@@ -42,7 +42,7 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    /// Has the heads decide a transaction or a part, whose decoded body is `txn`.
+    /// Decides a transaction or a part against the heads. `txn` is its decoded body.
     pub(crate) fn decide(heads: &mut Heads, logged: Logged, txn: &Transaction<'_>) -> Entry {
         let is_part = matches!(txn.piece(), Piece::Part { .. });
         match heads.decide(logged.position, &logged.head, txn) {

@@ -2,13 +2,13 @@
 //! [`applied::Applied`] is its result.
 //!
 //! ```text
-//! log ──entry──► queue ──► verify against the hashes ──┬─ an app waits: it is told, and publishes
+//! log ──entry──► queue ──► verify against the hashes ──┬─ an app waits: it is notified, and publishes
 //!                                                      └─ else: the applier publishes
 //! ```
 //!
 //! | module | |
 //! |---|---|
-//! | [`entry`], [`queue`] | an entry of the log that is one database's; what is yet to be done |
+//! | [`entry`], [`queue`] | a log entry of one database; the worker's pending work |
 //! | [`commit`], [`parts`] | verifies a committed transaction; keeps track of the parts of a large one |
 //! | [`applied`] | the state after the last entry, and how much of it the files have |
 //! | [`applier`] | writes transactions into the WAL beside its readers |
@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 /// An app that blocks the worker for longer than this is stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The entries between the log and the replica's files, and who is at work on them.
+/// The entries between the log and the replica's files, and whether the worker or an app is processing them.
 #[derive(Debug)]
 pub(crate) struct ApplyState {
     /// The head after the last dispatched entry; `None` while a replay hasn't reached it.
@@ -56,18 +56,18 @@ pub(crate) struct ApplyState {
     behind: Option<Behind>,
 }
 
-// An app may ask for any publication that the side file has.
+// An app may request the outcome of any publication that the side file has.
 const _: () = assert!(REMEMBERED as u64 == RING_LEN);
 
 /// A committed transaction that its app is about to publish. The queue waits meanwhile.
 #[derive(Debug)]
 struct Publishing {
     session: SessionId,
-    /// When the app was told.
+    /// When the app was notified of the commit.
     since: Instant,
     /// Whether the app has finished or is gone.
     has_ended: bool,
-    /// The publication that the app was told to make.
+    /// The publication that the app has to make.
     record: Record,
     entry: Unpublished,
 }
@@ -127,7 +127,7 @@ impl ApplyState {
         self.queue.bytes()
     }
 
-    /// Notes whether the queue counts as long. True if that has changed.
+    /// Records whether the queue counts as long. True if that has changed.
     pub(crate) fn set_long(&mut self, is_long: bool) -> bool {
         std::mem::replace(&mut self.is_long, is_long) != is_long
     }
@@ -140,7 +140,7 @@ impl ApplyState {
         self.queue.push_first(work);
     }
 
-    /// Notes entries up to this one that the worker doesn't apply.
+    /// Marks the entries up to this one as skipped: the worker doesn't apply them.
     pub(crate) fn skip(&mut self, index: u64) {
         self.extend_behind(index);
         self.queue.skip(index);
@@ -173,7 +173,7 @@ impl ApplyState {
         matches!(self.queue.iter().next(), Some(Work::Commit(next)) if next.is_mergeable(node))
     }
 
-    /// Takes that transaction.
+    /// Dequeues the next work if it is such a transaction.
     pub(crate) fn pop_mergeable(&mut self, node: u64) -> Option<Commit> {
         match self.is_next_mergeable(node).then(|| self.queue.pop(false))? {
             Some(Work::Commit(next)) => Some(next),
@@ -188,7 +188,7 @@ impl ApplyState {
         self.head
     }
 
-    /// Takes the head after an entry that is not a commit, and forgets parts that it doesn't name.
+    /// Sets the head after an entry that is not a commit, and forgets parts that it doesn't name.
     pub(crate) fn set_head(&mut self, head: Option<HeadAt>) {
         self.head = head;
         if let Some(HeadAt { head, .. }) = head {
@@ -196,7 +196,7 @@ impl ApplyState {
         }
     }
 
-    /// Takes the head after a commit.
+    /// Sets the head after a commit.
     pub(crate) fn set_head_after_commit(&mut self, head: Option<HeadAt>) {
         self.head = head;
     }
@@ -205,7 +205,7 @@ impl ApplyState {
         &self.run
     }
 
-    /// Takes over the parts from before the database's files were rebuilt.
+    /// Restores the parts from before the database's files were rebuilt.
     pub(crate) fn restore_run(&mut self, run: RunParts) {
         self.run = run;
     }
@@ -222,7 +222,7 @@ impl ApplyState {
 
 /// Publications.
 impl ApplyState {
-    /// Notes that a session was told to publish its committed transaction.
+    /// Records that a session was notified of its commit, and has to publish it.
     pub(crate) fn begin_publishing(
         &mut self,
         session: SessionId,
@@ -234,7 +234,7 @@ impl ApplyState {
         self.publishing = Some(Publishing { session, since: now, has_ended: false, record, entry });
     }
 
-    /// Notes that a session has finished or is gone. False if it wasn't publishing.
+    /// Records that a session has finished or is gone. False if it wasn't publishing.
     pub(crate) fn end_publishing(&mut self, session: SessionId) -> bool {
         let Some(publishing) = self.publishing.as_mut().filter(|it| it.session == session) else {
             return false;
@@ -248,12 +248,12 @@ impl ApplyState {
         self.publishing = None;
     }
 
-    /// The session that was told to publish, and when.
+    /// The session that is publishing, and since when.
     pub(crate) fn publisher(&self) -> Option<(SessionId, Instant)> {
         self.publishing.as_ref().map(|it| (it.session, it.since))
     }
 
-    /// What it was told to publish.
+    /// The transaction that an app is publishing, with its record.
     pub(crate) fn publishing(&self) -> Option<(Record, &Unpublished)> {
         self.publishing.as_ref().map(|it| (it.record, &it.entry))
     }
@@ -270,7 +270,7 @@ impl ApplyState {
 
 /// Stalled apps, and entries that wait for a repair or are discarded.
 impl ApplyState {
-    /// Notes that the worker has been waiting for the gate lock since then.
+    /// Records that the worker has been waiting for the gate lock since then.
     pub(crate) fn begin_gate_wait(&mut self, since: Instant) {
         self.awaits_gate_since.get_or_insert(since);
     }
@@ -321,14 +321,14 @@ impl ApplyState {
         }
     }
 
-    /// Notes that a database that is behind lacks the entries up to this one, too.
+    /// Records that a database that is behind lacks the entries up to this one, too.
     pub(crate) fn extend_behind(&mut self, last: u64) {
         if let Some(behind) = &mut self.behind {
             behind.last = behind.last.max(last);
         }
     }
 
-    /// Notes that `NAME.db-behind` is on disk. False if the database was repaired meanwhile.
+    /// Records that `NAME.db-behind` is on disk. False if the database was repaired meanwhile.
     pub(crate) fn mark_behind_recorded(&mut self) -> bool {
         let Some(behind) = &mut self.behind else { return false };
         behind.is_recorded = true;

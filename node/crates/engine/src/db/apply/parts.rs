@@ -94,7 +94,7 @@ pub(crate) fn sweep(directory: &Path) -> Result<(), DbError> {
     Ok(())
 }
 
-/// The parts of the open run that this replica has got.
+/// The parts of the open run that this replica has received.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RunParts {
     id: TxnId,
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_come_back_from_the_log_or_the_error_says_why_not() {
+    fn pages_are_read_back_from_the_log_and_verified() {
         let at = |index| LogPosition { term: 1, leader: 1, index };
         let head =
             TransactionHead { database: DbId(1), base: 1, lease_term: 1, checksum: DbChecksum(0), origin: 1 };

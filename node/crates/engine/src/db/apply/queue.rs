@@ -32,11 +32,11 @@ pub(crate) enum Work {
         /// Dropped to end the pause.
         resume: std::sync::mpsc::Receiver<()>,
     },
-    /// Copies all of the WAL into the database file while nobody publishes.
+    /// Copies all of the WAL into the database file while nothing is published.
     Checkpoint,
-    /// Tells waiting apps that the database was dropped.
+    /// Notifies waiting apps that the database was dropped.
     Drop,
-    /// Installs a state of another node, and reply with the entry up to which the database has all then.
+    /// Installs a state of another node, and replies with the index up to which the database is then complete.
     Install { received: Received, done: oneshot::Sender<Result<u64, InstallError>> },
 }
 
@@ -96,7 +96,7 @@ impl Queue {
         self.work.push_front(work);
     }
 
-    /// Notes a discarded entry.
+    /// Records a discarded entry.
     pub(crate) fn skip(&mut self, index: u64) {
         match self.work.back_mut() {
             Some(Work::Skipped(last)) => *last = index.max(*last),

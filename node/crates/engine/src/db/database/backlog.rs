@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct Backlog {
     /// The databases with long queues. Locked after a database's state.
     long: Mutex<BTreeMap<DbId, Weak<Database>>>,
-    /// One is shorter.
+    /// Notified when a long queue shrinks.
     shorter: Notify,
 }
 
@@ -64,7 +64,7 @@ impl Context {
 }
 
 impl Database {
-    /// Notes the queue's new length.
+    /// Updates the node's backlog after the queue's length has changed.
     pub(super) fn update_backlog(self: &Arc<Self>, state: &mut State) {
         let is_long = state.apply.queued_bytes() > self.context.settings.queue_bytes / SHARE;
         if state.apply.set_long(is_long) {
@@ -100,15 +100,15 @@ mod tests {
     const SIZE: PageSize = PageSize::DEFAULT;
     /// Pages of each transaction.
     const PAGES: u32 = 64;
-    /// Transactions that are far more than may wait.
+    /// A number of transactions that far exceeds the queue's bound.
     const MANY: u64 = 40;
 
     fn at(index: u64) -> LogPosition {
         LogPosition { term: 1, leader: 1, index }
     }
 
-    /// Databases that the entries 1 and 2 create, in one of which much is written.
-    async fn two(dir: &Path) -> (Arc<Registry>, Arc<Context>, Arc<Database>, Arc<Database>) {
+    /// Creates a busy database at entry 1, and another one at entry 2.
+    async fn create_two(dir: &Path) -> (Arc<Registry>, Arc<Context>, Arc<Database>, Arc<Database>) {
         crate::db::sql::register().unwrap();
         let context = Arc::new(Context::alone());
         let keep = Keep { most: 16, idle: Duration::from_secs(60) };
@@ -137,8 +137,8 @@ mod tests {
         (TransactionHead { database: id, base, lease_term: 1, checksum, origin: 1 }, body.into())
     }
 
-    /// How long anything may take. Other programs may keep the machine busy.
-    const LONG: Duration = Duration::from_secs(60);
+    /// A generous timeout, as other programs may keep the machine busy.
+    const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Dispatches entries as the log does, until there has been no capacity for `limit`; returns the next one.
     async fn dispatch_many(
@@ -164,11 +164,11 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_slow_worker_keeps_entries_in_the_log() {
         let dir = tempfile::tempdir().unwrap();
-        let (_registry, context, busy, _) = two(dir.path()).await;
+        let (_registry, context, busy, _) = create_two(dir.path()).await;
         let (locked, is_locked) = mpsc::channel();
         let (release, released) = mpsc::channel::<()>();
         let ours = busy.clone();
-        // As a disk that does nothing for a while.
+        // Simulates a stalled disk.
         let disk = std::thread::spawn(move || {
             let _files = ours.storage.files();
             locked.send(()).unwrap();
@@ -176,39 +176,39 @@ mod tests {
         });
         is_locked.recv().unwrap();
         let next = dispatch_many(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
-        assert!(next < 3 + MANY, "all {MANY} transactions were taken");
+        assert!(next < 3 + MANY, "all {MANY} transactions were dispatched");
         assert_eq!(busy.processed_index(), 1);
         drop(release);
         disk.join().unwrap();
         // The worker has freed capacity.
-        timeout(LONG, context.wait_for_capacity()).await.unwrap();
+        timeout(TEST_TIMEOUT, context.wait_for_capacity()).await.unwrap();
         let mut next = next;
         while next < 3 + MANY {
-            next = dispatch_many(&context, &busy, next, next - 1, LONG).await;
+            next = dispatch_many(&context, &busy, next, next - 1, TEST_TIMEOUT).await;
         }
         busy.settled().await;
         assert_eq!((busy.fenced(), busy.processed_index()), (None, next - 1));
         assert!(lock(&context.backlog.long).is_empty());
     }
 
-    /// Goes on for the other database, and gives the busy one up once its app has been stalled for a while.
+    /// Checks that the other database keeps applying entries, and that the busy one is fenced once its app is stalled.
     async fn others_continue(context: &Context, busy: &Arc<Database>, other: &Arc<Database>, next: u64) {
-        assert!(next < 3 + MANY, "all {MANY} transactions were taken");
+        assert!(next < 3 + MANY, "all {MANY} transactions were dispatched");
         assert_eq!(busy.fenced(), None);
-        timeout(LONG, context.wait_for_capacity()).await.unwrap();
-        let last = dispatch_many(context, busy, next, next - 1, LONG).await;
-        assert_eq!(last, next + MANY, "an app that stands still holds up the log");
+        timeout(TEST_TIMEOUT, context.wait_for_capacity()).await.unwrap();
+        let last = dispatch_many(context, busy, next, next - 1, TEST_TIMEOUT).await;
+        assert_eq!(last, next + MANY, "a stalled app blocks the log");
         assert!(busy.fenced().is_some_and(|why| why.contains("has stopped in the middle")));
         let (head, body) = transaction(other.id, last, 2);
         other.dispatch(Entry::Transaction(Logged { position: at(last), head, body }), None);
-        timeout(LONG, other.settled()).await.unwrap();
+        timeout(TEST_TIMEOUT, other.settled()).await.unwrap();
         assert_eq!((other.fenced(), other.processed_index()), (None, last));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_stalled_app_does_not_keep_the_log_from_being_read() {
         let dir = tempfile::tempdir().unwrap();
-        let (_registry, context, busy, other) = two(dir.path()).await;
+        let (_registry, context, busy, other) = create_two(dir.path()).await;
         let app = GateLock::open(busy.path(), false).unwrap();
         assert!(app.try_lock().unwrap());
         let next = dispatch_many(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
@@ -217,12 +217,12 @@ mod tests {
         busy.settled().await;
     }
 
-    /// An app was told that it is committed, and stopped before it published: no worker waits for it, as there is nothing
-    /// that one could do. What others wrote was kept without a bound.
+    /// An app was notified of its commit, and stopped before it published. No worker runs in that state, so the stall
+    /// went undetected, and the commits of other nodes were queued without a bound.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn an_app_that_stalls_before_it_publishes_costs_a_bounded_lag() {
         let dir = tempfile::tempdir().unwrap();
-        let (_registry, context, busy, other) = two(dir.path()).await;
+        let (_registry, context, busy, other) = create_two(dir.path()).await;
         let (session, token) = (5, 7);
         admit(&busy, session, token).await;
         let (_, body) = transaction(busy.id, 3, 1);
@@ -238,7 +238,7 @@ mod tests {
         assert!(busy.is_blocked_by_app());
         others_continue(&context, &busy, &other, next).await;
         assert!(busy.status().lagging.is_some());
-        // It is gone: what it was told to publish is.
+        // After the app disconnects, the node publishes its transaction.
         busy.disconnect(session);
         busy.settled().await;
         assert!(!busy.is_blocked_by_app());

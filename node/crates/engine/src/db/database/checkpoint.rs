@@ -3,12 +3,12 @@
 //! A checkpoint may copy only what this node's log has on disk: a committed entry can still be unsynced
 //! here, and a file that is ahead of the log could not be rebuilt from it. So:
 //!
-//! 1. with the worker paused briefly, so that nobody publishes, a reader takes a snapshot at entry `I`: its read mark keeps
-//!    SQLite from copying anything newer;
-//! 2. wait until the log is on disk up to `I`; put the *target* `I` on record, synced;
-//! 3. `PRAGMA wal_checkpoint(PASSIVE)`, beside readers and writers;
+//! 1. with the worker paused briefly, so that nothing is published, a reader takes a snapshot at entry `I`: its read
+//!    mark keeps SQLite from copying anything newer;
+//! 2. wait until the log is on disk up to `I`; record the *target* `I`, and sync it;
+//! 3. `PRAGMA wal_checkpoint(PASSIVE)`, concurrently with readers and writers;
 //! 4. if everything up to `I` was copied: sync the database file, write the hashes of the pages that changed, sync
-//!    them, and only then put `I` on record as durable, synced.
+//!    them, and only then record `I` as durable, and sync that.
 //!
 //! SQLite skips a page that was written again since the snapshot: its newest image stays in the WAL, which a
 //! restart may drop. So if something was committed meanwhile, the file has the state of `I` except for such
@@ -23,8 +23,8 @@
 //! pages would be lost after a power cut.
 //!
 //! Under steady load, such a checkpoint never reaches the WAL's end, which the WAL needs to restart. So a WAL
-//! far beyond the limit gets a second, short checkpoint on the worker, while nobody publishes
-//! (`checkpoint_all`). A writer without pauses would still keep the WAL from restarting, as it takes its read
+//! far beyond the limit gets a second, short checkpoint on the worker, while nothing is published
+//! (`checkpoint_all`). A continuous writer would still keep the WAL from restarting, as it takes its read
 //! mark before that checkpoint ends. So the VFS lets it wait briefly (`Connection::await_checkpoint`).
 
 use super::view::PausedRead;
@@ -46,9 +46,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{debug, warn};
 
-/// How long a checkpoint waits for the log, for a pause, or for readers.
+/// How long a checkpoint waits for the log, the change feed, or readers.
 pub(super) const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay between attempts at a checkpoint beside commits. Each attempt pauses the worker, and may sync.
+/// The delay between attempts at a background checkpoint. Each attempt pauses the worker, and may sync.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A checkpoint in progress, with the snapshot that it is to make durable. Its creator holds the checkpoint lock.
@@ -61,22 +61,22 @@ struct Checkpoint<'a> {
     salts: Salts,
     frame: FrameNo,
     is_backfilled: bool,
-    /// Whether it contains an installed state. A repair that comes later may have the same last entry.
+    /// Whether it contains an installed state. A later repair may have the same last entry.
     has_installed: bool,
 }
 
 impl Database {
-    /// Makes a checkpoint beside commits. `Ok(false)`: it isn't possible now; try again later.
+    /// Runs a checkpoint concurrently with commits. `Ok(false)`: it isn't possible now; try again later.
     pub(crate) fn checkpoint(self: &Arc<Self>) -> Result<bool, DbError> {
         self.checkpoint_with_feed_timeout(CHECKPOINT_TIMEOUT)
     }
 
-    /// The same, but waits for readers and other checkpoints until the deadline. Blocks.
+    /// Runs a checkpoint, and retries while readers or other checkpoints prevent it, until the deadline. Blocks.
     pub(crate) fn checkpoint_by(self: &Arc<Self>, deadline: Instant) -> Result<bool, DbError> {
         try_until(deadline, RETRY_DELAY, || self.checkpoint())
     }
 
-    /// Makes a checkpoint, and waits for the change feed up to the timeout.
+    /// Runs a checkpoint, and waits for the change feed up to the timeout.
     pub(in crate::db) fn checkpoint_with_feed_timeout(
         self: &Arc<Self>,
         feed_timeout: Duration,
@@ -88,7 +88,7 @@ impl Database {
         self.checkpoint_now(feed_timeout)
     }
 
-    /// The same, even if the log needn't be kept for the database, as it is behind.
+    /// Runs a checkpoint even for a database that is behind, and so doesn't need the log.
     pub(super) fn checkpoint_now(self: &Arc<Self>, feed_timeout: Duration) -> Result<bool, DbError> {
         if self.has_offline_change() {
             return Ok(false);
@@ -106,10 +106,10 @@ impl Database {
         Ok(done)
     }
 
-    /// A checkpoint for an installed state whose file is to be free for the next one, where publishing an entry after it
-    /// failed: what is in the WAL is copied, though that isn't what the hashes say; the installed state becomes durable,
-    /// with the failed entry as the target up to which the log is to be read again. `Ok(false)`: nothing of that kind,
-    /// or something is in the way.
+    /// Frees the file of an installed state after publishing a later entry has failed. Copies the WAL although it
+    /// doesn't match the current hashes, and records the installed state as durable, with the failed entry as the
+    /// target up to which the log must be replayed. `Ok(false)`: there is no such state, or the checkpoint is
+    /// blocked.
     pub(super) fn checkpoint_installed(self: &Arc<Self>) -> Result<bool, DbError> {
         let failed = |state: &State| !state.applied.is_published(state.applied.last());
         if !failed(&self.state()) {
@@ -195,8 +195,8 @@ impl Database {
         }
     }
 
-    /// Whether its file lacks commits, and none has come for a while. To be called regularly. True once for each
-    /// such pause.
+    /// Whether its file lacks commits, and the database has been idle for a while. To be called regularly. True once
+    /// for each idle period.
     pub(crate) fn needs_idle_checkpoint(&self) -> bool {
         let State { applied, growth, .. } = &mut *self.state();
         growth.poll_idle(applied.last(), applied.durable().position.index, clock::now())
@@ -222,7 +222,7 @@ impl Database {
 }
 
 impl Worker {
-    /// Checkpoints everything, so that nobody publishes meanwhile. `Ok(false)`: readers or
+    /// Checkpoints the entire WAL. Runs on the worker, so nothing is published meanwhile. `Ok(false)`: readers or
     /// another checkpoint have prevented it.
     pub(super) fn checkpoint_all(&self) -> Result<bool, DbError> {
         // The worker doesn't wait for other checkpoints.
@@ -233,8 +233,8 @@ impl Worker {
 }
 
 impl<'a> Checkpoint<'a> {
-    /// Records the present state; the caller ensures that nobody publishes. `None` if the files lack it, as
-    /// publishing its last entry failed.
+    /// Captures the current state; the caller ensures that nothing is published meanwhile. `None` if the files lack
+    /// it, as publishing its last entry failed.
     fn begin(database: &'a Database) -> Result<Option<Checkpoint<'a>>, DbError> {
         let applied = &mut database.state().applied;
         // An unproven file stays as it is, unless an installed state has to make way for the next one.
@@ -347,7 +347,7 @@ impl<'a> Checkpoint<'a> {
     }
 }
 
-/// Repeats a checkpoint that something prevents. False: it is still prevented at the deadline.
+/// Retries a blocked checkpoint. False: it is still blocked at the deadline.
 pub(super) fn try_until(
     deadline: Instant,
     retry_delay: Duration,

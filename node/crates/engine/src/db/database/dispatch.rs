@@ -1,4 +1,4 @@
-//! Hands a database its entries in log order, queues work for its worker, and tracks how far that has come.
+//! Hands a database its entries in log order, queues work for its worker, and tracks the worker's progress.
 
 use super::worker::Worker;
 use super::{Database, State};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
 impl Database {
-    /// Takes the next entry in log order, and the head after it. To be called on a runtime thread: it never waits.
+    /// Dispatches the next entry in log order, and the head after it. To be called on a runtime thread: it never waits.
     pub(crate) fn dispatch(self: &Arc<Self>, entry: Entry, head: Option<HeadAt>) {
         // A part's pages are hashed before the lock is taken.
         let pages =
@@ -57,14 +57,14 @@ impl Database {
         self.wake(state);
     }
 
-    /// Takes the first entry of a term: older proposals that aren't in the log by now never will be.
+    /// Handles the first entry of a term: older proposals that aren't in the log by now never will be.
     pub(in crate::db) fn begin_term(self: &Arc<Self>, term: u64) {
         let state = &mut *self.state();
         self.step(state, |path| path.on_term(term));
         self.follow_head(state);
     }
 
-    /// Takes the next committed transaction.
+    /// Dispatches the next committed transaction.
     fn dispatch_commit(self: &Arc<Self>, state: &mut State, logged: Logged) {
         let base = logged.head.base;
         let txn = match Transaction::decode(&logged.body) {
@@ -132,7 +132,7 @@ impl Database {
         *self.progress.borrow()
     }
 
-    /// Waits until all present work in the queue is done, and the replica was compared with the head.
+    /// Waits until all current work in the queue is done, and the replica was compared with the head.
     pub async fn settled(self: &Arc<Self>) {
         let (done, settled) = oneshot::channel();
         self.check_head(&mut self.state());
@@ -156,14 +156,14 @@ impl Database {
         self.settled().await;
     }
 
-    /// Notes that everything up to an entry was processed. After an installed state, the entry may come again.
+    /// Records that everything up to an entry was processed. After an installed state, the entry may be replayed.
     pub(super) fn mark_processed(&self, index: u64) {
         self.progress.send_if_modified(|at| std::mem::replace(at, index.max(*at)) < index);
     }
 
-    /// Notes that an entry was processed.
+    /// Records that an entry was processed.
     pub(super) fn finish_entry(&self, state: &mut State, index: u64) {
-        // An offline change is resolved once the log has had its state.
+        // An offline change is resolved once the log has reached the same state.
         state.applied.forget_known_change();
         self.mark_processed(index);
         if state.applied.is_readable() && !state.health.is_fenced() {

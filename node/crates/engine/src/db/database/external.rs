@@ -25,7 +25,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Database {
-    /// The file that was removed, replaced or truncated, and how; `None` if all are in their place.
+    /// The file that was removed, replaced or truncated, and how; `None` if all are intact.
     pub(crate) fn displaced(&self) -> Option<String> {
         self.storage.find_displaced(|| {
             let state = self.state();
@@ -36,8 +36,9 @@ impl Database {
         })
     }
 
-    /// Writes new files with all entries up to `last`, and replaces the old ones. Returns the page that they lack, if
-    /// any; entries that they lack show when they are compared with the head. Blocks; only the caller may have the database opened meanwhile.
+    /// Writes new files with all entries up to `last`, and replaces the old ones. Returns a description of the first
+    /// missing page, if any. Missing entries are detected later, by the comparison with the head. Blocks; only the
+    /// caller may have the database opened meanwhile.
     pub(in crate::db) fn rebuild(self: &Arc<Self>, last: u64) -> Result<Option<String>, DbError> {
         self.rebuild_by(last, clock::now() + DRAIN_TIMEOUT)
     }
@@ -76,7 +77,7 @@ impl Database {
         let (missing, in_log) = rebuild.run()?;
         let pages = self.pages();
         info!(database = self.name, index, pages, missing = missing.len(), "has new files");
-        // Nobody may use them any more, even with a reference.
+        // The old hashes must not be used any more, even through a remaining reference.
         self.state().applied.discard_hashes(self.page_size);
         Ok(missing.first().map(|page| match in_log {
             true => format!("page {page} was only in its WAL; a restart of the node reads it from the log"),
@@ -112,7 +113,7 @@ impl Database {
         if !state.apply.is_idle() || state.health.is_fenced() {
             return;
         }
-        // The thread that has them may change the compared data.
+        // A thread that holds the files' lock may change the compared data.
         let Some(files) = self.storage.try_files() else { return };
         let header = self.storage.index_header();
         if !header.is_some_and(|header| files.is_ours(&header)) {
@@ -163,7 +164,8 @@ impl Database {
             && durable.is_exact()
             && self.storage.holder().file_size()? > u64::from(durable.pages) * u64::from(self.page_size.get())
         {
-            // Bytes after the last page don't belong to any page. The cut changes the stamp, so another read follows.
+            // Bytes after the last page don't belong to any page. Truncation changes the stamp, so another read
+            // follows.
             self.external.request_scan();
             self.storage.holder().truncate_and_sync(durable.pages, self.page_size)?;
         }

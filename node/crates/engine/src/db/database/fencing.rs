@@ -7,12 +7,12 @@ use std::sync::Arc;
 use tracing::error;
 
 impl Database {
-    /// Fences the database on this node, as it isn't what the log says, and requests a repair.
+    /// Fences the database on this node, as it doesn't match the log, and requests a repair.
     pub(in crate::db) fn fence_now(self: &Arc<Self>, why: impl Into<Fence>) {
         self.fence(&mut self.state(), why);
     }
 
-    /// The same, for a caller that has the lock.
+    /// As [`Database::fence_now`], for a caller that holds the lock.
     pub(super) fn fence(self: &Arc<Self>, state: &mut State, why: impl Into<Fence>) {
         let fence = why.into();
         error!(database = self.name, "fenced: {fence}");
@@ -29,12 +29,12 @@ impl Database {
         self.state().health.fence().map(Fence::to_string)
     }
 
-    /// Notes why a fenced database can't be repaired.
+    /// Records why a fenced database can't be repaired.
     pub(crate) fn set_unrepaired(&self, why: String) {
         self.state().health.set_unrepaired(why);
     }
 
-    /// Notes the progress of a transfer.
+    /// Records the progress of a transfer.
     pub(crate) fn set_transfer(&self, progress: Option<Progress>) {
         self.state().health.set_transfer(progress);
     }

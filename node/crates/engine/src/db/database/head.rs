@@ -1,4 +1,4 @@
-//! Holds a replica to its database's head ([`quire_node_core::head`]).
+//! Checks a replica against its database's head ([`quire_node_core::head`]).
 //!
 //! Each commit names its base and its checksum, so applying it checks the replica. But a replica can also lose
 //! entries without a commit to show that: it is opened on older files, gets new files, or is sent a stale state.
@@ -24,7 +24,7 @@ use tracing::warn;
 const VERIFIED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Database {
-    /// Takes the present head, and checks the replica against it. No entry may be on its way to this database.
+    /// Loads the current head, and checks the replica against it. No entry may be on its way to this database.
     pub(in crate::db) fn sync_head(self: &Arc<Self>) {
         self.follow_head(&mut self.state());
     }
@@ -36,7 +36,7 @@ impl Database {
         self.step(state, |path| path.poll());
     }
 
-    /// Compares the replica with the head, once it has applied the entries that it has got so far.
+    /// Compares the replica with the head, once it has applied the entries that it has received so far.
     pub(super) fn check_head(self: &Arc<Self>, state: &mut State) {
         let Some(head) = state.apply.head() else { return };
         if state.apply.is_idle() {

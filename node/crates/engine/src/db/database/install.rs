@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 use tracing::info;
 
 impl Database {
-    /// Installs another node's state. Returns the entry up to which the database has all then.
+    /// Installs another node's state. Returns the index up to which the database is then complete.
     pub(crate) async fn install_incoming(self: &Arc<Self>, received: Received) -> Result<u64, InstallError> {
         let (done, installed) = oneshot::channel();
         self.enqueue_before_held(Work::Install { received, done });

@@ -75,7 +75,7 @@ impl Database {
     /// Records durably that the database lacks entries. Blocks.
     fn record_behind(&self) -> io::Result<()> {
         behind::record(self.path())?;
-        // Held until the mark is gone again, if the database was repaired meanwhile.
+        // If the database was repaired meanwhile, the lock is held until the mark is removed.
         let mut state = self.state();
         if state.apply.mark_behind_recorded() {
             // The manifest no longer has to wait for this database.

@@ -57,7 +57,7 @@ impl Database {
         state.apply.restore_run(run);
     }
 
-    /// Marks it as dropped. Its writers are told once everything before has been done.
+    /// Marks it as dropped. Its writers are notified once all earlier work is done.
     pub(crate) fn mark_dropped(self: &Arc<Self>) {
         self.storage.mark_dropped();
         let mut state = self.state();

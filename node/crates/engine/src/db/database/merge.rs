@@ -2,8 +2,8 @@
 //! last image of each page. A follower gets commits in batches, whose transactions mostly write the same pages.
 //!
 //! Each transaction is verified by itself; readers skip the states in between. The side file records the last
-//! one only. So transactions of this node's apps are never merged: an app may ask for the outcome of its own by that
-//! record.
+//! one only. So transactions of this node's apps are never merged: an app may need that record to resolve its
+//! transaction's outcome.
 
 use super::worker::Worker;
 use crate::db::DbError;
@@ -79,7 +79,7 @@ mod tests {
     async fn apply(written: &[Written], wrong: Option<u64>) -> (tempfile::TempDir, Arc<Database>) {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, database) = created(dir.path()).await;
-        let ((paused, is_paused), (go_on, resume)) = (sync_channel(1), sync_channel(1));
+        let ((paused, is_paused), (resume_worker, resume)) = (sync_channel(1), sync_channel(1));
         database.enqueue(Work::Pause { paused, resume });
         is_paused.recv().unwrap();
         let [first, _] = pages(database.path(), 0);
@@ -103,7 +103,7 @@ mod tests {
             let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin };
             decide_and_dispatch(&database, Logged { position: at(index), head, body: body.into() });
         }
-        drop(go_on);
+        drop(resume_worker);
         database.settled().await;
         (dir, database)
     }
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_wrong_checksum_in_a_batch_fences_the_copy_at_its_last_good_state() {
+    async fn a_wrong_checksum_in_a_batch_fences_the_replica_at_its_last_valid_state() {
         let written: [Written; 4] = [(2, 1, 2, &[1, 2]), (2, 2, 2, &[2]), (2, 3, 2, &[2]), (2, 4, 2, &[2])];
         let (_dir, database) = apply(&written, Some(4)).await;
         assert_eq!(seen(&database), (vec![2, 3], 2));

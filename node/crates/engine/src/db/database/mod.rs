@@ -3,7 +3,7 @@
 //! ```text
 //! app ──acquire──► lease, grant ──► app writes its WAL ──commit──► pending ──propose──► Raft
 //!                                                                          │
-//! Raft ──entries, in order──► queue ──► worker: verify ────────┬─ pending: tell the app; it publishes
+//! Raft ──entries, in order──► queue ──► worker: verify ────────┬─ pending: notify the app; it publishes
 //!                                                              └─ else: the applier publishes
 //! ```
 //!
@@ -65,10 +65,10 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
-/// Most requests for a lease that one database sends at a time, so that a busy one leaves capacity for others.
+/// The maximum number of concurrent lease requests of one database, so that a busy one leaves capacity for others.
 const MAX_LEASE_REQUESTS: usize = 24;
 
-/// The state of all parts, under one lock. Each keeps its fields to itself.
+/// The state of all parts, under one lock. The fields of each part are private to it.
 #[derive(Debug)]
 struct State {
     write: WritePath,
@@ -107,7 +107,7 @@ pub struct Database {
     /// Its files and their locks.
     pub storage: Storage,
     state: Mutex<State>,
-    /// Notified when an app asks for its outcome, for a worker that waits for the gate lock.
+    /// Notified when an app requests its transaction's outcome, for a worker that waits for the gate lock.
     app_returned: Condvar,
     /// The last processed entry, for callers that wait for it.
     progress: watch::Sender<u64>,
@@ -158,9 +158,9 @@ impl Database {
     pub(crate) fn durable(&self) -> (LogPosition, bool) {
         let state = self.state();
         // A fenced database gets the rest from another node, not from the log.
-        let is_given_up =
+        let is_left_behind =
             state.health.is_fenced() && state.apply.behind().is_some_and(|behind| behind.is_recorded);
-        (state.applied.durable().position, !is_given_up && !state.is_durable())
+        (state.applied.durable().position, !is_left_behind && !state.is_durable())
     }
 
     /// Whether its file has all entries that were handed to it.

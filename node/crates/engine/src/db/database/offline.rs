@@ -61,7 +61,7 @@ impl Database {
         kept::keep(self.storage.holder(), self.page_size, pages, checksum)
     }
 
-    /// Fences the database, as the change in its file can't be taken over.
+    /// Fences the database, as the change in its file can't be imported.
     pub(crate) fn reject_offline_change(self: &Arc<Self>, why: &str) {
         let mut state = self.state();
         let page = match state.applied.offline_change() {

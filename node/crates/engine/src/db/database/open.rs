@@ -150,9 +150,9 @@ impl Database {
             ?plan,
             "opened"
         );
-        // Recorded publications are committed, and somebody may have read them, so no older state is served.
-        // (If the WAL stays, an app that hasn't published the newest record asks for it, so nobody else waits
-        // for it.)
+        // Recorded publications are committed, and readers may have seen them, so no older state is served.
+        // (If the WAL stays, an app that hasn't published the newest record resolves it itself, so no other reader
+        // waits for it.)
         let newest = publications.iter().map(|p| p.index).max().unwrap_or(0);
         let void = publications.iter().filter(|p| p.is_void()).map(|p| p.index).max().unwrap_or(0);
         let served = if plan == WalPlan::Rebuild { newest } else { published.max(void) };
@@ -160,10 +160,10 @@ impl Database {
         let has_state = incoming.as_ref().is_some_and(|incoming| {
             let index = incoming.target.position.index;
             let of_this_wal: Vec<_> = records.iter().filter(|r| !r.publication.is_void()).collect();
-            let is_it = |r: &&Record| r.publication.index == index && r.txn == TxnId::default();
-            let is_on_record = of_this_wal.iter().any(is_it);
+            let is_install = |r: &&Record| r.publication.index == index && r.txn == TxnId::default();
+            let is_recorded = of_this_wal.iter().any(is_install);
             let publications: Vec<_> = of_this_wal.iter().map(|r| r.publication).collect();
-            recovery::has_state(published, index, is_on_record, &publications, RING_LEN as usize)
+            recovery::has_state(published, index, is_recorded, &publications, RING_LEN as usize)
         });
         // A state from another node belongs to no transaction, and may be ahead of this node's log.
         let published_here = records.iter().filter(|r| r.txn != TxnId::default());

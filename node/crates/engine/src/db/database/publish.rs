@@ -2,8 +2,8 @@
 //!
 //! | who publishes | when |
 //! |---|---|
-//! | the app that wrote it | it waits for the outcome: it is told, writes its own commit frame, and SQLite publishes |
-//! | the worker, through the applier | no app of this node waits for it, or the app died between being told and publishing |
+//! | the app that wrote it | it waits for the outcome: it is notified, writes its own commit frame, and SQLite publishes |
+//! | the worker, through the applier | no app of this node waits for it, or the app died between the notification and publishing |
 //! | the worker, with others as one ([`super::merge`]) | several transactions of other nodes wait |
 //!
 //! Before that, the replica must have the transaction's base and parts, and reach the checksum that the log names. The gate lock
@@ -11,9 +11,9 @@
 //! the app dies.
 //!
 //! In the common case, one app that waits for its own transaction, the caller's thread is enough:
-//! `Database::dispatch_commit` tells the app, and `Database::confirm_publication` checks that it was published when the app
-//! has released the gate lock. Neither waits. If something is in the way (earlier entries, the gate lock, a checkpoint
-//! that uses the files), the worker does the same work and waits.
+//! `Database::dispatch_commit` notifies the app, and `Database::confirm_publication` checks that it was published
+//! when the app has released the gate lock. Neither waits. If something blocks them (earlier entries, the gate
+//! lock, a checkpoint that uses the files), the worker does the same work and waits.
 
 use super::worker::Worker;
 use super::{Database, State};
@@ -33,7 +33,7 @@ use tracing::{info, warn};
 
 /// How often a worker tries to get the gate lock.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// How long it waits before it logs that.
+/// How long a worker waits for the gate lock before it logs a warning.
 const GATE_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 impl Database {
@@ -82,7 +82,7 @@ impl Database {
         None
     }
 
-    /// Tells the app that waits for this transaction that it is committed. False if no app waits.
+    /// Notifies the app that waits for this transaction that it is committed. False if no app waits.
     pub(super) fn notify_committer(
         &self,
         state: &mut State,
@@ -101,13 +101,13 @@ impl Database {
         }
         fault::point("gate.decided");
         if app.reply.send(Outcome::Committed(entry.index())).is_err() {
-            return false; // The app is gone, or gave up, before it was told.
+            return false; // The app is gone, or gave up, before the notification.
         }
         state.apply.begin_publishing(app.session, record, entry.clone(), clock::now());
         true
     }
 
-    /// Notes the result of publishing an entry by the applier.
+    /// Records the result of publishing an entry by the applier.
     pub(super) fn settle_applied(
         self: &Arc<Self>,
         state: &mut State,
@@ -118,7 +118,7 @@ impl Database {
         self.settle(state, index, result);
     }
 
-    /// Notes the result of publishing an entry.
+    /// Records the result of publishing an entry.
     fn settle(self: &Arc<Self>, state: &mut State, index: u64, result: Result<(), DbError>) {
         match result {
             Ok(()) => {
@@ -153,7 +153,7 @@ impl Worker {
             if self.notify_if_awaited(entry) {
                 return;
             }
-            // The app may come back while the worker waits for the lock that the app itself holds.
+            // The app may reconnect while the worker waits for the lock that the app itself holds.
             if self.lock_gate(Some(entry.id())) {
                 break;
             }
@@ -183,8 +183,8 @@ impl Worker {
         self.unhide_wal(applier.apply(entry)?).map(drop)
     }
 
-    /// Tells the app. Locks the files before the state, as a sync of the files must not block
-    /// threads that need the state; and only if an app waits.
+    /// Notifies the app, if one waits. Only then does it lock the files, and it does so before it locks the state, so
+    /// that a sync of the files doesn't block threads that need the state.
     fn notify_if_awaited(&self, entry: &Unpublished) -> bool {
         if !self.database.state().write.is_commit_pending(entry.id()) {
             return false;
@@ -193,7 +193,7 @@ impl Worker {
         self.database.notify_committer(&mut self.database.state(), &mut files, entry)
     }
 
-    /// Takes the gate lock. With `unless`, gives up if an app comes that waits for that transaction: false.
+    /// Takes the gate lock. With `unless`, returns false as soon as an app waits for that transaction.
     pub(super) fn lock_gate(&self, unless: Option<TxnId>) -> bool {
         let (began, mut has_warned) = (clock::now(), false);
         let mut state = self.database.state();

@@ -1,5 +1,5 @@
-//! Completes a database after a start. Its files may lack committed entries, and need all of them before
-//! anybody reads the database.
+//! Completes a database after a start. Its files may lack committed entries, and need all of them before the database
+//! is read.
 //!
 //! ```text
 //!                               start
@@ -19,7 +19,7 @@
 //!        +-------> READABLE <--------------+----------------+
 //! ```
 //!
-//! None of these ways needs a new write or a certain leader:
+//! None of these paths needs a new write or a particular leader:
 //!
 //! - *This node's log.* Recorded publications were committed. So the node applies its own log up to there
 //!   when it starts, even if the log doesn't mark these entries as committed yet (`Health::published_before`). A
@@ -27,7 +27,7 @@
 //!   formed.
 //! - *The leader's log, or a state.* If the leader has purged the entries that this node needs, it sends its
 //!   state. The node's own connections can read the incomplete database for that.
-//! - *A repair.* If the log has been applied beyond N, and N did not come with it, it never will: the database is
+//! - *A repair.* If the log has been applied beyond N, without entry N, that entry will never arrive: the database is
 //!   fenced.
 
 use super::Database;
@@ -37,7 +37,7 @@ use crate::runtime::clock;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// An incomplete database is fenced when no more entries have come for this long.
+/// An incomplete database is fenced when no more entries have arrived for this long.
 const STRANDED_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Database {

@@ -1,4 +1,4 @@
-//! One test for each bug that was found in how databases are opened, installed and given up, named after it.
+//! Regression tests for opening a database, installing a state, and falling behind.
 
 use super::{Database, scrub};
 use crate::db::DbError;
@@ -76,7 +76,7 @@ pub(super) async fn admit(database: &Arc<Database>, session: u64, token: u64) {
     granted.await.unwrap().unwrap();
 }
 
-/// Waits for what must come. Other programs may keep the machine busy.
+/// Polls until a condition is met. The timeout is generous, as other programs may keep the machine busy.
 async fn until(what: &str, met: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !met() {
@@ -87,14 +87,14 @@ async fn until(what: &str, met: impl Fn() -> bool) {
 
 /// Drops a database as a crash does. Its worker may still have it, and with it the locks of its files.
 async fn close(database: Arc<Database>) {
-    until("the worker has gone", || Arc::strong_count(&database) == 1).await;
+    until("the worker has exited", || Arc::strong_count(&database) == 1).await;
 }
 
 fn open(path: &Path) -> Result<Arc<Database>, DbError> {
     Database::open(context(), path, &Described { id: DbId(1), name: "x".into(), page_size: SIZE })
 }
 
-/// A database that was started again while a checkpoint up to entry 20 was under way.
+/// A database that was restarted while a checkpoint up to entry 20 was under way.
 async fn incomplete(dir: &Path) -> Arc<Database> {
     let (registry, database) = created(dir).await;
     let path = database.path().to_owned();
@@ -119,7 +119,7 @@ async fn install(database: &Arc<Database>, pages: &[(PageNo, Vec<u8>)]) {
     install_with(database, pages, 1, false).await;
 }
 
-/// The same, with the fields of [`Received`].
+/// Installs that state with these fields of [`Received`].
 pub(super) async fn install_with(
     database: &Arc<Database>,
     pages: &[(PageNo, Vec<u8>)],
@@ -133,17 +133,17 @@ pub(super) async fn install_with(
     installed.await.unwrap().unwrap();
 }
 
-/// Hands over the transaction at entry 20, on top of another one.
+/// Dispatches the transaction at entry 20, on top of another one.
 fn dispatch(database: &Arc<Database>, base: u64, pages: &[(PageNo, Vec<u8>)]) {
     dispatch_at(database, 20, base, pages);
 }
 
-/// Hands over the transaction at an entry, on top of another one.
+/// Dispatches the transaction at an entry, on top of another one.
 pub(super) fn dispatch_at(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)]) {
     dispatch_some(database, index, base, pages, pages.len());
 }
 
-/// The same for a transaction that writes only the first `written` of the database's pages.
+/// Dispatches a transaction that writes only the first `written` of the database's pages.
 fn dispatch_some(
     database: &Arc<Database>,
     index: u64,
@@ -157,7 +157,7 @@ fn dispatch_some(
     database.dispatch(Entry::Transaction(Logged { position: at(index), head, body }), None);
 }
 
-/// Has the database's head decide an entry, and hands it over.
+/// Decides an entry against the database's head, and dispatches it.
 pub(super) fn decide_and_dispatch(database: &Arc<Database>, logged: Logged) {
     let body = logged.body.clone();
     let entry = Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());
@@ -173,8 +173,8 @@ fn transaction(index: u64, pages: &[(PageNo, Vec<u8>)], size: usize) -> Vec<u8> 
     body
 }
 
-/// The sealed state of another node is still needed, as the file doesn't have it, when publishing the next entry
-/// fails: no checkpoint of what the hashes say could ever end, and no repair begin.
+/// Publishing an entry failed while the installed state before it was not yet in the database file. No ordinary
+/// checkpoint could then complete, so no repair could begin.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failed_publication_leaves_no_installed_state_behind() {
     let dir = tempfile::tempdir().unwrap();
@@ -192,11 +192,11 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     let ours = database.clone();
     tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
     assert!(!incoming_path(&path).exists());
-    assert!(database.fenced().is_some(), "that is for the repair to end");
+    assert!(database.fenced().is_some(), "only a repair ends that");
     let durable = database.state().applied.durable();
     assert_eq!((durable.position, durable.target), (at(10), 20));
 
-    // And should the node be started again before the repair has ended, its log has what is missing.
+    // If the node restarts before the repair has ended, its log has the missing entry.
     drop(first);
     close(database).await;
     let database = open(&path).unwrap();
@@ -227,13 +227,13 @@ async fn a_database_that_fell_behind_after_an_installation_can_be_repaired() {
     tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
     assert!(!incoming_path(&path).exists());
     assert_eq!(database.stored().position, at(10));
-    assert!(database.fenced().is_some() && behind_path(&path).exists(), "that is for the repair to end");
+    assert!(database.fenced().is_some() && behind_path(&path).exists(), "only a repair ends that");
 }
 
-/// A repair waited for the gate lock that an app kept, and what came meanwhile was given up, as the queue was full. The
-/// state that was then installed ended before that, but the database counted as complete.
+/// While a repair waited for an app's gate lock, the queue filled up and entries were discarded. The installed state
+/// was older than those entries, but the database counted as complete.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repair_that_waited_for_the_gate_does_not_forget_what_was_given_up_meanwhile() {
+async fn a_repair_that_waited_for_the_gate_accounts_for_entries_discarded_meanwhile() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, database) = created(dir.path()).await;
     let path = database.path().to_owned();
@@ -246,10 +246,10 @@ async fn a_repair_that_waited_for_the_gate_does_not_forget_what_was_given_up_mea
     let received = Received { incoming, since: 1, read: true, _turn: turn };
     database.enqueue_before_held(Work::Install { received, done });
     until("the worker waits for the app", || database.has_stalled_app()).await;
-    // More than may wait for an app that stands still.
+    // More than the queue keeps for a stalled app.
     let large: Vec<_> = (1..=300).map(|page| (PageNo(page), vec![7; SIZE.bytes()])).collect();
     dispatch(&database, 1, &large);
-    until("entries are given up", || {
+    until("entries are discarded", || {
         database.state().apply.behind().is_some_and(|behind| behind.is_recorded)
     })
     .await;
@@ -261,8 +261,8 @@ async fn a_repair_that_waited_for_the_gate_does_not_forget_what_was_given_up_mea
     assert_eq!(database.state().applied.position(), at(1));
 }
 
-/// A state that had been received before entries were given up, and was completed at the next start, took the mark away
-/// that they are missing.
+/// A state was received before entries were discarded, and installed at the next start. That removed the mark that
+/// records the missing entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind() {
     let dir = tempfile::tempdir().unwrap();
@@ -284,10 +284,10 @@ async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind()
     }
 }
 
-/// The WAL was put away while there was still on record what had been published in it: had the node died in between, the
-/// next one would have looked for that in another WAL.
+/// The WAL was discarded while its publications were still recorded. After a crash in between, the next start would
+/// have searched a different WAL for them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_on_record_is_void_before_its_wal_is_put_away() {
+async fn publications_are_voided_before_their_wal_is_discarded() {
     const LONG: u64 = 64 << 20;
     let dir = tempfile::tempdir().unwrap();
     let (registry, database) = created(dir.path()).await;
@@ -300,7 +300,7 @@ async fn what_is_on_record_is_void_before_its_wal_is_put_away() {
     let records = || SideFile::open(&path, DbId(1), SIZE).unwrap().1.records;
     assert!(records().iter().any(|record| !record.publication.is_void()));
     std::fs::File::options().write(true).open(wal_path(&path)).unwrap().set_len(LONG).unwrap();
-    // Nothing can take the place of a directory: the node ends when it comes to that.
+    // A file can't be renamed over a directory, so opening fails at that step.
     let mut in_the_way = wal_path(&path).into_os_string();
     in_the_way.push("-old");
     std::fs::create_dir(&in_the_way).unwrap();
@@ -317,10 +317,10 @@ async fn what_is_on_record_is_void_before_its_wal_is_put_away() {
     );
 }
 
-/// A node that was killed with a state of another node reads older entries of its log once more: after those, the database
-/// passed for one that has yet to get what the state has, and nobody could open it until the next write.
+/// A node that was killed after installing a state replays older log entries. They moved the processed index back, so
+/// the database appeared incomplete, and could not be opened until the next write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_entry_that_comes_again_does_not_make_a_database_older() {
+async fn a_replayed_entry_does_not_move_the_processed_index_back() {
     let dir = tempfile::tempdir().unwrap();
     let (registry, database) = created(dir.path()).await;
     let path = database.path().to_owned();
@@ -338,8 +338,8 @@ async fn an_entry_that_comes_again_does_not_make_a_database_older() {
     );
 }
 
-/// A database whose checkpoint was cut short waits for an entry before it can be read. The node's own connections had to wait
-/// for that, too, so it could neither get its state from another node nor be checkpointed.
+/// A database whose checkpoint was interrupted waits for an entry before it can be read. The node's own connections
+/// had to wait for that, too, so it could neither get its state from another node nor be checkpointed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_node_itself_reads_a_database_from_which_readers_are_kept() {
     let dir = tempfile::tempdir().unwrap();
@@ -362,14 +362,14 @@ async fn the_node_itself_reads_a_database_from_which_readers_are_kept() {
     stock().unwrap();
 }
 
-/// What a restarted database needs had gone from the log, and nothing of it came any more.
+/// The entry that a restarted database needed was purged from the log, and no later entry arrived.
 #[tokio::test(start_paused = true)]
-async fn a_database_that_the_log_has_passed_by_asks_for_a_repair() {
+async fn a_database_whose_missing_entry_was_purged_requests_a_repair() {
     let dir = tempfile::tempdir().unwrap();
     let database = incomplete(dir.path()).await;
     for _ in 0..3 {
         database.watch_recovery(19);
-        assert_eq!(database.fenced(), None, "it may still come");
+        assert_eq!(database.fenced(), None, "it may still arrive");
     }
     database.watch_recovery(20);
     until("it is fenced", || {
@@ -380,8 +380,8 @@ async fn a_database_that_the_log_has_passed_by_asks_for_a_repair() {
     assert!(database.fenced().unwrap().contains("needs entry 20"));
 }
 
-/// A snapshot didn't name a database any more. An app that was waiting for its transaction there was told that it never will
-/// commit, while it had, before the entry that dropped the database.
+/// A snapshot no longer listed a database. An app's pending transaction there was refused, although it had committed
+/// before the entry that dropped the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drop_that_comes_with_a_snapshot_does_not_refuse_what_may_have_committed() {
     let dir = tempfile::tempdir().unwrap();
@@ -409,8 +409,8 @@ async fn crash_and_open_by_stock(database: Arc<Database>, registry: Arc<Registry
     assert!(!wal_path(&path).exists(), "SQLite has copied it");
 }
 
-/// After a crash, one SELECT by a stock program made the only copy unusable: SQLite had copied the WAL into the file, which
-/// was compared with the hashes of the last checkpoint.
+/// After a crash, one SELECT by a stock program made the only replica unusable: SQLite had copied the WAL into the
+/// file, which was compared with the hashes of the last checkpoint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -435,9 +435,10 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     assert_eq!((database.fenced(), database.unreadable(), database.processed_index()), (None, None, 20));
 }
 
-/// What the log can't account for is a change, also where the log writes the same pages once more. It can be kept as a file.
+/// A write that the log doesn't account for is an offline change, even if the log rewrites the same pages. It can be
+/// saved as a file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_stock_program_has_written_is_a_change() {
+async fn a_write_by_a_stock_program_is_an_offline_change() {
     for is_written_again in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let (registry, database) = created(dir.path()).await;
@@ -462,7 +463,7 @@ async fn what_a_stock_program_has_written_is_a_change() {
 }
 
 /// An app writes a page again that it doesn't change, while a checkpoint copies it. The log left it out, and so did SQLite: after a
-/// power cut, the database file lacked it for good.
+/// power cut, the database file lacked it permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -481,7 +482,7 @@ async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     assert_eq!(known(), 2);
 }
 
-/// A checkpoint had copied a page, and the WAL went on without a restart. SQLite read the page from the file then, but
+/// A checkpoint had copied a page, and the WAL grew without a restart. SQLite read the page from the file then, but
 /// the scrub read it from the WAL, and called a corrupt file valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_scrub_finds_corruption_in_the_file_while_the_wal_still_has_the_page() {
@@ -607,7 +608,7 @@ async fn a_retired_index_is_not_repaired() {
     assert_eq!(database.fenced(), None);
 }
 
-/// The next lessor said that the transaction would never commit, and then Raft got it.
+/// The next lessor reported that the transaction would never commit, and then the proposal reached Raft.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_gets_new_files_only_when_raft_has_its_proposal() {
     let dir = tempfile::tempdir().unwrap();
@@ -620,7 +621,7 @@ async fn a_database_gets_new_files_only_when_raft_has_its_proposal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_checkpoint_takes_away_nothing_that_the_feed_has_not_read() {
+async fn a_checkpoint_waits_for_the_change_feed() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, database) = created(dir.path()).await;
     let context = database.context.clone();

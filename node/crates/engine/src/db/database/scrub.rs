@@ -66,13 +66,13 @@ impl Database {
         let mut files = self.storage.files();
         let durable = {
             let state = self.state();
-            // Changes by another program aren't taken over yet.
+            // Changes by another program aren't imported yet.
             if state.applied.offline_change().is_some() {
                 return;
             }
             state.applied.durable()
         };
-        // A restart loses the fence, and must not take the page for an offline change.
+        // A restart loses the fence, and must not mistake the page for an offline change.
         let durable = Durable { stamp: self.storage.stamp().unwrap_or_default().corrupt(), ..durable };
         if let Err(error) = files.set_durable(&durable) {
             warn!(database = self.name, "{error}");
@@ -94,7 +94,7 @@ pub(crate) async fn piece(database: &Arc<Database>, from: PageNo) -> Result<Opti
     database.context.on_thread(move || ours.scrub(from, count)).await?
 }
 
-/// Scrubs a database without a pause.
+/// Scrubs an entire database without throttling.
 pub(super) async fn all(database: &Arc<Database>) -> Result<(), DbError> {
     let mut next = Some(PageNo(1));
     while let Some(from) = next {
@@ -119,7 +119,7 @@ pub(super) async fn after_external_write(database: Arc<Database>) {
     }
 }
 
-/// Scrubs a database without a pause, for the verification at `index`.
+/// Scrubs an entire database without throttling, for the verification at `index`.
 pub(super) async fn for_verification(database: Arc<Database>, index: u64) {
     let read = all(&database).await;
     let found = match (database.fenced(), read) {

@@ -57,9 +57,9 @@ pub struct DatabaseStatus {
     pub scrub_page: u32,
     /// When a background scrub last ended, in seconds since 1970; 0: never.
     pub scrubbed_at: u64,
-    /// Copies that were set aside for the owner. Only the registry's list has them.
+    /// Files that were set aside for the operator. Filled in only in the registry's list.
     pub kept: Vec<KeptFile>,
-    /// Only the registry's list has them.
+    /// The counts of fences and repairs. Filled in only in the registry's list.
     pub repairs: RepairStats,
 }
 

@@ -42,7 +42,7 @@ impl Database {
         self.state().applied.hashes().checksum()
     }
 
-    /// Its state in words.
+    /// Describes its state, for failure messages.
     pub(crate) fn debug(&self) -> String {
         let State { write, apply, applied, .. } = &*self.state();
         let (last, head, publisher, queued) =

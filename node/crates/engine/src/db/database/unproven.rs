@@ -1,4 +1,4 @@
-//! Verifies files of which the start could not tell whether another program has changed them.
+//! Verifies a database file when startup can't determine whether another program has changed it.
 //!
 //! After an interrupted checkpoint, the database file has pages of several entries, so neither its stamp nor the
 //! stored hashes can vouch for it. Such a replica is *unproven*: once the log has been replayed, the node compares
@@ -20,8 +20,8 @@ use tracing::{debug, info, warn};
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 impl Database {
-    /// Has the file checked if it was or may have been changed. Called as the database enters the registry: the task
-    /// that does the check finds it only there.
+    /// Requests a check of the file if it was or may have been changed. Called as the database enters the registry:
+    /// the task that does the check finds it only there.
     pub(in crate::db) fn request_file_check(&self) {
         let applied = &self.state().applied;
         if applied.offline_change().is_some() || applied.unproven().is_some() {

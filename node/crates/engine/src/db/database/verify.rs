@@ -14,7 +14,7 @@ use std::time::Duration;
 const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Worker {
-    /// Records the checksum at an entry; with `files`, hashes the file, too, and with `scrub`, has all pages read.
+    /// Records the checksum at an entry; with `files`, hashes the file, too, and with `scrub`, starts a scrub.
     pub(super) fn verify(&self, index: u64, files: bool, scrub: bool) {
         let needs_hash = {
             let State { applied, health, .. } = &mut *self.database.state();

@@ -1,7 +1,7 @@
 //! A view: all of a database at one entry, page by page, while writers, readers and checkpoints continue.
 //!
 //! Each view holds an ordinary read transaction of the node's SQLite. Its reader slot keeps the frames and pages of its
-//! snapshot from being overwritten. The view reads the pages itself, past SQLite, from the WAL and the file.
+//! snapshot from being overwritten. The view reads the pages itself, bypassing SQLite, from the WAL and the file.
 
 use super::Database;
 use crate::db::apply::queue::Work;
@@ -28,7 +28,7 @@ const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Makes SQLite take a snapshot, and read nothing but the database header: a corrupt schema must not get in the way.
 const READ: &str = "PRAGMA user_version";
 
-/// A read transaction that has just taken its snapshot. Until the caller has noted the state that belongs to it,
+/// A read transaction that has just taken its snapshot. Until the caller has captured the state that belongs to it,
 /// the worker is paused, and there is no checkpoint.
 pub(super) struct PausedRead<'a> {
     pub reader: Connection,
@@ -46,7 +46,7 @@ pub struct View {
     pub position: LogPosition,
     /// Its checksum, as this node's state has it.
     pub checksum: DbChecksum,
-    /// Whether files and hashes are of the same entry. They aren't while the log is read again after a start.
+    /// Whether files and hashes are of the same entry. They aren't while the log is replayed after a start.
     pub consistent: bool,
     /// Whether they should be, so that a page that differs from its hash is corrupt.
     pub(crate) comparable: bool,
@@ -81,14 +81,14 @@ impl Database {
         if blocking::receive(&is_paused, PAUSE_TIMEOUT).is_err() {
             return Ok(None);
         }
-        // Taken only now, as the worker's present task may need it.
+        // Taken only now, as the worker's current task may need it.
         let Some(checkpointing) = self.storage.try_lock_checkpoints() else { return Ok(None) };
         reader.execute_batch("BEGIN").map_err(&sql_error)?;
         reader.query_row(READ, [], |_| Ok(())).map_err(&sql_error)?;
         Ok(Some(PausedRead { reader, checkpointing, resume_worker }))
     }
 
-    /// A view of the present state, with the hashes of `count` pages from `first` on. Blocks. `None`: it
+    /// A view of the current state, with the hashes of `count` pages from `first` on. Blocks. `None`: it
     /// isn't possible now; try again later.
     fn view(self: &Arc<Self>, first: PageNo, count: u32) -> Result<Option<View>, DbError> {
         let Some(paused) = self.pause(true)? else { return Ok(None) };
@@ -154,7 +154,7 @@ impl View {
     }
 }
 
-/// Repeats an attempt while it isn't possible.
+/// Retries an attempt that returns `None`, for about a second.
 pub(crate) fn retry_while_busy<T>(
     mut attempt: impl FnMut() -> Result<Option<T>, DbError>,
 ) -> Result<Option<T>, DbError> {
@@ -170,12 +170,12 @@ pub(crate) fn retry_while_busy<T>(
 }
 
 impl Database {
-    /// A view of the database; waits for a while if necessary.
+    /// Takes a view of the database. Blocks, and retries briefly while the database is busy.
     pub fn wait_view(self: &Arc<Self>) -> Result<View, DbError> {
         self.wait_view_of(PageNo(1), u32::MAX)
     }
 
-    /// The same with the hashes of some pages.
+    /// As [`Database::wait_view`], with the hashes of only `count` pages from `first` on.
     pub(crate) fn wait_view_of(self: &Arc<Self>, first: PageNo, count: u32) -> Result<View, DbError> {
         let view = retry_while_busy(|| self.view(first, count))?;
         let busy = || io::Error::from(io::ErrorKind::ResourceBusy);

@@ -29,7 +29,7 @@ impl Database {
         self.step(&mut self.state(), events)
     }
 
-    /// Answers the writers that can be answered now, as after a deadline or a change of leader.
+    /// Responds to the writers whose wait is over, for example after a deadline or a change of leader.
     pub(crate) fn poll_writers(self: &Arc<Self>) {
         self.write_path(|path| path.poll());
     }
@@ -93,7 +93,7 @@ impl Database {
         }
     }
 
-    /// Takes a transaction, or the last part of one, for proposal: checks it against the lease, and computes the
+    /// Prepares a transaction, or the last part of one, for proposal: checks it against the lease, and computes the
     /// checksum that the database will have.
     pub(crate) fn begin_commit(
         self: &Arc<Self>,
@@ -102,7 +102,7 @@ impl Database {
         target: WalTarget,
         txn: &Transaction<'_>,
     ) -> Result<PreparedProposal, ProposalError> {
-        // The pages are hashed before the lock is taken; those of parts were hashed when they came.
+        // The pages are hashed before the lock is taken; those of parts were hashed when they arrived.
         let delta = (txn.piece() == Piece::Whole).then(|| PageHashes::delta(txn.db_size(), txn.pages()));
         let state = &mut *self.state();
         let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
@@ -122,7 +122,7 @@ impl Database {
         self.step(state, |path| path.prepare(session, route, (txn.id(), piece), after))
     }
 
-    /// Takes a part for proposal. Its outcome is "committed" once it is in the log and counts.
+    /// Prepares a part for proposal. Its outcome is "committed" once it is in the log and counts.
     pub(crate) fn begin_part(
         self: &Arc<Self>,
         session: SessionId,
@@ -147,7 +147,7 @@ impl Database {
         self.step(state, |path| path.prepare(session, route, (txn.id(), piece), (DbChecksum(0), known)))
     }
 
-    /// Takes back a session's lease.
+    /// Releases a session's lease.
     pub(crate) fn release(self: &Arc<Self>, session: SessionId, token: u64, linger: bool) {
         let state = &mut *self.state();
         self.step(state, |path| path.release(session, token, linger));
@@ -166,7 +166,7 @@ impl Database {
         self.step(state, |path| path.poll());
     }
 
-    /// Notes that a session has finished publishing, or is gone.
+    /// Records that a session has finished publishing, or is gone.
     fn end_publishing(self: &Arc<Self>, state: &mut State, session: SessionId) {
         if state.apply.end_publishing(session) && !self.confirm_publication(state) {
             self.wake(state);
@@ -177,13 +177,13 @@ impl Database {
     pub(crate) async fn conclude(self: &Arc<Self>, id: TxnId) {
         self.write_path(|path| path.end_proposal_of(id));
         if self.context.commit_index(self.id, id).is_some() {
-            // The worker tells the app.
+            // The worker notifies the app.
             self.settled().await;
         }
         self.write_path(|path| path.conclude(id));
     }
 
-    /// Answers an app that asks for its transaction, as it lost its connection within COMMIT.
+    /// Resolves the outcome of a transaction whose app lost its connection within COMMIT.
     pub(crate) fn resolve(
         self: &Arc<Self>,
         session: SessionId,
@@ -218,7 +218,7 @@ impl Database {
     }
 }
 
-/// Probes the holder of the lease for as long as the write path wants that.
+/// Probes the holder of the lease until the write path ends the probing.
 async fn probe_holder(database: Weak<Database>) {
     loop {
         tokio::time::sleep(PROBE_INTERVAL).await;

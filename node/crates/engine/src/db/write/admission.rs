@@ -4,10 +4,10 @@
 //! ```text
 //! app ──acquire──► waits ──request──► lessor, here ([`super::lessor`]) or on the leader ([`crate::cluster::leases`])
 //!                                        │ lease: token, term, head
-//!     admitted ◄── the replica has the head, and nobody publishes ◄── received
+//!     admitted ◄── the replica has the head, and no app publishes ◄── received
 //! ```
 //!
-//! The lease orders writers in the whole cluster. This node admits an app once its replica has everything up to the
+//! The lease orders writers across the cluster. This node admits an app once its replica has everything up to the
 //! lease's head, and returns a lease that it can't use.
 
 use super::liveness::AppProcess;
@@ -30,8 +30,8 @@ const MAX_BEHIND: usize = 256;
 /// How much longer than requested a session waits for the leader's response, as the leader may be far away.
 /// Apps wait longer than that for their node (`vfs/src/gate/client.rs`).
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// How much longer a session waits when it has the lease but this node still uses the files, for a checkpoint,
-/// say. An app that writes alone may have no busy timeout, and would never find a lock with plain SQLite.
+/// How much longer a session waits when it has the lease but this node still uses the files, for example for a
+/// checkpoint. A sole writer may have no busy timeout, as plain SQLite would never block it.
 pub(super) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 
 /// The apps of this node that have a database open.
@@ -100,7 +100,7 @@ pub(crate) struct Route {
 pub(crate) enum LocalRequest {
     /// The session waits in this node's queue, or no longer waits.
     Handled,
-    /// This node can't grant leases; the refusal says why.
+    /// This node can't grant leases; the refusal gives the reason.
     NotLessor(Refusal),
 }
 
@@ -122,7 +122,7 @@ impl Writers {
         self.waiters.get_mut(&session).filter(|waiter| waiter.ticket == ticket)
     }
 
-    /// Notes that the lease of an app here has ended before its transaction.
+    /// Records that the lease of an app here has ended before its transaction.
     pub(crate) fn revoke(&mut self, session: SessionId) {
         if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.session == session) {
             admitted.is_revoked = true;
@@ -196,7 +196,7 @@ impl Transition<'_> {
         Ok(admitted.route)
     }
 
-    /// Takes back a session's lease. The caller polls once it has ended the session's publication.
+    /// Releases a session's lease. The caller polls once it has ended the session's publication.
     pub(crate) fn release(&mut self, session: SessionId, token: u64, linger: bool) {
         // Only its holder returns a lease, even if another session knows the token.
         let is_holder = |it: &mut Admitted| it.session == session && it.route.lease.token == token;
@@ -254,14 +254,14 @@ impl Transition<'_> {
         LocalRequest::Handled
     }
 
-    /// Notes that a session's request is on its way to the leader.
+    /// Records that a session's request is on its way to the leader.
     pub(crate) fn record_request(&mut self, session: SessionId, ticket: u64) {
         if let Some(waiter) = self.writers.waiter(session, ticket) {
             waiter.is_requested = true;
         }
     }
 
-    /// Notes why a session hasn't got the lease yet. Once its deadline has passed, it gets this refusal.
+    /// Records why a session hasn't got the lease yet. Once its deadline has passed, it gets this refusal.
     pub(crate) fn record_refusal(&mut self, session: SessionId, ticket: u64, refusal: Refusal) {
         let Some(waiter) = self.writers.waiter(session, ticket) else { return };
         (waiter.refusal, waiter.is_requested) = (Some(refusal), false);
@@ -291,7 +291,7 @@ impl Transition<'_> {
         Some(Refusal::new(RefusalCode::Fenced, format!("{name} is fenced on this node: {why}")))
     }
 
-    /// When the admitted app was told "committed", which ended its lease.
+    /// When the admitted app was notified of its commit, which ended its lease.
     fn committed_since(&self) -> Option<Instant> {
         let (admitted, (publisher, since)) = (self.writers.admitted.as_ref()?, self.replica.publisher?);
         (admitted.session == publisher).then_some(since)
@@ -363,7 +363,7 @@ impl Transition<'_> {
         self.take_lease(ReceivedLease { session, ticket, route: Route { lessor: self.node, lease } });
     }
 
-    /// Keeps a granted lease until its session can be admitted, or returns it if nobody waits for it.
+    /// Keeps a granted lease until its session can be admitted, or returns it if the session no longer waits.
     pub(super) fn take_lease(&mut self, received: ReceivedLease) {
         let ReceivedLease { session, ticket, route } = received;
         let admitted = self.writers.admitted.as_ref();

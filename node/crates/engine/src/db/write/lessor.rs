@@ -55,7 +55,7 @@ struct Proposal {
     watchers: Vec<oneshot::Sender<()>>,
 }
 
-/// What the log has made of a proposal.
+/// How the log has decided a proposal's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoggedAs {
     Part,
@@ -106,7 +106,7 @@ impl Lessor {
         Lessor { leases: LeaseTable::new(first_token, timeouts), ..Lessor::default() }
     }
 
-    /// Whether nobody has the lease or waits for it.
+    /// Whether the lease is free and no writer waits for it.
     pub(crate) fn is_idle(&self) -> bool {
         self.remote_waiters.is_empty()
             && self.in_flight.is_none()
@@ -114,7 +114,7 @@ impl Lessor {
             && self.leases.waiting() == 0
     }
 
-    /// Notes the first entry of a term: older proposals that aren't in the log never will be.
+    /// Handles the first entry of a term: older proposals that aren't in the log never will be.
     pub(crate) fn end_proposals_before(&mut self, term: u64) {
         self.in_flight.take_if(|proposal| proposal.term < term);
     }
@@ -171,7 +171,7 @@ impl Transition<'_> {
         self.lessor.leases.grant_ahead(who, ticket, condition, self.now)
     }
 
-    /// Takes back a lease from another node.
+    /// Releases a lease that another node returns.
     pub(crate) fn release_remote(&mut self, node: u64, token: u64, linger: bool) {
         if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
             self.lessor.leases.release(token, linger, self.now);
@@ -179,7 +179,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Bars a transaction, as a node asks for its outcome: from now on, no proposal is accepted under this
+    /// Bars a transaction, as a node requests its outcome: from now on, no proposal is accepted under this
     /// token, from an earlier process of the node, or for that transaction. The receiver, if there is one,
     /// resolves once Raft has what was accepted before.
     pub(crate) fn bar(
@@ -193,7 +193,7 @@ impl Transition<'_> {
         if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
             self.lessor.leases.release(token, false, self.now);
         }
-        // The asking node may not know the token.
+        // The requesting node may not know the token.
         let id = if holds!(Bar) { id } else { TxnId::default() };
         self.lessor.leases.bar(id);
         self.poll();
@@ -263,7 +263,7 @@ impl Transition<'_> {
         self.lessor.in_flight.as_ref().is_some_and(|proposal| proposal.number == number)
     }
 
-    /// Notes that Raft has a proposal whose fate is open.
+    /// Records that Raft has a proposal whose fate is open.
     pub(crate) fn mark_sent(&mut self, number: u64) {
         if let Some(proposal) = self.lessor.in_flight.as_mut().filter(|proposal| proposal.number == number) {
             proposal.is_sent = true;
@@ -296,7 +296,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Ends the flight of a proposal whose entry was dispatched. A commit ends its lease.
+    /// Completes the proposal in flight whose entry was dispatched. A commit ends its lease.
     pub(super) fn complete_proposal(&mut self, id: TxnId, logged: LoggedAs) {
         let Some(Proposal { token, .. }) = self.lessor.in_flight.take_if(|proposal| proposal.id == id) else {
             return;
@@ -393,7 +393,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Passes a decision of the lease table on to its writer. True if it was a grant that nobody waits for any more,
+    /// Passes a decision of the lease table on to its writer. True if it was a grant whose writer no longer waits,
     /// so that the lease is free again.
     fn deliver(&mut self, action: Action) -> bool {
         trace!(database = self.database.name, ?action, "lease");

@@ -59,7 +59,7 @@ impl fmt::Display for LongWriter {
 
 /// On the leader.
 impl Transition<'_> {
-    /// Has the holder of the lease probed, for as long as it has the lease and others wait.
+    /// Starts probing the holder of the lease, for as long as it has the lease and others wait.
     pub(super) fn start_probing(&mut self) {
         let lessor = &mut *self.lessor;
         if !lessor.is_probing && lessor.leases.waiting() > 0 && lessor.leases.holder().is_some() {
@@ -78,7 +78,7 @@ impl Transition<'_> {
         if lessor.is_probing { ControlFlow::Continue(suspect) } else { ControlFlow::Break(()) }
     }
 
-    /// Takes the reply of the holder's node; `None` if it doesn't know the holder, or didn't reply.
+    /// Records the reply of the holder's node; `None` if it doesn't know the holder, or didn't reply.
     pub(crate) fn record_probe(&mut self, token: u64, reply: Option<ProbeReply>) {
         let Some((who, _)) = self.lessor.leases.holder().filter(|(_, lease)| lease.token == token) else {
             return;
@@ -88,7 +88,7 @@ impl Transition<'_> {
         }
         let previous = self.lessor.probed.filter(|probed| probed.token == token);
         let since = self.lessor.leases.held_since().map_or(0, |since| self.cluster.unix_time(since));
-        // The same description as before, which waiting apps have got already.
+        // The same description as before, which waiting apps have already received.
         let mut writer = previous.map_or(LongWriter { node: who.node, pid: 0, since }, |it| it.writer);
         writer.pid = reply.map(|reply| reply.pid).filter(|pid| *pid != 0).unwrap_or(writer.pid);
         self.lessor.probed = Some(ProbedHolder { token, writer });

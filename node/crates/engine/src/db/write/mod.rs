@@ -1,5 +1,5 @@
 //! The write path of one database: a state machine without I/O that decides which app may write, which proposal may go
-//! to Raft, and what outcome an app is told.
+//! to Raft, and which outcome an app receives.
 //!
 //! ```text
 //! event, replica's position, time ──► WritePath ──► actions: replies, messages to the leader, timers
@@ -13,8 +13,8 @@
 //! | `liveness` | | whether the holder of the lease has to be probed, and how to name it |
 //!
 //! The caller begins a `Transition` with the current `ReplicaPosition`, applies events to it, and performs the
-//! resulting actions in order before it releases the database's lock. The machine reads no clock, touches no file and
-//! starts no task. It keeps the reply channels of those who wait, and hands each back in an action with its reply.
+//! resulting actions in order before it releases the database's lock. The machine reads no clock, accesses no file and
+//! starts no task. It keeps the reply channels of waiting callers, and returns each in an action with its reply.
 //!
 //! At most one app is admitted, at most one transaction is *pending* (proposed, outcome unknown), and at most one is
 //! *publishing* (committed, its app is writing the commit frame). No app is admitted while a transaction is pending or
@@ -106,11 +106,11 @@ pub(crate) trait ClusterView {
 /// What the caller has to do after a transition.
 #[derive(Debug)]
 pub(crate) enum WriteAction {
-    /// Answer a session of this node that wants to write.
+    /// Respond to a session of this node that wants to write.
     SendGrant(oneshot::Sender<Result<Grant, Refusal>>, Result<Grant, Refusal>),
-    /// Answer another node's request for the lease.
+    /// Respond to another node's request for the lease.
     SendLease(oneshot::Sender<Result<Lease, Refusal>>, Result<Lease, Refusal>),
-    /// Tell an app the outcome of its transaction.
+    /// Send an app the outcome of its transaction.
     SendOutcome(oneshot::Sender<Outcome>, Outcome),
     /// Request the lease from the leader until the deadline.
     RequestLease { session: SessionId, ticket: u64, attempts: u32, deadline: Instant },
@@ -120,7 +120,7 @@ pub(crate) enum WriteAction {
     PollAt(Instant),
     /// Call [`Transition::expire_prefetch`] after this time.
     ExpirePrefetch { ticket: u64, after: Duration },
-    /// Call [`Transition::next_probe`] regularly, until it says to stop.
+    /// Call [`Transition::next_probe`] regularly, until it returns `Break`.
     StartProbing,
     /// Fence the replica for this reason.
     Fence(String),
@@ -167,7 +167,7 @@ impl WritePath {
         (events(&mut transition), transition.actions)
     }
 
-    /// Whether nobody writes or wants to, on any node that this one knows of.
+    /// Whether no app is writing or waiting to write, on any node that this one knows of.
     pub(crate) fn is_idle(&self) -> bool {
         self.pending.is_none() && self.writers.is_idle() && self.lessor.is_idle()
     }
@@ -179,7 +179,7 @@ impl WritePath {
 }
 
 impl Transition<'_> {
-    /// Answers all waiting sessions that can be answered now. One whose deadline has passed is refused only if it can't
+    /// Responds to all sessions whose wait is over. One whose deadline has passed is refused only if it can't
     /// be admitted: the node may not have run meanwhile.
     pub(crate) fn poll(&mut self) {
         if (self.replica.is_dropped || self.replica.retired.is_some())

@@ -3,7 +3,7 @@
 //!
 //! The outcome comes from the log ([`quire_node_core::heads`]), never from what this replica has applied: a replica
 //! that is fenced, or was restarted or repaired, misses commits. "Refused" lets the app repeat the transaction, so it
-//! takes proof; without that, the outcome is unknown.
+//! requires proof; without that, the outcome is unknown.
 
 use super::lessor::LoggedAs;
 use super::{ProposalError, ProposalHeader, Route, Transition, WriteAction, WritePath};
@@ -37,7 +37,7 @@ pub(super) struct Pending {
 /// How much of a transaction a proposal is.
 #[derive(Debug)]
 pub(crate) enum PendingPiece {
-    /// A part, with its sequence. It takes no effect by itself: *committed* says that it is in the log and counts.
+    /// A part, with its sequence. It takes no effect by itself: *committed* means that it is in the log and counts.
     Part(u32),
     /// All of it, or its last part.
     Commit {
@@ -68,7 +68,7 @@ pub(crate) struct Committer {
     pub reply: oneshot::Sender<Outcome>,
 }
 
-/// The response to an app that asks for a transaction's outcome.
+/// The response to an app that requests a transaction's outcome.
 #[derive(Debug)]
 pub(crate) enum Resolution {
     /// The outcome is known.
@@ -91,7 +91,7 @@ impl Pending {
     }
 }
 
-/// The hand-over of a committed transaction to whoever publishes it.
+/// The hand-over of a committed transaction to the app or the worker that publishes it.
 impl WritePath {
     /// Whether this transaction is pending, and not only a part of it.
     pub(crate) fn is_commit_pending(&self, id: TxnId) -> bool {
@@ -163,14 +163,14 @@ impl Transition<'_> {
         self.poll();
     }
 
-    /// Notes that the app has stopped waiting for this transaction; the proposal continues.
+    /// Records that the app has stopped waiting for this transaction; the proposal continues.
     pub(crate) fn abandon(&mut self, id: TxnId) {
         if let Some(pending) = self.pending.as_mut().filter(|pending| pending.id == id) {
             pending.waiter = None;
         }
     }
 
-    /// Answers an app that asks for its transaction, as it lost its connection within COMMIT. `published` is the
+    /// Resolves the outcome of a transaction whose app lost its connection within COMMIT. `published` is the
     /// transaction's entry if the replica has a record of it, and `processed` the replica's last processed entry.
     pub(crate) fn resolve(
         &mut self,
@@ -179,8 +179,8 @@ impl Transition<'_> {
         published: Option<u64>,
         processed: u64,
     ) -> Resolution {
-        let is_past = |index: &u64| *index <= processed || self.replica.fenced.is_some();
-        if let Some(index) = published.or_else(|| self.commit_index(id).filter(is_past)) {
+        let is_processed = |index: &u64| *index <= processed || self.replica.fenced.is_some();
+        if let Some(index) = published.or_else(|| self.commit_index(id).filter(is_processed)) {
             // Only the applier can have published it, after the app had released the lock.
             return Resolution::Known(committed_without_app(index));
         }
@@ -192,7 +192,7 @@ impl Transition<'_> {
             }
             Some(_) => Resolution::Known(self.final_outcome(id, base, "another transaction took its place")),
             None => {
-                // Its term is unknown, but can't be later than the present one.
+                // Its term is unknown, but can't be later than the current one.
                 let term = self.cluster.current_term();
                 let piece = PendingPiece::Commit { target, delta: None };
                 *self.pending = Some(Pending { id, piece, term, base, session, waiter: Some(waiter) });
@@ -204,7 +204,7 @@ impl Transition<'_> {
 
 /// Events of the log and of the replica. The caller polls once the replica has taken the entry, too.
 impl Transition<'_> {
-    /// Takes the entry that commits a transaction on `base`. If that is the pending one, it stays pending until the
+    /// Handles the entry that commits a transaction on `base`. If that is the pending one, it stays pending until the
     /// replica has applied it ([`WritePath::take_committer`]).
     pub(crate) fn on_commit(&mut self, id: TxnId, base: u64) {
         self.complete_proposal(id, LoggedAs::Commit);
@@ -216,7 +216,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Takes the entry of an accepted part.
+    /// Handles the entry of an accepted part.
     pub(crate) fn on_part(&mut self, index: u64, id: TxnId, sequence: u32) {
         self.complete_proposal(id, LoggedAs::Part);
         let pending = self.pending.as_ref().filter(|pending| pending.id == id);
@@ -230,7 +230,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Takes the entry of a transaction or a part that wasn't accepted.
+    /// Handles the entry of a transaction or a part that wasn't accepted.
     pub(crate) fn on_skipped(&mut self, index: u64, id: TxnId, is_part: bool, decision: Decision) {
         self.complete_proposal(id, LoggedAs::Skipped);
         debug!(database = self.database.name, index, transaction = %id, is_part, ?decision, "skipped");
@@ -242,17 +242,18 @@ impl Transition<'_> {
         }
     }
 
-    /// Takes the first entry of a term: older proposals that aren't in the log by now never will be.
+    /// Handles the first entry of a term: older proposals that aren't in the log by now never will be.
     pub(crate) fn on_term(&mut self, term: u64) {
         self.lessor.end_proposals_before(term);
         let pending = self.pending.as_ref().filter(|pending| pending.term.is_some_and(|it| it < term));
-        // The worker answers a transaction that has committed.
+        // The worker reports the outcome of a transaction that has committed.
         if pending.is_some_and(|pending| self.commit_index(pending.id).is_none()) {
             self.conclude_pending("the leader changed before it committed");
         }
     }
 
-    /// Answers the pending transaction of a fenced replica if it has committed: its app must not publish it.
+    /// Reports an unknown outcome for the pending transaction of a fenced replica if it has committed: its app must
+    /// not publish it.
     pub(crate) fn report_unpublishable(&mut self) {
         let pending = self.pending.as_ref().filter(|pending| pending.is_commit());
         if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {

@@ -15,8 +15,8 @@ use super::{Transition, WriteAction};
 use quire_node_core::lease::{Lease, SessionId};
 use std::time::Duration;
 
-/// How long a prefetched lease is kept. An app that asks for the lease within the same time after a commit writes one
-/// transaction after the other.
+/// How long a prefetched lease is kept. An app that requests the lease within this time after a commit counts as
+/// writing back to back.
 pub(crate) fn ttl(is_leader_far: bool) -> Duration {
     Duration::from_millis(if is_leader_far { 10 } else { 2 })
 }
@@ -54,7 +54,7 @@ impl Writers {
 }
 
 impl Transition<'_> {
-    /// Notes that a session's next lease is being requested. Returns the ticket of that attempt.
+    /// Records that a session's next lease is being requested. Returns the ticket of that attempt.
     pub(crate) fn begin_prefetch(&mut self, session: SessionId, ttl: Duration) -> u64 {
         let term = self.cluster.applied_term();
         self.cancel_prefetch(|_| true);
@@ -65,7 +65,7 @@ impl Transition<'_> {
         ticket
     }
 
-    /// Takes the leader's response, with the lease or without it.
+    /// Handles the leader's response, with the lease or without it.
     pub(crate) fn finish_prefetch(&mut self, ticket: u64, lease: Option<Lease>, lessor: u64) {
         let prefetch = self.writers.prefetch.take_if(|prefetch| prefetch.ticket == ticket);
         let waiter = self.writers.waiters.iter().find(|(_, waiter)| waiter.ticket == ticket);

@@ -185,7 +185,7 @@ fn a_writer_past_its_deadline_gets_a_free_lease() {
 }
 
 /// An app without a busy timeout writes alone, and the node is still at work on its last transaction, for longer than
-/// the app would wait for another writer. It waits, as nobody has locked anything.
+/// the app would wait for another writer. It keeps waiting, as no other writer holds a lock.
 #[test]
 fn a_lone_writer_waits_for_its_own_node() {
     let mut node = Fixture::new(false);
@@ -222,7 +222,7 @@ fn a_replica_that_differs_from_the_head_is_fenced_instead_of_written() {
 }
 
 #[test]
-fn a_lease_that_nobody_waits_for_goes_to_the_next_writer() {
+fn an_abandoned_grant_goes_to_the_next_writer() {
     let mut node = Fixture::new(true);
     let token = granted(node.acquire(5, TIMEOUT));
     let deadline = node.now + TIMEOUT;
@@ -281,7 +281,7 @@ fn a_prefetched_lease_is_used_or_returned() {
         node.step(|path| path.finish_prefetch(ticket, token.map(lease), LEADER));
     };
 
-    // It arrives before the app asks, and after that.
+    // It arrives before the app requests it, then after.
     for (token, is_first) in [(1, true), (2, false)] {
         let ticket = begin(&mut node);
         if is_first {
@@ -305,7 +305,7 @@ fn a_prefetched_lease_is_used_or_returned() {
     drop(grant);
     node.disconnect(5);
 
-    // The node returns it after its time to live, when another app here asks, and when its own app ends.
+    // The node returns it after its time to live, when another app here requests it, and when its own app ends.
     let ticket = begin(&mut node);
     finish(&mut node, ticket, Some(3));
     node.elapse(TTL);
@@ -323,7 +323,7 @@ fn a_prefetched_lease_is_used_or_returned() {
 }
 
 #[test]
-fn a_part_whose_outcome_is_lost_is_answered_and_keeps_nobody_out() {
+fn a_part_whose_outcome_is_lost_gets_a_response_and_blocks_no_writer() {
     let mut node = Fixture::new(false);
     let mut outcome = node.propose(PendingPiece::Part(3));
     assert!(node.step(|path| path.is_pending(ID)) && !node.path.is_awaited(ID), "it is not a COMMIT");
