@@ -11,6 +11,7 @@
 
 use super::pairs::State;
 use super::raft::{Entry, Role};
+use super::violation::Violation;
 use super::world::{World, note};
 use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
@@ -27,7 +28,7 @@ pub(super) fn entry(world: &World, entry: &Entry) {
     let id = match changed {
         Ok(Some(id)) => id,
         Ok(None) => return,
-        Err(why) => return world.fail_early(why),
+        Err(why) => return world.fail_early(why.to_string()),
     };
     let model = world.model();
     let history = model.history(id);
@@ -117,7 +118,7 @@ pub(super) fn pages(
     id: DbId,
     least: u64,
     found: &[Vec<u8>],
-) -> Result<bool, String> {
+) -> Result<bool, Violation> {
     let (model, injuries) = (world.model(), world.injuries());
     let history = model.history(id);
     let matches = |pages: &[Vec<u8>]| {
@@ -136,7 +137,7 @@ pub(super) fn pages(
         || format!("pages that the log never had together (page, entry): {wrong:?}"),
         |version| format!("entry {}", version.index),
     );
-    Err(format!("{} on node {node} has {has}, and must have entry {least}", history.name))
+    Err(Violation::new(format!("{} on node {node} has {has}, and must have entry {least}", history.name)))
 }
 
 /// A copy may be fenced only if its files were damaged, or its state could not be had when it was to be.

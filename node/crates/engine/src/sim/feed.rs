@@ -8,6 +8,7 @@
 //! nobody looks at the pages.
 
 use super::follower::{Follower, database_of};
+use super::violation::Violation;
 use super::world::World;
 use crate::db::database::Database;
 use crate::db::pre_images::{FeedState, PreImages};
@@ -126,7 +127,7 @@ impl Feed {
                 Effect::Change(parts) if !self.may_have_gap(id) => {
                     self.check_change(database, at.index, &parts)
                 }
-                Effect::Gap if !self.may_have_gap(id) => Err("it lacks an earlier entry".into()),
+                Effect::Gap if !self.may_have_gap(id) => Err(Violation::new("it lacks an earlier entry")),
                 Effect::Gap => {
                     self.followers.remove(&id);
                     Ok(())
@@ -152,8 +153,7 @@ impl Feed {
     }
 
     /// Looks at the pages before a transaction.
-    fn check_change(&mut self, database: &Database, index: u64, parts: &[u64]) -> Result<(), String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
+    fn check_change(&mut self, database: &Database, index: u64, parts: &[u64]) -> Result<(), Violation> {
         let images = &self.images;
         let read = self.world.kept(self.id, |kept| kept.index);
         let (from, before) = match self.chains.entry(database.id) {
@@ -162,10 +162,10 @@ impl Feed {
                 let (stored, at) = (database.stored(), database.stored().position.index);
                 // A feed that begins here would never find out what that has changed.
                 if stored.target.max(at) > read.max(database.id.0) {
-                    return Err(format!(
+                    return Err(Violation::new(format!(
                         "the file has entry {}, the feed has read {read}",
                         stored.target.max(at)
-                    ));
+                    )));
                 }
                 place.insert((at, PreImages::new(images.clone(), at, stored.pages)))
             }
@@ -183,7 +183,7 @@ impl Feed {
             else {
                 continue;
             };
-            before.take(&mut next, &Transaction::decode(&body).unwrap()).map_err(|error| text(&error))?;
+            before.take(&mut next, &Transaction::decode(&body).unwrap()).map_err(Violation::new)?;
         }
         // What was read in an earlier life may be in the file.
         if index > read {
@@ -191,12 +191,12 @@ impl Feed {
             let pages = self.world.model().history(database.id).since(index - 1)[0].pages.clone();
             for page in next.pages() {
                 let Some(expected) = pages.get(page as usize - 1) else { continue };
-                if state.read(page).map_err(|error| text(&error))? != expected[..] {
-                    return Err(format!("page {page} is not as it was before"));
+                if state.read(page).map_err(Violation::new)? != expected[..] {
+                    return Err(Violation::new(format!("page {page} is not as it was before")));
                 }
             }
             if database.stored().target >= index {
-                return Err("a checkpoint did not wait".into());
+                return Err(Violation::new("a checkpoint did not wait"));
             }
         }
         before.apply(index, next);

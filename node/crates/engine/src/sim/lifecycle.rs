@@ -1,6 +1,7 @@
 //! How a node starts, what runs on it, and how it crashes.
 
 use super::net::Seat;
+use super::violation::Violation;
 use super::world::{COMMIT_DEADLINE, Live, Member, World, note};
 use super::{Hooks, Visit, check, disk, feed, times, uploader};
 use crate::config::Config;
@@ -68,9 +69,9 @@ impl World {
         self.changed(id);
     }
 
-    fn open(&self, id: u64, dir: &Path) -> Result<Live, String> {
+    fn open(&self, id: u64, dir: &Path) -> Result<Live, Violation> {
         let args = NodeArgs { data_dir: Some(dir.to_owned()), node_id: Some(id), ..NodeArgs::default() };
-        let mut config = Config::new(args).map_err(|error| error.to_string())?;
+        let mut config = Config::new(args).map_err(Violation::new)?;
         let progress = self.how.is_limited.then_some(LEASE_TIMEOUT);
         config.databases.lease_timeout = LeaseTimeouts { silence: LEASE_TIMEOUT, progress };
         config.limits.commit_deadline = COMMIT_DEADLINE;
@@ -83,11 +84,11 @@ impl World {
         }
         let context = Arc::new(context);
         self.inspect_files(&dir.join("db"));
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), KEEP).map_err(|e| text(&e))?);
-        let machine = Machine::open(dir, registry.clone(), context.clone()).map_err(|e| text(&e))?;
+        let registry =
+            Arc::new(Registry::new(&dir.join("db"), context.clone(), KEEP).map_err(Violation::new)?);
+        let machine = Machine::open(dir, registry.clone(), context.clone()).map_err(Violation::new)?;
         let machine = Arc::new(machine);
-        let applied = machine.applied().map_err(|e| text(&e))?;
+        let applied = machine.applied().map_err(Violation::new)?;
         let durable = applied.position.map_or(0, |at| at.index + 1);
         let all = self.first(u64::MAX);
         let (status, lives) = {
@@ -101,7 +102,9 @@ impl World {
             machine.log_opened(member.log.as_ref().expect("a recovered log").commands());
             let kept = member.replica.len();
             if durable > kept {
-                return Err(format!("its state is that of {durable} entries, its log has {kept}"));
+                return Err(Violation::new(format!(
+                    "its state is that of {durable} entries, its log has {kept}"
+                )));
             }
             if !super::is_broken(super::Rule::Memory) {
                 self.remember(member, &machine)?;
@@ -117,7 +120,7 @@ impl World {
         let node = Node::new(Parts {
             settings: NodeSettings::new(&config.data_dir, config.shared.clone(), machine.settings()),
             config,
-            access: Access::new(None).map_err(|e| text(&e))?,
+            access: Access::new(None).map_err(Violation::new)?,
             key: quire_raft::ClusterKey::from_bytes([0; 32]).into(),
             context: context.clone(),
             registry,
@@ -125,10 +128,10 @@ impl World {
             raft: None,
             consensus,
             _lock: Flock::lock(
-                File::create(dir.join("lock")).map_err(|e| text(&e))?,
+                File::create(dir.join("lock")).map_err(Violation::new)?,
                 FlockArg::LockExclusiveNonblock,
             )
-            .map_err(|(_, e)| text(&e))?,
+            .map_err(|(_, error)| Violation::new(error))?,
         });
         tasks::start(&node);
         for database in node.registry().open_databases() {
@@ -182,12 +185,12 @@ impl World {
     }
 
     /// As Raft does when it starts: what the state machine had applied is committed, though the log doesn't say so yet.
-    fn remember(&self, member: &mut Member, machine: &Machine) -> Result<(), String> {
+    fn remember(&self, member: &mut Member, machine: &Machine) -> Result<(), Violation> {
         let (Some(log), replica) = (&member.log, &mut member.replica) else { return Ok(()) };
         let (first, next) = log.range();
         let newer = |index: &u64| *index >= replica.commit && *index >= first && *index < next;
         for index in machine.recently_applied().into_iter().filter(newer) {
-            let found = log.read(index, index + 1).map_err(|error| error.to_string())?;
+            let found = log.read(index, index + 1).map_err(Violation::new)?;
             if found.first().is_some_and(|entry| machine.has_applied(entry)) {
                 self.saw(Visit::Remembered);
                 replica.commit = index + 1;

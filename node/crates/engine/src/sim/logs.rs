@@ -2,6 +2,7 @@
 //! it is compared with: what it is given is what it must have after a crash, at least as far as it said that it was synced.
 
 use super::raft::{Entry, Output};
+use super::violation::Violation;
 use super::world::{Member, World, note};
 use quire_raft::simulation::{Disk, Log};
 use quire_raft::{Committed, Payload};
@@ -30,11 +31,11 @@ fn is_same(a: &Payload, b: &Payload) -> bool {
 
 impl World {
     /// Gives the log store what is new: what was cut, the vote, and what was appended.
-    pub(super) fn store(&self, id: u64, outputs: &[Output]) -> Result<(), String> {
+    pub(super) fn store(&self, id: u64, outputs: &[Output]) -> Result<(), Violation> {
         let mut inner = self.inner();
         let Some(member) = inner.members.get_mut(&id) else { return Ok(()) };
         let (Some(log), replica) = (&mut member.log, &member.replica) else { return Ok(()) };
-        let failed = |error: std::io::Error| format!("its log failed: {error}");
+        let failed = |error: std::io::Error| Violation::new(format!("its log failed: {error}"));
         for output in outputs {
             if let Output::Cut(next) = output {
                 log.truncate(*next).map_err(failed)?;
@@ -63,21 +64,23 @@ impl World {
     }
 
     /// Opens a node's log, and compares what is there with what must be.
-    pub(super) fn recover(&self, id: u64, member: &mut Member, all: &[Entry]) -> Result<(), String> {
+    pub(super) fn recover(&self, id: u64, member: &mut Member, all: &[Entry]) -> Result<(), Violation> {
         // Now and then it doesn't get far.
         while self.rng(|rng| rng.chance(150)) {
             let power = self.rng(|rng| rng.chance(500));
             member.disk = Log::open_and_crash(&member.disk, id, power, &mut |n| self.rng(|rng| rng.below(n)))
-                .map_err(|error| error.to_string())?;
+                .map_err(Violation::new)?;
         }
-        let mut log = Log::open(&member.disk, id).map_err(|error| error.to_string())?;
+        let mut log = Log::open(&member.disk, id).map_err(Violation::new)?;
         let mut range = log.range();
         if range.1 < member.ahead {
             // A snapshot was installed, and the log had yet to learn of it.
-            let all =
-                all.get(..member.ahead as usize).ok_or("a snapshot of what was not committed")?.to_vec();
-            let last = all.last().ok_or("a snapshot of nothing")?.position;
-            log.skip(last).map_err(|error| format!("its log failed: {error}"))?;
+            let all = all
+                .get(..member.ahead as usize)
+                .ok_or_else(|| Violation::new("a snapshot of what was not committed"))?
+                .to_vec();
+            let last = all.last().ok_or_else(|| Violation::new("a snapshot of nothing"))?.position;
+            log.skip(last).map_err(|error| Violation::new(format!("its log failed: {error}")))?;
             member.replica.install(all);
             range = log.range();
         }
@@ -85,30 +88,43 @@ impl World {
         let (first, next) = range;
         if next < replica.synced || next > replica.len() {
             let (synced, all) = (replica.synced, replica.len());
-            return Err(format!("its log has {next} entries; {all} were written, {synced} synced: LOST"));
+            return Err(Violation::new(format!(
+                "its log has {next} entries; {all} were written, {synced} synced: LOST"
+            )));
         }
         if first > member.durable {
-            return Err(format!(
+            return Err(Violation::new(format!(
                 "its log begins with {first}, its databases have {} entries",
                 member.durable
-            ));
+            )));
         }
         let vote = (replica.term, replica.voted.unwrap_or(0));
         if log.vote().unwrap_or_default() != vote {
-            return Err(format!("its log lost the vote {vote:?}: {:?}", log.vote()));
+            return Err(Violation::new(format!("its log lost the vote {vote:?}: {:?}", log.vote())));
         }
-        let found = log.read(first, next).map_err(|error| format!("its log can't be read: {error}"))?;
+        let found = log
+            .read(first, next)
+            .map_err(|error| Violation::new(format!("its log can't be read: {error}")))?;
         if found.len() as u64 != next - first {
-            return Err(format!("its log has {} of the entries {first}..{next}", found.len()));
+            return Err(Violation::new(format!(
+                "its log has {} of the entries {first}..{next}",
+                found.len()
+            )));
         }
         for (found, entry) in found.iter().zip(&replica.log[first as usize..]) {
             if found.position != entry.position || !is_same(&found.payload, &entry.payload) {
-                return Err(format!("its log has {} where {} was written", found.position, entry.position));
+                return Err(Violation::new(format!(
+                    "its log has {} where {} was written",
+                    found.position, entry.position
+                )));
             }
         }
         let commit = log.committed().map_or(0, |at| at.index + 1);
         if commit > replica.commit.max(first) {
-            return Err(format!("its log says that {commit} entries are committed; {} were", replica.commit));
+            return Err(Violation::new(format!(
+                "its log says that {commit} entries are committed; {} were",
+                replica.commit
+            )));
         }
         note!(self, "node {id}: its log has the entries {first}..{next}, of which {commit} are committed");
         member.replica.recover(next, commit);

@@ -18,6 +18,7 @@
 //! | [`model`] | what each database must contain after each entry |
 //! | [`check`] | what must be true after each step |
 //! | [`checker`] | what must be true of the outcomes, and at the end of a run |
+//! | [`violation`] | the error that a failed check returns |
 //! | [`pairs`] | which rare states occurred together |
 //! | [`logs`] | the log store of each node, on a disk in memory |
 //! | [`disk`] | what a power cut leaves of the files of databases |
@@ -69,6 +70,7 @@ pub(crate) mod threads;
 mod times;
 mod transfer;
 mod uploader;
+mod violation;
 mod world;
 
 use crate::runtime::clock;

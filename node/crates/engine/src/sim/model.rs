@@ -8,6 +8,7 @@
 //!   later term commits, or an entry declares it void.
 //! - A last part takes effect only if it completes the open run, and then with the pages of all its parts.
 
+use super::violation::Violation;
 use quire_node_core::command::{Command, DbId, TransactionHead};
 use quire_raft::{LogPosition, Payload};
 use quire_vfs::format::PageNo;
@@ -60,7 +61,7 @@ pub(super) fn checksum(pages: &[Vec<u8>]) -> DbChecksum {
 
 impl Model {
     /// Takes the next committed entry. Returns the database that it changes, if any, or what is wrong with it.
-    pub(super) fn take(&mut self, at: LogPosition, payload: &Payload) -> Result<Option<DbId>, String> {
+    pub(super) fn take(&mut self, at: LogPosition, payload: &Payload) -> Result<Option<DbId>, Violation> {
         if std::mem::replace(&mut self.term, at.term) != at.term {
             self.databases.values_mut().for_each(|history| history.run = None);
         }
@@ -88,10 +89,12 @@ impl Model {
                     return Ok(None);
                 };
                 if self.indexes.insert(txn.id().0, at.index).is_some() {
-                    return Err(format!("transaction {} took effect twice", txn.id()));
+                    return Err(Violation::new(format!("transaction {} took effect twice", txn.id())));
                 }
                 if version.checksum != head.checksum {
-                    return Err(format!("DIFFERENT: {at} names another checksum than its database has then"));
+                    return Err(Violation::new(format!(
+                        "DIFFERENT: {at} names another checksum than its database has then"
+                    )));
                 }
                 return Ok(Some(head.database));
             }

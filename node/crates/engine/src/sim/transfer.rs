@@ -10,6 +10,7 @@ use crate::transfer::frames::TransferRequest;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quire_raft::{NodeId, RequestError, StateMachine};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -122,7 +123,7 @@ impl World {
             if !this.is_lost(from, to).await
                 && let Err(why) = this.receive(from, to).await
             {
-                if why.contains("which dropped") {
+                if why.to_string().contains("which dropped") {
                     this.saw(super::Visit::LateSnapshot);
                 }
                 note!(this, "node {to} did not get a snapshot of node {from}: {why}");
@@ -132,15 +133,15 @@ impl World {
         });
     }
 
-    async fn receive(&self, from: u64, to: u64) -> Result<(), String> {
-        let gone = || "it is gone".to_owned();
+    async fn receive(&self, from: u64, to: u64) -> io::Result<()> {
+        let gone = || io::Error::other("the node is down");
         let source = self.live(from).ok_or_else(gone)?.machine.clone();
-        let (state, snapshot) = source.snapshot().map_err(|error| error.to_string())?;
+        let (state, snapshot) = source.snapshot()?;
         drop(source);
-        let at = state.position.ok_or("of nothing")?;
+        let at = state.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
         let machine = self.live(to).ok_or_else(gone)?.machine.clone();
         note!(self, "node {to} receives a snapshot of node {from}, as of {at}");
-        machine.clone().fetch(from, snapshot.clone()).await.map_err(|error| error.to_string())?;
+        machine.clone().fetch(from, snapshot.clone()).await?;
         // The log and the state machine are Raft's, which does one thing at a time.
         while self
             .inner()
@@ -169,12 +170,12 @@ impl World {
         machine: &Arc<crate::node::machine::Machine>,
         state: quire_raft::AppliedState,
         snapshot: Bytes,
-    ) -> Result<u64, String> {
-        let at = state.position.ok_or("of nothing")?;
+    ) -> io::Result<u64> {
+        let at = state.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
         let count = at.index + 1;
         {
             let mut inner = self.inner();
-            let member = inner.members.get_mut(&id).ok_or("no member")?;
+            let member = inner.members.get_mut(&id).ok_or_else(|| io::Error::other("no such member"))?;
             if member.replica.commit >= count {
                 return Ok(member.replica.commit);
             }
@@ -184,19 +185,18 @@ impl World {
                 let committed = member.replica.commit;
                 member.replica.log.truncate(committed as usize);
                 member.replica.synced = member.replica.synced.min(committed);
-                log.truncate(committed).map_err(|error| error.to_string())?;
+                log.truncate(committed)?;
             }
         }
-        let installed = machine.clone().install(state, snapshot).await;
-        installed.map_err(|error| error.to_string())?;
+        machine.clone().install(state, snapshot).await?;
         let all = self.first(count);
         let mut inner = self.inner();
-        let member = inner.members.get_mut(&id).ok_or("no member")?;
+        let member = inner.members.get_mut(&id).ok_or_else(|| io::Error::other("no such member"))?;
         member.ahead = count;
         member.durable = member.durable.max(count);
         member.replica.install(all);
         if let Some(log) = &mut member.log {
-            log.skip(at).map_err(|error| error.to_string())?;
+            log.skip(at)?;
         }
         drop(inner);
         self.saw(super::Visit::Snapshot);
