@@ -67,12 +67,23 @@ enum Answer {
     Not(String),
 }
 
+/// The member with this node's id is running elsewhere, so this node must stop.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "node {id} is already running at {address}, and this data directory is a copy of its own. To add a node, start \
+     it with an empty data directory; to move one, stop it first"
+)]
+pub struct DuplicateNode {
+    id: NodeId,
+    address: String,
+}
+
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
-pub async fn keep(node: Arc<Node>) -> Result<(), String> {
+pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
     // Without a leader nobody else would notify a duplicate, and it might be elected.
     node.raft().stand_for_election(false);
     if let Some(address) = membership::original(&node, node.id(), &node.peer).await {
-        return Err(duplicate(&node, &address));
+        return Err(stop_duplicate(&node, address));
     }
     node.raft().stand_for_election(true);
     let config = node.config();
@@ -137,7 +148,7 @@ pub async fn keep(node: Arc<Node>) -> Result<(), String> {
                 match announce(&node, &status, wants_vote).await {
                     Answer::Heard => debug!(?concern, "announced"),
                     Answer::NotMember(by) => removed(&node, &by),
-                    Answer::Duplicate(address) => return Err(duplicate(&node, &address)),
+                    Answer::Duplicate(address) => return Err(stop_duplicate(&node, address)),
                     Answer::Not(why) if concern == Concern::Silence => {
                         debug!("no member knows a leader: {why}")
                     }
@@ -226,15 +237,11 @@ async fn meet(node: &Arc<Node>, address: &str) {
 }
 
 /// Keeps a duplicate of a running member from acting for it while it stops, and returns the reason.
-fn duplicate(node: &Node, address: &str) -> String {
-    let why = format!(
-        "node {} is already running at {address}, and this data directory is a copy of its own. To add a node, start \
-         it with an empty data directory; to move one, stop it first",
-        node.id()
-    );
+fn stop_duplicate(node: &Node, address: String) -> DuplicateNode {
+    let error = DuplicateNode { id: node.id(), address };
     node.raft().stand_for_election(false);
-    node.leadership().set_removed(Some(why.clone()));
-    why
+    node.leadership().set_removed(Some(error.to_string()));
+    error
 }
 
 fn removed(node: &Arc<Node>, by: &str) {

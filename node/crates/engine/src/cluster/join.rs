@@ -6,9 +6,10 @@ use crate::node::Node;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use quire_raft::{NodeId, Peer, RequestError};
+use quire_raft::{NodeId, Peer, RequestError, StartError};
 use quire_vfs::fault;
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,60 @@ const OTHER_KEY: &str =
 /// Minimum interval between log lines about the same fact.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A node can neither join a cluster nor start one.
+#[derive(Debug, thiserror::Error)]
+pub enum EnterError {
+    /// The node has a cluster, and `--join` names this address in another one.
+    #[error(
+        "--join {0}: this node already has a cluster, and that is a node of another one. To join it, start \
+         with an empty --data-dir; `quire backup --all DIR` saves the databases before. To stay, leave --join out"
+    )]
+    OtherCluster(String),
+    /// The node's admission can't be stored.
+    #[error("{0}")]
+    Admission(StartError),
+    /// The cluster has rejected the node.
+    #[error("{address} refused: {why}")]
+    Refused {
+        /// The Raft address of the member that responded.
+        address: String,
+        /// Its reason.
+        why: String,
+    },
+    /// `--join` resolves to more nodes than are to start the cluster.
+    #[error(
+        "--join names {found} addresses, and --bootstrap-expect is {expect}: name only the nodes that start the cluster"
+    )]
+    TooManyAddresses {
+        /// The number of addresses.
+        found: usize,
+        /// The value of `--bootstrap-expect`.
+        expect: usize,
+    },
+    /// Two of the nodes that are to start the cluster have the same id.
+    #[error("another node, at {raft_addr}, has the node id {node_id}, too")]
+    DuplicateId {
+        /// The id.
+        node_id: NodeId,
+        /// The other node's Raft address.
+        raft_addr: String,
+    },
+    /// A node didn't respond to [`PeerRequest::Hello`] with its identity.
+    #[error("unexpected response from {address}: {response:?}")]
+    UnexpectedResponse {
+        /// Its Raft address.
+        address: String,
+        /// Its response.
+        response: Box<PeerResponse>,
+    },
+    /// The nodes that are to start the cluster are configured with these archives.
+    #[error("the nodes have different archives, {0:?}: give them the same --archive")]
+    DifferentArchives(BTreeSet<String>),
+    /// The `start` function of [`bootstrap`] failed.
+    #[error("{0}")]
+    Start(Box<dyn Error + Send + Sync>),
+}
+
 /// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
 ///
 /// The cluster has accepted it as soon as a leader sends it anything. From then on it must not ask to join:
@@ -32,7 +87,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// A leader sends to it only after it has been admitted. It asks for that first: its id may be that of a voter, whose
 /// disk was lost.
-pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), String> {
+pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), EnterError> {
     let me = node.peer.clone();
     if !node.raft().is_admitted() {
         let (raft_addr, http_addr) = (me.raft_addr.clone(), me.http_addr.clone());
@@ -49,7 +104,7 @@ pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -
 /// flag stays in the configuration. But a node that has started a cluster of its own would run alone, while
 /// its owner thinks that it is a member of the other one. Only a node with another key certainly belongs to
 /// another cluster.
-pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), String> {
+pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), EnterError> {
     let own = &node.peer.raft_addr;
     let is_alone = node.raft_status().voters == [node.id()].into();
     let others: Vec<_> = addresses.iter().filter(|address| *address != own).collect();
@@ -62,10 +117,7 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Str
     for (address, answer) in join_all(others.iter().map(|address| ask(*address))).await {
         match answer {
             Err(why) if is_of_another_key(&why) => {
-                return Err(format!(
-                    "--join {address}: this node already has a cluster, and that is a node of another one. To join it, start \
-                     with an empty --data-dir; `quire backup --all DIR` saves the databases before. To stay, leave --join out"
-                ));
+                return Err(EnterError::OtherCluster(address.to_string()));
             }
             Ok(PeerResponse::Hello { node_id, .. }) if node.raft_status().peers.contains_key(&node_id) => {}
             _ => warn!(
@@ -82,8 +134,8 @@ fn is_of_another_key(error: &RequestError) -> bool {
 }
 
 /// Lets the node take part in Raft.
-pub async fn admit(node: &Arc<Node>) -> Result<(), String> {
-    node.raft().admit().await.map_err(|error| error.to_string())?;
+pub async fn admit(node: &Arc<Node>) -> Result<(), EnterError> {
+    node.raft().admit().await.map_err(EnterError::Admission)?;
     fault::point("admission.stored");
     Ok(())
 }
@@ -97,7 +149,7 @@ async fn ask_to_join(
     addresses: &[String],
     request: &PeerRequest,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), EnterError> {
     let addresses: BTreeSet<&String> = addresses.iter().collect();
     let mut asked: FuturesUnordered<_> =
         addresses.into_iter().map(|address| ask_one_to_join(node, address, request, timeout)).collect();
@@ -119,7 +171,7 @@ async fn ask_one_to_join(
     address: &str,
     request: &PeerRequest,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), EnterError> {
     let mut complaint = Instant::now();
     let mut round = 0;
     while !node.raft().is_initialized() {
@@ -138,7 +190,7 @@ async fn ask_one_to_join(
                 warn!(address, "runs a version of Quire that doesn't check who joins");
                 return Ok(());
             }
-            Ok(PeerResponse::Refused(why)) => return Err(format!("{address} refused: {why}")),
+            Ok(PeerResponse::Refused(why)) => return Err(EnterError::Refused { address, why }),
             // Not now: added, perhaps, but not caught up yet, or without a quorum. It is asked again.
             Ok(PeerResponse::Unavailable(why)) => info!(address, "not joined yet: {why}"),
             Ok(_) => {}
@@ -166,13 +218,13 @@ async fn ask_one_to_join(
 /// Voters of a first membership have votes and empty logs. So each is admitted before there is one, and only when none
 /// of the others has a cluster: a node whose disk was lost finds one that has, and is on its way to join then. And who
 /// starts the cluster waits until all are admitted, as it names nobody whose directory could still be a lost disk's.
-pub async fn bootstrap(
+pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     node: &Arc<Node>,
     addresses: &[String],
     expect: usize,
     voter: bool,
-    start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), String>,
-) -> Result<(), String> {
+    start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), E>,
+) -> Result<(), EnterError> {
     let mut complaint = Instant::now();
     loop {
         let mut met = BTreeMap::from([(node.id(), node.peer.clone())]);
@@ -182,10 +234,7 @@ pub async fn bootstrap(
         let all: BTreeSet<_> = all.into_iter().flatten().collect();
         if all.len() > expect {
             // With fewer, two groups of them could each start a cluster.
-            return Err(format!(
-                "--join names {} addresses, and --bootstrap-expect is {expect}: name only the nodes that start the cluster",
-                all.len()
-            ));
+            return Err(EnterError::TooManyAddresses { found: all.len(), expect });
         }
         for address in &all {
             match ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
@@ -199,7 +248,7 @@ pub async fn bootstrap(
                     ..
                 }) => {
                     if node_id == node.id() && raft_addr != node.peer.raft_addr {
-                        return Err(format!("another node, at {raft_addr}, has the node id {node_id}, too"));
+                        return Err(EnterError::DuplicateId { node_id, raft_addr });
                     }
                     exists |= initialized && node_id != node.id();
                     all_admitted &= admitted.unwrap_or(true);
@@ -208,7 +257,10 @@ pub async fn bootstrap(
                 }
                 // A node that is starting gives this response; retry shortly.
                 Ok(PeerResponse::Unavailable(why)) => debug!(address, "not met yet: {why}"),
-                Ok(other) => return Err(format!("{address} answered {other:?}")),
+                Ok(other) => {
+                    let (address, response) = (address.clone(), Box::new(other));
+                    return Err(EnterError::UnexpectedResponse { address, response });
+                }
                 Err(why) if is_of_another_key(&why) && complaint.elapsed() > LOG_INTERVAL => {
                     warn!(address, "not met yet: {why}{OTHER_KEY}");
                 }
@@ -243,11 +295,9 @@ pub async fn bootstrap(
         if met.len() >= expect && all_admitted && met.keys().next() == Some(&node.id()) {
             info!(nodes = ?met.keys().collect::<Vec<_>>(), "starting a cluster");
             if archives.len() > 1 {
-                return Err(format!(
-                    "the nodes have different archives, {archives:?}: give them the same --archive"
-                ));
+                return Err(EnterError::DifferentArchives(archives));
             }
-            return start(met, archives.pop_first()).await;
+            return start(met, archives.pop_first()).await.map_err(|error| EnterError::Start(error.into()));
         }
         if complaint.elapsed() > LOG_INTERVAL {
             let met: Vec<_> = met.keys().collect();

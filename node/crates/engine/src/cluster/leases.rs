@@ -23,6 +23,7 @@ use crate::cluster::claims;
 use crate::cluster::serve::nonce;
 use crate::db::context::Leases;
 use crate::db::database::Database;
+use crate::db::registry::OpenFailed;
 use crate::db::write::{LocalRequest, ProposalHeader, Route, prefetch};
 use crate::node::Node;
 use crate::runtime::clock;
@@ -449,6 +450,26 @@ async fn settle_here(
     barrier(node).await
 }
 
+/// An attempt to settle a transaction failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SettleError {
+    #[error("{0}")]
+    Open(OpenFailed),
+    #[error("it was dropped")]
+    Dropped,
+    #[error("there is no leader")]
+    NoLeader,
+    #[error("the leader is changing")]
+    LeaderChanging,
+    #[error("leader (node {leader}): {error}")]
+    Request { leader: NodeId, error: RequestError },
+    /// The leader's reason.
+    #[error("{0}")]
+    Refused(String),
+    #[error("malformed response from the leader")]
+    Malformed,
+}
+
 /// Asks the leader once to settle a transaction, and to end its lease, if known. Returns an entry that makes the
 /// transaction's fate certain: it is in the log before this entry, or never will be.
 pub(crate) async fn settle(
@@ -456,11 +477,11 @@ pub(crate) async fn settle(
     database: &Arc<Database>,
     token: Option<u64>,
     id: TxnId,
-) -> Result<u64, String> {
+) -> Result<u64, SettleError> {
     let token = token.unwrap_or(NO_TOKEN);
     let incarnation = node.incarnation;
     let answer = match node.raft_status().leader {
-        None => return Err("there is no leader".into()),
+        None => return Err(SettleError::NoLeader),
         Some(leader) if leader == node.id() => {
             settle_here(node, database, (leader, incarnation, token), id).await
         }
@@ -468,15 +489,15 @@ pub(crate) async fn settle(
             let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
             let answered =
                 node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
-            let bytes = answered.map_err(|error| format!("leader (node {leader}): {error}"))?;
-            LeaseAnswer::decode(&bytes).ok_or("malformed answer from the leader")?
+            let bytes = answered.map_err(|error| SettleError::Request { leader, error })?;
+            LeaseAnswer::decode(&bytes).ok_or(SettleError::Malformed)?
         }
     };
     match answer {
         LeaseAnswer::Done(index) => Ok(index),
-        LeaseAnswer::Refused(refusal) => Err(refusal.message),
-        LeaseAnswer::NotLeader => Err("the leader is changing".into()),
-        other => Err(format!("malformed answer from the leader: {other:?}")),
+        LeaseAnswer::Refused(refusal) => Err(SettleError::Refused(refusal.message)),
+        LeaseAnswer::NotLeader => Err(SettleError::LeaderChanging),
+        _ => Err(SettleError::Malformed),
     }
 }
 

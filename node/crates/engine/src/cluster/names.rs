@@ -47,14 +47,25 @@ pub async fn learn(node: Arc<Node>) {
     }
 }
 
+/// A text doesn't identify a member.
+#[derive(Debug, thiserror::Error)]
+pub enum ResolveError {
+    /// It is neither an id nor a member's name.
+    #[error("{0:?} is no node id, nor the name of a member; `quire status` lists them")]
+    Unknown(String),
+    /// All of these members have that name.
+    #[error("the nodes {1:?} are all named {0:?}: give an id")]
+    Ambiguous(String, Vec<NodeId>),
+}
+
 /// The member that an id or a name stands for.
-pub fn resolve(node: &Node, text: &str) -> Result<NodeId, String> {
+pub fn resolve(node: &Node, text: &str) -> Result<NodeId, ResolveError> {
     if let Ok(id @ 1..) = text.parse() {
         return Ok(id);
     }
     match node.names.find(text, node.raft_status().peers.into_keys())[..] {
         [id] => Ok(id),
-        [] => Err(format!("{text:?} is no node id, nor the name of a member; `quire status` lists them")),
-        ref ids => Err(format!("the nodes {ids:?} are all named {text:?}: give an id")),
+        [] => Err(ResolveError::Unknown(text.to_owned())),
+        ref ids => Err(ResolveError::Ambiguous(text.to_owned(), ids.to_vec())),
     }
 }

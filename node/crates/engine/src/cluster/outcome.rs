@@ -1,7 +1,7 @@
 //! Finds the outcome of a transaction by its id in the log. Before it answers "not there", it waits for
 //! everything that was proposed before the question.
 
-use crate::cluster::leases;
+use crate::cluster::leases::{self, SettleError};
 use crate::node::Node;
 use quire_node_core::command::DbId;
 use quire_node_core::heads::Fate;
@@ -60,7 +60,7 @@ pub async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<
     let doubt = match only {
         Some(database) => match timeout(SETTLE_TIMEOUT, certainty(node, database, id)).await {
             Ok(Ok(())) => None,
-            Ok(Err(why)) => Some(why),
+            Ok(Err(why)) => Some(why.to_string()),
             Err(_) => Some("the cluster did not answer in time".into()),
         },
         None if node.registry().ids().is_empty() => None,
@@ -115,9 +115,9 @@ pub fn look_up(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
 }
 
 /// Waits until this node's log has everything that was proposed before now.
-async fn certainty(node: &Arc<Node>, database: DbId, id: TxnId) -> Result<(), String> {
+async fn certainty(node: &Arc<Node>, database: DbId, id: TxnId) -> Result<(), SettleError> {
     let database =
-        node.registry().open(database).await.map_err(|error| error.to_string())?.ok_or("it was dropped")?;
+        node.registry().open(database).await.map_err(SettleError::Open)?.ok_or(SettleError::Dropped)?;
     let index = leases::settle(node, &database, None, id).await?;
     node.wait_dispatched(index).await;
     Ok(())

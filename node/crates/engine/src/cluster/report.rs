@@ -113,19 +113,30 @@ pub fn verification(node: &Node, index: u64) -> Value {
     json!({ "node_id": node.id(), "index": index, "complete": complete, "databases": databases })
 }
 
-/// The report of any member.
+/// A member's report can't be fetched.
+#[derive(Debug, thiserror::Error)]
+pub enum ReportError {
+    /// The member can't be reached, or has rejected the request, for this reason.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The member's response is not a report.
+    #[error("malformed response from the node: {0:?}")]
+    Malformed(Box<PeerResponse>),
+}
+
+/// Fetches any member's report: its results of the verification at `index`, or else its progress.
 pub async fn of(
     node: &Arc<Node>,
     id: NodeId,
     index: Option<u64>,
     timeout: Duration,
-) -> Result<Value, String> {
+) -> Result<Value, ReportError> {
     if id == node.id() {
         return Ok(index.map_or_else(|| progress(node), |index| verification(node, index)));
     }
     match ask(node, id, &PeerRequest::Report { verification: index }, timeout).await {
         PeerResponse::Report(report) => Ok(report),
-        PeerResponse::Refused(why) | PeerResponse::Unavailable(why) => Err(why),
-        other => Err(format!("malformed answer from the node: {other:?}")),
+        PeerResponse::Refused(why) | PeerResponse::Unavailable(why) => Err(ReportError::Unavailable(why)),
+        other => Err(ReportError::Malformed(Box::new(other))),
     }
 }

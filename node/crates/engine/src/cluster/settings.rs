@@ -6,6 +6,7 @@
 
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, ask, ask_address, ask_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
+use crate::config::ConfigError;
 use crate::config::shared::{SharedSettings, check_key};
 use crate::node::Node;
 use crate::node::confirmed;
@@ -36,10 +37,15 @@ pub async fn change(node: &Arc<Node>, change: SettingChange) -> Result<(), Leade
     Ok(())
 }
 
+/// A setting's key or value is invalid. The message names the setting without the dashes of its flag.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.to_string().trim_start_matches("--"))]
+pub struct InvalidSetting(ConfigError);
+
 /// Fails unless a setting can have this value.
-pub fn check(key: &str, value: Option<&str>) -> Result<(), String> {
+pub fn check(key: &str, value: Option<&str>) -> Result<(), InvalidSetting> {
     let checked = value.map_or_else(|| check_key(key), |value| SharedSettings::default().set(key, value));
-    checked.map_err(|why| why.to_string().trim_start_matches("--").to_owned())
+    checked.map_err(InvalidSetting)
 }
 
 /// On the leader: appends a change.
@@ -89,10 +95,15 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
     }
 }
 
+/// The operating system's random number generator failed.
+#[derive(Debug, thiserror::Error)]
+#[error("no random numbers: {0}")]
+pub struct RandomError(getrandom::Error);
+
 /// A random id for an epoch.
-pub fn epoch_id() -> Result<String, String> {
+pub fn epoch_id() -> Result<String, RandomError> {
     let mut id = [0; 16];
-    getrandom::fill(&mut id).map_err(|error| format!("no random numbers: {error}"))?;
+    getrandom::fill(&mut id).map_err(RandomError)?;
     Ok(hex(&id))
 }
 
@@ -145,12 +156,13 @@ fn next_change(node: &Node) -> Option<SettingChange> {
     settings.next_change()
 }
 
-async fn propose_next(node: &Arc<Node>) -> Result<(), String> {
+async fn propose_next(node: &Arc<Node>) -> Result<(), LeaderError> {
     // The log may have the change already.
-    let index = confirmed::newest(node, read_index, Instant::now() + ATTEMPT_TIMEOUT).await?;
+    let newest = confirmed::newest(node, read_index, Instant::now() + ATTEMPT_TIMEOUT).await;
+    let index = newest.map_err(|why| LeaderError::Unavailable(why.to_string()))?;
     node.wait_dispatched(index).await;
     let Some(next) = next_change(node) else { return Ok(()) };
-    change(node, next.clone()).await.map_err(|why| why.to_string())?;
+    change(node, next.clone()).await?;
     node.settings().applied(&next);
     if let SettingChange::Set { key, .. } = next {
         info!("--{key} has changed since the last start, and is the cluster's setting now");

@@ -5,11 +5,16 @@ use serde::{Deserialize, Deserializer};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
-/// An address of this machine, also given by name. IPv4 is preferred, as other nodes connect by it.
-pub fn listening(text: &str) -> Result<SocketAddr, String> {
+/// A text doesn't resolve to a socket address.
+#[derive(Debug, thiserror::Error)]
+#[error("give HOST:PORT, such as 127.0.0.1:4001")]
+pub struct InvalidAddress;
+
+/// Parses an address to listen on, whose host may be a name. IPv4 is preferred, as other nodes connect by it.
+pub fn listening(text: &str) -> Result<SocketAddr, InvalidAddress> {
     let found = text.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default();
     let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
-    first.copied().ok_or_else(|| "give HOST:PORT, such as 127.0.0.1:4001".into())
+    first.copied().ok_or(InvalidAddress)
 }
 
 fn deserialize_listening<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {

@@ -29,7 +29,21 @@ pub struct Invitation {
     pub addresses: Vec<String>,
 }
 
-/// Of the bytes before and after the checksum.
+/// An invitation can't be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvitationError {
+    /// It has this later format version.
+    #[error("the invitation has version {0}, and this build of Quire reads {supported}", supported = VERSION)]
+    Version(u8),
+    /// It is truncated, or fails its checksum.
+    #[error("the invitation is damaged or cut off; copy all of what `quire invite` printed")]
+    Corrupt,
+    /// Several invitations were given, with different keys.
+    #[error("the invitations are of different clusters")]
+    DifferentClusters,
+}
+
+/// The CRC-32 of the bytes before and after the checksum field.
 fn checksum(head: &[u8], addresses: &[u8]) -> [u8; 4] {
     crc32fast::hash(&[head, addresses].concat()).to_le_bytes()
 }
@@ -62,22 +76,18 @@ impl Invitation {
 
     /// Reads a word; the error says what is wrong with it. `None`: it isn't an invitation, but may be an
     /// address.
-    pub fn decode(word: &str) -> Option<Result<Invitation, String>> {
+    pub fn decode(word: &str) -> Option<Result<Invitation, InvitationError>> {
         let text = word.strip_prefix(PREFIX).filter(|text| !text.contains(':'))?;
         let bytes = URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
         let is_later = |version: &&u8| (VERSION + 1..32).contains(*version) && bytes.len() > RAW_KEY_BYTES;
         if let Some(other) = bytes.first().filter(is_later) {
-            return Some(Err(format!(
-                "the invitation has version {other}, and this build of Quire reads {VERSION}"
-            )));
+            return Some(Err(InvitationError::Version(*other)));
         }
-        Some(read(&bytes).ok_or_else(|| {
-            "the invitation is damaged or cut off; copy all of what `quire invite` printed".to_owned()
-        }))
+        Some(read(&bytes).ok_or(InvitationError::Corrupt))
     }
 
     /// Splits the values of `--join` into addresses and the key of the invitations.
-    pub fn expand(given: Vec<String>) -> Result<(Vec<String>, Option<ClusterKey>), String> {
+    pub fn expand(given: Vec<String>) -> Result<(Vec<String>, Option<ClusterKey>), InvitationError> {
         let (mut addresses, mut key) = (Vec::new(), None);
         for word in given {
             let Some(invitation) = Invitation::decode(word.trim()) else {
@@ -86,7 +96,7 @@ impl Invitation {
             };
             let invitation = invitation?;
             if key.replace(invitation.key.clone()).is_some_and(|other| other != invitation.key) {
-                return Err("the invitations are of different clusters".into());
+                return Err(InvitationError::DifferentClusters);
             }
             addresses.extend(invitation.addresses);
         }
@@ -139,6 +149,11 @@ mod tests {
             assert!(Invitation::decode(&word).unwrap().is_err(), "{at}");
         }
         let other = Invitation { key: ClusterKey::from_bytes([7; 32]), ..invitation() };
-        assert!(Invitation::expand(vec![word, other.encode()]).unwrap_err().contains("different clusters"));
+        assert!(
+            Invitation::expand(vec![word, other.encode()])
+                .unwrap_err()
+                .to_string()
+                .contains("different clusters")
+        );
     }
 }

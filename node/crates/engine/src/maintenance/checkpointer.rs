@@ -10,6 +10,7 @@ use crate::db::database::Database;
 use crate::node::Node;
 use crate::runtime::clock;
 use quire_node_core::command::DbId;
+use quire_raft::RaftError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +36,23 @@ const FAILED_RETRY_DELAY: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum bytes of log that are kept for the change feed.
 const MAX_FEED: u64 = 1 << 30;
+
+/// A requested checkpoint of all databases, or the log purge after it, failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckpointError {
+    /// A reader or another checkpoint blocked this database until the deadline.
+    #[error("{0} can't be checkpointed now: a long read may be in the way; try again")]
+    Blocked(String),
+    /// The checkpoint of this database failed.
+    #[error("the checkpoint of {0} failed: {1}")]
+    Failed(String, Box<DbError>),
+    /// The checkpoint's task panicked or was cancelled.
+    #[error("the checkpoint failed; the node's log says why")]
+    Aborted,
+    /// The log can't be purged.
+    #[error("{0}")]
+    Purge(Box<RaftError>),
+}
 
 /// Checkpoints a database if necessary. False if something has prevented that.
 pub fn checkpoint(database: &Arc<Database>) -> Result<bool, DbError> {
@@ -178,18 +196,16 @@ fn read(node: &Node) -> u64 {
 
 /// Checkpoints all databases, and stores the manifest. Waits for readers and other checkpoints until the deadline.
 /// The error names the first database that was left out. Blocks.
-pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Result<(), String> {
+pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Result<(), CheckpointError> {
     let mut result = Ok(());
     for database in node.registry().open_databases() {
         let name = &database.name;
         result = result.and(match database.checkpoint_by(deadline) {
             Ok(true) => Ok(()),
-            Ok(false) => {
-                Err(format!("{name} can't be checkpointed now: a long read may be in the way; try again"))
-            }
+            Ok(false) => Err(CheckpointError::Blocked(name.to_string())),
             Err(error) => {
                 warn!(database = name, "checkpoint: {error}");
-                Err(format!("the checkpoint of {name} failed: {error}"))
+                Err(CheckpointError::Failed(name.to_string(), Box::new(error)))
             }
         });
     }
@@ -199,16 +215,16 @@ pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Resul
 
 /// Checkpoints all databases, and purges the log entries that they no longer need, except for the last
 /// `trailing` ones. False if there is nothing to purge.
-pub async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, String> {
+pub async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, CheckpointError> {
     let (ours, deadline) = (node.clone(), clock::now() + REQUEST_TIMEOUT);
     let done = spawn_blocking(move || checkpoint_all(&ours, deadline)).await;
-    done.map_err(|_| "the checkpoint failed; the node's log says why")??;
+    done.map_err(|_| CheckpointError::Aborted)??;
     let durable = node.machine().durable().map_or(0, |position| position.index);
     let upto = node.raft().purgeable(durable.min(read(node))).saturating_sub(trailing);
     if upto <= node.raft_status().purged_index.unwrap_or(0) {
         return Ok(false);
     }
-    node.raft().purge(upto).await.map_err(|why| why.to_string())?;
+    node.raft().purge(upto).await.map_err(|error| CheckpointError::Purge(Box::new(error)))?;
     Ok(true)
 }
 

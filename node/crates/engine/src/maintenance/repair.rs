@@ -26,7 +26,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
@@ -347,9 +347,18 @@ fn between(pause: Duration, closed: usize) -> Duration {
     (pause / 2 / u32::try_from(closed.max(1)).unwrap_or(u32::MAX)).min(MAX_DELAY)
 }
 
+/// A scrub was interrupted by an error other than corruption.
+#[derive(Debug, thiserror::Error)]
+enum ScrubError {
+    #[error(transparent)]
+    Db(DbError),
+    #[error(transparent)]
+    Task(JoinError),
+}
+
 /// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart.
 /// False: it continues later, after a repair.
-async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) -> Result<bool, String> {
+async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) -> Result<bool, ScrubError> {
     let mark = database.with_health(Health::scrub_mark);
     let Some(mut from) = begins(mark, now(), pause) else { return Ok(true) };
     if database.has_offline_change() || database.is_unproven() {
@@ -358,14 +367,14 @@ async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) ->
     let record = async |mark| {
         let ours = database.clone();
         let recorded = spawn_blocking(move || ours.set_scrub_mark(mark)).await;
-        recorded.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        recorded.map_err(ScrubError::Task)?.map_err(ScrubError::Db)
     };
     debug!(database = database.name, from = from.0, "scrub");
     let mut pieces = 0;
     loop {
         sleep(pace).await;
         // After corruption, the scrub continues when the repair has ended.
-        let next = scrub::piece(database, from).await.map_err(|error| error.to_string())?;
+        let next = scrub::piece(database, from).await.map_err(ScrubError::Db)?;
         let next = next.filter(|_| database.fenced().is_none());
         let Some(next) = next else {
             let is_read = database.fenced().is_none() && !database.is_dropped();
