@@ -117,12 +117,12 @@ fn golden_manifest() {
     let manifest = Manifest { settings: ClusterSettings { index: 70, values, epochs }, ..manifest };
     let kept = golden("manifest-5", &manifest.encode());
     assert_eq!(Manifest::decode(&kept).unwrap(), manifest);
-    for (version, said) in [(6, "a newer Quire wrote it; run that"), (1, "an older Quire wrote it")] {
+    for (version, remedy) in [(6, "a newer Quire wrote it; run that"), (1, "an older Quire wrote it")] {
         let mut other = kept.clone();
         other[8] = version;
         let why = Manifest::decode(&other).unwrap_err().to_string();
         let found = format!("the manifest has version {version}, this build of Quire reads version 5: ");
-        assert!(why.contains(&found) && why.contains(said), "{why}");
+        assert!(why.contains(&found) && why.contains(remedy), "{why}");
     }
 }
 
@@ -231,7 +231,7 @@ fn golden_requests_of_writers() {
         assert_eq!(writers::LeaseRequest::decode(&kept.into()), Some(request));
     }
     let refusal = Refusal::new(RefusalCode::Full, "no room");
-    let answers = [
+    let responses = [
         writers::LeaseAnswer::Leased(Lease { token: 7, term: 3, head: 76 }),
         writers::LeaseAnswer::Refused(refusal),
         writers::LeaseAnswer::Done(78),
@@ -239,16 +239,18 @@ fn golden_requests_of_writers() {
         writers::LeaseAnswer::NotLeader,
         writers::LeaseAnswer::Probed(ProbeReply { pid: 4711, is_alive: true }),
     ];
-    for (name, answer) in ["leased", "refused", "done", "unknown", "not-leader", "sign"].iter().zip(answers) {
-        let kept = golden(&format!("writers-1-{name}"), &answer.encode());
-        assert_eq!(writers::LeaseAnswer::decode(&kept), Some(answer));
+    for (name, response) in
+        ["leased", "refused", "done", "unknown", "not-leader", "sign"].iter().zip(responses)
+    {
+        let kept = golden(&format!("writers-1-{name}"), &response.encode());
+        assert_eq!(writers::LeaseAnswer::decode(&kept), Some(response));
     }
 }
 
 #[test]
 fn golden_transfer() {
-    let ask = TransferRequest { hashes: 3, database: DB, at_least: 77 };
-    assert_eq!(TransferRequest::decode(golden("transfer-1-ask", &ask.encode()).into()).unwrap(), ask);
+    let request = TransferRequest { hashes: 3, database: DB, at_least: 77 };
+    assert_eq!(TransferRequest::decode(golden("transfer-1-ask", &request.encode()).into()).unwrap(), request);
     let offer =
         Offer { page_size: 512, position: AT, as_of: 80, checksum: DbChecksum(9), pages: 6, differing: 5 };
     assert_eq!(Offer::decode(golden("transfer-1-state", &offer.encode()).into()).unwrap(), offer);
@@ -261,7 +263,7 @@ fn golden_transfer() {
     assert_eq!(read, [(PageNo(2), &[7; 512][..]), (PageNo(6), &[8; 512][..])]);
     golden("transfer-1-done", DONE);
     golden("transfer-1-refused", &encode_refusal("no such database"));
-    let mut newer = ask.encode().to_vec();
+    let mut newer = request.encode().to_vec();
     newer[1] = 2;
     let why = TransferRequest::decode(newer.into()).unwrap_err();
     assert!(why.contains("version 2"), "{why}");
@@ -350,22 +352,22 @@ fn golden_requests_of_claims() {
     let claim =
         |number| PeerRequest::Claim { node_id: 2, session: 5, app: app(), address: address(), number };
     let requests = [claim(None), claim(Some(77)), PeerRequest::GiveUp { node_id: 2, session: 5, app: app() }];
-    let answers = [
+    let responses = [
         PeerResponse::Claim { number: Some(77), node_id: None, address: String::new() },
         PeerResponse::Claim { number: None, node_id: Some(2), address: address() },
     ];
     let json = |request: &PeerRequest| serde_json::to_string(request).unwrap();
     let mut lines: Vec<String> = requests.iter().map(json).collect();
-    lines.extend(answers.iter().map(|answer| serde_json::to_string(answer).unwrap()));
+    lines.extend(responses.iter().map(|response| serde_json::to_string(response).unwrap()));
     let kept = golden("peers-1-claims.jsonl", (lines.join("\n") + "\n").as_bytes());
     let kept = String::from_utf8(kept).unwrap();
-    let (asked, answered): (Vec<_>, Vec<_>) =
+    let (request_lines, response_lines): (Vec<_>, Vec<_>) =
         kept.lines().enumerate().partition(|(n, _)| *n < requests.len());
-    for ((_, line), request) in asked.iter().zip(&requests) {
+    for ((_, line), request) in request_lines.iter().zip(&requests) {
         assert_eq!(json(&serde_json::from_str(line).unwrap()), json(request));
     }
-    for ((_, line), answer) in answered.iter().zip(&answers) {
+    for ((_, line), response) in response_lines.iter().zip(&responses) {
         let read: PeerResponse = serde_json::from_str(line).unwrap();
-        assert_eq!(format!("{read:?}"), format!("{answer:?}"));
+        assert_eq!(format!("{read:?}"), format!("{response:?}"));
     }
 }

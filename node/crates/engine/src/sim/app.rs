@@ -1,6 +1,5 @@
-//! Apps: what SQLite and the VFS do for one, in their order, on the node's real files and with the real messages of the
-//! gate. At each step an app may die, or pause for a while.
-//! They write a [ledger].
+//! Simulated apps. Each performs the steps of SQLite and the VFS in their real order, on the node's real files and with
+//! the gate's real messages. At each step an app may die or stall. Apps write a [ledger].
 
 use super::Visit;
 use super::checker::Attempt;
@@ -24,12 +23,12 @@ use tokio::time::{sleep, timeout};
 
 /// How long an app waits for the lease.
 pub(super) const LEASE_WAIT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How much later than that, or than the commit's deadline, an answer may come.
+/// How long after a request's own timeout its response may still arrive.
 pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// How long opening a database may take.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why an app goes no further.
+/// Why an app's transaction ended early.
 #[derive(Debug)]
 pub(super) enum End {
     /// It has died.
@@ -75,14 +74,14 @@ impl App {
                 Err(End::Died) => note!(self.world, "app {}.{} dies", self.node, self.slot),
                 Err(_) => {}
             }
-            let pause = self.world.rng(|rng| rng.millis(20, 300));
-            sleep(pause).await;
+            let restart_delay = self.world.rng(|rng| rng.millis(20, 300));
+            sleep(restart_delay).await;
         }
     }
 
     /// Connects to its node, and opens the database.
     pub(super) async fn open(&self) -> Result<Option<(DuplexStream, Files)>, End> {
-        let Some(stream) = self.greet().await? else { return Ok(None) };
+        let Some(stream) = self.connect().await? else { return Ok(None) };
         let path = self.world.database_path(self.node, self.name);
         Ok(Files::open(&self.world, path).map(|files| (stream, files)))
     }
@@ -97,7 +96,7 @@ impl App {
                 continue;
             }
             if stream.is_none() {
-                stream = self.greet().await.unwrap_or(None);
+                stream = self.connect().await.unwrap_or(None);
                 if files.is_replaced() {
                     return Ok(());
                 }
@@ -114,20 +113,20 @@ impl App {
                 Err(End::Refused(_)) => {}
                 Err(End::Died) => return Err(End::Died),
             }
-            let (busy, pause) = (attempts > 0, attempts.min(10) * 4);
-            sleep(self.world.rng(|rng| if busy { rng.millis(1, 2 + pause) } else { rng.millis(5, 400) }))
+            let (busy, backoff) = (attempts > 0, attempts.min(10) * 4);
+            sleep(self.world.rng(|rng| if busy { rng.millis(1, 2 + backoff) } else { rng.millis(5, 400) }))
                 .await;
         }
         Ok(())
     }
 
-    /// Something may happen to the app here.
+    /// A point at which the app may die or stall.
     async fn step(&self) -> Result<(), End> {
-        let weather = self.world.weather();
-        if self.world.rng(|rng| rng.chance(weather.dies)) {
+        let rates = self.world.rates();
+        if self.world.rng(|rng| rng.chance(rates.dies)) {
             return Err(End::Died);
         }
-        if self.world.rng(|rng| rng.chance(weather.pauses)) {
+        if self.world.rng(|rng| rng.chance(rates.stalls)) {
             let time = self
                 .world
                 .rng(|rng| if rng.chance(700) { rng.millis(1, 200) } else { rng.millis(200, 3000) });
@@ -139,12 +138,12 @@ impl App {
         Ok(())
     }
 
-    /// Its process.
+    /// The app's simulated process id.
     fn pid(&self) -> u32 {
         (self.node * 1000 + self.slot * 2) as u32 + u32::from(self.name == super::OTHER)
     }
 
-    async fn greet(&self) -> Result<Option<DuplexStream>, End> {
+    async fn connect(&self) -> Result<Option<DuplexStream>, End> {
         let Some(mut stream) = self.world.connect(self.node, self.pid()) else { return Ok(None) };
         let path = self.world.database_path(self.node, self.name);
         let Some(directory) = path.parent().and_then(|dir| std::fs::metadata(dir).ok()) else {
@@ -158,19 +157,19 @@ impl App {
             directory: (directory.dev(), directory.ino()),
             name: self.name.into(),
         };
-        match self.ask(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
+        match self.request(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),
             Response::Refused(refusal) => Err(End::Refused(refusal.code)),
-            other => self.odd("Hello", &other),
+            other => self.unexpected("Hello", &other),
         }
     }
 
-    pub(super) fn odd<T>(&self, what: &str, answer: &Response) -> Result<T, End> {
-        self.world.fail(format!("{answer:?} in answer to {what}"));
+    pub(super) fn unexpected<T>(&self, what: &str, response: &Response) -> Result<T, End> {
+        self.world.fail(format!("{response:?} in response to {what}"));
         Err(End::Died)
     }
 
-    pub(super) async fn ask(
+    pub(super) async fn request(
         &self,
         stream: &mut DuplexStream,
         message: &[u8],
@@ -178,11 +177,11 @@ impl App {
         what: &str,
     ) -> Result<Response, End> {
         stream.write_all(message).await.map_err(|_| End::Cut)?;
-        self.answer(stream, time_limit, what).await
+        self.receive(stream, time_limit, what).await
     }
 
-    /// The answer; one that doesn't come within its time is a violation.
-    async fn answer(
+    /// Reads a response. A timeout is a violation.
+    async fn receive(
         &self,
         stream: &mut DuplexStream,
         time_limit: Duration,
@@ -197,12 +196,12 @@ impl App {
             std::io::Result::Ok(body)
         };
         match timeout(time_limit, read).await {
-            Ok(Ok(body)) => Ok(Response::decode(&body).expect("an answer that makes sense")),
+            Ok(Ok(body)) => Ok(Response::decode(&body).expect("a valid response")),
             Ok(Err(_)) => Err(End::Cut),
             Err(_) => {
                 let (node, slot) = (self.node, self.slot);
                 self.world
-                    .fail(format!("app {node}.{slot} hangs: no answer to {what} within {time_limit:?}"));
+                    .fail(format!("app {node}.{slot} hangs: no response to {what} within {time_limit:?}"));
                 Err(End::Cut)
             }
         }
@@ -224,16 +223,16 @@ impl App {
     /// One transaction. True if it committed.
     async fn transact(&self, stream: &mut DuplexStream, files: &Files) -> Result<bool, End> {
         let region0 = files.holder.region(0).unwrap();
-        // Some have their turn reserved, and read first.
+        // Some transactions reserve the lease, and read first.
         if self.world.rng(|rng| rng.chance(300)) {
             let reserve = Request::Reserve { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
             let token = match self
-                .ask(stream, &reserve, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Reserve")
+                .request(stream, &reserve, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Reserve")
                 .await?
             {
                 Response::Granted { token, .. } => Some(token),
                 Response::Refused(_) => None,
-                other => return self.odd("Reserve", &other),
+                other => return self.unexpected("Reserve", &other),
             };
             self.step().await?;
             if let Some(token) = token.filter(|_| self.world.rng(|rng| rng.chance(300))) {
@@ -243,12 +242,14 @@ impl App {
         }
         let snapshot = wal_index::raw_header(region0);
         let acquire = Request::Acquire { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32 }.encode();
-        let (token, base, pages) =
-            match self.ask(stream, &acquire, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Acquire").await? {
-                Response::Granted { token, base, pages } => (token, base, pages),
-                Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
-                other => return self.odd("Acquire", &other),
-            };
+        let (token, base, pages) = match self
+            .request(stream, &acquire, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Acquire")
+            .await?
+        {
+            Response::Granted { token, base, pages } => (token, base, pages),
+            Response::Refused(refusal) => return Err(End::Refused(refusal.code)),
+            other => return self.unexpected("Acquire", &other),
+        };
         self.step().await?;
         if !files.lock.try_lock().unwrap() && !super::is_broken(super::Rule::GateLock) {
             self.release(stream, files, token, false).await?;
@@ -258,7 +259,7 @@ impl App {
             self.release(stream, files, token, false).await?;
             return Ok(false);
         };
-        // SQLite says BUSY_SNAPSHOT, and tries again from the beginning.
+        // SQLite returns BUSY_SNAPSHOT, and the transaction is retried from the beginning.
         if wal_index::raw_header(region0) != snapshot {
             self.release(stream, files, token, true).await?;
             return Ok(false);
@@ -306,7 +307,7 @@ impl App {
         Ok(committed)
     }
 
-    /// Sends the transaction and waits for its outcome; over a restart of the node, if need be.
+    /// Sends the transaction and waits for its outcome, across a restart of the node if necessary.
     async fn commit(
         &self,
         stream: &mut DuplexStream,
@@ -324,13 +325,13 @@ impl App {
             message
         };
         // A large transaction is one in several parts; here they have a page or two.
-        let is_large = self.world.rng(|rng| rng.chance(self.world.how.large));
+        let is_large = self.world.rng(|rng| rng.chance(self.world.profile.large));
         let per_part = if is_large { 1 + self.world.rng(|rng| rng.index(2)) } else { usize::MAX };
         let (mut rest, mut before) = (&ready.pages[..], Before::default());
         while rest.len() > per_part {
             let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
             match self
-                .ask(
+                .request(
                     stream,
                     &proto::finish_part(part, token),
                     COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD,
@@ -340,7 +341,7 @@ impl App {
             {
                 Ok(Response::PartAccepted { .. }) => {}
                 Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
-                Ok(other) => return self.odd("Part", &other),
+                Ok(other) => return self.unexpected("Part", &other),
                 Err(End::Cut) => return Ok(Outcome::Refused("its node ended before the last part".into())),
                 Err(end) => return Err(end),
             }
@@ -356,30 +357,30 @@ impl App {
         let deadline = clock::now() + COMMIT_DEADLINE;
         if stream.write_all(&message).await.is_ok() {
             self.step().await?;
-            match self.answer(stream, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Commit").await {
+            match self.receive(stream, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Commit").await {
                 Ok(Response::Outcome(outcome)) => return Ok(outcome),
-                Ok(other) => return self.odd("Commit", &other),
+                Ok(other) => return self.unexpected("Commit", &other),
                 Err(End::Cut) => {}
                 Err(end) => return Err(end),
             }
         }
         note!(self.world, "app {}.{}: {} has lost its node", self.node, self.slot, ready.id);
-        let question = Request::Resolve { base, target, id: ready.id }.encode();
+        let resolve = Request::Resolve { base, target, id: ready.id }.encode();
         loop {
             sleep(Duration::from_millis(50)).await;
             self.step().await?;
             if clock::now() >= deadline || files.is_replaced() {
                 return Ok(Outcome::Unknown("its node is gone".into()));
             }
-            let Ok(Some(open)) = self.greet().await else { continue };
+            let Ok(Some(open)) = self.connect().await else { continue };
             if files.is_replaced() {
-                return Ok(Outcome::Unknown("another database has taken its place".into()));
+                return Ok(Outcome::Unknown("the database was replaced".into()));
             }
             *stream = open;
-            match self.ask(stream, &question, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Resolve").await {
+            match self.request(stream, &resolve, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Resolve").await {
                 Ok(Response::Outcome(outcome)) => return Ok(outcome),
                 Ok(Response::Refused(_)) | Err(End::Cut) => {}
-                Ok(other) => return self.odd("Resolve", &other),
+                Ok(other) => return self.unexpected("Resolve", &other),
                 Err(end) => return Err(end),
             }
         }
@@ -396,7 +397,7 @@ impl App {
         id.0[8..].copy_from_slice(&count.to_le_bytes());
         self.world.checker.saw(self.name, &known, &self.world);
 
-        let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.how.flags));
+        let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.profile.flags));
         let pages =
             if is_listed { ledger::append(read, pages, count, word, noise) } else { ledger::toggle(read) };
         let pages: Vec<_> = pages.into_iter().collect();
@@ -422,7 +423,7 @@ impl App {
         Ready { id, is_listed, pages, db_size, frames, first, header }
     }
 
-    /// Restarts the WAL if it is fully checkpointed and nobody reads it (`walRestartLog`).
+    /// Restarts the WAL if it is fully checkpointed and has no readers (`walRestartLog`).
     fn restart(&self, files: &Files, header: IndexHeader) -> IndexHeader {
         let region0 = files.holder.region(0).unwrap();
         let is_filled = header.max_frame.0 > 0 && wal_index::backfilled(region0) == header.max_frame;

@@ -1,11 +1,11 @@
-//! Compares the nodes with the [model](super::model) all the time, so that a stale copy is found before a write repairs it.
+//! Compares the nodes with the [model](super::model) all the time, so that a stale replica is found before a write repairs it.
 //!
 //! | when | what must hold |
 //! |---|---|
 //! | an entry commits | it is an app's transaction, or an offline change that was made on exactly the state before it |
-//! | after each step of a node | each idle, readable copy has all entries that the node has taken, and their checksum |
-//! | five times a second | the pages of each such copy are the model's |
-//! | a copy is fenced | there is a reason for that |
+//! | after each step of a node | each idle, readable replica has all entries that the node has dispatched, and their checksum |
+//! | five times a second | the pages of each such replica are the model's |
+//! | a replica is fenced | there is a reason for that |
 //!
 //! The checks draw no random numbers, and don't change what nodes do.
 
@@ -38,29 +38,29 @@ pub(super) fn entry(world: &World, entry: &Entry) {
     if after.txn.is_some_and(|txn| world.checker.knows(txn)) {
         return;
     }
-    match world.injuries().explain(before, after) {
+    match world.file_faults().explain(before, after) {
         Ok(()) => world.saw(super::Visit::Adopted),
         Err(why) => world.fail(format!("ADOPTED: {at} of {}, which no app has written, {why}", history.name)),
     }
 }
 
-/// A node has applied entries, or its blocking work has come to wait or to its end.
+/// A node has applied entries, or its blocking work has blocked or ended.
 pub(super) fn step(world: &World, node: u64) {
     let Some(live) = world.live(node) else { return };
-    let taken = live.node.dispatched_index();
+    let dispatched = live.node.dispatched_index();
     for database in live.node.registry().open_databases().into_iter().filter(|database| is_served(database)) {
         let (name, last) = (&database.name, database.with_applied(Applied::last));
         let model = world.model();
         let history = model.history(database.id);
-        let least = history.since(taken)[0].index;
+        let least = history.since(dispatched)[0].index;
         // Files that were swapped for older ones are found out when the replay has reached the head.
-        let is_swapped = world.injuries().of(node, database.id).any(|state| state == State::Stale);
+        let is_swapped = world.file_faults().of(node, database.id).any(|state| state == State::Stale);
         if is_swapped && live.context.heads().current(database.id).is_none() {
             continue;
         }
         if last < least {
             world.fail_early(format!(
-                "STALE: {name} on node {node} is idle and unfenced at entry {last}; the node has taken {taken}, and entry {least} changed it"
+                "STALE: {name} on node {node} is idle and unfenced at entry {last}; the node has dispatched {dispatched}, and entry {least} changed it"
             ));
         } else if history.made_by(last).is_none_or(|version| version.checksum != database.checksum()) {
             world.fail_early(format!(
@@ -72,7 +72,7 @@ pub(super) fn step(world: &World, node: u64) {
     world.combinations.lock().unwrap().extend(combinations);
 }
 
-/// Whether apps may read a copy, and it has nothing left to apply. After an upgrade, a copy may be stale until
+/// Whether apps may read a replica, and it has nothing left to apply. After an upgrade, a replica may be stale until
 /// the members have compared theirs.
 fn is_served(database: &Database) -> bool {
     database.is_idle()
@@ -82,7 +82,7 @@ fn is_served(database: &Database) -> bool {
         && !database.is_unverified()
 }
 
-/// Reads the pages of all copies, again and again.
+/// Reads the pages of all replicas periodically.
 pub(super) async fn audit(world: Arc<World>) {
     loop {
         tokio::time::sleep(AUDIT_INTERVAL).await;
@@ -98,15 +98,15 @@ pub(super) async fn audit(world: Arc<World>) {
                     Ok(true)
                         if live.node.is_ready() && live.context.heads().current(database.id).is_some() =>
                     {
-                        world.injuries().heal(node, database.id)
+                        world.file_faults().heal(node, database.id)
                     }
                     Ok(_) => {}
-                    Err(why) => world.fail_early(format!("DIFFERENT: an idle, unfenced copy of {why}")),
+                    Err(why) => world.fail_early(format!("DIFFERENT: an idle, unfenced replica of {why}")),
                 }
             }
         }
         let model = world.model();
-        world.injuries().retain(|id| !model.history(id).is_dropped);
+        world.file_faults().retain(|id| !model.history(id).is_dropped);
     }
 }
 
@@ -119,11 +119,11 @@ pub(super) fn pages(
     least: u64,
     found: &[Vec<u8>],
 ) -> Result<bool, Violation> {
-    let (model, injuries) = (world.model(), world.injuries());
+    let (model, file_faults) = (world.model(), world.file_faults());
     let history = model.history(id);
     let matches = |pages: &[Vec<u8>]| {
         pages.len() == found.len()
-            && pages.iter().zip(found).all(|(a, b)| a == b || injuries.is_corrupt(node, b))
+            && pages.iter().zip(found).all(|(a, b)| a == b || file_faults.is_corrupt(node, b))
     };
     if let Some(version) = history.since(least).iter().find(|version| matches(&version.pages)) {
         return Ok(version.pages == found);
@@ -140,23 +140,23 @@ pub(super) fn pages(
     Err(Violation::new(format!("{} on node {node} has {has}, and must have entry {least}", history.name)))
 }
 
-/// A copy may be fenced only if its files were damaged, or its state could not be had when it was to be.
+/// A replica may be fenced only if its files were corrupted, or if it could not fetch a state that it needed.
 pub(super) fn fence(world: &World, node: u64, database: &Database, why: &str) {
     let name = &database.name;
     note!(world, "node {node}: {name} is fenced: {why}");
     let is_left_behind = why.contains("from another node") && why.contains("an app");
-    // A state that comes amid a large transaction doesn't bring the parts so far.
-    let lacks_parts = why.contains("first parts are missing") && world.has_asked_for(node, database.id);
+    // A state that is transferred during a large transaction lacks that transaction's earlier parts.
+    let lacks_parts = why.contains("first parts are missing") && world.has_requested_state(node, database.id);
     if !is_left_behind
         && !lacks_parts
         && !why.contains("a repair gets it")
-        && !world.injuries().was_injured(node)
+        && !world.file_faults().had_fault(node)
     {
         world.fail_early(format!("{name} is fenced on node {node}: {why}"));
     }
 }
 
-/// The rare states that a running node's copy of a database is in, as bits.
+/// The rare states that a running node's replica of a database is in, as bits.
 pub(super) fn states(world: &World, node: u64, name: &str) -> u32 {
     let Some(live) = world.live(node) else { return 0 };
     let Some(id) = live.node.registry().id_of(name) else { return 0 };
@@ -176,5 +176,5 @@ pub(super) fn states(world: &World, node: u64, name: &str) -> u32 {
     ];
     let of_node = states.into_iter().filter(|(_, holds)| *holds).map(|(state, _)| state);
     let of_apps = inner.activities.iter().filter(|it| (it.0, it.1) == (node, name)).map(|it| it.2);
-    of_node.chain(of_apps).chain(world.injuries().of(node, id)).fold(0, |all, state| all | state.bit())
+    of_node.chain(of_apps).chain(world.file_faults().of(node, id)).fold(0, |all, state| all | state.bit())
 }

@@ -1,7 +1,7 @@
 //! The invariants of a run.
 //!
 //! The checker records what apps sent and which outcomes they received, and compares that with the [model](super::model):
-//! - every acknowledged transaction took effect, at the index that its app was told; no refused one did;
+//! - every acknowledged transaction took effect, at the index that was reported to its app; no refused one did;
 //! - the ledger of each database lists exactly the transactions that took effect, and each node's files have it;
 //! - one that began after another was acknowledged comes after it;
 //! - within a leader's term, each transaction's token is higher than that of the one before.
@@ -38,20 +38,20 @@ struct ReportedOutcome {
 }
 
 #[derive(Debug, Default)]
-struct Book {
+struct Records {
     attempts: BTreeMap<[u8; 16], Attempt>,
     outcomes: BTreeMap<[u8; 16], ReportedOutcome>,
     /// The longest ledger that was seen of each database: what was read once must never disappear.
     seen: BTreeMap<&'static str, Vec<u64>>,
     committed: BTreeMap<(u64, u64, &'static str), u64>,
     sent: Vec<TxnId>,
-    /// What nodes said of a transaction when they were asked for it: the index, if it is committed.
-    answers: Vec<(TxnId, u64, Option<u64>)>,
+    /// The results of outcome queries: the transaction, the node, and the index if it is committed.
+    queries: Vec<(TxnId, u64, Option<u64>)>,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Checker {
-    book: Mutex<Book>,
+    records: Mutex<Records>,
     over: AtomicBool,
 }
 
@@ -67,54 +67,54 @@ pub(crate) struct Sum {
 
 impl Checker {
     pub(crate) fn begin(&self, attempt: Attempt) {
-        let mut book = self.book.lock().unwrap();
-        book.sent.push(attempt.id);
-        book.attempts.insert(attempt.id.0, attempt);
+        let mut records = self.records.lock().unwrap();
+        records.sent.push(attempt.id);
+        records.attempts.insert(attempt.id.0, attempt);
     }
 
     /// Whether an app has sent this transaction.
     pub(crate) fn knows(&self, id: TxnId) -> bool {
-        self.book.lock().unwrap().attempts.contains_key(&id.0)
+        self.records.lock().unwrap().attempts.contains_key(&id.0)
     }
 
     /// One of the last transactions that were sent.
     pub(crate) fn some_attempt(&self, which: u64) -> Option<Attempt> {
-        let book = self.book.lock().unwrap();
-        let id = book.sent.iter().rev().nth(which as usize % 4)?;
-        book.attempts.get(&id.0).cloned()
+        let records = self.records.lock().unwrap();
+        let id = records.sent.iter().rev().nth(which as usize % 4)?;
+        records.attempts.get(&id.0).cloned()
     }
 
-    /// A node has said of a transaction that it is committed, or that it never will be.
-    pub(crate) fn answered(&self, id: TxnId, node: u64, committed: Option<u64>) {
-        self.book.lock().unwrap().answers.push((id, node, committed));
+    /// Records a node's report that a transaction is committed, or never will be.
+    pub(crate) fn record_query(&self, id: TxnId, node: u64, committed: Option<u64>) {
+        self.records.lock().unwrap().queries.push((id, node, committed));
     }
 
     pub(crate) fn end(&self, world: &World, id: TxnId, outcome: &Outcome, app: (u64, u64, &'static str)) {
-        let mut book = self.book.lock().unwrap();
-        if let Some(why) = lie(&book.attempts[&id.0], outcome, world.model().index_of(id)) {
+        let mut records = self.records.lock().unwrap();
+        if let Some(why) = wrong_outcome(&records.attempts[&id.0], outcome, world.model().index_of(id)) {
             world.fail_early(why);
         }
-        book.outcomes.insert(id.0, ReportedOutcome { outcome: outcome.clone(), at: clock::now() });
+        records.outcomes.insert(id.0, ReportedOutcome { outcome: outcome.clone(), at: clock::now() });
         if matches!(outcome, Outcome::Committed(_)) {
-            *book.committed.entry(app).or_default() += 1;
+            *records.committed.entry(app).or_default() += 1;
         }
     }
 
     /// How often this app has committed.
     pub(crate) fn commits(&self, app: (u64, u64, &'static str)) -> u64 {
-        self.book.lock().unwrap().committed.get(&app).copied().unwrap_or(0)
+        self.records.lock().unwrap().committed.get(&app).copied().unwrap_or(0)
     }
 
-    /// A writer has read this: of two that read, one has read the beginning of what the other has.
+    /// Records a ledger that a writer has read. Of any two, one must be a prefix of the other.
     pub(crate) fn saw(&self, name: &'static str, ledger: &[u64], world: &World) {
         if name != super::MAIN {
             return; // It may be another database of that name.
         }
-        let mut book = self.book.lock().unwrap();
-        let seen = book.seen.entry(name).or_default();
+        let mut records = self.records.lock().unwrap();
+        let seen = records.seen.entry(name).or_default();
         let common = seen.len().min(ledger.len());
         if seen[..common] != ledger[..common] {
-            world.fail_early(format!("a writer of {name} reads another past than one before it"));
+            world.fail_early(format!("a writer of {name} reads a different history than an earlier writer"));
         }
         if ledger.len() > seen.len() {
             *seen = ledger.to_vec();
@@ -131,20 +131,22 @@ impl Checker {
 
     /// Checks a run that has settled.
     pub(crate) fn verify(&self, world: &World) -> Sum {
-        let book = self.book.lock().unwrap();
+        let records = self.records.lock().unwrap();
         let model = world.model();
         for (id, history) in model.histories() {
-            self.order(world, &book, history);
-            let copies = world.nodes().into_iter().filter_map(|node| {
+            self.order(world, &records, history);
+            let replicas = world.nodes().into_iter().filter_map(|node| {
                 let database = world.live(node)?.node.registry().get(id)?;
                 Some((node, database.contents().0))
             });
-            files(world, &book, history, &copies.collect::<Vec<_>>());
+            files(world, &records, history, &replicas.collect::<Vec<_>>());
         }
         let mut sum = Sum { entries: world.last_committed().map_or(0, |index| index + 1), ..Sum::default() };
-        for (id, attempt) in &book.attempts {
-            let outcome = book.outcomes.get(id).map(|reported| &reported.outcome);
-            if let Some(why) = outcome.and_then(|outcome| lie(attempt, outcome, model.index_of(attempt.id))) {
+        for (id, attempt) in &records.attempts {
+            let outcome = records.outcomes.get(id).map(|reported| &reported.outcome);
+            if let Some(why) =
+                outcome.and_then(|outcome| wrong_outcome(attempt, outcome, model.index_of(attempt.id)))
+            {
                 world.fail(why);
             }
             match outcome {
@@ -154,10 +156,12 @@ impl Checker {
                 None => sum.dead += 1,
             }
         }
-        for (id, node, reported) in &book.answers {
+        for (id, node, reported) in &records.queries {
             let found = model.index_of(*id);
             if found != *reported {
-                world.fail(format!("node {node} said of {id}: committed at {reported:?}; found: {found:?}"));
+                world.fail(format!(
+                    "node {node} reported the outcome of {id}: committed at {reported:?}; found: {found:?}"
+                ));
             }
         }
         for node in world.nodes() {
@@ -171,12 +175,12 @@ impl Checker {
         sum
     }
 
-    fn order(&self, world: &World, book: &Book, history: &History) {
+    fn order(&self, world: &World, records: &Records, history: &History) {
         let mut before: Option<(LogPosition, u64)> = None;
         let mut latest_start: Option<Instant> = None;
         for (txn, at) in history.transactions() {
             // The others are offline changes that a node has adopted.
-            let Some(attempt) = book.attempts.get(&txn.0) else { continue };
+            let Some(attempt) = records.attempts.get(&txn.0) else { continue };
             if let Some((last, token)) = before
                 && (last.term, last.leader) == (at.term, at.leader)
                 && token >= attempt.token
@@ -184,7 +188,7 @@ impl Checker {
                 world.fail(format!("{at} was written under token {}, {last} under {token}", attempt.token));
             }
             before = Some((at, attempt.token));
-            if let Some(reported) = book.outcomes.get(&txn.0)
+            if let Some(reported) = records.outcomes.get(&txn.0)
                 && matches!(reported.outcome, Outcome::Committed(_))
                 && latest_start.is_some_and(|start| start > reported.at)
             {
@@ -195,16 +199,17 @@ impl Checker {
     }
 }
 
-/// Compares the pages of each node's copy with the model.
-fn files(world: &World, book: &Book, history: &History, copies: &[(u64, Vec<Vec<u8>>)]) {
+/// Compares the pages of each node's replica with the model.
+fn files(world: &World, records: &Records, history: &History, replicas: &[(u64, Vec<Vec<u8>>)]) {
     let name = &history.name;
     let list =
         |pages: &[Vec<u8>]| ledger::read(|page| pages[page.0 as usize - 1].clone(), pages.len() as u32);
-    let is_listed = |id: &TxnId| book.attempts.get(&id.0).is_some_and(|attempt| attempt.is_listed);
+    let is_listed = |id: &TxnId| records.attempts.get(&id.0).is_some_and(|attempt| attempt.is_listed);
     let listed: Vec<_> = history.transactions().map(|(id, _)| id).filter(is_listed).collect();
-    let lists: Vec<BTreeSet<_>> = copies.iter().map(|(_, pages)| list(pages).into_iter().collect()).collect();
+    let lists: Vec<BTreeSet<_>> =
+        replicas.iter().map(|(_, pages)| list(pages).into_iter().collect()).collect();
     for id in listed.iter().filter(|_| !lists.is_empty()) {
-        if let Some(ReportedOutcome { outcome: Outcome::Committed(index), .. }) = book.outcomes.get(&id.0)
+        if let Some(ReportedOutcome { outcome: Outcome::Committed(index), .. }) = records.outcomes.get(&id.0)
             && lists.iter().all(|list| !list.contains(&word(id)))
         {
             return world.fail(format!(
@@ -216,22 +221,22 @@ fn files(world: &World, book: &Book, history: &History, copies: &[(u64, Vec<Vec<
     if list(expected) != listed.iter().map(word).collect::<Vec<_>>() {
         world.fail(format!("LOST: the ledger of {name} doesn't list the transactions that took effect"));
     }
-    for (node, _) in copies.iter().filter(|(_, pages)| pages != expected) {
+    for (node, _) in replicas.iter().filter(|(_, pages)| pages != expected) {
         world.fail(format!(
             "DIFFERENT: in the end, the pages of {name} on node {node} are not those of the log"
         ));
     }
 }
 
-/// What is wrong with an outcome, of a transaction that took effect at this index, or never did.
-fn lie(attempt: &Attempt, outcome: &Outcome, found: Option<u64>) -> Option<String> {
+/// Describes an outcome that contradicts `found`, the index at which the transaction took effect, if it did.
+fn wrong_outcome(attempt: &Attempt, outcome: &Outcome, found: Option<u64>) -> Option<String> {
     let (txn, app) = (attempt.id, attempt.app);
     match (outcome, found) {
         (Outcome::Committed(index), _) if found != Some(*index) => {
-            Some(format!("LOST: {txn} of app {app:?} was told committed at {index}; found: {found:?}"))
+            Some(format!("LOST: {txn} of app {app:?} was acknowledged at {index}; found: {found:?}"))
         }
         (Outcome::Refused(why), Some(index)) => {
-            Some(format!("{txn} of app {app:?} was told refused ({why}); it is committed at {index}"))
+            Some(format!("{txn} of app {app:?} was reported as refused ({why}); it is committed at {index}"))
         }
         _ => None,
     }

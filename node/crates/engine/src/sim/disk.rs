@@ -2,11 +2,11 @@
 //! then each write, by itself, may be there, or not, or in part, sector by sector.
 //!
 //! The files are real ones, in memory. For each one with unsynced changes, this records its content when it was last
-//! synced, and what was done to it since. For that, the functions of libc by which this test program's SQLite and standard
-//! library write files are taken the place of; they do the same, and take it down.
+//! synced, and what was done to it since. To do so, it overrides the libc functions with which this test program's
+//! SQLite and standard library write files. The overrides perform each operation, and record it.
 //!
-//! A cut may come at any change: once it has, the disk does nothing any more, and the machine ends as soon as what runs comes
-//! to wait for something.
+//! Power may be cut at any change. From then on the disk ignores all operations, and the node crashes as soon as its
+//! running work blocks.
 
 use super::{threads, times};
 use nix::libc::{self, c_char, c_int, c_void, off_t, size_t, ssize_t};
@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 /// What a disk writes at once.
 const SECTOR: usize = 512;
-/// The files that are kept account of: databases, what a node knows of them, and states on their way to it.
+/// Suffixes of the tracked files: databases, their side files, and incoming states.
 const KINDS: [&str; 3] = [".db", ".db-quire", ".db-incoming"];
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ struct Disks {
     prefixes: BTreeMap<u64, usize>,
     /// After so many more changes this node's machine loses power.
     due: Option<(u64, u64)>,
-    /// It has.
+    /// The node whose machine has lost power.
     cut: Option<u64>,
 }
 
@@ -57,7 +57,7 @@ thread_local! {
     static DISKS: RefCell<Option<Disks>> = const { RefCell::new(None) };
 }
 
-/// From now on account is kept of the files in `dir/nN/db`, as far as this thread writes them.
+/// Starts to track this thread's writes to the files in `dir/nN/db`.
 pub(super) fn begin(dir: &Path) {
     DISKS.set(Some(Disks { dir: dir.to_owned(), ..Disks::default() }));
     times::begin();
@@ -68,7 +68,7 @@ pub(super) fn end() {
     times::end();
 }
 
-/// Changes files past the operating system, as a faulty disk does: no time of a file tells of it.
+/// Changes files as a faulty disk does: without tracking, and without updating their timestamps.
 pub(super) fn unnoticed<T>(change: impl FnOnce() -> T) -> T {
     let disks = DISKS.take();
     let done = change();
@@ -96,12 +96,12 @@ fn is_cut_path(disks: &Disks, path: &Path) -> bool {
 }
 
 impl Disks {
-    /// Whose file it is, if it is one of those.
+    /// The node that owns a file, if the file is tracked.
     fn node_of(&mut self, fd: RawFd, inode: u64) -> Option<u64> {
         let dir = &self.dir;
         *self.nodes.entry(inode).or_insert_with(|| {
             let path = std::fs::read_link(format!("/proc/self/fd/{fd}")).ok()?;
-            // Some have another name until they are whole.
+            // Some files have a temporary name until they are complete.
             let name = path.file_name()?.to_str()?.trim_end_matches("-new");
             let node =
                 path.strip_prefix(dir).ok()?.iter().next()?.to_str()?.strip_prefix('n')?.parse().ok()?;
@@ -109,8 +109,8 @@ impl Disks {
         })
     }
 
-    /// Something is about to be done to a disk: false if it no longer does anything. Only work that blocks can be cut short: the
-    /// rest goes on at once to where others see what was done.
+    /// Counts an operation on a node's disk; false if the disk has lost power. Only blocking work can be interrupted, as
+    /// other code makes its effects visible without yielding.
     fn tick(&mut self, node: u64) -> bool {
         let due = self.due.filter(|(due, _)| *due == node && threads::is_simulated());
         if let Some((due, left)) = due {
@@ -133,14 +133,14 @@ impl Disks {
             }
             return;
         };
-        let goes_on = self.tick(node);
+        let has_power = self.tick(node);
         let file = self.files.entry(inode);
         let file = file.or_insert_with(|| Unsynced {
             synced: read(fd, size),
             changes: Vec::new(),
             times: [before; 2],
         });
-        if goes_on {
+        if has_power {
             file.changes.push(change());
             file.times[1] = times::of(inode);
         }
@@ -160,7 +160,7 @@ impl Disks {
 
 /// Inode and size.
 fn stat(fd: RawFd) -> Option<(u64, usize)> {
-    // SAFETY: the caller of the function whose place is taken has it open.
+    // SAFETY: the caller of the overridden function has the descriptor open.
     let found = nix::sys::stat::fstat(unsafe { BorrowedFd::borrow_raw(fd) }).ok()?;
     Some((found.st_ino, found.st_size as usize))
 }
@@ -172,7 +172,7 @@ fn read(fd: RawFd, size: usize) -> Vec<u8> {
     while at < size {
         // SAFETY: the rest of the buffer.
         let n = unsafe { libc::pread(fd, out[at..].as_mut_ptr().cast(), size - at, at as off_t) };
-        // It has no other end than that of the file, as all of these files are opened for both.
+        // Only the end of the file stops this, as all tracked files are open for reading and writing.
         let Ok(n @ 1..) = usize::try_from(n) else { break };
         at += n;
     }
@@ -229,7 +229,7 @@ pub(super) fn lose_power(node: u64, dir: &Path, rng: &mut Rng) {
     DISKS.set(disks);
 }
 
-/// Runs something on this thread's disks, if a simulation runs there and isn't at them already.
+/// Runs something on this thread's disks, if a simulation runs there and hasn't borrowed them already.
 fn with<T>(body: impl FnOnce(&mut Disks) -> T) -> Option<T> {
     DISKS.try_with(|disks| Some(body(disks.try_borrow_mut().ok()?.as_mut()?))).ok().flatten()
 }
@@ -238,7 +238,7 @@ fn changes(fd: c_int, change: impl FnOnce() -> Change) {
     let _ = with(|disks| disks.changes(fd, change));
 }
 
-/// Takes the place of libc's `pwrite(2)` in this test program.
+/// Overrides libc's `pwrite(2)` in this test program.
 ///
 /// # Safety
 /// As for `pwrite(2)`: `data` has `len` bytes.
@@ -253,7 +253,7 @@ unsafe extern "C" fn pwrite64(fd: c_int, data: *const c_void, len: size_t, at: o
     unsafe { libc::syscall(libc::SYS_pwrite64, fd, data, len, at) as ssize_t }
 }
 
-/// The other name of the same.
+/// An alias of the function above.
 ///
 /// # Safety
 /// As for `pwrite(2)`.
@@ -263,7 +263,7 @@ unsafe extern "C" fn pwrite(fd: c_int, data: *const c_void, len: size_t, at: off
     unsafe { pwrite64(fd, data, len, at) }
 }
 
-/// Takes the place of libc's `ftruncate(2)`.
+/// Overrides libc's `ftruncate(2)`.
 #[unsafe(no_mangle)]
 extern "C" fn ftruncate64(fd: c_int, len: off_t) -> c_int {
     changes(fd, || Change::Resize(len as usize));
@@ -271,13 +271,13 @@ extern "C" fn ftruncate64(fd: c_int, len: off_t) -> c_int {
     unsafe { libc::syscall(libc::SYS_ftruncate, fd, len) as c_int }
 }
 
-/// The other name of the same.
+/// An alias of the function above.
 #[unsafe(no_mangle)]
 extern "C" fn ftruncate(fd: c_int, len: off_t) -> c_int {
     ftruncate64(fd, len)
 }
 
-/// Takes the place of libc's `fsync(2)`. In memory there is nothing to wait for.
+/// Overrides libc's `fsync(2)`. In memory there is nothing to wait for.
 #[unsafe(no_mangle)]
 extern "C" fn fsync(fd: c_int) -> c_int {
     match with(|disks| disks.syncs(fd)) {
@@ -287,7 +287,7 @@ extern "C" fn fsync(fd: c_int) -> c_int {
     }
 }
 
-/// Takes the place of libc's `fdatasync(2)`.
+/// Overrides libc's `fdatasync(2)`.
 #[unsafe(no_mangle)]
 extern "C" fn fdatasync(fd: c_int) -> c_int {
     match with(|disks| disks.syncs(fd)) {
@@ -297,7 +297,7 @@ extern "C" fn fdatasync(fd: c_int) -> c_int {
     }
 }
 
-/// Whether a name that is about to change is on a disk that no longer does anything.
+/// Whether a name that is about to change is on a disk that has lost power.
 ///
 /// # Safety
 /// `path` is a C string.
@@ -307,7 +307,7 @@ unsafe fn is_over(path: *const c_char) -> bool {
     with(|disks| is_cut_path(disks, path)).unwrap_or(false)
 }
 
-/// Takes the place of libc's `rename(2)`.
+/// Overrides libc's `rename(2)`.
 ///
 /// # Safety
 /// As for `rename(2)`: both are C strings.
@@ -322,7 +322,7 @@ unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     }
 }
 
-/// Takes the place of libc's `unlink(2)`.
+/// Overrides libc's `unlink(2)`.
 ///
 /// # Safety
 /// As for `unlink(2)`: a C string.

@@ -1,11 +1,11 @@
-//! A change feed of each node, as far as a checkpoint can take something away from it: it reads the log some time after that was applied, and has
-//! the pages before each transaction from where the product has them ([`crate::db::pre_images`]).
+//! A simulated change feed on each node, to test its interaction with checkpoints. It reads the log some time after it
+//! was applied, and gets each transaction's pre-images from the product's code ([`crate::db::pre_images`]).
 //!
-//! It must find the transactions of the model, and these pages must be as earlier entries have left them. And a checkpoint copies nothing that the feed has yet to
-//! read: a node that dies then would never find out what that has changed.
+//! The feed must find the model's transactions, and the pre-images must match the model. A checkpoint must not write
+//! entries that the feed has yet to read: after a crash, their pre-images would be lost.
 //!
-//! Where a node gets the state of a database from another one, or its files are damaged, its feed has a gap. From then on,
-//! nobody looks at the pages.
+//! If a node fetches a database's state from another node, or its files are corrupted, its feed has a gap. From then
+//! on, its pre-images aren't checked.
 
 use super::follower::{Follower, database_of};
 use super::violation::Violation;
@@ -35,7 +35,7 @@ pub(super) struct Kept {
     without: BTreeSet<DbId>,
 }
 
-/// The feed of a node, for one life of it.
+/// The feed of one incarnation of a node.
 struct Feed {
     world: Arc<World>,
     id: u64,
@@ -58,18 +58,18 @@ impl World {
         self.kept(id, |kept| kept.without.extend(all));
     }
 
-    /// Whether a node has ever asked another one for the state of a database.
-    pub(super) fn has_asked_for(&self, id: u64, database: DbId) -> bool {
+    /// Whether a node has ever requested the state of a database from another one.
+    pub(super) fn has_requested_state(&self, id: u64, database: DbId) -> bool {
         self.kept(id, |kept| kept.without.contains(&database))
     }
 
-    /// A node is about to get the state of a database.
-    pub(super) fn has_gap(&self, id: u64, database: DbId) {
+    /// Records that a node is about to fetch the state of a database.
+    pub(super) fn record_gap(&self, id: u64, database: DbId) {
         self.kept(id, |kept| kept.without.insert(database));
     }
 }
 
-/// Reads for as long as the node lives.
+/// Reads the log until the node crashes.
 pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBuf) {
     let images = Arc::new(Mutex::new(Pool::new(SpillFile::new(&dir).unwrap(), MAX_MEMORY_BYTES)));
     let (followers, chains) = (BTreeMap::new(), BTreeMap::new());
@@ -149,16 +149,16 @@ impl Feed {
     }
 
     fn may_have_gap(&self, id: DbId) -> bool {
-        self.world.has_asked_for(self.id, id) || self.world.injuries().was_injured(self.id)
+        self.world.has_requested_state(self.id, id) || self.world.file_faults().had_fault(self.id)
     }
 
-    /// Looks at the pages before a transaction.
+    /// Checks the pre-images of a transaction.
     fn check_change(&mut self, database: &Database, index: u64, parts: &[u64]) -> Result<(), Violation> {
         let images = &self.images;
         let read = self.world.kept(self.id, |kept| kept.index);
         let (from, before) = match self.chains.entry(database.id) {
             Entry::Occupied(chain) => chain.into_mut(),
-            Entry::Vacant(place) => {
+            Entry::Vacant(slot) => {
                 let (stored, at) = (database.stored(), database.stored().position.index);
                 // A feed that begins here would never find out what that has changed.
                 if stored.target.max(at) > read.max(database.id.0) {
@@ -167,7 +167,7 @@ impl Feed {
                         stored.target.max(at)
                     )));
                 }
-                place.insert((at, PreImages::new(images.clone(), at, stored.pages)))
+                slot.insert((at, PreImages::new(images.clone(), at, stored.pages)))
             }
         };
         if index <= *from {
@@ -185,7 +185,7 @@ impl Feed {
             };
             before.take(&mut next, &Transaction::decode(&body).unwrap()).map_err(Violation::new)?;
         }
-        // What was read in an earlier life may be in the file.
+        // What was read by an earlier incarnation may be in the file.
         if index > read {
             let state = FeedState { before, next: None, database };
             let pages = self.world.model().history(database.id).since(index - 1)[0].pages.clone();

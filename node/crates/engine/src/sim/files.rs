@@ -43,7 +43,7 @@ impl Files {
         Some(Files { world: world.clone(), path, size, holder, wal, lock, inode })
     }
 
-    /// Another database has taken its place.
+    /// Whether another file now has the database's path.
     pub(super) fn is_replaced(&self) -> bool {
         std::fs::metadata(&self.path).map_or(true, |found| found.ino() != self.inode)
     }
@@ -60,7 +60,7 @@ impl Files {
         out
     }
 
-    /// All pages, as a new reader sees them; `None` if the wal-index tells it to open the database again.
+    /// All pages, as a new reader sees them; `None` if the wal-index requires the database to be reopened.
     pub(super) fn pages(&self) -> Option<Vec<Vec<u8>>> {
         let header = wal_index::read_header(self.holder.region(0).ok()?)?;
         let in_file = (self.holder.file_size().ok()? / u64::from(PAGE)) as u32;

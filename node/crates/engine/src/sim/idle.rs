@@ -1,5 +1,5 @@
-//! Nodes that recover while nobody writes. What they need may be purged elsewhere, in a checkpoint that was cut short, or in a
-//! state that was just installed: no write comes that would show that something is missing.
+//! Nodes that recover while no app writes. What they need may be purged elsewhere, in an interrupted checkpoint, or in
+//! a state that was just installed. No later write reveals what is missing.
 
 use super::nemesis::{self, End};
 use super::world::{World, note};
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// The last writes, of which some node misses some.
-pub(super) async fn fall_asleep(world: &Arc<World>) {
+/// Usually stops a node, so that it misses the last writes.
+pub(super) async fn miss_last_writes(world: &Arc<World>) {
     let nodes = world.nodes();
     let (which, misses) = world.rng(|rng| (rng.number(), rng.chance(700)));
     let node = nodes[(which % nodes.len() as u64) as usize];
@@ -27,9 +27,9 @@ pub(super) async fn fall_asleep(world: &Arc<World>) {
         world.checkpoint(id);
     }
     sleep(world.rng(|rng| rng.millis(10, 100))).await;
-    let hasty = world.rng(|rng| rng.chance(800));
-    world.weather.lock().unwrap().hasty = if hasty { 1000 } else { 0 };
-    world.live_nodes().into_iter().for_each(|id| world.purge(id, world.weather().hasty));
+    let purges_early = world.rng(|rng| rng.chance(800));
+    world.rates.lock().unwrap().early_purge = if purges_early { 1000 } else { 0 };
+    world.live_nodes().into_iter().for_each(|id| world.purge(id, world.rates().early_purge));
     if world.rng(|rng| rng.chance(400)) {
         sleep(world.rng(|rng| rng.millis(0, 100))).await;
         note!(world, "all nodes end");
@@ -40,11 +40,11 @@ pub(super) async fn fall_asleep(world: &Arc<World>) {
     }
 }
 
-/// Nobody writes any more. Nodes are started, and end again wherever they have got to.
+/// After the last write: starts the nodes, and crashes them at random points of their recovery.
 pub(super) async fn recover(world: &Arc<World>) {
     let nodes = world.nodes();
     let asleep: Vec<_> = nodes.iter().copied().filter(|id| world.is_down(*id)).collect();
-    // A quorum must do, whoever it is.
+    // Any quorum must suffice.
     let (which, is_away) = world.rng(|rng| (rng.number(), rng.chance(500)));
     let away = Some(nodes[(which % nodes.len() as u64) as usize]).filter(|_| is_away);
     if let Some(id) = away {
@@ -66,7 +66,7 @@ pub(super) async fn recover(world: &Arc<World>) {
         let node = asleep.first().copied().filter(|_| again);
         let node = node.unwrap_or(nodes[(which % nodes.len() as u64) as usize]);
         if amid && again {
-            // Just when a state comes to it, if one does.
+            // Crash it just as it receives a snapshot, if it does.
             let begins = async {
                 while !world.live(node).is_some_and(|live| live.is_receiving()) {
                     sleep(Duration::from_millis(1)).await;
@@ -108,7 +108,7 @@ async fn demand_reads(world: &Arc<World>) {
                 match timeout(Duration::from_secs(10), opening).await {
                     Ok(Ok(_)) => {}
                     Ok(Err(why)) => missing.push(format!("{name} on node {id}: {why}")),
-                    Err(_) => missing.push(format!("{name} on node {id}: no answer")),
+                    Err(_) => missing.push(format!("{name} on node {id}: timed out")),
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What apps write. A database lists the ids of its transactions, and so holds its whole history.
+//! What apps write. A database lists the ids of its transactions, and so holds its full history.
 //!
 //! | page | content |
 //! |---|---|
@@ -46,8 +46,8 @@ pub(crate) fn read(mut page_of: impl FnMut(PageNo) -> Vec<u8>, pages: u32) -> Ve
     ids
 }
 
-/// The pages that the transaction `id` changes, as the next one after `count` others. The bits of `noise` say which of the
-/// others it touches.
+/// The pages that the transaction `id` changes, as the next one after `count` others. The bits of `noise` select
+/// further pages to write.
 pub(crate) fn append(
     mut page_of: impl FnMut(PageNo) -> Vec<u8>,
     pages: u32,

@@ -1,6 +1,6 @@
 //! How a node starts, what runs on it, and how it crashes.
 
-use super::net::Seat;
+use super::net::RaftHandle;
 use super::violation::Violation;
 use super::world::{COMMIT_DEADLINE, Live, Member, World, note};
 use super::{Hooks, Visit, check, disk, feed, times, uploader};
@@ -72,14 +72,14 @@ impl World {
     fn open(&self, id: u64, dir: &Path) -> Result<Live, Violation> {
         let args = NodeArgs { data_dir: Some(dir.to_owned()), node_id: Some(id), ..NodeArgs::default() };
         let mut config = Config::new(args).map_err(Violation::new)?;
-        let progress = self.how.is_limited.then_some(LEASE_TIMEOUT);
+        let progress = self.profile.is_limited.then_some(LEASE_TIMEOUT);
         config.databases.lease_timeout = LeaseTimeouts { silence: LEASE_TIMEOUT, progress };
         config.limits.commit_deadline = COMMIT_DEADLINE;
         config.databases.checkpoint_bytes = 64 << 10;
         config.databases.checkpoint_idle = None;
-        let (mut context, asked) = Context::new(config.node_id, config.databases);
+        let (mut context, requests) = Context::new(config.node_id, config.databases);
         context.sim = Hooks::of(self.this(), id);
-        if self.how.has_feeds {
+        if self.profile.has_feeds {
             let _ = context.fed.set(FeedWatermark::new(vec!["*".into()]));
         }
         let context = Arc::new(context);
@@ -91,7 +91,7 @@ impl World {
         let applied = machine.applied().map_err(Violation::new)?;
         let durable = applied.position.map_or(0, |at| at.index + 1);
         let all = self.first(u64::MAX);
-        let (status, lives) = {
+        let (status, incarnations) = {
             let mut inner = self.inner();
             let member = inner.members.get_mut(&id).expect("a member");
             if applied.ahead {
@@ -110,13 +110,18 @@ impl World {
                 self.remember(member, &machine)?;
             }
             self.rng(|rng| member.replica.restart(durable, clock::now(), rng));
-            member.lives += 1;
-            (watch::Sender::new(member.replica.status()), member.lives)
+            member.incarnations += 1;
+            (watch::Sender::new(member.replica.status()), member.incarnations)
         };
         let flushed = watch::Sender::new(0);
         context.leadership.attach(status.subscribe());
         let _ = context.flushed.set(flushed.subscribe());
-        let consensus = Arc::new(Seat { world: self.this(), id, life: lives, watch: status.subscribe() });
+        let consensus = Arc::new(RaftHandle {
+            world: self.this(),
+            id,
+            incarnation: incarnations,
+            watch: status.subscribe(),
+        });
         let node = Node::new(Parts {
             settings: NodeSettings::new(&config.data_dir, config.shared.clone(), machine.settings()),
             config,
@@ -139,17 +144,17 @@ impl World {
                 check::fence(self, id, &database, &why);
             }
         }
-        context.spawn(repair::repair(node.clone(), asked.repairs));
+        context.spawn(repair::repair(node.clone(), requests.repairs));
         context.spawn(repair::watch(node.clone()));
-        context.spawn(takeover::run(node.clone(), asked.changed));
+        context.spawn(takeover::run(node.clone(), requests.changed));
         let (this, ours) = (self.this(), node.clone());
         context.spawn(async move { this.watch(id, ours).await });
         let this = self.this();
-        context.spawn(async move { this.checkpoints(id, asked.checkpoints).await });
-        if self.how.has_feeds {
+        context.spawn(async move { this.checkpoints(id, requests.checkpoints).await });
+        if self.profile.has_feeds {
             context.spawn(feed::run(self.this(), id, node.clone(), dir.to_owned()));
         }
-        if self.how.has_archive {
+        if self.profile.has_archive {
             context.spawn(uploader::run(self.this(), node.clone()));
         }
         Ok(Live {
@@ -160,11 +165,11 @@ impl World {
             context,
             status,
             flushed,
-            life: lives,
+            incarnation: incarnations,
         })
     }
 
-    /// What a node is about to find.
+    /// Records the recovery states that a starting node's files are in, for coverage.
     fn inspect_files(&self, dir: &Path) {
         let entries =
             std::fs::read_dir(dir).into_iter().flatten().filter_map(|entry| Some(entry.ok()?.path()));
@@ -184,7 +189,7 @@ impl World {
         }
     }
 
-    /// As Raft does when it starts: what the state machine had applied is committed, though the log doesn't say so yet.
+    /// As Raft does when it starts: what the state machine had applied is committed, though the log doesn't record that yet.
     fn remember(&self, member: &mut Member, machine: &Machine) -> Result<(), Violation> {
         let (Some(log), replica) = (&member.log, &mut member.replica) else { return Ok(()) };
         let (first, next) = log.range();
@@ -200,7 +205,7 @@ impl World {
         Ok(())
     }
 
-    /// What a node looks at now and then.
+    /// Periodically checks a node's fenced and recovering databases.
     async fn watch(&self, id: u64, node: Arc<Node>) {
         loop {
             tokio::time::sleep(Duration::from_secs(2)).await;
@@ -213,8 +218,12 @@ impl World {
         }
     }
 
-    async fn checkpoints(&self, id: u64, mut asked: mpsc::UnboundedReceiver<quire_node_core::command::DbId>) {
-        while asked.recv().await.is_some() {
+    async fn checkpoints(
+        &self,
+        id: u64,
+        mut requests: mpsc::UnboundedReceiver<quire_node_core::command::DbId>,
+    ) {
+        while requests.recv().await.is_some() {
             self.checkpoint(id);
         }
     }
@@ -237,9 +246,9 @@ impl World {
         }
     }
 
-    /// Ends a node without a word. After a power cut, nothing is left of what the system had not written.
+    /// Crashes a node. With `power`, its unsynced writes may be lost, too.
     pub(crate) async fn crash(&self, id: u64, power: bool) {
-        if let Some(gone) = self.fall(id, power) {
+        if let Some(gone) = self.kill(id, power) {
             self.settle(id, power, gone).await;
         }
     }
@@ -247,14 +256,14 @@ impl World {
     /// Called when a node's work blocks or ends: crashes the node if its machine has lost power meanwhile.
     pub(super) fn poll_power(&self) {
         let Some(id) = disk::is_cut() else { return };
-        if let Some(gone) = self.fall(id, true) {
+        if let Some(gone) = self.kill(id, true) {
             let this = self.this();
             tokio::spawn(async move { this.settle(id, true, gone).await });
         }
     }
 
-    /// From now on a node does nothing any more.
-    fn fall(&self, id: u64, power: bool) -> Option<Weak<Node>> {
+    /// Aborts all tasks of a node.
+    fn kill(&self, id: u64, power: bool) -> Option<Weak<Node>> {
         let live = self.live(id)?;
         note!(self, "node {id} {}", if power { "loses power" } else { "is killed" });
         {
@@ -278,10 +287,10 @@ impl World {
             tokio::task::yield_now().await;
         }
         if gone.strong_count() > 0 {
-            self.fail(format!("node {id} lives on in {} places", gone.strong_count()));
+            self.fail(format!("node {id} still has {} references after its crash", gone.strong_count()));
         }
         // Nodes and apps share one process here, so a new file can't be kept apart from the removed one that an app has open.
-        if power || self.injuries().has_removed_files(id) {
+        if power || self.file_faults().has_removed_files(id) {
             self.end_apps(id).await;
         }
         if power {
@@ -305,7 +314,7 @@ impl World {
         while power.changed().await.is_ok() && *power.borrow_and_update() != id {}
     }
 
-    /// What a power cut makes of files: of wal-indexes, which nobody syncs, and of what was not synced yet.
+    /// Applies a power cut to a node's files: removes wal-indexes, which are never synced, and loses unsynced writes.
     fn lose_caches(&self, id: u64) {
         let dir = self.node_dir(id).join("db");
         self.rng(|rng| disk::lose_power(id, &dir, rng));

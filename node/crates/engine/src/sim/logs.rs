@@ -1,5 +1,5 @@
-//! The nodes' logs: the product's log store, over a disk in memory. The simulated Raft ([`super::raft`]) is the model that
-//! it is compared with: what it is given is what it must have after a crash, at least as far as it said that it was synced.
+//! The nodes' logs: the product's log store, over a disk in memory. The simulated Raft ([`super::raft`]) is the
+//! reference: after a crash, the store must have at least everything that it reported as synced.
 
 use super::raft::{Entry, Output};
 use super::violation::Violation;
@@ -54,7 +54,7 @@ impl World {
         Ok(())
     }
 
-    /// A node's process has ended, or its machine has lost power: what its log is then.
+    /// Crashes a node's log store; with `power`, as in a power cut.
     pub(super) fn leave(&self, member: &mut Member, power: bool) {
         let Some(log) = member.log.take() else { return };
         for violation in log.violations() {
@@ -65,7 +65,7 @@ impl World {
 
     /// Opens a node's log, and compares what is there with what must be.
     pub(super) fn recover(&self, id: u64, member: &mut Member, all: &[Entry]) -> Result<(), Violation> {
-        // Now and then it doesn't get far.
+        // Sometimes the node crashes again while it opens the log.
         while self.rng(|rng| rng.chance(150)) {
             let power = self.rng(|rng| rng.chance(500));
             member.disk = Log::open_and_crash(&member.disk, id, power, &mut |n| self.rng(|rng| rng.below(n)))
@@ -79,7 +79,7 @@ impl World {
                 .get(..member.ahead as usize)
                 .ok_or_else(|| Violation::new("a snapshot of what was not committed"))?
                 .to_vec();
-            let last = all.last().ok_or_else(|| Violation::new("a snapshot of nothing"))?.position;
+            let last = all.last().ok_or_else(|| Violation::new("an empty snapshot"))?.position;
             log.skip(last).map_err(|error| Violation::new(format!("its log failed: {error}")))?;
             member.replica.install(all);
             range = log.range();
@@ -122,7 +122,7 @@ impl World {
         let commit = log.committed().map_or(0, |at| at.index + 1);
         if commit > replica.commit.max(first) {
             return Err(Violation::new(format!(
-                "its log says that {commit} entries are committed; {} were",
+                "its log records that {commit} entries are committed; {} were",
                 replica.commit
             )));
         }
@@ -142,9 +142,9 @@ impl World {
         found.into_iter().for_each(|why| self.fail(why));
     }
 
-    /// Has a node give up the entries that no restart of it needs, or no restart of any; or else write what it writes when it
-    /// is idle. `hasty` is the chance, in thousandths, that it doesn't wait for other nodes.
-    pub(crate) fn purge(&self, id: u64, hasty: u64) {
+    /// Runs a log's idle work, and purges the entries that no node needs for a restart. `early_purge` is the chance, in
+    /// thousandths, that it also purges those that only other nodes need.
+    pub(crate) fn purge(&self, id: u64, early_purge: u64) {
         let mut inner = self.inner();
         for member in inner.members.values_mut() {
             if let Some(at) = member.live.as_ref().and_then(|live| live.machine.durable()) {
@@ -153,7 +153,7 @@ impl World {
         }
         let all_have = inner.members.values().map(|member| member.durable).min().unwrap_or(0);
         let Some(member) = inner.members.get_mut(&id) else { return };
-        let given_up = if self.rng(|rng| rng.chance(hasty)) { member.durable } else { all_have };
+        let given_up = if self.rng(|rng| rng.chance(early_purge)) { member.durable } else { all_have };
         let Some(log) = &mut member.log else { return };
         log.run_idle();
         let Some(upto) = given_up.checked_sub(1) else { return };

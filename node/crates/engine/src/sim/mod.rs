@@ -1,6 +1,6 @@
-//! A deterministic simulation of the core: whole nodes, as far as leases, commits and databases go, in one thread, over
+//! A deterministic simulation of the core: complete nodes, as far as leases, commits and databases go, in one thread, over
 //! a simulated Raft, network and clock. A seed decides everything that happens, and repeats it.
-//! `docs/testing.md` says how to run it.
+//! `docs/testing.md` explains how to run it.
 //!
 //! | module | what it is |
 //! |---|---|
@@ -9,12 +9,12 @@
 //! | [`net`] | what connects them |
 //! | [`raft`] | a small Raft, as adverse as Raft may be |
 //! | [`app`] | what SQLite and the VFS do for an app, with faults |
-//! | [`readers`] | apps that only read, or ask for outcomes |
+//! | [`readers`] | apps that only read, or query outcomes |
 //! | [`files`] | the files that an app has open |
 //! | [`ledger`] | what apps write |
 //! | [`nemesis`] | faults of nodes and of the network |
-//! | [`damage`] | corruption, removed files, and changes while a node is down |
-//! | [`restore`] | directories that are restored from older copies |
+//! | [`file_faults`] | corruption, removed files, and changes while a node is down |
+//! | [`restore`] | directories that are restored from backups |
 //! | [`model`] | what each database must contain after each entry |
 //! | [`check`] | what must be true after each step |
 //! | [`checker`] | what must be true of the outcomes, and at the end of a run |
@@ -26,20 +26,20 @@
 //! | [`follower`] | how the archive and the feed find the transactions of a database |
 //! | [`uploader`] | the leader's uploads to the archive |
 //! | [`feed`] | a change feed, which checkpoints wait for |
-//! | [`transfer`] | snapshots, and the streams that databases' states come by |
-//! | [`idle`] | nodes that recover while nobody writes |
+//! | [`transfer`] | snapshots, and the streams that carry databases' states |
+//! | [`idle`] | nodes that recover while no app writes |
 //! | [`rest`] | whether the nodes have settled |
 //! | [`random`] | random numbers of the system |
 //! | [`threads`] | threads that block, one at a time |
 //!
 //! Each run draws which faults happen, and how often. At its end all faults are healed and the cluster has to settle. Then
-//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides what [`checker`]
-//! says of the databases, this must hold:
+//! one node misses the last writes, the others purge them, and nodes stop and start while no app writes. Besides the invariants
+//! of [`checker`], this must hold:
 //!
-//! - Every request of an app is answered within its deadline. After healing, each app can write again within a minute, and all
+//! - Every request of an app gets a response within its deadline. After healing, each app can write again within a minute, and all
 //!   nodes reach the same state.
-//! - Every node can apply and restart. No node fences a database, unless its files were damaged, or it couldn't
-//!   receive a state. Damage is repaired, and abandoned large transactions are voided, without a write.
+//! - Every node can apply and restart. No node fences a database, unless its files were corrupted, or it couldn't
+//!   receive a state. Corruption is repaired, and abandoned large transactions are voided, without a write.
 //! - Once a quorum runs, each database can be opened on each node within a minute, although no app writes.
 //! - After a crash a log opens with everything that was reported as synced, the vote, and nothing that was never written.
 //! - Nothing panics, nothing keeps a crashed node in memory, and a seed runs twice the same.
@@ -47,9 +47,9 @@
 mod app;
 mod check;
 mod checker;
-mod damage;
 mod disk;
 mod feed;
+mod file_faults;
 mod files;
 mod follower;
 mod idle;
@@ -84,16 +84,16 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::task::AbortHandle;
-use world::{How, Weather, World};
+use world::{FaultRates, Profile, World};
 
 pub(crate) use world::note;
 
 /// The database that is never dropped.
 const MAIN: &str = "main";
-/// The one that comes and goes.
+/// The database that is dropped and created again.
 const OTHER: &str = "other";
 
-/// What a context of a simulated node has besides.
+/// The simulation's hooks in a node's context.
 #[derive(Debug, Default)]
 pub(crate) struct Hooks(OnceLock<Simulated>);
 
@@ -127,7 +127,7 @@ impl Hooks {
     pub(crate) fn run(&self, work: Box<dyn FnOnce() + Send>) {
         let Some(simulated) = self.0.get() else { return };
         let (world, node) = (simulated.world.clone(), simulated.node);
-        let slow = world.weather().slow_work;
+        let slow = world.rates().slow_work;
         let delay = world.rng(|rng| if rng.chance(slow) { rng.millis(2, 200) } else { rng.micros(1, 300) });
         self.started(
             tokio::runtime::Handle::current()
@@ -143,8 +143,7 @@ impl Hooks {
         );
     }
 
-    /// Waits on a thread that may block, for a moment also where there is nothing to wait for: others go on meanwhile, as they do
-    /// beside a real thread.
+    /// Blocks until a condition holds. It always yields briefly, so that other work interleaves as with a real thread.
     pub(crate) fn wait_for(&self, time_limit: Duration, holds: impl Fn() -> bool) -> bool {
         let Some(simulated) = self.0.get().filter(|_| threads::is_simulated()) else { return holds() };
         let deadline = clock::now() + time_limit;
@@ -177,7 +176,7 @@ impl Hooks {
     }
 }
 
-/// A rule of the product that a test takes away, to see that this is noticed.
+/// A rule of the product that a test disables, to see that this is noticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// Only the holder of the lease may send a transaction, and only on the last entry.
@@ -186,13 +185,13 @@ pub(crate) enum Rule {
     Base,
     /// An entry counts only in the term of its lease.
     Term,
-    /// What was said not to be in the log is not let through later.
+    /// A transaction that was reported as not committed is never admitted later.
     Bar,
     /// Once a WAL is dropped, the records of what was published in it are void.
     Void,
-    /// Who touches the WAL holds the gate lock.
+    /// Every writer of the WAL holds the gate lock.
     GateLock,
-    /// What the disk says that it has, it has.
+    /// Log entries are on disk before they are acknowledged.
     Sync,
     /// What a checkpoint has copied is on the disk before it is put on record as durable.
     Checkpoint,
@@ -200,7 +199,7 @@ pub(crate) enum Rule {
     Memory,
     /// A checkpoint takes away nothing that the change feed has yet to read.
     Fed,
-    /// A copy that differs from its database's head is fenced.
+    /// A replica that differs from its database's head is fenced.
     Head,
     /// The leader voids a large transaction whose writer is gone.
     Abandoned,
@@ -240,7 +239,7 @@ thread_local! {
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Whether a rule is taken away in this thread's simulation.
+/// Whether a rule is disabled in this thread's simulation.
 pub(crate) fn is_broken(rule: Rule) -> bool {
     BROKEN.with_borrow(|broken| broken.contains(&rule))
 }
@@ -255,7 +254,7 @@ pub(crate) fn wall_clock() -> Option<u64> {
     Some(micros + clock::since(start).as_micros() as u64)
 }
 
-/// What a run should come by, at least in some seeds: the states of a database that recovers (`db/database/recovering.rs`), the ways
+/// Situations that at least some seeds must reach: the states of a database that recovers (`db/database/recovering.rs`), the ways
 /// out of them, and writers that lose their lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Visit {
@@ -265,11 +264,11 @@ pub(crate) enum Visit {
     Published,
     /// A node is started, and a state of another node waits to be installed.
     Sealed,
-    /// A node's log didn't say that what its databases need is committed.
+    /// A node's log didn't record that what its databases need is committed.
     Remembered,
     /// A node has got a snapshot.
     Snapshot,
-    /// A node can't read a database while nobody writes.
+    /// A node can't read a database while no app writes.
     Idle,
     /// A writer that stood still, or was cut off, was refused.
     GaveWay,
@@ -306,7 +305,7 @@ pub(crate) struct Options {
     /// Only these faults; if there are none, the seed chooses.
     pub(crate) faults: Vec<Fault>,
     pub(crate) verbose: bool,
-    /// See [`How::checks_at_end`].
+    /// See [`Profile::checks_at_end`].
     pub(crate) checks_at_end: bool,
     /// No more faults than this.
     pub(crate) steps: u64,
@@ -324,7 +323,7 @@ impl Default for Options {
     }
 }
 
-/// What a run came to.
+/// The result of a run.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) failure: Option<String>,
@@ -333,7 +332,7 @@ pub(crate) struct Report {
     /// Faults that happened.
     pub(crate) steps: u64,
     pub(crate) visits: Vec<Visit>,
-    /// The combinations of rare states that copies were in.
+    /// The combinations of rare states that replicas were in.
     pub(crate) combinations: Vec<u32>,
     pub(crate) virtual_time: Duration,
 }
@@ -376,37 +375,37 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     let nodes = if rng.chance(850) { 3 } else { 5 };
     let calm = rng.chance(100);
     let mut some = |most: u64| if calm || rng.chance(300) { 0 } else { rng.below(most) };
-    let mut weather = Weather {
+    let mut rates = FaultRates {
         drop: some(60),
         twice: some(60),
         slow: some(60),
         slow_sync: some(100),
         slow_work: some(200),
         dies: some(25),
-        pauses: some(25),
-        hasty: some(1000),
+        stalls: some(25),
+        early_purge: some(1000),
     };
     // In some runs, and to find what a missing rule does, everything happens all the time.
     let is_storm = !options.broken.is_empty() || seed.is_multiple_of(4);
     if is_storm {
-        weather = Weather {
+        rates = FaultRates {
             drop: 60,
             twice: 60,
             slow: 150,
             slow_sync: 150,
             slow_work: 0,
             dies: 15,
-            pauses: 50,
-            hasty: 300,
+            stalls: 50,
+            early_purge: 300,
         };
     }
     let is_swarm = !is_storm && !seed.is_multiple_of(10);
     let nemesis = Nemesis::new(&mut rng, options, is_storm, is_swarm);
     // Writers give way to others after a while, or only if they stand still.
     let is_limited = !options.broken.is_empty() || seed.is_multiple_of(2);
-    // Not where another rule is missing: what that does to feeds says nothing of it.
+    // No feeds if another rule is disabled, as their failures wouldn't be specific to that rule.
     let has_feeds = options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::Fed];
-    let how = How {
+    let profile = Profile {
         has_feeds,
         has_archive: options.broken.is_empty() && rng.chance(500),
         is_limited,
@@ -415,19 +414,19 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         verbose: options.verbose,
         checks_at_end: options.checks_at_end,
     };
-    let world = World::new(dir, nodes, rng, how);
+    let world = World::new(dir, nodes, rng, profile);
     note!(
         world,
-        "seed {seed}: {nodes} nodes, {weather:?}, {} large and {} flags of 1000",
-        how.large,
-        how.flags
+        "seed {seed}: {nodes} nodes, {rates:?}, {} large and {} flags of 1000",
+        profile.large,
+        profile.flags
     );
     let checker = &world.checker;
     let mut sum = Sum::default();
     let mut steps = 0;
     {
         let run = async {
-            play(&world, nemesis, weather, &mut steps).await;
+            play(&world, nemesis, rates, &mut steps).await;
             if world.failure().is_none() {
                 sum = checker.verify(&world);
             }
@@ -461,8 +460,8 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     }
 }
 
-/// A run: a cluster comes up, has apps and faults, and must settle.
-async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mut u64) {
+/// A run: a cluster starts, runs apps under faults, and must settle.
+async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &mut u64) {
     const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
     let (ids, checker) = (world.nodes(), &world.checker);
     ids.iter().for_each(|id| world.start(*id));
@@ -481,7 +480,7 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mu
         }
     }
     let names: Vec<_> = apps.iter().map(|app| (app.node, app.slot, app.name)).collect();
-    tokio::spawn(readers::ask(world.clone()));
+    tokio::spawn(readers::query_outcomes(world.clone()));
     for node in &ids {
         tokio::spawn(readers::read(world.clone(), *node));
         let name = if world.rng(|rng| rng.chance(800)) { MAIN } else { OTHER };
@@ -489,26 +488,26 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mu
     }
     let running: Vec<_> = apps.into_iter().map(|app| tokio::spawn(app.run())).collect();
     tokio::time::sleep(Duration::from_millis(200)).await;
-    *world.weather.lock().unwrap() = weather;
-    nemesis.rage(world, steps).await;
+    *world.rates.lock().unwrap() = rates;
+    nemesis.inject_all(world, steps).await;
 
     note!(world, "all is well again");
-    *world.weather.lock().unwrap() = Weather::default();
+    *world.rates.lock().unwrap() = FaultRates::default();
     world.cut([]);
     ids.iter().for_each(|id| world.start(*id));
     if world.rng(|rng| rng.chance(500)) {
         world.lull(10 * HEAL_TIMEOUT);
-        // No later write comes that would end it.
+        // So that no later write voids an abandoned transaction.
         let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
         until(world, HEAL_TIMEOUT, "an abandoned large transaction is not voided", is_void).await;
     }
     heal(world, HEAL_TIMEOUT).await;
     world.end_lull();
-    // Everybody can write again, and nobody has to be told of it.
+    // Every app must be able to write again, without intervention.
     let before: Vec<_> = names.iter().map(|app| checker.commits(*app)).collect();
     let moved = |n: usize| names[n].2 != MAIN || checker.commits(names[n]) > before[n];
     until(world, HEAL_TIMEOUT, "an app can't write", || (0..names.len()).all(moved)).await;
-    idle::fall_asleep(world).await;
+    idle::miss_last_writes(world).await;
     checker.finish();
     for app in running {
         if tokio::time::timeout(HEAL_TIMEOUT, app).await.is_err() {
@@ -517,32 +516,32 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, weather: Weather, steps: &mu
     }
     idle::recover(world).await;
     rest::open_all(world).await;
-    until(world, HEAL_TIMEOUT, "nodes do not come to the same state", || rest::is_at_rest(world)).await;
+    until(world, HEAL_TIMEOUT, "nodes do not converge", || rest::is_at_rest(world)).await;
 }
 
-/// Scrubs the damaged copies until all are repaired, and restored nodes have caught up.
+/// Scrubs the faulty replicas until all are repaired, and restored nodes have caught up.
 async fn heal(world: &Arc<World>, timeout: Duration) {
     let deadline = clock::now() + timeout;
     loop {
-        let injuries = world.injuries().open();
+        let file_faults = world.file_faults().open();
         let is_restored = world.inner().members.values().any(|member| member.replica.restored.is_some());
-        if injuries.is_empty() && !is_restored || world.failure().is_some() {
+        if file_faults.is_empty() && !is_restored || world.failure().is_some() {
             return;
         }
         if clock::now() >= deadline {
             rest::describe(world);
             return world.fail(format!(
-                "not repaired {timeout:?} after all is well: {injuries:?}, restored: {is_restored}"
+                "not repaired {timeout:?} after all is well: {file_faults:?}, restored: {is_restored}"
             ));
         }
-        for (node, id, _) in injuries {
-            damage::scrub(world, node, id).await;
+        for (node, id, _) in file_faults {
+            file_faults::scrub(world, node, id).await;
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
 }
 
-/// Waits for something that must come.
+/// Waits for a condition. A timeout is a violation.
 async fn until(world: &Arc<World>, time_limit: Duration, what: &str, holds: impl Fn() -> bool) {
     let deadline = clock::now() + time_limit;
     while !holds() && world.failure().is_none() {

@@ -1,4 +1,4 @@
-//! What each database must contain after each entry. The model reads the committed log by the words of the design, and uses
+//! What each database must contain after each entry. The model reads the committed log by the rules below, and uses
 //! none of the product's rules.
 //!
 //! - A transaction takes effect if its base is the database's last entry, and it was appended in the term of its lease.

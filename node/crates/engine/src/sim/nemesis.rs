@@ -1,11 +1,11 @@
-//! Faults: nodes that crash, partitions, elections, checkpoints at bad moments, databases that come and go, damaged files.
+//! Injects faults: crashes, partitions, elections, untimely checkpoints, dropped databases and corrupt files.
 //!
 //! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: a fault
-//! often waits until some copy is in one of them, and then strikes there.
+//! often waits until some replica is in one of them, and then strikes there.
 
 use super::pairs::State;
 use super::world::{World, note};
-use super::{MAIN, OTHER, Options, Rule, check, damage, disk, is_broken, ledger};
+use super::{MAIN, OTHER, Options, Rule, check, disk, file_faults, is_broken, ledger};
 use crate::runtime::clock;
 use quire_node_core::command::Command;
 use quire_raft::rng::Rng;
@@ -86,7 +86,7 @@ impl Fault {
             Fault::Corrupt => &[State::Corrupt, State::Fenced],
             Fault::Remove => &[State::Removed],
             Fault::Edit => &[State::Edited, State::Transfer],
-            Fault::Touch => &[State::Touched],
+            Fault::Touch => &[State::CtimeChanged],
             Fault::Restore => &[State::Restored],
             Fault::Stale => &[State::Stale, State::Transfer],
             Fault::Upgrade => &[State::Unverified],
@@ -108,7 +108,7 @@ pub(crate) struct Nemesis {
     /// Each kind as often as it is likely.
     faults: Vec<Fault>,
     aims: Vec<State>,
-    pause: u64,
+    mean_interval_ms: u64,
 }
 
 pub(crate) fn create(world: &World, name: &str) {
@@ -131,7 +131,7 @@ impl Nemesis {
             Fault::PLAIN.into_iter().zip(weights).flat_map(|(fault, n)| vec![fault; n]).collect();
         let mut aims = Vec::new();
         if is_swarm {
-            // Without checkpoints, database files have nothing that could be damaged.
+            // Without checkpoints, database files have nothing that could be corrupted.
             faults = vec![Fault::Checkpoint];
             for _ in 0..1 + rng.below(3) {
                 let rare = rng.pick(&Fault::RARE);
@@ -155,15 +155,15 @@ impl Nemesis {
         if !options.faults.is_empty() {
             faults.clone_from(&options.faults);
         }
-        let pause = 20 + rng.below(300);
-        Nemesis { rng, steps, faults, aims, pause }
+        let mean_interval_ms = 20 + rng.below(300);
+        Nemesis { rng, steps, faults, aims, mean_interval_ms }
     }
 
-    /// Lets all of them happen, and counts them.
-    pub(crate) async fn rage(mut self, world: &Arc<World>, steps: &mut u64) {
+    /// Injects all faults, and counts them in `steps`.
+    pub(crate) async fn inject_all(mut self, world: &Arc<World>, steps: &mut u64) {
         note!(world, "faults: {:?}, aimed at {:?}", self.faults, self.aims);
         for _ in 0..self.steps {
-            sleep(self.rng.millis(0, 2 * self.pause)).await;
+            sleep(self.rng.millis(0, 2 * self.mean_interval_ms)).await;
             let rng = Rng::new(self.rng.number());
             *steps += 1;
             self.strike(world, rng).await;
@@ -171,7 +171,7 @@ impl Nemesis {
         sleep(self.rng.millis(0, 500)).await;
     }
 
-    /// Chooses a copy: often one that is in a rare state, else any.
+    /// Chooses a replica: often one that is in a rare state, else any.
     async fn aim(&self, world: &World, rng: &mut Rng) -> (u64, &'static str) {
         let mut nodes = world.nodes();
         rng.shuffle(&mut nodes);
@@ -182,9 +182,9 @@ impl Nemesis {
                 return (node, name);
             }
         }
-        // Only a minority may be damaged at a time, so more damage goes where there is some.
-        let injured = nodes.iter().find(|node| world.may_injure(**node)).filter(|_| rng.chance(500));
-        (*injured.unwrap_or(&nodes[0]), name)
+        // Only a minority may have faulty files at a time, so prefer a node that may get more.
+        let faulty = nodes.iter().find(|node| world.may_corrupt(**node)).filter(|_| rng.chance(500));
+        (*faulty.unwrap_or(&nodes[0]), name)
     }
 
     async fn strike(&self, world: &Arc<World>, mut rng: Rng) {
@@ -219,7 +219,7 @@ impl Nemesis {
             }
             Fault::Reconnect => world.cut([]),
             Fault::Election => {
-                note!(world, "node {node} is impatient");
+                note!(world, "node {node} triggers an election");
                 world.rush(if rng.chance(500) { node } else { world.leader().unwrap_or(node) });
             }
             Fault::Checkpoint if rng.chance(500) => world.close_idle(node),
@@ -242,14 +242,14 @@ impl Nemesis {
                 world.start(node);
             }
             Fault::Corrupt | Fault::Remove => {
-                // The next write would show what the damage has left behind.
+                // The next write would expose the fault's effects.
                 let is_quiet = rng.chance(300);
                 if is_quiet {
                     world.lull(Duration::from_secs(3));
                 }
                 match fault {
                     Fault::Corrupt => self.corrupt(world, (node, name), &mut rng).await,
-                    _ => damage::remove(world, node, name),
+                    _ => file_faults::remove(world, node, name),
                 }
                 if is_quiet && rng.chance(500) {
                     sleep(down).await;
@@ -266,7 +266,7 @@ impl Nemesis {
     async fn corrupt(&self, world: &Arc<World>, (node, name): (u64, &str), rng: &mut Rng) {
         world.checkpoint(node);
         sleep(rng.millis(1, 60)).await;
-        damage::corrupt(world, node, name);
+        file_faults::corrupt(world, node, name);
         let Some(id) = world.model().id_of(name).filter(|_| rng.chance(750)) else { return };
         if rng.chance(600) {
             let state = if rng.chance(500) || self.aims.is_empty() {
@@ -276,7 +276,7 @@ impl Nemesis {
             };
             wait_for(world, &[node], name, state).await;
         }
-        if !damage::scrub(world, node, id).await {
+        if !file_faults::scrub(world, node, id).await {
             return;
         }
         sleep(rng.micros(0, 8000)).await;
@@ -309,18 +309,18 @@ impl Nemesis {
         let more = (0..2).map(|_| rng.pick(&self.faults)).filter(|more| more.is_offline() && *more != fault);
         for fault in [fault].into_iter().chain(more).collect::<Vec<_>>() {
             match fault {
-                Fault::Edit => damage::edit(world, node, name),
+                Fault::Edit => file_faults::edit(world, node, name),
                 Fault::Touch => {
                     if rng.chance(400) {
-                        damage::corrupt(world, node, name);
+                        file_faults::corrupt(world, node, name);
                     }
-                    damage::touch(world, node, name);
+                    file_faults::touch(world, node, name);
                 }
                 Fault::Upgrade => world.downgrade(node),
                 Fault::Restore => world.restore(node),
                 _ => {
                     world.restore_database(node);
-                    // Earlier versions could leave a stale copy, and not notice.
+                    // Earlier versions could leave a stale replica, and not notice.
                     if rng.chance(500) {
                         world.downgrade(node);
                     }
@@ -355,7 +355,7 @@ async fn restart_and_lead(world: &Arc<World>, node: u64) {
     world.rush(node);
 }
 
-/// Waits for a while until the copy of one of these nodes is in a state, and returns that node.
+/// Waits for a while until the replica on one of these nodes is in a state, and returns that node.
 async fn wait_for(world: &World, nodes: &[u64], name: &str, state: State) -> Option<u64> {
     let began = clock::now();
     while clock::since(began) < AIM_TIMEOUT {
@@ -436,7 +436,7 @@ async fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration) {
             return;
         }
         world.start(node);
-        // Now and then it doesn't get far.
+        // Sometimes the node crashes again during its recovery.
         let (likely, most) = if is_broken(Rule::Void) { (900, 15) } else { (300, 120) };
         let (again, soon, later) =
             world.rng(|rng| (rng.chance(likely), rng.millis(1, most), rng.millis(1, 300)));

@@ -1,5 +1,5 @@
-//! What connects the nodes: messages and syncs of their Raft, which come late, twice or never; the entries that it
-//! commits; and the requests that nodes send each other.
+//! The simulated network: Raft messages, which may be delayed, duplicated or lost, and requests between nodes. Also
+//! drives each node's log syncs, and applies its committed entries.
 
 use super::check;
 use super::raft::{Entry, Message, Output};
@@ -25,7 +25,7 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl World {
     fn perform(&self, id: u64, outputs: Vec<Output>) {
-        // Nobody is told anything before the log store has it.
+        // Update the log store before any message is sent.
         if let Err(why) = self.store(id, &outputs) {
             self.fail(format!("node {id}: {why}"));
         }
@@ -43,10 +43,10 @@ impl World {
     }
 
     pub(super) fn send(&self, from: u64, to: u64, message: &Message) {
-        let weather = self.weather();
-        let copies = self.rng(|rng| match rng.chance(weather.drop) {
+        let rates = self.rates();
+        let copies = self.rng(|rng| match rng.chance(rates.drop) {
             true => 0,
-            false => 1 + usize::from(rng.chance(weather.twice)),
+            false => 1 + usize::from(rng.chance(rates.twice)),
         });
         for _ in 0..copies {
             let (this, message, delay) = (self.this(), message.clone(), self.delay());
@@ -58,7 +58,7 @@ impl World {
     }
 
     fn delay(&self) -> Duration {
-        let slow = self.weather().slow;
+        let slow = self.rates().slow;
         self.rng(|rng| if rng.chance(slow) { rng.millis(2, 400) } else { rng.micros(100, 2000) })
     }
 
@@ -101,16 +101,16 @@ impl World {
 
     /// Writes the log, after a while; what is appended meanwhile is written as well.
     fn sync(&self, id: u64) {
-        let life = {
+        let incarnation = {
             let mut inner = self.inner();
             let Some(member) = inner.members.get_mut(&id) else { return };
             let Some(live) = &member.live else { return };
             if std::mem::replace(&mut member.syncing, true) {
                 return;
             }
-            live.life
+            live.incarnation
         };
-        let slow = self.weather().slow_sync;
+        let slow = self.rates().slow_sync;
         let delay = self.rng(|rng| if rng.chance(slow) { rng.millis(5, 300) } else { rng.micros(100, 1500) });
         let this = self.this();
         tokio::spawn(async move {
@@ -118,11 +118,11 @@ impl World {
             let outputs = {
                 let mut inner = this.inner();
                 let Some(member) = inner.members.get_mut(&id) else { return };
-                if member.live.as_ref().is_none_or(|live| live.life != life) {
+                if member.live.as_ref().is_none_or(|live| live.incarnation != incarnation) {
                     return;
                 }
                 member.syncing = false;
-                // That disk says that it has what it has not.
+                // Without this rule, the log is never synced.
                 let is_lying = super::is_broken(super::Rule::Sync);
                 let Some(log) = member.log.as_mut().filter(|_| !is_lying) else { return };
                 log.write().map(|durable| member.replica.synced(durable, clock::now()))
@@ -134,21 +134,21 @@ impl World {
         });
     }
 
-    /// What its proposals came to is open.
+    /// A leader was deposed, so the outcomes of its pending proposals are unknown.
     fn deposed(&self, id: u64) {
         note!(self, "node {id} is deposed");
         let mut inner = self.inner();
         let Some(member) = inner.members.get_mut(&id) else { return };
-        for (index, (term, answer)) in std::mem::take(&mut member.pending) {
+        for (index, (term, response)) in std::mem::take(&mut member.pending) {
             if self.rng(|rng| rng.chance(500)) {
-                let _ = answer.send(unknown("the leader was deposed"));
+                let _ = response.send(unknown("the leader was deposed"));
             } else {
-                member.pending.insert(index, (term, answer));
+                member.pending.insert(index, (term, response));
             }
         }
     }
 
-    /// A replica's state may have changed: what is to be applied, and what its node is told.
+    /// Called when a replica's state may have changed: schedules applying its entries, and reporting its status.
     pub(super) fn changed(&self, id: u64) {
         let mut inner = self.inner();
         let Some(member) = inner.members.get_mut(&id) else { return };
@@ -219,29 +219,29 @@ impl World {
             if let Err(error) = machine.apply(committed.collect()) {
                 self.fail(format!("node {id} can't apply: {error}"));
             }
-            let answers = {
+            let proposals = {
                 let mut inner = self.inner();
                 let Some(member) = inner.members.get_mut(&id) else { return };
                 member.replica.applied = upto;
                 let later = member.pending.split_off(&upto);
                 std::mem::replace(&mut member.pending, later)
             };
-            for (index, (term, answer)) in answers {
+            for (index, (term, response)) in proposals {
                 let entry = batch.iter().find(|entry| entry.position.index == index);
-                let _ = answer.send(match entry.filter(|entry| entry.position.term == term) {
+                let _ = response.send(match entry.filter(|entry| entry.position.term == term) {
                     Some(entry) => Ok(entry.position),
-                    None => unknown("another entry took its place"),
+                    None => unknown("another entry replaced it"),
                 });
             }
             check::step(self, id);
             self.changed(id);
             if self.rng(|rng| rng.chance(100)) {
-                self.purge(id, self.weather().hasty);
+                self.purge(id, self.rates().early_purge);
             }
         }
     }
 
-    /// All nodes apply the same.
+    /// Checks that all nodes apply the same entry at each index.
     fn was_committed(&self, id: u64, entry: &Entry) {
         let mut hasher = DefaultHasher::new();
         if let Payload::Command(bytes) = &entry.payload {
@@ -285,7 +285,7 @@ impl World {
         self.inner().cut.contains(&(from, to))
     }
 
-    /// Proposes a command on whoever leads, for the nemesis.
+    /// Proposes a command on the current leader, for the nemesis.
     pub(crate) fn command(&self, command: &Command) {
         let Some(leader) = self.leader() else { return };
         let outputs = {
@@ -305,16 +305,16 @@ fn unknown(reason: &str) -> Result<LogPosition, ProposeError> {
     Err(ProposeError::Unknown { reason: reason.into(), position: None })
 }
 
-/// A node's access to Raft, for one life of it.
+/// The Raft handle of one incarnation of a node.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct RaftHandle {
     pub(super) world: Arc<World>,
     pub(super) id: u64,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
     pub(super) watch: watch::Receiver<RaftStatus>,
 }
 
-impl Consensus for Seat {
+impl Consensus for RaftHandle {
     fn status(&self) -> RaftStatus {
         let inner = self.world.inner();
         inner
@@ -340,31 +340,32 @@ impl Consensus for Seat {
     }
 
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
-        let (world, id, life) = (self.world.clone(), self.id, self.life);
+        let (world, id, incarnation) = (self.world.clone(), self.id, self.incarnation);
         Box::pin(async move {
             // Raft's core may be busy, and be in another term when it gets to it.
-            let slow = world.weather().slow / 2;
+            let slow = world.rates().slow / 2;
             let busy =
                 world.rng(|rng| if rng.chance(slow) { rng.millis(2, 1500) } else { rng.micros(1, 1500) });
             tokio::time::sleep(busy).await;
-            let (answered, outputs) = {
+            let (receiver, outputs) = {
                 let mut inner = world.inner();
                 let member = inner.members.get_mut(&id);
-                let member =
-                    member.filter(|member| member.live.as_ref().is_some_and(|live| live.life == life));
+                let member = member.filter(|member| {
+                    member.live.as_ref().is_some_and(|live| live.incarnation == incarnation)
+                });
                 let Some(member) = member else { return Err(ProposeError::Stopped("crashed".into())) };
                 let term = member.replica.term;
                 let proposed = member.replica.propose(Payload::Command(command), clock::now());
                 let Some((index, outputs)) = proposed else {
                     return Err(ProposeError::NotLeader { leader: None });
                 };
-                let (answer, answered) = oneshot::channel();
-                member.pending.insert(index, (term, answer));
-                (answered, outputs)
+                let (response, receiver) = oneshot::channel();
+                member.pending.insert(index, (term, response));
+                (receiver, outputs)
             };
             world.perform(id, outputs);
-            match tokio::time::timeout(PROPOSE_TIMEOUT, answered).await {
-                Ok(Ok(answer)) => answer,
+            match tokio::time::timeout(PROPOSE_TIMEOUT, receiver).await {
+                Ok(Ok(response)) => response,
                 _ => unknown("no commit in time"),
             }
         })
@@ -384,11 +385,11 @@ impl Consensus for Seat {
             }
             let mut body = BytesMut::new();
             message.body.iter().for_each(|part| body.extend_from_slice(part));
-            let (answer, answered) = oneshot::channel();
+            let (response, receiver) = oneshot::channel();
             // It is on its way, whatever becomes of its sender.
-            tokio::spawn(world.clone().carry(from, to, body.freeze(), answer));
-            match tokio::time::timeout(time_limit, answered).await {
-                Ok(Ok(answer)) => Ok(answer),
+            tokio::spawn(world.clone().carry(from, to, body.freeze(), response));
+            match tokio::time::timeout(time_limit, receiver).await {
+                Ok(Ok(response)) => Ok(response),
                 Ok(Err(_)) => Err(RequestError::Lost("connection lost".into())),
                 Err(_) => Err(RequestError::TimedOut(time_limit)),
             }
@@ -397,8 +398,8 @@ impl Consensus for Seat {
 
     fn read_barrier(&self, timeout: Duration) -> BoxFuture<'_, Result<u64, RaftError>> {
         Box::pin(async move {
-            let (asked, mut index) = (clock::now(), None);
-            while clock::since(asked) < timeout {
+            let (began, mut index) = (clock::now(), None);
+            while clock::since(began) < timeout {
                 {
                     let inner = self.world.inner();
                     let replica = &inner.members[&self.id].replica;
@@ -406,18 +407,18 @@ impl Consensus for Seat {
                         return Err(RaftError::NotLeader { leader: None });
                     }
                     index = index.or(replica.read_index());
-                    if let Some(index) = index.filter(|_| replica.is_followed_since(asked)) {
+                    if let Some(index) = index.filter(|_| replica.is_followed_since(began)) {
                         return Ok(index);
                     }
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            Err(RaftError::NoQuorum("no majority has answered".into()))
+            Err(RaftError::NoQuorum("no majority has responded".into()))
         })
     }
 
     fn open_bulk(&self, to: NodeId) -> BoxFuture<'static, Result<Box<dyn Frames>, RequestError>> {
-        Box::pin(Seat::stream(self.world.clone(), self.id, to))
+        Box::pin(RaftHandle::stream(self.world.clone(), self.id, to))
     }
 
     fn notify_eagerly(&self, _: NodeId) {}
@@ -431,41 +432,41 @@ impl World {
     /// Whether a message gets lost on this way.
     pub(super) async fn is_lost(&self, from: u64, to: u64) -> bool {
         tokio::time::sleep(self.delay()).await;
-        let drop = self.weather().drop;
+        let drop = self.rates().drop;
         self.is_cut(from, to) || self.live(to).is_none() || self.rng(|rng| rng.chance(drop))
     }
 
-    /// Carries a request to another node, and the answer back.
-    async fn carry(self: Arc<Self>, from: u64, to: u64, request: Bytes, answer: oneshot::Sender<Bytes>) {
-        // Whoever waits for what was lost learns of it by the connection's end, or only by its own timeout.
-        let lost = async |answer: oneshot::Sender<Bytes>| {
+    /// Carries a request to another node, and the response back.
+    async fn carry(self: Arc<Self>, from: u64, to: u64, request: Bytes, response: oneshot::Sender<Bytes>) {
+        // The sender of a lost request sees the connection close, or only its own timeout.
+        let lost = async |response: oneshot::Sender<Bytes>| {
             let wait =
                 self.rng(|rng| if rng.chance(500) { rng.millis(10, 500) } else { Duration::from_secs(60) });
             tokio::time::sleep(wait).await;
-            drop(answer);
+            drop(response);
         };
         if self.is_lost(from, to).await {
-            return lost(answer).await;
+            return lost(response).await;
         }
         // A connection may be given up at one end, while what it carried is still to be read at the other.
-        let drop_early = self.weather().drop / 2;
-        let answer = if self.rng(|rng| rng.chance(drop_early)) {
-            drop(answer);
+        let drop_early = self.rates().drop / 2;
+        let response = if self.rng(|rng| rng.chance(drop_early)) {
+            drop(response);
             tokio::time::sleep(
                 self.rng(|rng| if rng.chance(600) { rng.millis(1, 60) } else { rng.millis(60, 3000) }),
             )
             .await;
             None
         } else {
-            Some(answer)
+            Some(response)
         };
         let Some(live) = self.live(to) else { return };
         let (served, serving) = oneshot::channel();
         let node = live.node.clone();
-        // The first node is of a version that grants no lease ahead, and doesn't say whether a writer lives.
+        // The first node is of a version that grants no lease ahead, and doesn't support liveness probes.
         let is_unknown = to == 1 && matches!(request.first(), Some(6 | 7));
         live.context.spawn(async move {
-            let answer = match is_unknown {
+            let response = match is_unknown {
                 true => LeaseAnswer::refused(why_not(&request)).encode(),
                 false if leases::is_one(&request) => leases::serve(&node, from, request).await,
                 false => {
@@ -473,14 +474,14 @@ impl World {
                     serve::answer(&node, from, request).await.encode()
                 }
             };
-            let _ = served.send(answer);
+            let _ = served.send(response);
         });
         drop(live);
         let served = serving.await;
-        let Some(answer) = answer else { return };
+        let Some(response) = response else { return };
         match served {
-            Ok(bytes) if !self.is_lost(to, from).await => drop(answer.send(bytes)),
-            _ => lost(answer).await,
+            Ok(bytes) if !self.is_lost(to, from).await => drop(response.send(bytes)),
+            _ => lost(response).await,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Rare states of a node's copy of a database, and which of them occurred together. Most faults of replication need two such
+//! Rare states of a node's replica of a database, and which of them occurred together. Most faults of replication need two such
 //! states at once, so a long run must cover every pair that can occur.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ pub(crate) enum State {
     OpenRun,
     /// An app on the node waits for the outcome of its commit.
     Committing,
-    /// An app on the node is paused within a transaction.
+    /// An app on the node is stalled within a transaction.
     StalledApp,
     /// An app on the node waits for a linearizable read.
     FreshRead,
@@ -21,7 +21,7 @@ pub(crate) enum State {
     Replaying,
     /// The node receives a Raft snapshot.
     Snapshot,
-    /// The copy receives its state from another node.
+    /// The replica receives its state from another node.
     Transfer,
     Fenced,
     /// A page of the file is corrupt.
@@ -31,12 +31,12 @@ pub(crate) enum State {
     /// Another program wrote to its file while the node was down.
     Edited,
     /// The ctime of its files changed while the node was down.
-    Touched,
-    /// The node's directory was restored from an older copy.
+    CtimeChanged,
+    /// The node's directory was restored from a backup.
     Restored,
-    /// Only the files of this database were.
+    /// Only the files of this database were restored from a backup.
     Stale,
-    /// Its head was seeded from the copy at an upgrade, and is not verified yet.
+    /// Its head was seeded from the replica at an upgrade, and is not verified yet.
     Unverified,
 }
 
@@ -62,7 +62,7 @@ impl State {
         State::Corrupt,
         State::Removed,
         State::Edited,
-        State::Touched,
+        State::CtimeChanged,
         State::Restored,
         State::Stale,
         State::Unverified,

@@ -18,7 +18,7 @@ pub(crate) struct Entry {
     pub(crate) payload: Payload,
 }
 
-/// What replicas tell each other. Lengths count entries from the beginning of the log.
+/// A message between replicas. Lengths count entries from the beginning of the log.
 #[derive(Clone, Debug)]
 pub(crate) enum Message {
     Vote { term: u64, last: (u64, u64) },
@@ -79,7 +79,7 @@ pub(crate) struct Replica {
     pub(crate) commit: u64,
     pub(crate) applied: u64,
     pub(crate) election: Instant,
-    /// Term and length of the log that it had before its disk was restored from an older copy, until it has caught up.
+    /// Term and length of the log that it had before its disk was restored from a backup, until it has caught up.
     pub(crate) restored: Option<(u64, u64)>,
     heartbeat: Instant,
 }
@@ -132,13 +132,13 @@ impl Replica {
         self.votes.clear();
     }
 
-    /// What its log store has after that: so many entries, of which it says that so many are committed.
+    /// Adopts the length and the commit count that the log store has after a crash.
     pub(crate) fn recover(&mut self, kept: u64, commit: u64) {
         self.log.truncate(kept as usize);
         (self.synced, self.commit) = (kept, commit);
     }
 
-    /// Its disk is restored from an older copy. Until it has caught up, it doesn't stand for election, and votes as the lost
+    /// Its disk is restored from a backup. Until it has caught up, it doesn't stand for election, and votes as the lost
     /// log would have. A real node learns of that log from the leader; one that votes before is beyond what Raft guarantees.
     pub(crate) fn roll_back(&mut self, log: Vec<Entry>, synced: u64, commit: u64) {
         self.restored = self.restored.max(Some((self.term_before(self.synced), self.synced)));
@@ -250,7 +250,7 @@ impl Replica {
         }
         let before = next.min(self.len());
         let entries: Vec<_> = self.log[before as usize..].iter().take(BATCH).cloned().collect();
-        // Optimistic, as a pipeline is; a gap is told of.
+        // Optimistic, as a pipeline is; the follower reports any gap.
         self.next.insert(to, before + entries.len() as u64);
         let (term, before_term, commit) = (self.term, self.term_before(before), self.commit);
         out.push(Output::Send(to, Message::Append { term, before, before_term, entries, commit, sent: now }));
@@ -259,7 +259,7 @@ impl Replica {
     /// The log is on disk up to a length.
     pub(crate) fn synced(&mut self, upto: u64, now: Instant) -> Vec<Output> {
         let mut out = Vec::new();
-        // Without that rule, the disk says that it has what it has not.
+        // Without that rule, entries count as synced before they are.
         let is_lying = super::is_broken(super::Rule::Sync);
         self.synced = self.synced.max(upto);
         self.restored = self.restored.filter(|lost| (self.term_before(self.synced), self.synced) < *lost);
@@ -397,7 +397,7 @@ impl Replica {
         self.commit.checked_sub(1).filter(|_| self.term_before(self.commit) == self.term)
     }
 
-    /// Whether a quorum has answered messages that the leader sent at this time or later.
+    /// Whether a quorum has acknowledged messages that the leader sent at this time or later.
     pub(crate) fn is_followed_since(&self, time: Instant) -> bool {
         1 + self.heard.values().filter(|sent| **sent >= time).count() >= self.quorum()
     }

@@ -18,10 +18,10 @@ pub(crate) fn is_one_seed() -> bool {
     *ONE.get_or_init(|| std::env::var_os("SEED").is_some())
 }
 
-/// Takes the place of libc's `getrandom(2)` in this test program.
+/// Overrides libc's `getrandom(2)` in this test program.
 ///
 /// # Safety
-/// As for `getrandom(2)`: `buffer` has room for `len` bytes.
+/// As for `getrandom(2)`: `buffer` is valid for writes of `len` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut c_void, len: usize, flags: u32) -> isize {
     if is_one_seed() {

@@ -1,4 +1,4 @@
-//! Apps that don't write: readers with and without the VFS, and clients that ask for outcomes.
+//! Apps that don't write: readers with and without the VFS, and clients that query outcomes.
 
 use super::app::{App, End, LEASE_WAIT_TIMEOUT, RESPONSE_GRACE_PERIOD};
 use super::check;
@@ -17,7 +17,7 @@ pub(crate) async fn read(world: Arc<World>, node: u64) {
         sleep(world.rng(|rng| rng.millis(5, 800))).await;
         let name = if world.rng(|rng| rng.chance(500)) { super::MAIN } else { super::OTHER };
         let path = world.database_path(node, name);
-        let is_there = path.exists() && !world.injuries().has_removed_files(node);
+        let is_there = path.exists() && !world.file_faults().has_removed_files(node);
         let Some(files) = is_there.then(|| Files::open(&world, path)).flatten() else { continue };
         let time = world.rng(|rng| rng.millis(50, 1500));
         tokio::select! {
@@ -29,8 +29,8 @@ pub(crate) async fn read(world: Arc<World>, node: u64) {
     }
 }
 
-/// Asks nodes what became of transactions, as `/outcome` does.
-pub(crate) async fn ask(world: Arc<World>) {
+/// Queries nodes for the outcomes of transactions, as `/outcome` does.
+pub(crate) async fn query_outcomes(world: Arc<World>) {
     while !world.checker.is_over() {
         sleep(world.rng(|rng| rng.millis(2, 200))).await;
         let (which, node, with_base) = world.rng(|rng| (rng.number(), rng.number(), rng.chance(500)));
@@ -46,16 +46,16 @@ pub(crate) async fn ask(world: Arc<World>) {
         let world = world.clone();
         node.clone().spawn(async move {
             let reported = outcome::find(&node, database, attempt.id, base).await;
-            note!(world, "node {} says of {}: {reported:?}", node.id(), attempt.id);
+            note!(world, "node {} reports for {}: {reported:?}", node.id(), attempt.id);
             match reported {
                 Found::Logged { index, is_committed, .. } => {
-                    world.checker.answered(attempt.id, node.id(), is_committed.then_some(index));
+                    world.checker.record_query(attempt.id, node.id(), is_committed.then_some(index));
                 }
                 Found::Absent(Absent { seen, doubt: None }) => {
                     // Without a base, it speaks of the entries from there on.
                     let since = seen.first().and_then(|(_, since)| *since);
                     if with_base || since.is_some_and(|since| since <= attempt.base + 1) {
-                        world.checker.answered(attempt.id, node.id(), None);
+                        world.checker.record_query(attempt.id, node.id(), None);
                     }
                 }
                 Found::Absent(_) => {}
@@ -87,10 +87,11 @@ impl App {
         while !self.world.checker.is_over() && self.world.rng(|rng| rng.chance(900)) {
             let least = self.world.model().history(id).newest().index;
             let reading = self.world.enter(self.node, self.name, State::FreshRead);
-            let answer =
-                self.ask(&mut stream, &request, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Read").await?;
+            let response = self
+                .request(&mut stream, &request, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Read")
+                .await?;
             drop(reading);
-            match answer {
+            match response {
                 Response::Reached { .. } => {
                     let Some(pages) = files.pages() else { return Ok(()) };
                     if let Err(why) = check::pages(&self.world, self.node, id, least, &pages) {
@@ -98,7 +99,7 @@ impl App {
                     }
                 }
                 Response::Refused(_) => {}
-                other => return self.odd("Read", &other),
+                other => return self.unexpected("Read", &other),
             }
             sleep(self.world.rng(|rng| rng.millis(1, 400))).await;
         }

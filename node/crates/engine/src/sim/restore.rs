@@ -1,4 +1,4 @@
-//! Copies of a stopped node's directory, which are restored later: a backup, or the snapshot of a virtual machine.
+//! Backs up a stopped node's directory and restores it later, as a file copy or a disk snapshot does.
 //! Also directories as an earlier version has left them.
 
 use super::MAIN;
@@ -23,7 +23,7 @@ pub(super) struct Backup {
     commit: u64,
     durable: u64,
     ahead: u64,
-    injuries: BTreeSet<(u64, DbId, State)>,
+    file_faults: BTreeSet<(u64, DbId, State)>,
 }
 
 fn files_in(dir: &Path) -> Vec<PathBuf> {
@@ -40,7 +40,7 @@ fn put_back((path, bytes, times): &(PathBuf, Vec<u8>, FileTimes), is_copied: boo
     std::fs::File::open(path).and_then(|file| file.sync_all()).unwrap();
     times::set(inode, *times);
     if is_copied {
-        times::touched(inode);
+        times::change_ctime(inode);
     }
 }
 
@@ -64,18 +64,18 @@ impl World {
             (path, bytes, times)
         };
         let files = files_in(&self.node_dir(id)).into_iter().map(file).collect();
-        let injuries = self.injuries().open();
+        let file_faults = self.file_faults().open();
         note!(self, "node {id}: its directory is copied");
         let mut inner = self.inner();
         let member = inner.members.get_mut(&id).expect("a member");
         let disk = Log::open(&member.disk, id).expect("a log").crash(false, &mut |_| 0);
         let (replica, durable, ahead) = (&member.replica, member.durable, member.ahead);
         let (log, synced, commit) = (replica.log.clone(), replica.synced, replica.commit);
-        member.backup = Some(Backup { files, disk, log, synced, commit, durable, ahead, injuries });
+        member.backup = Some(Backup { files, disk, log, synced, commit, durable, ahead, file_faults });
     }
 
     pub(super) fn restore(&self, id: u64) {
-        if !self.is_unused(id) || !self.may_injure(id) {
+        if !self.is_unused(id) || !self.may_corrupt(id) {
             return;
         }
         let Some(backup) = self.inner().members.get_mut(&id).and_then(|member| member.backup.take()) else {
@@ -90,10 +90,10 @@ impl World {
         );
         files_in(&self.node_dir(id)).iter().for_each(|path| std::fs::remove_file(path).unwrap());
         backup.files.iter().for_each(|file| put_back(file, is_copied));
-        self.injuries().restore(id, &backup.injuries);
+        self.file_faults().restore(id, &backup.file_faults);
         if is_copied {
             // As after `touch`: the node can't always prove that the WAL is its own.
-            self.injuries().excuse(id);
+            self.file_faults().excuse(id);
         }
         self.forget_feed(id);
         let mut inner = self.inner();
@@ -109,7 +109,7 @@ impl World {
 
     /// Restores only the files of one database, which then lack commits that the manifest counts as durable.
     pub(super) fn restore_database(&self, id: u64) {
-        if !self.is_unused(id) || !self.may_injure(id) {
+        if !self.is_unused(id) || !self.may_corrupt(id) {
             return;
         }
         let Some(database) = self.model().id_of(MAIN) else { return };
@@ -129,9 +129,11 @@ impl World {
             std::fs::remove_file(file).unwrap();
         }
         backup.files.iter().filter(|file| is_its(&file.0)).for_each(|file| put_back(file, false));
-        let mut injuries = self.injuries();
-        let then = backup.injuries.iter().filter(|injury| (injury.0, injury.1) == (id, database));
-        then.map(|injury| injury.2).chain([State::Stale]).for_each(|state| injuries.add(id, database, state));
+        let mut file_faults = self.file_faults();
+        let then = backup.file_faults.iter().filter(|fault| (fault.0, fault.1) == (id, database));
+        then.map(|fault| fault.2)
+            .chain([State::Stale])
+            .for_each(|state| file_faults.add(id, database, state));
     }
 
     /// Rewrites a stopped node's manifest without heads, so that its next start is an upgrade.
@@ -140,7 +142,7 @@ impl World {
         if self.is_down(id) && path.exists() {
             note!(self, "node {id}: its manifest is that of an earlier version");
             Manifest { heads: None, ..Manifest::load(&path).expect("a manifest") }.store(&path).unwrap();
-            self.injuries().excuse(id);
+            self.file_faults().excuse(id);
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The simulation as a test. Each seed runs in a process of its own: this test program, told by the environment to run
-//! that one. So a seed that failed among thousands fails in the same way when it is run alone.
+//! The simulation as a test. Each seed runs in a process of its own: this test program, with the seed in its
+//! environment. So a seed that failed among thousands fails in the same way when it is run alone.
 
 use super::nemesis::Fault;
 use super::pairs::Coverage;
@@ -19,10 +19,10 @@ const SIDE_BY_SIDE: usize = 2;
 const FEW: u64 = 20;
 /// After this many seeds, every third one has only the faults that lead to an uncovered pair of states.
 const UNGUIDED: u64 = 300;
-/// How long the long form goes on.
+/// How long the long form runs.
 const LONG_RUN_DURATION: Duration = Duration::from_secs(600);
 
-/// Whether the long form is asked for, as for the end-to-end tests.
+/// Whether the long form is requested, as for the end-to-end tests.
 fn is_long() -> bool {
     let all = std::env::var_os("QUIRE_LONG").is_some_and(|value| !value.is_empty() && value != "0");
     all || std::env::var_os("QUIRE_SIM").is_some_and(|form| form == "long")
@@ -151,8 +151,8 @@ fn replay(seed: u64) {
 }
 
 /// Runs seeds until one fails; in the suite a few, which are always the same. `SEED=n` replays one and prints what happens,
-/// with `STEPS=m` only its first faults; `SIM_SECONDS=s` goes on for so long, `QUIRE_SIM=long` for ten minutes, from
-/// `SIM_FROM=n` on, with `SIM_GO_ON=1` also after failures. `SIM_AT_END=1` checks copies only at the end of a seed.
+/// with `STEPS=m` only its first faults; `SIM_SECONDS=s` runs for that long, `QUIRE_SIM=long` for ten minutes, from
+/// `SIM_FROM=n` on, with `SIM_GO_ON=1` also after failures. `SIM_AT_END=1` checks replicas only at the end of a seed.
 #[test]
 fn seeds() {
     if let Some(seed) = variable("SEED") {
@@ -160,7 +160,7 @@ fn seeds() {
     }
     let time_limit =
         variable("SIM_SECONDS").map(Duration::from_secs).or(is_long().then_some(LONG_RUN_DURATION));
-    let (first, goes_on) = (variable("SIM_FROM").unwrap_or(1), variable("SIM_GO_ON").is_some());
+    let (first, keeps_going) = (variable("SIM_FROM").unwrap_or(1), variable("SIM_GO_ON").is_some());
     let began = Instant::now();
     let (next, ends) = (AtomicU64::new(first), AtomicBool::new(false));
     let (all, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
@@ -181,7 +181,7 @@ fn seeds() {
             if let Some(why) = &result.failure {
                 println!("SEED={seed} SIM_FAULTS={}: {why}", names(&faults));
                 failed.lock().unwrap().push((seed, faults));
-                ends.fetch_or(!goes_on, Ordering::Relaxed);
+                ends.fetch_or(!keeps_going, Ordering::Relaxed);
             }
             all.lock().unwrap().push((seed, result));
         }
@@ -191,7 +191,7 @@ fn seeds() {
     let sum = |of: fn(&SeedResult) -> u64| all.iter().map(|(_, result)| of(result)).sum::<u64>();
     let (n, took, committed) = (all.len() as u64, began.elapsed(), sum(|result| result.committed));
     println!(
-        "{n} seeds from {first} in {took:.1?} ({:.0} a minute): {committed} acknowledged commits, {} accidents, {} s of \
+        "{n} seeds from {first} in {took:.1?} ({:.0} a minute): {committed} acknowledged commits, {} faults, {} s of \
          virtual time",
         n as f64 / took.as_secs_f64() * 60.0,
         sum(|result| result.steps),
@@ -202,7 +202,7 @@ fn seeds() {
         let n = all.iter().filter(|(_, result)| result.visits.split(',').any(|it| it == name)).count();
         (name, n)
     });
-    println!("come by: {visits:?}");
+    println!("reached: {visits:?}");
     let coverage = Coverage::of(all.iter().map(|(_, result)| &result.combinations[..]));
     println!("{coverage}");
     let failed = failed.into_inner().unwrap();
@@ -233,8 +233,8 @@ fn a_seed_repeats() {
     }
 }
 
-/// Demands that a seed with only these faults comes by something, and passes. `known` is tried first, as in [`notices`].
-fn passes_by(known: u64, faults: &[Fault], visit: Visit) {
+/// Demands that a seed with only these faults reaches a situation, and passes. `known` is tried first, as in [`notices`].
+fn reaches(known: u64, faults: &[Fault], visit: Visit) {
     for seed in candidates(known) {
         let result = run_seed_with(seed, None, (&[], faults), false);
         assert_eq!(result.failure, None, "SEED={seed} SIM_FAULTS={}", names(faults));
@@ -242,7 +242,7 @@ fn passes_by(known: u64, faults: &[Fault], visit: Visit) {
             return println!("{visit:?}: seed {seed}");
         }
     }
-    panic!("no seed comes by {visit:?}");
+    panic!("no seed reaches {visit:?}");
 }
 
 fn candidates(known: u64) -> impl Iterator<Item = u64> {
@@ -252,14 +252,14 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
 /// All nodes end after the last commit. Until they have a leader again, they lack it alike: such a run isn't at its end.
 #[test]
 fn nodes_without_a_leader_are_not_checked() {
-    passes_by(16, &[Fault::Checkpoint], Visit::LackingAlike);
+    reaches(16, &[Fault::Checkpoint], Visit::LackingAlike);
 }
 
 /// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
 /// ready again.
 #[test]
 fn a_late_snapshot_brings_no_dropped_database() {
-    passes_by(8, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
+    reaches(8, &[Fault::FallBehind, Fault::DropOrCreate, Fault::Election], Visit::LateSnapshot);
 }
 
 /// After an upgrade, a fenced leader's repair waited for a majority of replicas to agree, and one of them for a snapshot
@@ -286,19 +286,18 @@ async fn tokens_rise_although_the_clock_steps_back() {
     assert_eq!(context.first_token(), first + 5000);
 }
 
-/// Demands that one of some seeds fails without these rules; says which, and how. `known` did when this was written, and is
-/// tried first: whatever changes the simulation may make it pass, and then the search takes longer until the seed that is
-/// found takes its place.
-fn notices(known: u64, rules: &[Rule], says: &[&str]) {
-    notices_with(known, rules, (&[], None), says);
+/// Asserts that some seed fails without these rules, with a message that contains one of `expected`. The seed `known`
+/// is tried first. A change to the simulation may make it pass; replace it then with the seed that this prints.
+fn notices(known: u64, rules: &[Rule], expected: &[&str]) {
+    notices_with(known, rules, (&[], None), expected);
 }
 
 /// The same with only these faults, and no more than so many.
-fn notices_with(known: u64, rules: &[Rule], (faults, steps): (&[Fault], Option<u64>), says: &[&str]) {
+fn notices_with(known: u64, rules: &[Rule], (faults, steps): (&[Fault], Option<u64>), expected: &[&str]) {
     for seed in candidates(known) {
         if let Some(failure) = run_seed_with(seed, steps, (rules, faults), false).failure {
             println!("without {rules:?}: seed {seed}: {failure}");
-            if says.iter().any(|what| failure.contains(what)) {
+            if expected.iter().any(|what| failure.contains(what)) {
                 return;
             }
         }
@@ -308,7 +307,7 @@ fn notices_with(known: u64, rules: &[Rule], (faults, steps): (&[Fault], Option<u
 
 #[test]
 fn the_simulation_notices_missing_lease_fencing() {
-    notices(8, &[Rule::Lease], &["told refused", "said of"]);
+    notices(8, &[Rule::Lease], &["reported as refused", "reported the outcome of"]);
 }
 
 #[test]
@@ -323,7 +322,7 @@ fn the_simulation_notices_a_missing_base_check() {
 
 #[test]
 fn the_simulation_notices_a_missing_term_check() {
-    notices(18, &[Rule::Term], &["LOST", "told refused", "DIFFERENT"]);
+    notices(18, &[Rule::Term], &["LOST", "reported as refused", "DIFFERENT"]);
 }
 
 #[test]
@@ -333,17 +332,17 @@ fn the_simulation_notices_acknowledgements_before_the_disk() {
 
 #[test]
 fn the_simulation_notices_a_late_transaction_that_is_let_through() {
-    notices(1, &[Rule::Bar], &["told refused", "said of"]);
+    notices(1, &[Rule::Bar], &["reported as refused", "reported the outcome of"]);
 }
 
 #[test]
 fn the_simulation_notices_records_of_a_wal_that_is_gone() {
-    notices(2, &[Rule::Void], &["DIFFERENT", "another past", "not what its checksum", "fenced"]);
+    notices(2, &[Rule::Void], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
 fn the_simulation_notices_writers_without_the_gate_lock() {
-    notices(6, &[Rule::GateLock], &["DIFFERENT", "another past", "not what its checksum", "fenced"]);
+    notices(6, &[Rule::GateLock], &["DIFFERENT", "a different history", "not what its checksum", "fenced"]);
 }
 
 #[test]
@@ -357,7 +356,7 @@ fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
 }
 
 #[test]
-fn the_simulation_notices_copies_that_are_not_compared_with_their_head() {
+fn the_simulation_notices_replicas_that_are_not_compared_with_their_head() {
     notices_with(1, &[Rule::Head], (&[Fault::Stale], None), &["STALE"]);
 }
 

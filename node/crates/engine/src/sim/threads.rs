@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 type Work = Box<dyn FnOnce() + Send>;
-/// How it hands over: it asks to go on after some time, and is told whether it may, or is to end.
+/// A coroutine yields the time to sleep, and is resumed with whether to continue or to unwind.
 type Baton = Yielder<bool, Duration>;
 
 /// As much as SQLite needs, and the product's code without optimization.
@@ -28,9 +28,9 @@ const STACK: usize = 2 << 20;
 struct Crashed;
 
 thread_local! {
-    /// That of the work that runs at the moment.
+    /// The yielder of the running coroutine.
     static BATON: Cell<Option<NonNull<Baton>>> = const { Cell::new(None) };
-    /// Stacks that nobody uses.
+    /// Unused stacks.
     static STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn is_simulated() -> bool {
 /// Lets time go by.
 pub(crate) fn sleep(time: Duration) {
     let baton = BATON.take().expect("work in a simulation");
-    // SAFETY: it belongs to the coroutine on whose stack this is, and so outlives this call; nobody else has it.
+    // SAFETY: it belongs to the coroutine on whose stack this is, and so outlives this call; nothing else uses it.
     let goes_on = unsafe { baton.as_ref() }.suspend(time);
     BATON.set(Some(baton));
     if !goes_on {
@@ -76,7 +76,7 @@ pub(crate) fn pause<'a, T>(
     lock.lock().unwrap()
 }
 
-/// Takes a lock once nobody has it.
+/// Takes a lock once it is free.
 pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     loop {
         match try_lock(of) {
@@ -101,8 +101,8 @@ pub(crate) fn next<T>(from: &mut mpsc::Receiver<T>) -> Option<T> {
 pub(crate) fn send<T>(to: &mpsc::Sender<T>, message: T) -> bool {
     loop {
         match to.try_reserve() {
-            Ok(place) => {
-                place.send(message);
+            Ok(permit) => {
+                permit.send(message);
                 return true;
             }
             Err(mpsc::error::TrySendError::Closed(())) => return false,
@@ -111,8 +111,8 @@ pub(crate) fn send<T>(to: &mpsc::Sender<T>, message: T) -> bool {
     }
 }
 
-/// Runs work to its end. Dropped before, it ends the work where that waits. `waits` is told each time that it has come to wait, or
-/// to its end, before anything else happens.
+/// Runs work to completion. If the future is dropped, the work unwinds where it is blocked. `waits` is called each time
+/// that the work blocks or ends, before anything else runs.
 pub(crate) async fn drive(work: Work, waits: impl Fn()) {
     let mut running = Running::start(work);
     loop {
@@ -138,14 +138,14 @@ impl Running {
         let stack = stack.unwrap_or_else(|| DefaultStack::new(STACK).expect("a stack"));
         let coroutine = Coroutine::with_stack(stack, |baton: &Baton, begins| {
             BATON.set(Some(NonNull::from(baton)));
-            // Of a panic the hook has told (`sim::run`).
+            // The panic hook has already recorded a panic (`sim::run`).
             let _ = catch_unwind(AssertUnwindSafe(move || if begins { work() } else { drop(work) }));
             BATON.set(None);
         });
         Running { coroutine: Some(coroutine), runtime: Handle::current() }
     }
 
-    /// Lets it run until it waits, and says for how long, or has it end where it waits; `None` once it has ended.
+    /// Resumes the work, or unwinds it. Returns how long it sleeps next; `None` once it has ended.
     fn go_on(&mut self, may: bool) -> Option<Duration> {
         let _inside = self.runtime.enter();
         let mut coroutine = self.coroutine.take()?;
@@ -181,12 +181,12 @@ mod tests {
     #[test]
     fn where_one_waits_others_go_on() {
         let steps = Arc::new(Mutex::new(String::new()));
-        let work = |name: char, pause: u64| {
+        let work = |name: char, millis: u64| {
             let steps = steps.clone();
             let work = move || {
                 for _ in 0..3 {
                     steps.lock().unwrap().push(name);
-                    sleep(Duration::from_millis(pause));
+                    sleep(Duration::from_millis(millis));
                 }
             };
             drive(Box::new(work), || ())
@@ -210,7 +210,7 @@ mod tests {
             let work = move || {
                 let _begun = begun;
                 sleep(Duration::from_secs(60));
-                panic!("it goes on");
+                panic!("the work was not unwound");
             };
             let waits = drive(Box::new(work), || ());
             // Which was never begun.

@@ -66,14 +66,14 @@ pub(super) fn written(inode: u64) {
 }
 
 /// Only its inode was changed, as by `chown`.
-pub(super) fn touched(inode: u64) {
+pub(super) fn change_ctime(inode: u64) {
     update(inode, |file, now| file.changed = now);
 }
 
-/// Takes the place of libc's `statx(2)`, by which the standard library reads the metadata of files.
+/// Overrides libc's `statx(2)`, by which the standard library reads the metadata of files.
 ///
 /// # Safety
-/// As for `statx(2)`: `path` is a C string, and `out` has room for the result.
+/// As for `statx(2)`: `path` is a C string, and `out` is valid for a write of the result.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn statx(
     dir: c_int,

@@ -1,7 +1,7 @@
 //! How a member gets what was purged: the leader offers a snapshot, which is the manifest, and the member gets each database's
 //! state by the product's own transfer, over streams that may break.
 
-use super::net::Seat;
+use super::net::RaftHandle;
 use super::raft::{Entry, Message};
 use super::world::{World, note};
 use crate::runtime::clock;
@@ -22,7 +22,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Frames under way.
 const WINDOW: usize = 4;
 
-/// One end of a stream. Without a word of its end, it was lost.
+/// One end of a stream. If it closes without an end marker, the connection was lost.
 struct Stream {
     world: Arc<World>,
     way: (u64, u64),
@@ -75,7 +75,7 @@ impl Frames for Stream {
     }
 }
 
-impl Seat {
+impl RaftHandle {
     /// Opens a stream to another node, which serves it.
     pub(super) async fn stream(
         world: Arc<World>,
@@ -87,20 +87,27 @@ impl Seat {
         }
         let Some(live) = world.live(to) else { return Err(lost("it has just ended")) };
         let (there, input) = mpsc::channel(WINDOW);
-        let (back, answers) = mpsc::channel(WINDOW);
+        let (back, responses) = mpsc::channel(WINDOW);
         let end = |way, out, input| {
             let world = world.clone();
             Stream { world, way, out: Some(out), input, has_ended: false }
         };
-        let (ours, mut theirs) = (end((from, to), there, answers), end((to, from), back, input));
+        let (ours, mut theirs) = (end((from, to), there, responses), end((to, from), back, input));
         let node = live.node.clone();
         live.context.spawn(async move {
-            if let Ok(Some(ask)) = theirs.recv().await {
-                theirs
-                    .world
-                    .has_gap(from, TransferRequest::decode(ask.clone()).expect("a question").database);
-                crate::transfer::serve(node.registry(), node.machine().watch_dispatched(), from, ask, theirs)
-                    .await;
+            if let Ok(Some(request)) = theirs.recv().await {
+                theirs.world.record_gap(
+                    from,
+                    TransferRequest::decode(request.clone()).expect("a transfer request").database,
+                );
+                crate::transfer::serve(
+                    node.registry(),
+                    node.machine().watch_dispatched(),
+                    from,
+                    request,
+                    theirs,
+                )
+                .await;
             }
         });
         Ok(Box::new(ours))

@@ -2,7 +2,7 @@
 //! Raft, network and clock; their files are in memory (`/dev/shm`).
 
 use super::checker::Checker;
-use super::damage::Injuries;
+use super::file_faults::FileFaults;
 use super::model::Model;
 use super::pairs::State;
 use super::raft::{Entry, Replica, Role};
@@ -27,20 +27,20 @@ use tokio::sync::{oneshot, watch};
 
 pub(crate) const COMMIT_DEADLINE: Duration = Duration::from_secs(4);
 
-/// What can go wrong in a run, in thousandths of chances.
+/// The probabilities of faults in a run, in thousandths.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Weather {
+pub(crate) struct FaultRates {
     pub(crate) drop: u64,
     pub(crate) twice: u64,
     pub(crate) slow: u64,
     pub(crate) slow_sync: u64,
     /// That blocking work has to wait for a thread.
     pub(crate) slow_work: u64,
-    /// Of an app at each step of a commit: that it dies, or pauses.
+    /// Of an app at each step of a commit: that it dies, or stalls.
     pub(crate) dies: u64,
-    pub(crate) pauses: u64,
+    pub(crate) stalls: u64,
     /// That a log is purged of what other nodes may still need.
-    pub(crate) hasty: u64,
+    pub(crate) early_purge: u64,
 }
 
 /// A node that runs.
@@ -52,7 +52,7 @@ pub(crate) struct Live {
     pub(super) flushed: watch::Sender<u64>,
     pub(super) sessions: AtomicU64,
     pub(super) is_receiving: AtomicBool,
-    pub(super) life: u64,
+    pub(super) incarnation: u64,
 }
 
 impl Live {
@@ -68,11 +68,11 @@ pub(super) struct Member {
     pub(super) log: Option<Log>,
     pub(super) disk: Disk,
     pub(super) live: Option<Arc<Live>>,
-    pub(super) lives: u64,
+    pub(super) incarnations: u64,
     pub(super) applying: bool,
     pub(super) reporting: bool,
     pub(super) syncing: bool,
-    /// What is left of its last life is ending.
+    /// The tasks of its previous incarnation are still ending.
     pub(super) is_ending: bool,
     /// So many entries are durable in its databases.
     pub(super) durable: u64,
@@ -89,7 +89,7 @@ pub(super) struct Inner {
     pub(super) members: BTreeMap<u64, Member>,
     /// Pairs (from, to) between which nothing gets through.
     pub(super) cut: BTreeSet<(u64, u64)>,
-    /// What was applied first at each index, with a hash of what it says.
+    /// What was applied first at each index, with a hash of its payload.
     pub(super) committed: Vec<(LogPosition, u64)>,
     pub(super) commands: Vec<Payload>,
     /// How many apps have a database file open, by its inode.
@@ -125,10 +125,10 @@ impl Drop for Stopped {
     }
 }
 
-/// What a world is like.
+/// The parameters of a run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct How {
-    /// It tells all that happens.
+pub(crate) struct Profile {
+    /// Whether the trace is printed.
     pub(crate) verbose: bool,
     /// Writers give way to others after a while.
     pub(crate) is_limited: bool,
@@ -140,21 +140,21 @@ pub(crate) struct How {
     pub(crate) large: u64,
     /// Of a thousand transactions, so many only set or clear a flag.
     pub(crate) flags: u64,
-    /// Copies and outcomes are only checked at the end, which shows how far a fault spreads.
+    /// Replicas and outcomes are only checked at the end, which shows how far a fault spreads.
     pub(crate) checks_at_end: bool,
 }
 
 pub(crate) struct World {
     this: Weak<World>,
-    pub(crate) weather: Mutex<Weather>,
+    pub(crate) rates: Mutex<FaultRates>,
     rng: Mutex<Rng>,
     dir: PathBuf,
     pub(super) start: Instant,
-    pub(super) how: How,
+    pub(super) profile: Profile,
     pub(super) checker: Checker,
     model: Mutex<Model>,
-    injuries: Mutex<Injuries>,
-    /// Each combination of rare states that a copy was in.
+    file_faults: Mutex<FileFaults>,
+    /// Each combination of rare states that a replica was in.
     pub(super) combinations: Mutex<BTreeSet<u32>>,
     pub(super) archive: Mutex<Archived>,
     /// What the change feeds of the nodes have on their disks.
@@ -181,19 +181,19 @@ macro_rules! note {
 pub(crate) use note;
 
 impl World {
-    pub(crate) fn new(dir: &Path, nodes: u64, rng: Rng, how: How) -> Arc<World> {
+    pub(crate) fn new(dir: &Path, nodes: u64, rng: Rng, profile: Profile) -> Arc<World> {
         let now = clock::now();
         let members: Vec<_> = (1..=nodes).collect();
         let world = Arc::new_cyclic(|this| World {
             this: this.clone(),
-            weather: Mutex::default(),
+            rates: Mutex::default(),
             rng: Mutex::new(rng),
             dir: dir.to_owned(),
             start: now,
-            how,
+            profile,
             checker: Checker::default(),
             model: Mutex::default(),
-            injuries: Mutex::default(),
+            file_faults: Mutex::default(),
             combinations: Mutex::default(),
             archive: Mutex::default(),
             feeds: Mutex::default(),
@@ -215,7 +215,7 @@ impl World {
                 log: None,
                 disk,
                 live: None,
-                lives: 0,
+                incarnations: 0,
                 applying: false,
                 reporting: false,
                 syncing: false,
@@ -238,20 +238,20 @@ impl World {
         self.model.lock().unwrap()
     }
 
-    pub(super) fn injuries(&self) -> MutexGuard<'_, Injuries> {
-        self.injuries.lock().unwrap()
+    pub(super) fn file_faults(&self) -> MutexGuard<'_, FileFaults> {
+        self.file_faults.lock().unwrap()
     }
 
     pub(super) fn this(&self) -> Arc<World> {
-        self.this.upgrade().expect("the world goes on")
+        self.this.upgrade().expect("the world still exists")
     }
 
     pub(crate) fn rng<T>(&self, draw: impl FnOnce(&mut Rng) -> T) -> T {
         draw(&mut self.rng.lock().unwrap())
     }
 
-    pub(crate) fn weather(&self) -> Weather {
-        *self.weather.lock().unwrap()
+    pub(crate) fn rates(&self) -> FaultRates {
+        *self.rates.lock().unwrap()
     }
 
     /// A line of the trace.
@@ -264,7 +264,7 @@ impl World {
         let mut hasher = DefaultHasher::new();
         (*fingerprint, &line).hash(&mut hasher);
         *fingerprint = hasher.finish();
-        if self.how.verbose {
+        if self.profile.verbose {
             println!("{line}");
         }
     }
@@ -274,7 +274,7 @@ impl World {
         *self.fingerprint.lock().unwrap()
     }
 
-    /// What must not happen has happened.
+    /// Records a violation, which fails the run.
     pub(crate) fn fail(&self, what: impl Into<String>) {
         let what = what.into();
         note!(self, "VIOLATION: {what}");
@@ -282,9 +282,9 @@ impl World {
         self.failed.send_replace(true);
     }
 
-    /// The same, found by a check that runs all the time.
+    /// Like [`Self::fail`], for the continuous checks, which a run may disable.
     pub(crate) fn fail_early(&self, what: impl Into<String>) {
-        if !self.how.checks_at_end {
+        if !self.profile.checks_at_end {
             self.fail(what);
         }
     }
@@ -293,7 +293,7 @@ impl World {
         self.failure.lock().unwrap().clone()
     }
 
-    /// A run has come by this.
+    /// Records that the run has reached a situation.
     pub(crate) fn saw(&self, what: Visit) {
         self.visits.lock().unwrap().insert(what);
     }
@@ -385,7 +385,7 @@ impl World {
 
     /// Keeps apps from beginning transactions for at least this long from now.
     pub(super) fn lull(&self, time: Duration) {
-        note!(self, "nobody writes for {time:?}");
+        note!(self, "no app writes for {time:?}");
         let lull = &mut self.inner().lull;
         *lull = (*lull).max(Some(clock::now() + time));
     }

@@ -1,7 +1,6 @@
-//! What disks, people and other programs do to the files of a database: flipped bits, removed files, and changes while the
-//! node is down.
+//! Faults of database files: flipped bits, removed files, and changes while the node is down.
 //!
-//! A majority of the nodes is always left intact, as nothing can repair a page that every copy has lost.
+//! A majority of the nodes is always left intact, as nothing can repair a page that every replica has lost.
 
 use super::ledger::{PAGE, UNREAD};
 use super::model::{Version, checksum};
@@ -21,22 +20,22 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
-/// What was done to the files.
+/// The faults that were injected into files.
 #[derive(Debug, Default)]
-pub(super) struct Injuries {
-    /// By node and database, until that copy is seen to be intact again.
+pub(super) struct FileFaults {
+    /// By node and database, until that replica is seen to be intact again.
     open: BTreeSet<(u64, DbId, State)>,
     /// Nodes that ever had one.
     nodes: BTreeSet<u64>,
     /// Each corrupt page, with its node.
     corrupt: Vec<(u64, Vec<u8>)>,
-    /// Corrupt copies that a scrub has found.
+    /// Corrupt replicas that a scrub has found.
     detected: BTreeSet<(u64, DbId)>,
     /// The checksum of the database before and after each offline change.
     edits: Vec<(DbChecksum, DbChecksum)>,
 }
 
-impl Injuries {
+impl FileFaults {
     pub(super) fn add(&mut self, node: u64, id: DbId, state: State) {
         self.open.insert((node, id, state));
         if state == State::Corrupt {
@@ -45,41 +44,41 @@ impl Injuries {
         self.excuse(node);
     }
 
-    /// From now on, the node may have to fence a copy.
+    /// From now on, the node may have to fence a replica.
     pub(super) fn excuse(&mut self, node: u64) {
         self.nodes.insert(node);
     }
 
     pub(super) fn heal(&mut self, node: u64, id: DbId) {
-        self.open.retain(|injury| (injury.0, injury.1) != (node, id));
+        self.open.retain(|fault| (fault.0, fault.1) != (node, id));
         self.detected.remove(&(node, id));
     }
 
     pub(super) fn retain(&mut self, exists: impl Fn(DbId) -> bool) {
-        self.open.retain(|injury| exists(injury.1));
+        self.open.retain(|fault| exists(fault.1));
     }
 
     pub(super) fn of(&self, node: u64, id: DbId) -> impl Iterator<Item = State> {
-        self.open.iter().filter(move |injury| (injury.0, injury.1) == (node, id)).map(|injury| injury.2)
+        self.open.iter().filter(move |fault| (fault.0, fault.1) == (node, id)).map(|fault| fault.2)
     }
 
     pub(super) fn open(&self) -> BTreeSet<(u64, DbId, State)> {
         self.open.clone()
     }
 
-    /// Replaces the injuries of a node by those of an older copy of its directory.
+    /// Replaces the faults of a node by those of a backup of its directory.
     pub(super) fn restore(&mut self, node: u64, then: &BTreeSet<(u64, DbId, State)>) {
-        self.open.retain(|injury| injury.0 != node);
-        self.open.extend(then.iter().filter(|injury| injury.0 == node));
-        self.detected.retain(|copy| copy.0 != node);
+        self.open.retain(|fault| fault.0 != node);
+        self.open.extend(then.iter().filter(|fault| fault.0 == node));
+        self.detected.retain(|replica| replica.0 != node);
     }
 
-    pub(super) fn was_injured(&self, node: u64) -> bool {
+    pub(super) fn had_fault(&self, node: u64) -> bool {
         self.nodes.contains(&node)
     }
 
     pub(super) fn has_removed_files(&self, node: u64) -> bool {
-        self.open.iter().any(|injury| (injury.0, injury.2) == (node, State::Removed))
+        self.open.iter().any(|fault| (fault.0, fault.2) == (node, State::Removed))
     }
 
     pub(super) fn is_corrupt(&self, node: u64, image: &[u8]) -> bool {
@@ -101,7 +100,7 @@ impl Injuries {
             }
         }
         match state == after.checksum {
-            true => Err("commits a state that nobody has made"),
+            true => Err("commits a state that no program has written"),
             false => Err("commits an offline change of an older state, and undoes the commits since"),
         }
     }
@@ -109,29 +108,29 @@ impl Injuries {
 
 impl World {
     /// Whether a majority stays intact if this node doesn't.
-    pub(super) fn may_injure(&self, node: u64) -> bool {
-        let mut injured: BTreeSet<_> = self.injuries().open.iter().map(|injury| injury.0).collect();
+    pub(super) fn may_corrupt(&self, node: u64) -> bool {
+        let mut faulty: BTreeSet<_> = self.file_faults().open.iter().map(|fault| fault.0).collect();
         let members = &self.inner().members;
-        injured.extend(
+        faulty.extend(
             members.iter().filter(|(_, member)| member.replica.restored.is_some()).map(|(id, _)| *id),
         );
-        injured.insert(node);
-        injured.len() <= members.len() / 2
+        faulty.insert(node);
+        faulty.len() <= members.len() / 2
     }
 
-    /// The database that a node has under this name, if its files may be damaged now.
+    /// The database that a node has under this name, if its files may be corrupted now.
     fn victim(&self, node: u64, name: &str) -> Option<DbId> {
         let path = self.database_path(node, name);
         let (id, _) = SideFile::identify(&path).ok()??;
-        (path.exists() && self.may_injure(node)).then_some(id)
+        (path.exists() && self.may_corrupt(node)).then_some(id)
     }
 }
 
 /// Flips a bit in a database file, without a trace in its times.
 pub(super) fn corrupt(world: &World, node: u64, name: &str) {
     let Some(id) = world.victim(node, name) else { return };
-    // Nothing can tell a flipped bit from a part of an offline change that the node has yet to see.
-    if world.injuries().of(node, id).any(|state| matches!(state, State::Edited | State::Removed)) {
+    // A flipped bit is indistinguishable from a part of an offline change that the node has yet to see.
+    if world.file_faults().of(node, id).any(|state| matches!(state, State::Edited | State::Removed)) {
         return;
     }
     let path = world.database_path(node, name);
@@ -147,9 +146,9 @@ pub(super) fn corrupt(world: &World, node: u64, name: &str) {
         file.write_all_at(&image, at).unwrap();
     });
     note!(world, "node {node}: a bit flips in page {page} of {name}");
-    let mut injuries = world.injuries();
-    injuries.add(node, id, State::Corrupt);
-    injuries.corrupt.push((node, image));
+    let mut file_faults = world.file_faults();
+    file_faults.add(node, id, State::Corrupt);
+    file_faults.corrupt.push((node, image));
 }
 
 /// Has a node scrub a database. True if it is fenced then.
@@ -165,7 +164,7 @@ pub(super) async fn scrub(world: &Arc<World>, node: u64, id: DbId) -> bool {
         let Some(why) = database.fenced() else { return false };
         note!(world, "node {node}: after a scrub, {} is fenced: {why}", database.name);
         if why.contains("changed or damaged") {
-            world.injuries().detected.insert((node, id));
+            world.file_faults().detected.insert((node, id));
         }
         true
     });
@@ -180,7 +179,7 @@ pub(super) fn remove(world: &World, node: u64, name: &str) {
     let suffix = world.rng(|rng| rng.pick(&["-shm", "-shm", "-wal", "-quire", ""]));
     if std::fs::remove_file(beside(database.path(), suffix)).is_ok() {
         note!(world, "node {node}: {name}.db{suffix} is removed");
-        world.injuries().add(node, id, State::Removed);
+        world.file_faults().add(node, id, State::Removed);
         // As when an app opens the database. Otherwise the node finds it by itself.
         if world.rng(|rng| rng.chance(500)) {
             database.storage.request_repair();
@@ -193,10 +192,10 @@ pub(super) fn touch(world: &World, node: u64, name: &str) {
     let Some(id) = world.victim(node, name) else { return };
     let path = world.database_path(node, name);
     for suffix in ["", "-wal", "-quire"] {
-        std::fs::metadata(beside(&path, suffix)).iter().for_each(|found| times::touched(found.ino()));
+        std::fs::metadata(beside(&path, suffix)).iter().for_each(|found| times::change_ctime(found.ino()));
     }
     note!(world, "node {node}: the ctime of {name} changes");
-    world.injuries().add(node, id, State::Touched);
+    world.file_faults().add(node, id, State::CtimeChanged);
 }
 
 /// Opens a stopped node's database with stock SQLite, which mostly changes it, and is sometimes killed before it closes it.
@@ -206,15 +205,15 @@ pub(super) fn edit(world: &World, node: u64, name: &str) {
     else {
         return;
     };
-    if world.injuries().has_removed_files(node) {
+    if world.file_faults().has_removed_files(node) {
         return;
     }
     let Some(before) = stock_pages(world, &path) else { return };
     {
-        // Nothing can tell corruption that no scrub has found from a part of the change.
-        let injuries = world.injuries();
-        if before.iter().any(|image| injuries.is_corrupt(node, image))
-            && !injuries.detected.contains(&(node, id))
+        // Corruption that no scrub has found is indistinguishable from a part of the change.
+        let file_faults = world.file_faults();
+        if before.iter().any(|image| file_faults.is_corrupt(node, image))
+            && !file_faults.detected.contains(&(node, id))
         {
             return;
         }
@@ -226,9 +225,9 @@ pub(super) fn edit(world: &World, node: u64, name: &str) {
     });
     note!(world, "node {node}: stock SQLite opens {name}; writes: {writes}, killed: {is_killed}: {edited:?}");
     let after = stock_pages(world, &path);
-    let mut injuries = world.injuries();
-    injuries.add(node, id, State::Edited);
-    injuries.edits.extend(after.map(|after| (checksum(&before), checksum(&after))));
+    let mut file_faults = world.file_faults();
+    file_faults.add(node, id, State::Edited);
+    file_faults.edits.extend(after.map(|after| (checksum(&before), checksum(&after))));
 }
 
 fn stock(path: &Path) -> rusqlite::Result<Connection> {
