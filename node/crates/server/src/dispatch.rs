@@ -1,4 +1,4 @@
-//! Dispatches requests of other nodes by their first byte.
+//! Dispatches requests from other nodes by their first byte.
 
 use crate::feed::member;
 use crate::feed::store::Feeds;
@@ -13,7 +13,7 @@ use quire_node_engine::transfer;
 use quire_raft::{Bulk, NodeId, RequestHandler};
 use std::sync::{Arc, OnceLock, Weak};
 
-/// Serves requests of other nodes, once this one has started.
+/// Serves requests from other nodes, once this one has started.
 #[derive(Default)]
 pub(crate) struct PeerHandler {
     node: OnceLock<Weak<Node>>,

@@ -44,8 +44,8 @@ fn golden_change_feed() {
         ("changes-2", segment::header(DB.0, 76), second),
     ] {
         records.iter().for_each(|record| record.encode(&mut bytes).unwrap());
-        let kept = golden(name, &bytes);
-        let mut from = &kept[segment::HEADER as usize..];
+        let stored = golden(name, &bytes);
+        let mut from = &stored[segment::HEADER as usize..];
         for record in records {
             let left = from.len() as u64;
             assert_eq!(store::next(&mut from, left).unwrap().map(|(found, _)| found), Some(record));
@@ -63,22 +63,22 @@ fn golden_statements() {
         query: "timings&db=app".into(),
         body: Bytes::from_static(b"[\"SELECT 1\"]"),
     };
-    let kept = golden("statements-1-request", &forward.encode());
-    assert_eq!(statements::Forward::decode(&kept.into()), Some(forward.clone()));
+    let stored = golden("statements-1-request", &forward.encode());
+    assert_eq!(statements::Forward::decode(&stored.into()), Some(forward.clone()));
     let numbered = statements::Forward { number: Some(7), ..forward };
-    let kept = golden("statements-1-numbered", &numbered.encode());
-    assert_eq!(statements::Forward::decode(&kept.into()), Some(numbered));
+    let stored = golden("statements-1-numbered", &numbered.encode());
+    assert_eq!(statements::Forward::decode(&stored.into()), Some(numbered));
     let requests = vec![(7, Some(Bytes::from_static(b"{\"results\":[]}"))), (8, None)];
-    let question = statements::ConsentRequest { id: ID, requests };
-    let kept = golden("statements-1-question", &question.encode());
-    assert_eq!(statements::ConsentRequest::decode(&kept.into()), Some(question));
-    let kept = golden("statements-1-consent", &statements::encode_consent(&[7, 8]));
-    assert_eq!(statements::decode_consent(&kept), Some(vec![7, 8]));
-    let answer = statements::ForwardResponse::Response {
+    let request = statements::ConsentRequest { id: ID, requests };
+    let stored = golden("statements-1-question", &request.encode());
+    assert_eq!(statements::ConsentRequest::decode(&stored.into()), Some(request));
+    let stored = golden("statements-1-consent", &statements::encode_consent(&[7, 8]));
+    assert_eq!(statements::decode_consent(&stored), Some(vec![7, 8]));
+    let response = statements::ForwardResponse::Response {
         status: 200,
         retry: false,
         body: Bytes::from_static(b"{\"results\":[]}"),
     };
-    let kept = golden("statements-1-answer", &answer.encode());
-    assert_eq!(statements::ForwardResponse::decode(&kept.into()), Some(answer));
+    let stored = golden("statements-1-answer", &response.encode());
+    assert_eq!(statements::ForwardResponse::decode(&stored.into()), Some(response));
 }

@@ -1,4 +1,4 @@
-//! Recovery of a cluster whose quorum is gone for good, on a survivor's data directory.
+//! Recovery of a cluster that has permanently lost its quorum, on a survivor's data directory.
 //! [`quire_raft::recover`] changes the Raft log; this file handles the directory's lock, identity and
 //! manifest.
 
@@ -30,9 +30,9 @@ pub enum RecoveryError {
 /// A stopped node's directory, locked, that can be recovered.
 #[derive(Debug)]
 pub struct Survivor {
-    /// In hexadecimal.
+    /// The cluster's id, in hexadecimal.
     pub cluster_id: String,
-    /// The plan.
+    /// The planned change to the Raft log.
     pub recovery: Recovery,
     _lock: Flock<File>,
 }
@@ -41,13 +41,13 @@ impl Survivor {
     /// Locks and opens the directory of a stopped node.
     pub async fn open(dir: &Path, node_id: Option<u64>) -> Result<Survivor, RecoveryError> {
         let identity = dir.join("identity");
-        // First, so that no file is created in a directory without a node.
+        // Read this before locking, so that no lock file is created in an unrelated directory.
         let found = match std::fs::read_to_string(&identity) {
             Ok(text) => Identity::decode(&text)
                 .map_err(|why| RecoveryError::Directory(format!("{}: {why}", identity.display())))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(RecoveryError::Directory(format!(
-                    "{} is no node's data directory (there is no file identity in it); nothing to recover",
+                    "{} is not a node's data directory (it has no identity file); nothing to recover",
                     dir.display()
                 )));
             }
@@ -62,8 +62,8 @@ impl Survivor {
         }
         let held = lock(&dir.join("lock")).map_err(|error| match error {
             NodeError::Locked(_) => RecoveryError::Directory(format!(
-                "a node is running on {}; stop it first. If it still answers, look with `quire status` whether \
-                 there is anything to recover at all",
+                "a node is running on {}; stop it first. If it still responds, check with `quire status` \
+                 whether recovery is needed",
                 dir.display()
             )),
             error => error.into(),

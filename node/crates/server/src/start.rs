@@ -1,4 +1,4 @@
-//! Starts and stops a node. This is the one file that knows all parts of a node and the tasks that run for it.
+//! Starts and stops a node. This module wires all components together, and spawns their background tasks.
 //!
 //! ```text
 //! DIR/lock          one process at a time
@@ -7,12 +7,12 @@
 //! DIR/archive       the archive that this node has seen
 //! DIR/flags         the flags for cluster settings at the last start
 //! DIR/names         the other members' names
-//! DIR/restore/      databases on their way from the archive, at a cluster's start
+//! DIR/restore/      databases being restored from the archive, when a cluster is formed
 //! DIR/manifest      the state machine's durable position
 //! DIR/raft/         Raft's log and vote
-//! DIR/changes/      what databases with a change feed have changed
-//! DIR/staging/      databases on their way in or out; emptied at the start
-//! DIR/uploads/      files whose parts the archive's store keeps until they are complete
+//! DIR/changes/      the change feeds
+//! DIR/staging/      temporary files of loads and backups; emptied at startup
+//! DIR/uploads/      records of unfinished multipart uploads to the archive
 //! DIR/db/           databases, and the socket quire.sock
 //! ```
 
@@ -62,18 +62,19 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tracing::{error, info, warn};
 
 /// Interval between checks for unused databases.
-const CLOSE_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a start waits to see whether the archive's URL is right.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for validating the archive's URL at startup.
 const ARCHIVE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a stop waits for checkpoints that are under way.
+/// How long shutdown waits for running checkpoints.
 const STOP_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stop may take to purge the log.
+/// Timeout for purging the log at shutdown.
 const STOP_PURGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for cancelling the archive's unfinished uploads.
 const STOP_ABORT_TIMEOUT: Duration = Duration::from_secs(3);
-const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval between attempts to cancel those uploads.
+const STOP_ABORT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A node can't start or go on.
+/// Why a node can't start or keep running.
 #[derive(Debug, thiserror::Error)]
 pub enum NodeError {
     /// A file in the data directory can't be read or written.
@@ -117,7 +118,7 @@ pub enum NodeError {
     #[error(transparent)]
     Raft(StartError),
     /// The node can't listen on an address.
-    #[error("{flag} {address} ({protocol}) {}", unlistenable(error))]
+    #[error("{flag} {address} ({protocol}) {}", describe_bind_error(error))]
     Address {
         /// The flag that sets the address.
         flag: &'static str,
@@ -156,10 +157,14 @@ impl From<StartError> for NodeError {
 }
 
 /// Explains why the node can't listen on an address, and what to do.
-fn unlistenable(error: &io::Error) -> String {
+fn describe_bind_error(error: &io::Error) -> String {
     match error.kind() {
-        io::ErrorKind::AddrInUse => "is taken by another program: end that, or choose another port".into(),
-        io::ErrorKind::AddrNotAvailable => "is no address of this machine: `ip address` lists those".into(),
+        io::ErrorKind::AddrInUse => {
+            "is taken by another program: stop that program, or choose another port".into()
+        }
+        io::ErrorKind::AddrNotAvailable => {
+            "is not an address of this machine: choose one that `ip address` lists".into()
+        }
         io::ErrorKind::PermissionDenied => {
             format!(
                 "can't be listened on: {error}; ports below 1024 need a privilege, so choose a higher one"
@@ -210,7 +215,7 @@ fn serve_http(node: &Arc<Node>, peers: &PeerHandler, feeds: Arc<Feeds>, http: Ht
     let listener = TcpListener::from_std(bound).map_err(failed)?;
     peers.attach_sql(sql.clone());
     if auth.is_none() && !address.ip().is_loopback() {
-        warn!("HTTP on {address} has no users: whoever reaches it can read and write; see --auth");
+        warn!("HTTP on {address} has no users: anyone who can reach it can read and write; see --auth");
     }
     let middleware = Middleware::new(node.clone(), sql.clone(), feeds, auth.clone());
     runtime.spawn(api::server::serve(listener, sql.clone(), Arc::new(middleware), tls.clone()));
@@ -227,7 +232,7 @@ pub fn open_gate(node: &Arc<Node>) -> Result<JoinHandle<()>, NodeError> {
 async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), NodeError> {
     let dir = config.data_dir.clone();
     if let Some(url) = config.shared.get("archive").cloned() {
-        // Only checks the URL. A network file system that is away blocks the thread.
+        // Only checks the URL. An unreachable network file system blocks the thread, hence the timeout.
         let opening = timeout(ARCHIVE_CHECK_TIMEOUT, spawn_blocking(move || Archive::open(&url, false)));
         if let Ok(Ok(Err(error @ ArchiveError::Url { .. }))) = opening.await {
             return Err(error.into());
@@ -253,7 +258,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
         let most = keep.most;
         warn!(
             descriptors,
-            "keeping {most} databases open: more descriptors (LimitNOFILE) would allow for more"
+            "keeping {most} databases open: raise the file descriptor limit (LimitNOFILE) to keep more"
         );
     }
     let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), keep)?);
@@ -326,7 +331,7 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
     raft
 }
 
-/// Makes the node part of a cluster, if it isn't: a new one, or the one named by `--join`.
+/// Forms a new cluster or joins the one named by `--join`, unless the node is a member already.
 pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     if node.raft().is_initialized() {
         join::check_own(node, &node.config().join).await.map_err(NodeError::Cluster)?;
@@ -372,15 +377,15 @@ async fn start_cluster(
     node.raft().initialize(members).await.map_err(|error| error.to_string())
 }
 
-/// Stops the node. The WALs are copied into the database files first, so that the next start has little to read. A cluster's last
-/// node uploads what is yet to be archived.
+/// Stops the node. It checkpoints all databases first, so that the next start has little to replay. A cluster's last
+/// node uploads the commits that are not archived yet.
 pub async fn stop(node: &Arc<Node>) {
     info!("stopping");
     let until = tokio::time::Instant::now() + node.config().archive_stop;
     node.set_stopping();
     if node.raft().diverged().is_some() {
-        // Its files are the only copy of their history: no checkpoint, purge or upload. A start rebuilds the
-        // WALs from the log, which must be complete for the owner to find all commits.
+        // No other node has this history, so don't checkpoint, purge or upload. Startup rebuilds the WALs from
+        // the log: let that replay finish, so that the operator finds all commits in the files.
         let databases = node.registry().open_databases();
         let replayed = futures_util::future::join_all(databases.iter().map(|database| database.caught_up()));
         let _ = timeout(REPLAY_TIMEOUT, replayed).await;
@@ -391,7 +396,7 @@ pub async fn stop(node: &Arc<Node>) {
     let _ = spawn_blocking(move || {
         let deadline = Instant::now() + STOP_CHECKPOINT_TIMEOUT;
         for database in ours.registry().open_databases() {
-            // A checkpoint that is under way would keep this one from being made.
+            // The final checkpoint would be skipped while another one is running.
             database.storage.await_checkpoint(deadline);
             let _ = checkpoint(&database);
         }
@@ -410,10 +415,10 @@ pub async fn stop(node: &Arc<Node>) {
     if let Some(last) = last {
         last.finish().await;
     }
-    // The node no longer leads, and gives up its uploads. The next start uploads the rest.
+    // The node no longer leads, so it aborts its unfinished uploads. The next start uploads the rest.
     let aborted = async {
         while abort_unfinished(&node.config().data_dir).await {
-            sleep(STOP_POLL_INTERVAL).await;
+            sleep(STOP_ABORT_POLL_INTERVAL).await;
         }
     };
     let _ = timeout(STOP_ABORT_TIMEOUT, aborted).await;
@@ -421,7 +426,7 @@ pub async fn stop(node: &Arc<Node>) {
 
 /// Closes databases that are not in use.
 async fn close_idle(node: Arc<Node>) {
-    let mut tick = interval(CLOSE_INTERVAL.min(node.config().keep.idle));
+    let mut tick = interval(IDLE_CHECK_INTERVAL.min(node.config().keep.idle));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -432,23 +437,24 @@ async fn close_idle(node: Arc<Node>) {
     }
 }
 
-/// Locks a data directory, by a file in it.
+/// Locks a data directory through its lock file at `path`. Fails if another process holds the lock.
 pub fn lock(path: &Path) -> Result<Flock<File>, NodeError> {
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(path);
     let file = file.map_err(|error| NodeError::Io { path: path.to_owned(), error })?;
     Flock::lock(file, FlockArg::LockExclusiveNonblock).map_err(|_| NodeError::Locked(path.to_owned()))
 }
 
-/// The key: from the file named, from the directory, or from an invitation; generated only for a new single-node cluster.
+/// Loads the cluster key from `--cluster-key`, the data directory or an invitation. A key is generated only for a
+/// new single-node cluster.
 fn cluster_key(config: &Config) -> Result<ClusterKey, NodeError> {
     let key = key::newest(&config.data_dir, find_key(config)?)?;
     if config.invited.as_ref().is_some_and(|invited| invited.cluster_id() != key.cluster_id()) {
         let path = config.cluster_key.clone().unwrap_or_else(|| config.data_dir.join(key::KEY_FILE));
         let reason =
-            "this is the key of another cluster than the invitation's; use an empty data directory".into();
+            "this key and the invitation belong to different clusters; use an empty data directory".into();
         return Err(NodeError::Identity { path, reason });
     }
-    // A node that was refused for an outdated invitation has stored that one's key.
+    // After a join with an outdated invitation was refused, the stored key is outdated too: replace it.
     match &config.invited {
         Some(invited) if invited.generation() > key.generation() => {
             let path = config.data_dir.join(key::KEY_FILE);
@@ -473,19 +479,19 @@ fn find_key(config: &Config) -> Result<ClusterKey, NodeError> {
     }
     if !config.join.is_empty() {
         return Err(NodeError::Cluster(format!(
-            "a node that joins needs an invitation (quire invite) or the cluster's key: copy cluster.key from a node of it to {}, or name it \
+            "a node that joins needs an invitation (quire invite) or the cluster's key: copy cluster.key from a member to {}, or name it \
              with --cluster-key",
             path.display()
         )));
     }
     if config.data_dir.join("identity").exists() {
-        let reason = "the cluster key is gone; restore it from another node of the cluster".into();
+        let reason = "the cluster key is missing; restore it from another node of the cluster".into();
         return Err(NodeError::Identity { path, reason });
     }
     Ok(ClusterKey::generate(&path)?)
 }
 
-/// Checks that the directory belongs to this node of this cluster; a new directory is taken into possession.
+/// Checks that the directory belongs to this node of this cluster; a new directory gets its identity file.
 fn identity(path: &Path, expected: Identity) -> Result<(), NodeError> {
     let io = |error| NodeError::Io { path: path.to_owned(), error };
     let bad = |reason: String| NodeError::Identity { path: path.to_owned(), reason };
@@ -498,7 +504,7 @@ fn identity(path: &Path, expected: Identity) -> Result<(), NodeError> {
     };
     let found = Identity::decode(&found).map_err(bad)?;
     if found.cluster != expected.cluster {
-        return Err(bad("this data directory belongs to another cluster (or the cluster key is another); \
+        return Err(bad("this data directory belongs to another cluster (or the cluster key is wrong); \
                         use that cluster's key, or an empty directory"
             .into()));
     }

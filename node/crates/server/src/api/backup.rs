@@ -5,7 +5,7 @@
 //! `docs/http.md` has the parameters.
 //!
 //! The headers `x-quire-size` (bytes before compression, where known), `x-quire-index` and `x-quire-checksum`
-//! describe the backup, and `x-quire-at` has the time of a past state. No backup is sent for longer than six
+//! describe the backup, and `x-quire-at` has the time of a historical state. No backup is sent for longer than six
 //! hours. An incomplete body ends with a broken connection, so that the client notices.
 
 use super::Params;
@@ -53,7 +53,7 @@ enum BackupError {
     #[error("there is no table {0}")]
     NoSuchTable(String),
     #[error(
-        "not enough room to pack it: {need} bytes are needed on this node's disk, {free} are free; free \
+        "not enough space to pack it: {need} bytes are needed on this node's disk, {free} are free; free \
          up space, or back up without vacuum"
     )]
     NoSpace { need: u64, free: u64 },
@@ -357,7 +357,7 @@ fn write(source: Source, options: &BackupOptions, out: &mut impl Write) -> Resul
     Ok(())
 }
 
-/// Writes a past state. If its checksum is wrong, the body ends early.
+/// Writes a historical state. If its checksum is wrong, the body ends early.
 fn write_historical(
     view: &HistoricalView,
     journal: JournalMode,
@@ -392,7 +392,7 @@ mod tests {
         check_free_space(dir.path(), 0).unwrap();
         for bytes in [free, u64::MAX] {
             let why = check_free_space(dir.path(), bytes).unwrap_err().to_string();
-            assert!(why.starts_with("not enough room to pack it"), "{why}");
+            assert!(why.starts_with("not enough space to pack it"), "{why}");
         }
     }
 }

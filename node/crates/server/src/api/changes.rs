@@ -82,7 +82,7 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
     let grace = params.duration("timeout")?.unwrap_or(sink::DEFAULT_GRACE).min(sink::MAX_GRACE);
     let permit = api.compare_permit()?;
     let limit = last.map(|last| last.min(MAX_LAST));
-    let changes = api.sql.pasts.changes(&api.node, &name, time_range, limit, ARCHIVE_TIMEOUT).await?;
+    let changes = api.sql.views.changes(&api.node, &name, time_range, limit, ARCHIVE_TIMEOUT).await?;
     let (sink, body) = sink::sink(grace);
     spawn_blocking(move || {
         if let Err(why) = send(&changes, &filter, output, &api, sink) {

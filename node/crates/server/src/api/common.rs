@@ -3,7 +3,7 @@
 //! | parameter | meaning |
 //! |---|---|
 //! | `db=NAME` | the database; default `main` |
-//! | `at=MOMENT`, `from=MOMENT`, `to=MOMENT` | an entry's index, a time, or `-10m`; `to` is now by default |
+//! | `at=TIME`, `from=TIME`, `to=TIME` | an entry's index, a time, or `-10m`; `to` is now by default |
 //! | `tables=a,b` | only these tables |
 //! | `key=42` | only the row with this primary key; given once for each of its columns |
 //! | `timeout=1h` | timeout of an operation on an entire database |
@@ -65,7 +65,7 @@ impl Api {
         database: &str,
         point: PointInTime,
     ) -> Result<Arc<HistoricalView>, ArchiveError> {
-        self.sql.pasts.get(&self.node, database, point, ARCHIVE_TIMEOUT).await
+        self.sql.views.get(&self.node, database, point, ARCHIVE_TIMEOUT).await
     }
 
     /// Permits a backup, unless too many are running.

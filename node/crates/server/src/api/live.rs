@@ -128,7 +128,7 @@ fn gone(oldest: u64, cause: &OlderError) -> String {
     }
 }
 
-/// The requested tables that don't exist now. They are an error, unless the reader's past changes mention them.
+/// The requested tables that don't exist now. They are an error, unless the reader's earlier changes mention them.
 async fn missing_tables(
     api: &Api,
     (name, feeds): (&str, &Feeds),
@@ -175,7 +175,8 @@ async fn begin(
         return Err("key: needs to=now, as it is looked for in the archive".into());
     }
     let index = |text: &str| {
-        text.parse::<u64>().map_err(|_| "from: give the index of a log entry; other moments need to=now")
+        text.parse::<u64>()
+            .map_err(|_| "from: give the index of a log entry; other points in time need to=now")
     };
     let from = params.get("from").map(index).transpose()?;
     let last = headers.get("last-event-id").and_then(|id| id.to_str().ok()).and_then(|id| id.parse().ok());

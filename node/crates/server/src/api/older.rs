@@ -59,7 +59,7 @@ impl ArchivedChanges {
         }
         let permit = api.compare_permit()?;
         let time_range = (PointInTime::Entry(from), PointInTime::Entry(to));
-        let changes = api.sql.pasts.changes(&api.node, name, time_range, None, ARCHIVE_TIMEOUT).await?;
+        let changes = api.sql.views.changes(&api.node, name, time_range, None, ARCHIVE_TIMEOUT).await?;
         Ok(ArchivedChanges { api: api.clone(), changes, _permit: permit })
     }
 

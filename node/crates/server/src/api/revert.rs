@@ -1,4 +1,4 @@
-//! `POST /db/revert`: a past state becomes the content of a database, in one new transaction. So the archive
+//! `POST /db/revert`: a historical state becomes the content of a database, in one new transaction. So the archive
 //! keeps the states in between, and the change can be reverted, too.
 //!
 //! `to=NAME` makes this new database of the state, and leaves the other one as it is.
@@ -16,7 +16,7 @@ use super::common::{self, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::{Params, body, revert_job};
 use crate::backup::load;
-use crate::backup::revert::{self, PAST, Policy, Reverted};
+use crate::backup::revert::{self, EARLIER, Policy, Reverted};
 use crate::backup::revert_job::RevertJob;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use tracing::info;
 
-/// Reverts a database, or makes another one from a past state.
+/// Reverts a database, or makes another one from a historical state.
 pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     let (at, timeout) = (common::point_in_time(&params, "at")?, common::operation_timeout(&params)?);
@@ -82,7 +82,7 @@ async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> 
     let view = api.historical_view(&name, at).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
-    let job = RevertJob { states: vec![(PAST, view.clone())], policy, is_preview };
+    let job = RevertJob { states: vec![(EARLIER, view.clone())], policy, is_preview };
     let reverted = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, _| {
         revert::revert_tables(db, &tables, policy)
     });

@@ -55,7 +55,7 @@ pub(super) async fn run<T: Send + 'static>(
         job.policy.history.track(keys);
         let since = job.states.iter().map(|(_, state)| state.index).min().unwrap_or_default();
         let range = (PointInTime::Entry(since), PointInTime::Newest);
-        match api.sql.pasts.changes(&api.node, &database.name, range, None, ARCHIVE_TIMEOUT).await {
+        match api.sql.views.changes(&api.node, &database.name, range, None, ARCHIVE_TIMEOUT).await {
             Ok(changes) => {
                 let (stop, staging) = (Stop::after(remaining()), api.staging.clone());
                 let _client = stop.cancel_on_drop();

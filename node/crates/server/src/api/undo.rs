@@ -11,7 +11,7 @@
 use super::common::{self, ApiState};
 use super::refused::HttpResult;
 use super::{Params, body, revert_job};
-use crate::backup::revert::{self, PAST, Policy, Selection, UNTIL, Undone};
+use crate::backup::revert::{self, EARLIER, Policy, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
 use axum::extract::State;
 use axum::response::IntoResponse as _;
@@ -34,7 +34,7 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     }
     let policy = Policy { force: params.flag("force"), ..Policy::default() };
     let undone_index = to.index;
-    let job = RevertJob { states: vec![(PAST, from.clone()), (UNTIL, to.clone())], policy, is_preview };
+    let job = RevertJob { states: vec![(EARLIER, from.clone()), (UNTIL, to.clone())], policy, is_preview };
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {

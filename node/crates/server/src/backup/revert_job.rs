@@ -1,4 +1,4 @@
-//! Runs an undo or a revert of tables on a replicated database: attaches the past states, takes the write lock,
+//! Runs an undo or a revert of tables on a replicated database: attaches the earlier states, takes the write lock,
 //! and reads the history of keys when the checks ask for it.
 
 use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(crate) struct RevertJob {
-    /// The past states, with their schema names.
+    /// The earlier states, with their schema names.
     pub states: Vec<(&'static str, Arc<HistoricalView>)>,
     pub policy: Policy,
     /// Rolls back instead of committing.
@@ -54,7 +54,7 @@ impl RevertJob {
     }
 }
 
-/// Records the commits since the past state in `history`. Blocks, and holds no lock of the database.
+/// Records the commits since the earlier state in `history`. Blocks, and holds no lock of the database.
 pub(crate) fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
     let filter = ChangeFilter { tables: history.tables(), ..ChangeFilter::default() };
     let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(why.to_owned()));

@@ -1,5 +1,5 @@
-//! Formats changes as JSON, in the form of rqlite's change data capture. Values are tagged: what is written here
-//! goes through [`values::ValueFormat::render`] before a reader gets it.
+//! Formats changes as JSON, in the form of rqlite's change data capture. Values are tagged, so the output
+//! must pass through [`values::ValueFormat::render`] before it is sent to a client.
 
 use super::values;
 use crate::sql::json::Json;
@@ -7,7 +7,7 @@ use quire_node_archive::history::paired::name;
 use quire_node_rowdiff::{Change, Pair, Row, Table};
 use std::sync::Arc;
 
-/// Begins the line of a transaction: its events come next.
+/// Begins the JSON line of a transaction, up to the opening of its array of events.
 pub fn begin_line(index: u64, time: u64) -> Json {
     let mut line = Json::new(false);
     line.begin_object();
@@ -20,7 +20,8 @@ pub fn begin_line(index: u64, time: u64) -> Json {
     line
 }
 
-/// Ends such a line. `"more"`: the transaction continues in the next one. `"dropped"`: it has dropped the database.
+/// Ends a transaction's line, and sets the key `mark` to true: `"more"` if the transaction continues on the next
+/// line, or `"dropped"` if it dropped the database.
 pub fn end_line(line: &mut Json, mark: Option<&str>) {
     line.end_array();
     if let Some(mark) = mark {
@@ -30,6 +31,7 @@ pub fn end_line(line: &mut Json, mark: Option<&str>) {
     line.end_object();
 }
 
+/// Writes the event for an inserted, updated or deleted row.
 pub(crate) fn row(line: &mut Json, pair: &Pair, change: &Change) {
     let op = match (&change.before, &change.after) {
         (None, _) => "INSERT",
@@ -42,14 +44,14 @@ pub(crate) fn row(line: &mut Json, pair: &Pair, change: &Change) {
     line.end_object();
 }
 
-/// An existing row, for readers that begin with all rows.
+/// Writes the event for an existing row, for clients that start with a snapshot.
 pub fn read(line: &mut Json, pair: &Pair, row: &Change) {
     begin(line, "READ", pair);
     side(line, ("new_row_id", "after"), &pair.new, &row.after);
     line.end_object();
 }
 
-/// A table that was created, altered or dropped.
+/// Writes the event for a table that was created, altered or dropped.
 pub fn schema(line: &mut Json, pair: &Pair) {
     begin(line, "SCHEMA", pair);
     for (key, table) in [("before", &pair.old), ("after", &pair.new)] {
@@ -81,7 +83,7 @@ pub fn schema(line: &mut Json, pair: &Pair) {
     line.end_object();
 }
 
-/// The columns of a table. `origin` adds where the values of one come from.
+/// Writes the columns of a table. For each column, `origin` adds the source of its values.
 fn definition(line: &mut Json, key: &str, table: Option<&Table>, origin: impl Fn(&mut Json, usize)) {
     line.key(key);
     let Some(table) = table else { return line.null() };

@@ -1,9 +1,9 @@
-//! Gets changes from another member that this node's feed has removed or never had: a node that was away for
-//! long has got a database's pages instead of its entries.
+//! Fetches changes from another member if this node's feed has removed them or never had them. A node that was
+//! down for a long time receives a database's pages instead of its log entries.
 //!
-//! They come in chunks, each on a stream of its own. The next one is requested once the reader has taken the
-//! last, so that slow readers don't occupy streams between nodes, which databases need for their states. The
-//! frames, little-endian:
+//! Changes are sent in chunks, each on its own stream. The next chunk is requested only after the reader has
+//! consumed the previous one, so that slow readers don't hold the streams that state transfers need. The frames are
+//! little-endian:
 //!
 //! ```text
 //! client → member
@@ -17,13 +17,13 @@
 //!   refused  u8 5, UTF-8 text
 //! ```
 //!
-//! Versions without a feed respond with `refused`, too, as they parse the request as one for a state
+//! Versions without a feed also respond with `refused`, as they parse the request as one for a state transfer
 //! ([`quire_node_engine::transfer`]).
 
+use super::error::TailError;
 use super::segment::{self, FeedRecord};
 use super::store::{Feeds, next};
 use super::tail::{Bookmark, Tail, TailItem};
-use anyhow::{anyhow, bail};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::select_ok;
 use quire_node_core::command::DbId;
@@ -45,16 +45,44 @@ const REFUSED: u8 = 5;
 const VERSION: u8 = 1;
 /// Approximate bytes of a chunk, and of a frame.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Timeout for connecting to a member. Readers wait for that even if the member is down.
+/// Timeout for connecting to a member. A reader may wait this long if the member is down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for members to find out whether they have the requested changes.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a member to read its log up to the requested entry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The error for a protocol violation.
-fn malformed(what: &str) -> anyhow::Error {
-    anyhow!("it sent a malformed {what}")
+/// Why a chunk can't be fetched from a member.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error("it sent a malformed {0}")]
+    Malformed(&'static str),
+    /// The member's message.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Why this node refuses a request for changes. The message is sent to the requesting node.
+#[derive(Debug, thiserror::Error)]
+enum ServeError {
+    #[error("node {0} is not a member of this cluster")]
+    NotMember(NodeId),
+    #[error("this version doesn't support the request")]
+    UnknownRequest,
+    #[error("there is no such database")]
+    NoDatabase,
+    #[error("the database has no change feed")]
+    NoFeed,
+    #[error("the feed has yet to read entry {0}")]
+    Behind(u64),
+    #[error("the node is stopping")]
+    Stopping,
+    #[error(transparent)]
+    Open(#[from] TailError),
+    #[error(transparent)]
+    Read(#[from] io::Error),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +107,7 @@ pub(crate) struct PeerFeed {
     node: Arc<Node>,
     id: NodeId,
     request: FetchRequest,
-    /// The first chunk, until it is taken.
+    /// The first chunk, until it is consumed.
     first: Option<Chunk>,
     has_ended: bool,
 }
@@ -117,31 +145,33 @@ impl FetchRequest {
     }
 
     /// Requests a chunk from a member.
-    async fn send(self, node: &Node, to: NodeId) -> anyhow::Result<(NodeId, Chunk)> {
+    async fn send(self, node: &Node, to: NodeId) -> Result<(NodeId, Chunk), FetchError> {
         let opened = timeout(CONNECT_TIMEOUT, node.consensus().open_bulk(to)).await;
         let mut stream = opened.map_err(|_| RequestError::TimedOut(CONNECT_TIMEOUT))??;
         stream.send(vec![self.encode()]).await?;
         let mut records = Vec::new();
         loop {
-            let frame = stream.recv().await?.ok_or_else(|| malformed("end"))?;
+            let frame = stream.recv().await?.ok_or(FetchError::Malformed("end"))?;
             match frame.first() {
                 Some(&RECORDS) => records.extend_from_slice(&frame[1..]),
-                Some(&REFUSED) => bail!("{}", String::from_utf8_lossy(&frame[1..])),
+                Some(&REFUSED) => {
+                    return Err(FetchError::Refused(String::from_utf8_lossy(&frame[1..]).into_owned()));
+                }
                 Some(&END) => {
                     let bookmark = number(&frame, 8).zip(number(&frame, 16));
-                    let (file, offset) = bookmark.ok_or_else(|| malformed("end"))?;
+                    let (file, offset) = bookmark.ok_or(FetchError::Malformed("end"))?;
                     let more = (frame[1] != 0).then_some(Bookmark { file, offset });
                     return Ok((to, Chunk { records, more }));
                 }
-                _ => return Err(malformed("frame")),
+                _ => return Err(FetchError::Malformed("frame")),
             }
         }
     }
 }
 
 impl PeerFeed {
-    /// Asks all members for the changes of a database after an entry, up to another one. `None`: no member
-    /// has them.
+    /// Requests a database's changes in the entries `(after, upto]` from all other members, and picks the first
+    /// that has them. Returns `None` if no member does.
     pub(crate) async fn find(
         node: &Arc<Node>,
         database: DbId,
@@ -154,7 +184,7 @@ impl PeerFeed {
             .map(|id| {
                 Box::pin(async move {
                     let response = request.send(node, id).await;
-                    response.inspect_err(|why| debug!(peer = id, after, upto, "no changes from there: {why}"))
+                    response.inspect_err(|why| debug!(peer = id, after, upto, "can't fetch changes: {why}"))
                 })
             })
             .collect();
@@ -170,7 +200,7 @@ impl PeerFeed {
         if self.has_ended {
             return Ok(None);
         }
-        let lost = |why: anyhow::Error| io::Error::other(format!("node {}: {why}", self.id));
+        let lost = |why: FetchError| io::Error::other(format!("node {}: {why}", self.id));
         let chunk = match self.first.take() {
             Some(chunk) => chunk,
             None => self.request.send(&self.node, self.id).await.map_err(lost)?.1,
@@ -178,7 +208,7 @@ impl PeerFeed {
         let (mut rest, mut records) = (chunk.records.as_slice(), Vec::new());
         while !rest.is_empty() {
             let left = rest.len() as u64;
-            let (record, _) = next(&mut rest, left)?.ok_or_else(|| lost(malformed("record")))?;
+            let (record, _) = next(&mut rest, left)?.ok_or_else(|| lost(FetchError::Malformed("record")))?;
             if !record.more {
                 self.request.after = record.index;
             }
@@ -209,11 +239,12 @@ pub(crate) async fn serve(
         Ok(chunk) => send(chunk, stream).await,
         Err(why) => {
             debug!(peer = from, "changes refused: {why}");
-            stream.send(vec![[&[REFUSED], why.as_bytes()].concat().into()]).await
+            let message = why.to_string();
+            stream.send(vec![[&[REFUSED], message.as_bytes()].concat().into()]).await
         }
     };
     if let Err(error) = sent {
-        debug!(peer = from, "changes: {error}");
+        debug!(peer = from, "can't send changes: {error}");
     }
     stream.finish();
 }
@@ -237,27 +268,27 @@ async fn handle_request(
     feeds: Option<Arc<Feeds>>,
     from: NodeId,
     request: &[u8],
-) -> Result<Chunk, String> {
+) -> Result<Chunk, ServeError> {
     if !node.raft_status().peers.contains_key(&from) {
-        return Err(format!("node {from} is not a member of this cluster"));
+        return Err(ServeError::NotMember(from));
     }
-    let request = FetchRequest::decode(request).ok_or("a question that this version doesn't know")?;
-    let name = node.registry().name_of(request.database).ok_or("there is no such database")?;
+    let request = FetchRequest::decode(request).ok_or(ServeError::UnknownRequest)?;
+    let name = node.registry().name_of(request.database).ok_or(ServeError::NoDatabase)?;
     let has_feed = node.context().fed.get().is_some_and(|fed| fed.has(&name));
-    let feeds = feeds.filter(|_| has_feed).ok_or("there is no feed of it")?;
+    let feeds = feeds.filter(|_| has_feed).ok_or(ServeError::NoFeed)?;
     let caught_up = async {
         let mut position = feeds.position();
         position.wait_for(|at| *at >= request.upto).await.map(drop)
     };
-    let behind = |_| format!("the feed has yet to read entry {}", request.upto);
-    timeout(CATCH_UP_TIMEOUT, caught_up).await.map_err(behind)?.map_err(|_| "the node ends")?;
+    let behind = |_| ServeError::Behind(request.upto);
+    timeout(CATCH_UP_TIMEOUT, caught_up).await.map_err(behind)?.map_err(|_| ServeError::Stopping)?;
     let tail = Tail::open(node, &feeds, request.database, request.after).await?;
-    let mut tail = tail.ok_or("there is no such database")?;
+    let mut tail = tail.ok_or(ServeError::NoDatabase)?;
     let read = spawn_blocking(move || {
         tail.seek(request.bookmark)?;
         read_chunk(&mut tail, request)
     });
-    read.await.map_err(|_| "the node ends")?.map_err(|error| error.to_string())
+    Ok(read.await.map_err(|_| ServeError::Stopping)??)
 }
 
 /// Reads a chunk of the stored changes up to an entry.
@@ -271,7 +302,9 @@ fn read_chunk(tail: &mut Tail, request: FetchRequest) -> io::Result<Chunk> {
                 record.encode(&mut records)?;
             }
             TailItem::Record(_) | TailItem::Wait => return Ok(Chunk { records, more: None }),
-            TailItem::Ended(_) | TailItem::Gone(_) => return Err(io::Error::other("it isn't kept any more")),
+            TailItem::Ended(_) | TailItem::Gone(_) => {
+                return Err(io::Error::other("the changes are no longer stored"));
+            }
         }
     }
     Ok(Chunk { records, more: Some(tail.bookmark()) })
@@ -282,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn questions_there_and_back() {
+    fn a_request_round_trips() {
         let bookmark = Bookmark { file: 4, offset: 5 };
         let request = FetchRequest { database: DbId(1), after: 2, upto: 3, bookmark, records: 2 };
         let bytes = request.encode();

@@ -1,9 +1,9 @@
 //! Computes the changes of one database's transactions, in order.
 
+use super::error::FeedError;
 use super::records::Events;
 use super::store::{FeedLog, FeedWriter, Feeds};
 use crate::uploader::log;
-use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use quire_node_archive::history::overlay::{NextPages, SharedPool};
 use quire_node_core::command::TransactionHead;
@@ -14,16 +14,10 @@ use quire_node_engine::node::Node;
 use quire_node_rowdiff::changed::ChangeTracker;
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::Transaction;
-use std::io;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
-/// The error for changes that can't be written.
-fn write_error(why: io::Error) -> anyhow::Error {
-    anyhow!("its files: {why}")
-}
-
-/// A database between two transactions.
+/// Tracks one database's pages from transaction to transaction, and writes the changed rows to its feed.
 #[derive(Debug)]
 pub(super) struct FeedProducer {
     pub(super) cursor: Cursor,
@@ -32,49 +26,49 @@ pub(super) struct FeedProducer {
     before: PreImages,
     changed: ChangeTracker,
     pub(super) writer: FeedWriter,
-    /// The time of the last transaction. Later ones don't get an earlier time.
+    /// The time of the last transaction, in milliseconds since 1970. It never decreases.
     time: u64,
 }
 
 impl FeedProducer {
-    /// Begins with the state of the database file.
+    /// Starts from the state of the database file.
     pub(super) fn new(
         database: &Database,
-        kept: Arc<FeedLog>,
+        log: Arc<FeedLog>,
         feeds: &Arc<Feeds>,
         images: SharedPool,
     ) -> FeedProducer {
-        let (stored, end) = (database.stored(), kept.end());
+        let (stored, end) = (database.stored(), log.end());
         FeedProducer {
             cursor: Cursor::new(stored.position.index),
             skip_through: end.index,
             before: PreImages::new(images, stored.position.index, stored.pages),
             changed: ChangeTracker::default(),
-            writer: FeedWriter::new(kept, feeds),
+            writer: FeedWriter::new(log, feeds),
             time: end.time,
         }
     }
 
-    /// The next entry is a transaction, or the last part of one.
+    /// Processes an entry that is a transaction, or the last part of one.
     pub(super) fn transaction(
         &mut self,
         (node, database): (&Node, &Database),
         (at, time): (LogPosition, u64),
         head: &TransactionHead,
         body: &Bytes,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), FeedError> {
         let txn = Transaction::decode(body)?;
         let parts = match self.cursor.transaction(node.decision(at.index), at, head, &txn) {
             Effect::Nothing => return Ok(()),
-            Effect::Gap => bail!("the feed lacks entries that came before"),
+            Effect::Gap => return Err(FeedError::MissingEntries),
             Effect::Change(parts) => parts,
         };
         let mut next = NextPages::default();
         for part in parts {
             let body = Handle::current().block_on(log::part(node, part))?;
-            self.before.take(&mut next, &Transaction::decode(&body)?).map_err(write_error)?;
+            self.before.take(&mut next, &Transaction::decode(&body)?).map_err(FeedError::Write)?;
         }
-        self.before.take(&mut next, &txn).map_err(write_error)?;
+        self.before.take(&mut next, &txn).map_err(FeedError::Write)?;
         self.time = time.max(self.time);
         if at.index > self.skip_through {
             self.compare(database, at.index, &next)?;
@@ -83,7 +77,7 @@ impl FeedProducer {
         Ok(())
     }
 
-    fn compare(&mut self, database: &Database, index: u64, next: &NextPages) -> anyhow::Result<()> {
+    fn compare(&mut self, database: &Database, index: u64, next: &NextPages) -> Result<(), FeedError> {
         let FeedProducer { before, changed, writer, time, .. } = self;
         let old = FeedState { before, next: None, database };
         let new = FeedState { before, next: Some(next), database };
@@ -93,16 +87,16 @@ impl FeedProducer {
         events.compare(changed, (&old, &new, &pages), || feeds.view_limit(), &mut |record| {
             writer.add(record)
         })?;
-        events.end(&mut |record| writer.add(record)).map_err(write_error)?;
-        // Checkpoints have put pages into the database file that were yet to be compared. No reader has got
-        // the events yet.
+        events.end(&mut |record| writer.add(record)).map_err(FeedError::Write)?;
+        // A checkpoint may have overwritten pages in the database file before they were compared. The events
+        // are not committed yet, so no reader has seen them.
         if database.stored().target >= index {
-            bail!("the feed was so slow that checkpoints could not wait for it");
+            return Err(FeedError::Overtaken);
         }
-        writer.commit(index, *time).map_err(write_error)
+        writer.commit(index, *time).map_err(FeedError::Write)
     }
 
-    /// Evicts pages that are in the database file by now. Returns whether none are left.
+    /// Evicts pages that have been checkpointed. Returns whether none are left.
     pub(super) fn evict_durable(&mut self, durable: u64) -> bool {
         self.before.advance_durable(durable);
         self.before.is_empty() && self.cursor.needs().is_none()

@@ -1,9 +1,10 @@
-//! Reads this node's log for all feeds, some milliseconds after the commits, which never wait for it.
-//! Checkpoints do ([`quire_node_engine::db::storage::feed_watermark`]).
+//! Reads this node's Raft log for all feeds, a few milliseconds after each commit. Commits never wait for it, but
+//! checkpoints do ([`quire_node_engine::db::storage::feed_watermark`]).
 //!
-//! It begins where a restarted node does, and skips changes that are stored already. If one feed has a gap,
-//! that feed ends, and after a backoff all restart.
+//! Like the replay after a restart, it starts at the durable position, and it skips changes that are already
+//! stored. A feed with a gap ends, and after a backoff the reader restarts for all feeds.
 
+use super::error::FeedError;
 use super::producer::FeedProducer;
 use super::store::{Feeds, GAP_MESSAGE};
 use quire_node_archive::history::overlay::{MAX_MEMORY_BYTES, Pool, SharedPool};
@@ -15,6 +16,7 @@ use quire_raft::{Committed, Payload};
 use quire_vfs::fault;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::Transaction;
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -24,15 +26,16 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
-/// How long new entries accumulate before the log is read: with readers, and without.
+/// How long new entries accumulate before the log is read, while a feed has readers.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
+/// The same delay while no feed has readers.
 const IDLE_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// How often changes are synced, and old pages evicted.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff before a feed restarts after a gap.
-const MIN_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// A feed that has run for this long has recovered.
+const MIN_RESTART_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(60);
+/// The backoff is reset once the reader has run for this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(120);
 
 /// Maintains the feeds for as long as the node runs.
@@ -41,22 +44,25 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
         let _ = node.settings().watch().wait_for(|shared| !shared.changes.is_empty()).await;
     }
     tokio::spawn(sweep(node.clone(), feeds.clone()));
-    let mut backoff = MIN_BACKOFF;
+    let mut backoff = MIN_RESTART_BACKOFF;
     loop {
         let (ours, theirs) = (node.clone(), feeds.clone());
         let _ = spawn_blocking(move || apply_setting(&ours, &theirs)).await;
         let began = Instant::now();
         let reader = Reader::new(node.clone(), feeds.clone(), backoff);
         if let Err(error) = reader.run().await {
-            warn!("the change feed: {error}");
+            warn!("the change feed can't read the log, and will retry: {error}");
             sleep(backoff).await;
         }
-        backoff =
-            if began.elapsed() > BACKOFF_RESET_AFTER { MIN_BACKOFF } else { (2 * backoff).min(MAX_BACKOFF) };
+        backoff = if began.elapsed() > BACKOFF_RESET_AFTER {
+            MIN_RESTART_BACKOFF
+        } else {
+            (2 * backoff).min(MAX_RESTART_BACKOFF)
+        };
     }
 }
 
-/// Begins and ends feeds as the setting `changes` says. Blocks.
+/// Enables and disables feeds according to the `changes` setting. Blocks.
 fn apply_setting(node: &Node, feeds: &Feeds) {
     let names = node.settings().get(|shared| shared.changes.clone());
     let (fed, next) = (
@@ -66,7 +72,8 @@ fn apply_setting(node: &Node, feeds: &Feeds) {
     let databases = node.registry().known().into_iter().map(|known| known.database);
     let switched: Vec<_> =
         databases.filter(|database| fed.has(&database.name) != next.has(&database.name)).collect();
-    // Before a reader can open a new feed, and after the last one has opened an old one.
+    // Reset before clients can open a newly enabled feed. Reset disabled feeds again after the switch, as a
+    // client may have opened one in between.
     switched.iter().for_each(|database| feeds.reset(database.id));
     fed.set_names(names);
     switched
@@ -92,7 +99,7 @@ struct Reader {
     disabled: BTreeSet<DbId>,
     images: BTreeMap<PageSize, SharedPool>,
     synced: Instant,
-    /// The current backoff, and when it ends.
+    /// The current backoff, and when to restart if a feed has a gap.
     backoff: Duration,
     retry: Option<Instant>,
 }
@@ -100,7 +107,8 @@ struct Reader {
 impl Reader {
     fn new(node: Arc<Node>, feeds: Arc<Feeds>, backoff: Duration) -> Reader {
         let durable = node.machine().durable().map_or(0, |position| position.index);
-        // Continues with the databases' state, as the node may have got more than its log has.
+        // Resume after the durable position, or after the last entry read if that is earlier: the node may have
+        // received databases that are ahead of the feed.
         let read = Some(*feeds.position().borrow()).filter(|read| *read > 0);
         let next = read.map_or(durable, |read| read.min(durable)) + 1;
         feeds.retry();
@@ -117,7 +125,7 @@ impl Reader {
         }
     }
 
-    /// Reads until a feed has to begin again, or the setting changes.
+    /// Reads until a feed has to restart, or the setting changes.
     async fn run(mut self) -> io::Result<()> {
         let node = self.node.clone();
         let Some(fed) = node.context().fed.get() else { return Ok(()) };
@@ -135,12 +143,12 @@ impl Reader {
                 self.skip_purged(first).await?;
             }
             let is_due = is_sync_requested || self.synced.elapsed() >= SYNC_INTERVAL;
-            let taking = spawn_blocking(move || {
-                let read = self.take(entries, is_due);
+            let processing = spawn_blocking(move || {
+                let read = self.process(entries, is_due);
                 (self, read)
             });
             let read;
-            (self, read) = taking.await.map_err(io::Error::other)?;
+            (self, read) = processing.await.map_err(io::Error::other)?;
             read?;
             if self.next < node.dispatched_index() + 1 {
                 continue;
@@ -161,11 +169,11 @@ impl Reader {
         Ok(())
     }
 
-    /// Notes that the log begins with this entry: the node was away for long, and got databases from another
-    /// node instead of earlier entries.
+    /// Skips to `first`, the log's first entry. The node was down for a long time, and received databases from
+    /// another node instead of the earlier entries.
     async fn skip_purged(&mut self, first: u64) -> io::Result<()> {
         let next = self.next;
-        warn!("the change feeds begin anew: the log was purged from entry {next} on before it was read");
+        warn!("the change feeds restart: the log was purged from entry {next} on before it was read");
         self.producers.clear();
         self.next = first;
         let feeds = self.feeds.clone();
@@ -173,15 +181,15 @@ impl Reader {
     }
 
     /// Processes entries, and syncs their changes if that is due.
-    fn take(&mut self, entries: Vec<Committed>, is_due: bool) -> io::Result<()> {
-        // Databases that nobody uses are closed, so none is held for longer.
+    fn process(&mut self, entries: Vec<Committed>, is_due: bool) -> io::Result<()> {
+        // Hold databases only for this batch, so that idle ones can be closed.
         let mut open = BTreeMap::new();
         for entry in entries {
             let index = entry.position.index;
-            self.entry(entry, &mut open)?;
+            self.process_entry(entry, &mut open)?;
             self.next = index + 1;
         }
-        self.each(|producer| producer.writer.flush());
+        self.for_each_producer(|producer| producer.writer.flush());
         fault::point("feed.read");
         self.feeds.advance_to(self.next - 1);
         if is_due {
@@ -190,7 +198,11 @@ impl Reader {
         Ok(())
     }
 
-    fn entry(&mut self, entry: Committed, open: &mut BTreeMap<DbId, Arc<Database>>) -> io::Result<()> {
+    fn process_entry(
+        &mut self,
+        entry: Committed,
+        open: &mut BTreeMap<DbId, Arc<Database>>,
+    ) -> io::Result<()> {
         let position = entry.position;
         let Payload::Command(bytes) = &entry.payload else {
             self.producers.values_mut().for_each(|producer| producer.cursor.new_term(position.term));
@@ -201,14 +213,14 @@ impl Reader {
                 let time =
                     date_of(bytes).unwrap_or_else(|| self.node.machine().commit_clock().time(position.index));
                 let node = self.node.clone();
-                self.with(head.database, open, |producer, database| {
+                self.with_producer(head.database, open, |producer, database| {
                     producer.transaction((&node, database), (position, time), &head, &body)
                 });
                 self.feeds.record_read(head.database, position.index);
             }
             Command::Part { head, body } => {
                 let decision = self.node.decision(position.index);
-                self.with(head.database, open, |producer, _| {
+                self.with_producer(head.database, open, |producer, _| {
                     producer.cursor.part(decision, position, &Transaction::decode(&body)?);
                     Ok(())
                 });
@@ -220,7 +232,7 @@ impl Reader {
             }
             Command::DropDatabase { database } => {
                 if let Some(mut producer) = self.producers.remove(&database) {
-                    // Its readers may still get these.
+                    // Its readers may still receive the buffered changes.
                     let _ = producer.writer.flush();
                 }
                 self.feeds.dropped(database, position.index);
@@ -233,42 +245,42 @@ impl Reader {
         Ok(())
     }
 
-    /// Hands an entry to the feed of a database, if it has one.
-    fn with(
+    /// Calls `apply` with the producer of a database, if it has a feed. An error ends that feed.
+    fn with_producer(
         &mut self,
         id: DbId,
         open: &mut BTreeMap<DbId, Arc<Database>>,
-        take: impl FnOnce(&mut FeedProducer, &Database) -> anyhow::Result<()>,
+        apply: impl FnOnce(&mut FeedProducer, &Database) -> Result<(), FeedError>,
     ) {
         if self.disabled.contains(&id) {
             return;
         }
         let done = self.database(id, open).and_then(|database| match database {
-            Some(database) => {
-                take(self.producer(id, &database)?, &database).map_err(|error| error.to_string())
-            }
+            Some(database) => apply(self.producer(id, &database)?, &database),
             None => Ok(()),
         });
-        if let Err(why) = done {
-            self.end_with_gap(id, &why);
+        if let Err(error) = done {
+            self.end_with_gap(id, &error.to_string());
         }
     }
 
     /// Ends a feed after a gap; it restarts after a backoff.
     fn end_with_gap(&mut self, id: DbId, why: &str) {
         let name = self.node.registry().name_of(id);
-        warn!(database = name, "the change feed has a gap, and begins anew: {why}");
+        warn!(database = name, "the change feed has a gap, and will restart: {why}");
         self.producers.remove(&id);
         self.disabled.insert(id);
         self.feeds.gap(id, why);
         self.retry.get_or_insert(Instant::now() + self.backoff);
     }
 
-    /// Calls a function for each feed.
-    fn each(&mut self, act: fn(&mut FeedProducer) -> io::Result<()>) {
+    /// Calls `act` for each producer. An error ends that feed.
+    fn for_each_producer(&mut self, act: fn(&mut FeedProducer) -> io::Result<()>) {
         let failed = |(id, producer): (&DbId, &mut FeedProducer)| Some((*id, act(producer).err()?));
         let failed: Vec<_> = self.producers.iter_mut().filter_map(failed).collect();
-        failed.iter().for_each(|(id, error)| self.end_with_gap(*id, &format!("its files: {error}")));
+        for (id, error) in failed {
+            self.end_with_gap(id, &FeedError::Write(error).to_string());
+        }
     }
 
     /// Opens a database that has a feed. `None`: it has none, or was dropped.
@@ -276,7 +288,7 @@ impl Reader {
         &mut self,
         id: DbId,
         open: &mut BTreeMap<DbId, Arc<Database>>,
-    ) -> Result<Option<Arc<Database>>, String> {
+    ) -> Result<Option<Arc<Database>>, FeedError> {
         if let Some(database) = open.get(&id) {
             return Ok(Some(database.clone()));
         }
@@ -284,11 +296,7 @@ impl Reader {
         let has_feed = registry
             .name_of(id)
             .is_some_and(|name| self.node.context().fed.get().is_some_and(|fed| fed.has(&name)));
-        let database = if has_feed {
-            Handle::current().block_on(registry.open(id)).map_err(|error| error.to_string())?
-        } else {
-            None
-        };
+        let database = if has_feed { Handle::current().block_on(registry.open(id))? } else { None };
         match &database {
             Some(database) => _ = open.insert(id, database.clone()),
             None => _ = self.disabled.insert(id),
@@ -296,28 +304,30 @@ impl Reader {
         Ok(database)
     }
 
-    fn producer(&mut self, id: DbId, database: &Database) -> Result<&mut FeedProducer, String> {
-        if !self.producers.contains_key(&id) {
-            let images = match self.images.get(&database.page_size) {
-                Some(images) => images.clone(),
-                None => {
-                    let images = self.feeds.images().map_err(|error| error.to_string())?;
-                    let images = Arc::new(Mutex::new(Pool::new(images, MAX_MEMORY_BYTES)));
-                    self.images.insert(database.page_size, images.clone());
-                    images
-                }
-            };
-            let kept = self.feeds.open(id, &database.stored())?;
-            self.producers.insert(id, FeedProducer::new(database, kept, &self.feeds, images));
-        }
-        self.producers.get_mut(&id).ok_or_else(|| "it is gone".to_owned())
+    /// The producer of a database, created on first use.
+    fn producer(&mut self, id: DbId, database: &Database) -> Result<&mut FeedProducer, FeedError> {
+        let slot = match self.producers.entry(id) {
+            Entry::Occupied(producer) => return Ok(producer.into_mut()),
+            Entry::Vacant(slot) => slot,
+        };
+        let images = match self.images.get(&database.page_size) {
+            Some(images) => images.clone(),
+            None => {
+                let images = self.feeds.images().map_err(FeedError::Write)?;
+                let images = Arc::new(Mutex::new(Pool::new(images, MAX_MEMORY_BYTES)));
+                self.images.insert(database.page_size, images.clone());
+                images
+            }
+        };
+        let log = self.feeds.open(id, &database.stored())?;
+        Ok(slot.insert(FeedProducer::new(database, log, &self.feeds, images)))
     }
 
-    /// Syncs all changes, reports that to checkpoints, and evicts old pages.
+    /// Syncs all changes, advances the watermark for checkpoints, and evicts old pages.
     fn sync(&mut self) {
         let registry = self.node.registry().clone();
         self.feeds.lost().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
-        self.each(|producer| producer.writer.sync());
+        self.for_each_producer(|producer| producer.writer.sync());
         fault::point("feed.synced");
         self.node.context().fed.get().into_iter().for_each(|fed| fed.moved_to(self.next - 1));
         self.synced = Instant::now();
@@ -325,7 +335,7 @@ impl Reader {
             Some((stored, is_open)) => !producer.evict_durable(stored.position.index) || is_open,
             None => true,
         });
-        // Checked even without changes, as others may need the disk.
+        // Trim even without new changes, as the disk may have filled up.
         self.feeds.trim();
     }
 }

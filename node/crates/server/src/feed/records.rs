@@ -20,7 +20,7 @@ pub(crate) type TakeRecord<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()
 /// The records of one transaction.
 #[derive(Debug)]
 pub(crate) struct Events {
-    /// The record that is being made, without its events.
+    /// The record that is being built, without its events.
     record: FeedRecord,
     events: Json,
     /// Bytes of events in the records before it.
@@ -34,7 +34,7 @@ fn events() -> Json {
 }
 
 impl Events {
-    /// For the transaction in this entry.
+    /// Starts the records of the transaction in entry `index`.
     pub(crate) fn new(index: u64, time: u64) -> Events {
         Events { record: FeedRecord { index, time, ..FeedRecord::default() }, events: events(), delivered: 0 }
     }
@@ -44,7 +44,7 @@ impl Events {
     }
 
     /// Adds all changes of a transaction that has written these pages. The rows of renamed tables may take about
-    /// `view_limit` bytes; it is only called if there are any.
+    /// `view_limit()` bytes; it is called only if a table was renamed.
     pub(super) fn compare(
         &mut self,
         changed: &mut ChangeTracker,
@@ -86,7 +86,7 @@ impl Events {
         Ok(())
     }
 
-    /// Adds a changed row, or without one, the change of the table's schema.
+    /// Adds a changed row, or the table's schema change if `change` is `None`.
     pub(crate) fn add(
         &mut self,
         pair: &Pair,

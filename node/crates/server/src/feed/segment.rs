@@ -1,4 +1,4 @@
-//! The bytes of a feed's file, `DIR/changes/ID/FIRST`, little-endian.
+//! The format of a feed's file, `DIR/changes/ID/FIRST`, little-endian.
 //!
 //! ```text
 //!  0  [u8;8]  "QUIRECHG"
@@ -30,7 +30,7 @@ pub(crate) const HEADER: u64 = 36;
 pub(crate) const PREFIX: usize = 8;
 const FIXED_FIELDS_LEN: usize = 17;
 const MORE: u8 = 1;
-/// The longest record: SQLite's longest row, which JSON makes at most six times as long, twice.
+/// The longest record whose length fits in the prefix.
 const MAX_RECORD_BYTES: usize = u32::MAX as usize;
 
 /// What a record holds, and for which readers.
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_is_whole_or_nothing() {
+    fn a_record_round_trips_and_a_truncated_one_is_rejected() {
         let (table, events) = ("t".to_owned(), b"{}".to_vec());
         let record = FeedRecord {
             index: 7,

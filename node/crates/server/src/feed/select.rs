@@ -56,7 +56,7 @@ impl FeedFilter {
     }
 }
 
-/// The name that a table had before a record of version 1 altered it. Only its SQL has that.
+/// A table's name before the schema change in a version 1 record, which has the name only in its SQL.
 fn old_name(record: &FeedRecord) -> Option<String> {
     #[derive(Deserialize)]
     struct Schema {
@@ -73,7 +73,7 @@ fn old_name(record: &FeedRecord) -> Option<String> {
 }
 
 impl FeedRecord {
-    /// Converts it for a node that reads only version 1.
+    /// Converts the record for a node that reads only version 1.
     pub(super) fn into_version_1(self) -> io::Result<FeedRecord> {
         let events = match self.kind {
             RecordKind::View | RecordKind::Truncated => Vec::new(),

@@ -1,12 +1,13 @@
-//! The files of all feeds, `DIR/changes/ID/FIRST`. The files of a database follow each other without a gap:
-//! if one would arise, all of them are removed, and the feed restarts. Above the configured size, the
-//! oldest files are removed, whichever database they belong to. On a nearly full disk, that size is smaller.
+//! The files of all feeds, `DIR/changes/ID/FIRST`. A database's files are contiguous: on a gap, all of them are
+//! removed and the feed restarts. Above the size limit, the oldest files are removed, whichever database they
+//! belong to. The limit is lower on a nearly full disk.
 
 mod log;
 mod writer;
 
 pub(crate) use self::log::{EndReason, FeedEnd, FeedLog, next};
 pub(super) use self::log::{FeedLookup, Segment};
+use super::error::FeedGap;
 use quire_node_archive::history::spill::SpillFile;
 use quire_node_core::command::DbId;
 use quire_node_engine::db::registry::Registry;
@@ -30,15 +31,15 @@ const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 /// On a nearly full disk, the feeds keep at most this fraction of the free space, as databases have priority.
 const LOW_DISK_BYTES: u64 = 256 << 20;
 const LOW_DISK_DIVISOR: u64 = 16;
-/// The most bytes that a transaction stores of the unchanged rows of renamed tables, as checkpoints wait for that.
+/// Limit for the rows of renamed tables that one transaction stores, as checkpoints wait while they are read.
 const MAX_VIEW_BYTES: u64 = 64 << 20;
 
-/// The size at which a new file begins, for this total size.
+/// The segment size for a total size limit.
 fn segment(capacity: u64) -> u64 {
     (capacity / 8).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES)
 }
 
-/// Why a feed restarts.
+/// The reason for a restart after a gap.
 pub(super) const GAP_MESSAGE: &str = "transactions are missing";
 
 /// The directory of feeds in a data directory.
@@ -55,12 +56,13 @@ pub(crate) fn remove(data_dir: &Path) {
     }
 }
 
+/// The feeds of all databases on this node.
 #[derive(Debug)]
 pub(crate) struct Feeds {
     directory: PathBuf,
     /// The configured size limit.
     max_bytes: u64,
-    /// Bytes after which a new file begins now.
+    /// The current segment size in bytes.
     segment: AtomicU64,
     /// Returns the free space of a disk.
     free: fn(&Path) -> io::Result<u64>,
@@ -71,7 +73,7 @@ pub(crate) struct Feeds {
 
 #[derive(Debug, Default)]
 struct FeedsState {
-    kept: BTreeMap<DbId, Arc<FeedLog>>,
+    logs: BTreeMap<DbId, Arc<FeedLog>>,
     /// Databases without a feed now, with the reason.
     errors: BTreeMap<DbId, String>,
     /// How often each feed has restarted.
@@ -103,7 +105,7 @@ pub(crate) struct FeedStatus {
     pub(crate) newest: Option<u64>,
     pub(crate) bytes: u64,
     pub(crate) readers: usize,
-    /// How often it has begun again after a gap.
+    /// How often it has restarted after a gap.
     pub(crate) gaps: u64,
     /// Why there is no feed now.
     pub(crate) trouble: Option<String>,
@@ -117,7 +119,7 @@ impl Feeds {
         Feeds { directory: directory(data_dir), max_bytes, segment, free: limits::free, all, position }
     }
 
-    /// The last entry that was read, as it moves.
+    /// Watches the index of the last entry that was read.
     pub(crate) fn position(&self) -> watch::Receiver<u64> {
         self.position.subscribe()
     }
@@ -137,36 +139,36 @@ impl Feeds {
         *last = index.max(*last);
     }
 
-    /// Opens the feed of a database, which has these files now. Fails if no changes can be stored. Blocks.
-    pub(crate) fn open(&self, id: DbId, stored: &Durable) -> Result<Arc<FeedLog>, String> {
+    /// Opens the feed of a database whose durable state is `stored`. Fails until the restart after a gap. Blocks.
+    pub(crate) fn open(&self, id: DbId, stored: &Durable) -> Result<Arc<FeedLog>, FeedGap> {
         let mut all = lock(&self.all);
         if let Some(why) = all.errors.get(&id) {
-            return Err(why.clone());
+            return Err(FeedGap(why.clone()));
         }
-        // The log may no longer have what the files have and the feed lacks.
+        // The feed must reach the database file's position: earlier entries may be purged from the Raft log.
         let from = stored.target.max(stored.position.index);
-        let has_all = |kept: &FeedLog| kept.end().index >= from;
-        if let Some(kept) = all.kept.get(&id) {
+        let has_all = |log: &FeedLog| log.end().index >= from;
+        if let Some(log) = all.logs.get(&id) {
             // Its writer has yet to notice.
-            if kept.end().reason.is_some() {
-                return Err(GAP_MESSAGE.into());
+            if log.end().reason.is_some() {
+                return Err(FeedGap(GAP_MESSAGE.into()));
             }
-            if has_all(kept) {
-                return Ok(kept.clone());
+            if has_all(log) {
+                return Ok(log.clone());
             }
-            kept.end_with(EndReason::Gap);
+            log.end_with(EndReason::Gap);
         }
         let directory = self.directory.join(id.to_string());
         let found = FeedLog::open(id, &directory).unwrap_or_else(|error| {
             warn!("{}: {error}", directory.display());
             None
         });
-        let kept = match found {
-            Some(kept) if has_all(&kept) => kept,
+        let log = match found {
+            Some(log) if has_all(&log) => log,
             found => {
                 if found.is_some() {
                     *all.gaps.entry(id).or_default() += 1;
-                    warn!(%id, from, "{GAP_MESSAGE} in the change feed: it begins anew");
+                    warn!(%id, from, "{GAP_MESSAGE} in the change feed: it restarts");
                 }
                 // After a gap, the feed may have skipped the transactions that were read since. Other entries
                 // don't count: a reader that has the last transaction has missed nothing.
@@ -175,9 +177,9 @@ impl Feeds {
                 FeedLog::begin(id, &directory, if has_skipped { from.max(read) } else { from })
             }
         };
-        let kept = Arc::new(kept);
-        all.kept.insert(id, kept.clone());
-        Ok(kept)
+        let log = Arc::new(log);
+        all.logs.insert(id, log.clone());
+        Ok(log)
     }
 
     /// Ends the feed of a database after a gap, until [`Feeds::retry`].
@@ -185,8 +187,8 @@ impl Feeds {
         let mut all = lock(&self.all);
         *all.gaps.entry(id).or_default() += 1;
         all.errors.insert(id, why.to_owned());
-        if let Some(kept) = all.kept.remove(&id) {
-            kept.end_with(EndReason::Gap);
+        if let Some(log) = all.logs.remove(&id) {
+            log.end_with(EndReason::Gap);
         }
         self.remove(id);
     }
@@ -195,25 +197,25 @@ impl Feeds {
     pub(super) fn reset(&self, id: DbId) {
         let mut all = lock(&self.all);
         all.switched.insert(id);
-        if let Some(kept) = all.kept.remove(&id) {
-            kept.end_with(EndReason::Gap);
+        if let Some(log) = all.logs.remove(&id) {
+            log.end_with(EndReason::Gap);
         }
         self.remove(id);
     }
 
-    /// Feeds that have ended because somebody has removed their files.
+    /// Feeds that have ended because their files were removed or corrupted.
     pub(super) fn lost(&self) -> Vec<DbId> {
         let all = lock(&self.all);
-        all.kept.iter().filter(|(_, kept)| kept.end().reason.is_some()).map(|(id, _)| *id).collect()
+        all.logs.iter().filter(|(_, log)| log.end().reason.is_some()).map(|(id, _)| *id).collect()
     }
 
-    /// Notes that the log lacks entries up to this one. Feeds that ended before it have a gap, which readers
-    /// have to learn of.
+    /// Records that the entries up to `index` were purged before they were read. Every feed ends with a gap, so
+    /// that its readers notice.
     pub(super) fn skip_purged(&self, index: u64) {
         let mut all = lock(&self.all);
-        for (id, kept) in std::mem::take(&mut all.kept) {
+        for (id, log) in std::mem::take(&mut all.logs) {
             *all.gaps.entry(id).or_default() += 1;
-            kept.end_with(EndReason::Gap);
+            log.end_with(EndReason::Gap);
         }
         all.purged = index;
         self.sweep(|_| false);
@@ -225,13 +227,13 @@ impl Feeds {
         lock(&self.all).errors.clear();
     }
 
-    /// Notes that an entry has dropped a database.
+    /// Ends and removes the feed of a database that entry `index` has dropped.
     pub(super) fn dropped(&self, id: DbId, index: u64) {
         let mut all = lock(&self.all);
         all.errors.remove(&id);
         all.last_read.remove(&id);
-        if let Some(kept) = all.kept.remove(&id) {
-            kept.end_with(EndReason::Dropped(index));
+        if let Some(log) = all.logs.remove(&id) {
+            log.end_with(EndReason::Dropped(index));
         }
         self.remove(id);
     }
@@ -248,15 +250,16 @@ impl Feeds {
 
     /// Whether any feed has readers.
     pub(super) fn has_readers(&self) -> bool {
-        lock(&self.all).kept.values().any(|kept| kept.readers.load(Ordering::Relaxed) > 0)
+        lock(&self.all).logs.values().any(|log| log.readers.load(Ordering::Relaxed) > 0)
     }
 
+    /// Creates a spill file for page images.
     pub(super) fn images(&self) -> io::Result<SpillFile> {
         create_dir_all(&self.directory)?;
         SpillFile::new(&self.directory)
     }
 
-    /// Removes the feeds of all other databases.
+    /// Removes the files of the databases for which `exists` is false.
     pub(super) fn sweep(&self, exists: impl Fn(DbId) -> bool) {
         let entries = read_dir(&self.directory).into_iter().flatten().flatten();
         let id = |name: std::ffi::OsString| name.to_str()?.parse().ok().map(DbId);
@@ -282,24 +285,24 @@ impl Feeds {
         self.make_space(None);
     }
 
-    /// The same while a transaction of this database is written, which has this many bytes so far. False: it
-    /// is too large.
+    /// Removes the oldest files until the rest fit within the limit, together with the bytes of a database's
+    /// `unfinished` transaction. Returns false if that transaction is too large.
     fn make_space(&self, unfinished: Option<(DbId, u64)>) -> bool {
-        let all: Vec<_> = lock(&self.all).kept.values().cloned().collect();
+        let all: Vec<_> = lock(&self.all).logs.values().cloned().collect();
         let (writes, unfinished) = unfinished.map_or((None, 0), |(id, bytes)| (Some(id), bytes));
-        // The transaction is in the last file.
-        let is_spared = |kept: &FeedLog| writes == Some(kept.id) && lock(&kept.files).all.len() < 2;
+        // Keep the last file, which holds the unfinished transaction.
+        let is_spared = |log: &FeedLog| writes == Some(log.id) && lock(&log.files).all.len() < 2;
         loop {
             let capacity = self.capacity();
             self.segment.store(segment(capacity), Ordering::Relaxed);
-            let size: u64 = all.iter().map(|kept| kept.bytes()).sum();
+            let size: u64 = all.iter().map(|log| log.bytes()).sum();
             if size + unfinished <= capacity {
                 return true;
             }
-            let there = all.iter().filter(|kept| kept.bytes() > 0 && !is_spared(kept));
-            if !there
-                .min_by_key(|kept| kept.oldest_after_trim())
-                .is_some_and(|kept| kept.remove_first(&mut lock(&kept.files)))
+            let candidates = all.iter().filter(|log| log.bytes() > 0 && !is_spared(log));
+            if !candidates
+                .min_by_key(|log| log.oldest_after_trim())
+                .is_some_and(|log| log.remove_first(&mut lock(&log.files)))
             {
                 return unfinished <= capacity;
             }
@@ -308,16 +311,16 @@ impl Feeds {
 
     pub(crate) fn status(&self, registry: &Registry) -> FeedsStatus {
         let all = lock(&self.all);
-        // After a gap, a feed may begin again only with its next transaction or reader.
-        let ids: BTreeSet<_> = all.kept.keys().chain(all.gaps.keys()).collect();
+        // After a gap, a feed may restart only with its next transaction or reader.
+        let ids: BTreeSet<_> = all.logs.keys().chain(all.gaps.keys()).collect();
         let of = |id: &DbId| {
-            let kept = all.kept.get(id);
+            let log = all.logs.get(id);
             Some(FeedStatus {
                 name: registry.name_of(*id)?,
-                oldest: kept.map(|kept| kept.oldest()),
-                newest: kept.map(|kept| kept.end().index),
-                bytes: kept.map_or(0, |kept| kept.bytes()),
-                readers: kept.map_or(0, |kept| kept.readers.load(Ordering::Relaxed)),
+                oldest: log.map(|log| log.oldest()),
+                newest: log.map(|log| log.end().index),
+                bytes: log.map_or(0, |log| log.bytes()),
+                readers: log.map_or(0, |log| log.readers.load(Ordering::Relaxed)),
                 gaps: all.gaps.get(id).copied().unwrap_or_default(),
                 trouble: all.errors.get(id).cloned(),
             })
@@ -359,7 +362,7 @@ mod tests {
         writer.flush().unwrap();
     }
 
-    /// The transactions that a reader gets, and what ends that.
+    /// The transactions that a reader gets, and the item that follows them.
     fn read(tail: &mut Tail) -> (Vec<u64>, TailItem) {
         let mut all = Vec::new();
         loop {
@@ -372,32 +375,32 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_finds_all_whole_transactions_and_begins_anew_where_one_is_missing() {
+    fn a_restart_keeps_complete_transactions_and_resets_the_feed_after_a_gap() {
         let dir = tempfile::tempdir().unwrap();
         let feeds = || Arc::new(Feeds::new(dir.path(), 64 << 20));
         let first = feeds();
-        let kept = first.open(ID, &stored(4)).unwrap();
-        let mut writer = FeedWriter::new(kept.clone(), &first);
-        let mut tail = Tail::new(kept.clone(), 4);
+        let log = first.open(ID, &stored(4)).unwrap();
+        let mut writer = FeedWriter::new(log.clone(), &first);
+        let mut tail = Tail::new(log.clone(), 4);
         assert_eq!(read(&mut tail), (vec![], TailItem::Wait));
         write(&mut writer, 7, 10);
         write(&mut writer, 9, 3 << 20);
         assert_eq!(read(&mut tail), (vec![7, 9], TailItem::Wait));
-        // A part of another one, when the node dies.
+        // The node crashes in the middle of the next transaction.
         let record =
             FeedRecord { index: 10, more: true, events: vec![b'x'; 2 << 20], ..FeedRecord::default() };
         writer.add(&record).unwrap();
         assert_eq!(read(&mut tail), (vec![], TailItem::Wait));
         let again = feeds();
-        let kept = again.open(ID, &stored(9)).unwrap();
-        assert_eq!((kept.end().index, kept.end().time), (9, 9));
-        write(&mut FeedWriter::new(kept.clone(), &again), 10, 10);
-        assert_eq!(read(&mut Tail::new(kept, 7)), (vec![9, 10], TailItem::Wait));
-        // Its database has one that the feed never got.
+        let log = again.open(ID, &stored(9)).unwrap();
+        assert_eq!((log.end().index, log.end().time), (9, 9));
+        write(&mut FeedWriter::new(log.clone(), &again), 10, 10);
+        assert_eq!(read(&mut Tail::new(log, 7)), (vec![9, 10], TailItem::Wait));
+        // The database has a transaction that the feed never saw.
         let last = feeds();
-        let kept = last.open(ID, &stored(11)).unwrap();
-        assert_eq!(Tail::new(kept.clone(), 10).gone(), Some(11));
-        assert_eq!(read(&mut Tail::new(kept, 11)), (vec![], TailItem::Wait));
+        let log = last.open(ID, &stored(11)).unwrap();
+        assert_eq!(Tail::new(log.clone(), 10).gone(), Some(11));
+        assert_eq!(read(&mut Tail::new(log, 11)), (vec![], TailItem::Wait));
     }
 
     #[test]
@@ -409,18 +412,18 @@ mod tests {
         create_dir_all(file.parent().unwrap()).unwrap();
         std::fs::write(&file, old).unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 64 << 20));
-        let kept = feeds.open(id, &stored(77)).unwrap();
-        write(&mut FeedWriter::new(kept.clone(), &feeds), 78, 10);
-        assert_eq!(read(&mut Tail::new(kept, 76)), (vec![77, 78], TailItem::Wait));
+        let log = feeds.open(id, &stored(77)).unwrap();
+        write(&mut FeedWriter::new(log.clone(), &feeds), 78, 10);
+        assert_eq!(read(&mut Tail::new(log, 76)), (vec![77, 78], TailItem::Wait));
         assert_eq!(std::fs::read(&file).unwrap()[8], 2);
     }
 
     #[test]
-    fn the_oldest_changes_go_whichever_database_they_are_of() {
+    fn the_oldest_changes_are_trimmed_across_databases() {
         let dir = tempfile::tempdir().unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 8 << 20));
         let [a, b] = [4, 5].map(|id| feeds.open(DbId(id), &stored(id)).unwrap());
-        let mut writers = [&a, &b].map(|kept| FeedWriter::new(kept.clone(), &feeds));
+        let mut writers = [&a, &b].map(|log| FeedWriter::new(log.clone(), &feeds));
         let mut stalled = Tail::new(a.clone(), 4);
         write(&mut writers[0], 6, 100);
         assert_eq!(read(&mut stalled).0, [6]);
@@ -428,12 +431,12 @@ mod tests {
             write(&mut writers[index as usize % 2], index, 1 << 20);
             feeds.trim();
         }
-        let size = [&a, &b].map(|kept| kept.bytes());
+        let size = [&a, &b].map(|log| log.bytes());
         assert!(size.iter().sum::<u64>() <= 8 << 20 && size.iter().all(|size| *size > 1 << 20), "{size:?}");
         assert_eq!(read(&mut stalled), (vec![], TailItem::Gone(a.oldest())));
         let expected: Vec<u64> = (7..47).filter(|index| index % 2 == 0 && *index > a.oldest()).collect();
         assert_eq!(read(&mut Tail::new(a.clone(), a.oldest())).0, expected);
-        // One that is quiet loses all, and goes on.
+        // An idle database loses all of its stored changes, and its feed continues.
         for index in 47..60 {
             write(&mut writers[1], index, 1 << 20);
             feeds.trim();
@@ -445,13 +448,13 @@ mod tests {
         assert_eq!(read(&mut Tail::new(a, 60)).1, TailItem::Ended(EndReason::Dropped(61)));
     }
 
-    /// The feed kept writing to deleted files, which readers couldn't open.
+    /// Regression: the feed kept writing to deleted files, which readers couldn't open.
     #[test]
-    fn files_that_somebody_removes_are_missed() {
+    fn removed_files_end_the_feed_with_a_gap() {
         let dir = tempfile::tempdir().unwrap();
         let feeds = Arc::new(Feeds::new(dir.path(), 64 << 20));
-        let kept = feeds.open(ID, &stored(4)).unwrap();
-        let mut writer = FeedWriter::new(kept.clone(), &feeds);
+        let log = feeds.open(ID, &stored(4)).unwrap();
+        let mut writer = FeedWriter::new(log.clone(), &feeds);
         write(&mut writer, 7, 10);
         writer.sync().unwrap();
         feeds.record_read(ID, 7);
@@ -459,24 +462,24 @@ mod tests {
         write(&mut writer, 8, 10);
         assert!(writer.sync().unwrap_err().to_string().contains("removed"));
         // While nothing is written, a reader is the first to notice.
-        assert_eq!(read(&mut Tail::new(kept.clone(), 4)).1, TailItem::Ended(EndReason::Gap));
+        assert_eq!(read(&mut Tail::new(log.clone(), 4)).1, TailItem::Ended(EndReason::Gap));
         assert!(writer.sync().is_err() && feeds.open(ID, &stored(4)).is_err());
         assert_eq!(feeds.lost(), [ID]);
         feeds.record_read(ID, 8);
-        // A transaction of another database is no loss to this one's readers.
+        // A transaction of another database is not a gap for this one's readers.
         feeds.record_read(DbId(5), 9);
         feeds.advance_to(9);
         feeds.gap(ID, GAP_MESSAGE);
         feeds.retry();
-        let kept = feeds.open(ID, &stored(4)).unwrap();
-        assert_eq!((kept.oldest(), feeds.lost()), (8, vec![]), "others may have been read, and are lost");
-        write(&mut FeedWriter::new(kept.clone(), &feeds), 10, 10);
-        assert_eq!(read(&mut Tail::new(kept, 8)), (vec![10], TailItem::Wait));
+        let log = feeds.open(ID, &stored(4)).unwrap();
+        assert_eq!((log.oldest(), feeds.lost()), (8, vec![]), "others may have been read, and are lost");
+        write(&mut FeedWriter::new(log.clone(), &feeds), 10, 10);
+        assert_eq!(read(&mut Tail::new(log, 8)), (vec![10], TailItem::Wait));
     }
 
-    /// Status and metrics left out a feed between its gap and its next transaction, and the gap with it.
+    /// Regression: status and metrics omitted a feed and its gap until the next transaction.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_gap_stays_counted_while_the_database_is_quiet() {
+    async fn a_gap_stays_counted_while_the_database_is_idle() {
         let dir = tempfile::tempdir().unwrap();
         quire_node_engine::db::sql::register().unwrap();
         let keep = Keep { most: 1, idle: Duration::from_secs(60) };
@@ -495,52 +498,52 @@ mod tests {
         assert_eq!(status(), [(1, None)]);
     }
 
-    /// A reader waited for ever where the next file was missing, and was told that there is nothing.
+    /// Regression: if the next file was missing, a reader waited forever as if there were no more changes.
     #[test]
-    fn what_came_before_a_file_that_is_missing_or_damaged_is_no_longer_kept() {
-        type Harm = fn(&Path, &Path);
-        let damage: Harm = |file, _| std::fs::write(file, vec![7; 2 << 20]).unwrap();
-        let cut: Harm = |file, _| File::options().write(true).open(file).unwrap().set_len(50).unwrap();
-        let remove: Harm = |file, _| std::fs::remove_file(file).unwrap();
-        let take_away: Harm = |file, dir| std::fs::rename(file, dir.join("copy")).unwrap();
-        for harm in [damage, cut, remove, take_away] {
+    fn changes_up_to_a_missing_or_corrupt_file_are_discarded() {
+        type Fault = fn(&Path, &Path);
+        let corrupt: Fault = |file, _| std::fs::write(file, vec![7; 2 << 20]).unwrap();
+        let truncate: Fault = |file, _| File::options().write(true).open(file).unwrap().set_len(50).unwrap();
+        let remove: Fault = |file, _| std::fs::remove_file(file).unwrap();
+        let rename: Fault = |file, dir| std::fs::rename(file, dir.join("copy")).unwrap();
+        for inject in [corrupt, truncate, remove, rename] {
             for restarts in [false, true] {
                 let dir = tempfile::tempdir().unwrap();
                 let feeds = || Arc::new(Feeds::new(dir.path(), 8 << 20));
                 let first = feeds();
-                let mut kept = first.open(ID, &stored(4)).unwrap();
-                let mut writer = FeedWriter::new(kept.clone(), &first);
+                let mut log = first.open(ID, &stored(4)).unwrap();
+                let mut writer = FeedWriter::new(log.clone(), &first);
                 (5..9).for_each(|index| write(&mut writer, index, 1 << 20));
                 let files = dir.path().join("changes/4");
                 assert_eq!(read_dir(&files).unwrap().count(), 4);
-                harm(&path(&files, 5), &files);
+                inject(&path(&files, 5), &files);
                 if restarts {
-                    kept = feeds().open(ID, &stored(8)).unwrap();
+                    log = feeds().open(ID, &stored(8)).unwrap();
                 }
-                assert_eq!(read(&mut Tail::new(kept.clone(), 4)), (vec![5], TailItem::Gone(6)));
-                assert_eq!((kept.oldest(), read(&mut Tail::new(kept, 6)).0), (6, vec![7, 8]));
+                assert_eq!(read(&mut Tail::new(log.clone(), 4)), (vec![5], TailItem::Gone(6)));
+                assert_eq!((log.oldest(), read(&mut Tail::new(log, 6)).0), (6, vec![7, 8]));
             }
         }
     }
 
-    /// All changes went at once, also those that a reader was about to read.
+    /// Regression: all changes were removed at once, including those that a reader was about to read.
     #[test]
     fn a_nearly_full_disk_keeps_the_last_changes() {
         let dir = tempfile::tempdir().unwrap();
         let mut feeds = Feeds::new(dir.path(), 1 << 30);
         feeds.free = |_| Ok(128 << 20);
         let feeds = Arc::new(feeds);
-        let kept = feeds.open(ID, &stored(4)).unwrap();
-        let mut writer = FeedWriter::new(kept.clone(), &feeds);
-        let mut tail = Tail::new(kept.clone(), 4);
+        let log = feeds.open(ID, &stored(4)).unwrap();
+        let mut writer = FeedWriter::new(log.clone(), &feeds);
+        let mut tail = Tail::new(log.clone(), 4);
         for index in 5..40 {
             write(&mut writer, index, 1 << 20);
             writer.sync().unwrap();
             feeds.trim();
             assert_eq!(read(&mut tail), (vec![index], TailItem::Wait));
         }
-        assert!((4 << 20..=8 << 20).contains(&kept.bytes()), "{}", kept.bytes());
-        // The disk is the databases', also while a large transaction is written.
+        assert!((4 << 20..=8 << 20).contains(&log.bytes()), "{}", log.bytes());
+        // Databases have priority for disk space, even while a large transaction is written.
         let part = FeedRecord { index: 40, more: true, events: vec![b'x'; 1 << 20], ..FeedRecord::default() };
         let written = (0..20).take_while(|_| writer.add(&part).is_ok()).count();
         assert!((4..8).contains(&written), "{written}");

@@ -1,6 +1,7 @@
-//! Reads the stored changes of a database after an entry, also while more are written. It delays nobody:
-//! changes that are removed before it reaches them are missing.
+//! Reads the stored changes of a database after an entry, and follows new ones as they are written. A tail
+//! never holds back trimming: if changes are removed before it reaches them, it reports them as gone.
 
+use super::error::TailError;
 use super::segment::{FeedRecord, HEADER};
 use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, next};
 use quire_node_core::command::DbId;
@@ -12,13 +13,14 @@ use std::sync::atomic::Ordering;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+/// A reader's cursor in a feed.
 #[derive(Debug)]
 pub(crate) struct Tail {
-    kept: Arc<FeedLog>,
+    log: Arc<FeedLog>,
     end: watch::Receiver<FeedEnd>,
     /// The entry after which it continues.
     index: u64,
-    /// The file, by the entry after which that begins, and how far it was read.
+    /// The open file, identified by the entry after which it begins. `at` is the read offset in it.
     file: Option<(u64, BufReader<Take<File>>)>,
     at: u64,
 }
@@ -32,12 +34,12 @@ pub(super) struct Bookmark {
     pub(super) offset: u64,
 }
 
-/// What comes next.
+/// The result of one step of a tail.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TailItem {
     /// A part of a transaction.
     Record(FeedRecord),
-    /// Nothing yet.
+    /// No more changes are stored yet.
     Wait,
     /// The feed has ended.
     Ended(EndReason),
@@ -45,17 +47,17 @@ pub(crate) enum TailItem {
     Gone(u64),
 }
 
-fn open(kept: &FeedLog, segment: Segment, at: u64) -> io::Result<BufReader<Take<File>>> {
-    let mut file = kept.open_file(segment)?;
+fn open(log: &FeedLog, segment: Segment, at: u64) -> io::Result<BufReader<Take<File>>> {
+    let mut file = log.open_file(segment)?;
     file.seek(SeekFrom::Start(at))?;
     Ok(BufReader::new(file.take(0)))
 }
 
 impl Tail {
     /// Reads the changes after an entry.
-    pub(crate) fn new(kept: Arc<FeedLog>, index: u64) -> Tail {
-        kept.readers.fetch_add(1, Ordering::Relaxed);
-        Tail { end: kept.watch(), kept, index, file: None, at: 0 }
+    pub(crate) fn new(log: Arc<FeedLog>, index: u64) -> Tail {
+        log.readers.fetch_add(1, Ordering::Relaxed);
+        Tail { end: log.watch(), log, index, file: None, at: 0 }
     }
 
     /// Reads a node's stored changes of a database after an entry. `None`: there is no such database. Fails
@@ -65,28 +67,26 @@ impl Tail {
         feeds: &Arc<Feeds>,
         id: DbId,
         index: u64,
-    ) -> Result<Option<Tail>, String> {
-        let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? else {
+    ) -> Result<Option<Tail>, TailError> {
+        let Some(database) = node.registry().open(id).await? else {
             return Ok(None);
         };
         if database.poll_installed() {
-            return Err("the database has just come from another node".into());
+            return Err(TailError::Installed);
         }
         let (feeds, fenced) = (feeds.clone(), database.fenced());
-        let kept = spawn_blocking(move || feeds.open(id, &database.stored()));
-        let kept = kept.await.map_err(|error| error.to_string())?;
-        let kept = kept.map_err(|why| format!("the feed begins anew: {why}"))?;
+        let log = spawn_blocking(move || feeds.open(id, &database.stored())).await??;
         // A feed begins with the replica's state. If that lacks commits, the log may lack them, too.
-        let is_behind = node.context().heads().get(id).is_some_and(|head| kept.end().index < head.last);
+        let is_behind = node.context().heads().get(id).is_some_and(|head| log.end().index < head.last);
         if let Some(why) = fenced.filter(|_| is_behind) {
-            return Err(format!("this node's replica is fenced, and its feed lacks commits: {why}"));
+            return Err(TailError::Fenced(why));
         }
-        Ok(Some(Tail::new(kept, index)))
+        Ok(Some(Tail::new(log, index)))
     }
 
-    /// Checks that it can begin; otherwise returns the entry after which all changes are stored.
+    /// If the requested changes were removed, returns the entry after which the stored ones begin.
     pub(crate) fn gone(&self) -> Option<u64> {
-        match self.kept.after(self.index) {
+        match self.log.after(self.index) {
             FeedLookup::Gone(oldest) => Some(oldest),
             _ => None,
         }
@@ -97,13 +97,13 @@ impl Tail {
         self.index = index;
     }
 
-    /// The next part. Only blocks on the disk.
+    /// Reads the next record. Blocks on disk I/O, but doesn't wait for new changes.
     pub(crate) fn step(&mut self) -> io::Result<TailItem> {
         loop {
             if let Some(reason) = self.end.borrow_and_update().reason {
                 return Ok(TailItem::Ended(reason));
             }
-            let (segment, is_last) = match self.kept.after(self.index) {
+            let (segment, is_last) = match self.log.after(self.index) {
                 FeedLookup::In(segment, is_last) => (segment, is_last),
                 FeedLookup::Nowhere => return Ok(TailItem::Wait),
                 FeedLookup::Gone(oldest) => return Ok(TailItem::Gone(oldest)),
@@ -111,10 +111,10 @@ impl Tail {
             let from = match &mut self.file {
                 Some((first, file)) if *first == segment.first => file,
                 file => {
-                    let opened = match open(&self.kept, segment, HEADER) {
-                        // Removed by the node, or by somebody else.
+                    let opened = match open(&self.log, segment, HEADER) {
+                        // The file was trimmed, or removed by another process.
                         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                            self.kept.discard_through(segment.first, &"it was removed");
+                            self.log.discard_through(segment.first, &"it was removed");
                             continue;
                         }
                         opened => opened?,
@@ -123,24 +123,24 @@ impl Tail {
                     &mut file.insert((segment.first, opened)).1
                 }
             };
-            // Up to the end of its last transaction.
+            // Read no further than the file's last complete transaction.
             let left = segment.bytes.saturating_sub(self.at + from.buffer().len() as u64);
             from.get_mut().set_limit(left);
             if self.at >= segment.bytes {
                 if is_last {
                     return Ok(TailItem::Wait);
                 }
-                self.kept.discard_through(segment.first, &"the next file was removed");
+                self.log.discard_through(segment.first, &"the next file was removed");
                 continue;
             }
             let (record, length) = match next(from, segment.bytes - self.at) {
                 Ok(Some(next)) => next,
                 Ok(None) => {
-                    self.kept.discard_through(segment.first, &"it is damaged");
+                    self.log.discard_through(segment.first, &"it is corrupt");
                     continue;
                 }
                 Err(error) => {
-                    self.kept.discard_through(segment.first, &error);
+                    self.log.discard_through(segment.first, &error);
                     continue;
                 }
             };
@@ -161,12 +161,12 @@ impl Tail {
             .map_or_else(Bookmark::default, |(first, _)| Bookmark { file: *first, offset: self.at })
     }
 
-    /// Continues at the position of another reader with the same entry.
+    /// Resumes at the bookmark of an earlier tail that stopped after the same entry.
     pub(super) fn seek(&mut self, bookmark: Bookmark) -> io::Result<()> {
-        let FeedLookup::In(segment, _) = self.kept.after(self.index) else { return Ok(()) };
-        // Else the last transaction was the last one of its file, or nothing was read yet.
+        let FeedLookup::In(segment, _) = self.log.after(self.index) else { return Ok(()) };
+        // Otherwise the last transaction was the last one of its file, or nothing was read yet.
         if bookmark.file == segment.first && bookmark.offset >= HEADER {
-            let file = open(&self.kept, segment, bookmark.offset)?;
+            let file = open(&self.log, segment, bookmark.offset)?;
             (self.file, self.at) = (Some((segment.first, file)), bookmark.offset);
         }
         Ok(())
@@ -185,6 +185,6 @@ impl Tail {
 
 impl Drop for Tail {
     fn drop(&mut self) {
-        self.kept.readers.fetch_sub(1, Ordering::Relaxed);
+        self.log.readers.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -1,4 +1,4 @@
-//! Writes values so that each reader can get them in the form that it asks for.
+//! Writes values so that each reader can get them in the format that it requests.
 //!
 //! Events are formatted once, as the JSON of the default form. Where that form loses a value's type, a tag precedes
 //! the value. Tags are control characters, which JSON never contains unescaped.

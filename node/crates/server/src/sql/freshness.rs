@@ -122,7 +122,7 @@ async fn wait_applied(
         }
         database.fresh().await;
     };
-    let is_past_deadline = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
+    let is_timed_out = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
     // While the database's files are being replaced, its entries are queued elsewhere.
     if let Some(why) = database.storage.retired() {
         return Err(Reply::unavailable(format!("{why}; try again")));
@@ -130,10 +130,10 @@ async fn wait_applied(
     if let Some(why) = database.fenced() {
         return Err(Reply::unavailable(format!("{} is fenced on this node: {why}", database.name)));
     }
-    if is_past_deadline && database.is_unverified() {
+    if is_timed_out && database.is_unverified() {
         return Err(Reply::unavailable(format!("{} {UNVERIFIED}", database.name)));
     }
-    if is_past_deadline {
+    if is_timed_out {
         return Err(Reply::unavailable(format!("this node has not applied entry {index} in time")));
     }
     Ok(())

@@ -182,7 +182,7 @@ impl Guard {
         self.0.foreign_keys && switch == FOREIGN_KEYS
     }
 
-    pub(crate) fn is_past_deadline(&self) -> bool {
+    pub(crate) fn is_timed_out(&self) -> bool {
         self.0.began.elapsed().as_nanos() as u64 > self.0.deadline.load(Relaxed)
     }
 
@@ -190,7 +190,7 @@ impl Guard {
     /// short statements never invoke it.
     pub(crate) fn should_interrupt(&self) -> bool {
         let is_cancelled = || lock(&self.0.cancellation).as_ref().is_some_and(Cancellation::is_cancelled);
-        self.0.cancelled.load(Relaxed) || is_cancelled() || self.is_past_deadline()
+        self.0.cancelled.load(Relaxed) || is_cancelled() || self.is_timed_out()
     }
 
     /// Extends the deadline by the time spent waiting for the client.
@@ -626,7 +626,7 @@ mod tests {
         let (connection, guard) = guarded(SqlOrigin::Shared);
         guard.enter(SqlOrigin::Shared, Some(Instant::now() + Duration::from_millis(20)));
         assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
-        assert!(guard.is_past_deadline());
+        assert!(guard.is_timed_out());
         guard.enter(SqlOrigin::Shared, None);
         connection.query_row("SELECT count(*) FROM t", [], |_| Ok(())).unwrap();
         let cancellation = Cancellation::default();

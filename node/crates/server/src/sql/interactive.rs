@@ -42,7 +42,7 @@ pub enum EndError {
     )]
     NotFound,
     /// The transaction's request queue is full.
-    #[error("the transaction is at work")]
+    #[error("the transaction is busy with another request")]
     Busy,
     /// The transaction was rolled back, for this reason.
     #[error("{0}; nothing was changed")]

@@ -82,14 +82,14 @@ struct PooledConnection {
 /// What is read.
 pub(super) enum Source {
     Database(Arc<Database>),
-    /// A past state, and another one to compare with.
+    /// A historical state, and another one to compare with.
     Historical(Arc<HistoricalView>, Option<Arc<HistoricalView>>),
     /// Stands in for `main` until its first write.
     Empty,
 }
 
 impl Source {
-    /// Its last entry; past states don't change.
+    /// Its last entry; historical states don't change.
     fn index(&self) -> u64 {
         match self {
             Source::Database(database) => database.processed_index(),

@@ -168,7 +168,7 @@ pub(crate) fn parse_text(body: &[u8], split: bool) -> Result<Vec<Statement>, Par
     if sql.trim().is_empty() {
         return Err(ParseError::Empty);
     }
-    check_sql(sql).map_err(|why| ParseError::Invalid(why.into()))?;
+    check_sql(sql).map_err(|why| ParseError::Invalid(why.to_string()))?;
     // Counts semicolons first, which is quicker than counting statements.
     let is_short = sql.bytes().filter(|byte| *byte == b';').count() < MAX_STATEMENTS;
     if !is_short && splitter::split(sql).nth(MAX_STATEMENTS).is_some() {
@@ -178,16 +178,25 @@ pub(crate) fn parse_text(body: &[u8], split: bool) -> Result<Vec<Statement>, Par
     Ok(if split { splitter::split(sql).map(statement).collect() } else { vec![statement(sql)] })
 }
 
-fn check_sql(sql: &str) -> Result<(), &'static str> {
+/// Why SQL text is rejected before SQLite parses it.
+#[derive(Debug, thiserror::Error)]
+enum SqlTextError {
+    #[error("the SQL contains a NUL character")]
+    Nul,
+    #[error(
+        "a statement's IN lists have more than 1000000 items; put them into a table, or pass them to json_each()"
+    )]
+    LongInLists,
+}
+
+fn check_sql(sql: &str) -> Result<(), SqlTextError> {
     // SQLite would end the text there.
     if sql.contains('\0') {
-        return Err("the SQL contains a NUL character");
+        return Err(SqlTextError::Nul);
     }
     // SQLite allocates 200 bytes for each item before anything can interrupt it.
     if sql.len() > 2 * MAX_IN_ITEMS && exceeds_in_list_limit(sql, MAX_IN_ITEMS) {
-        return Err(
-            "a statement's IN lists have more than 1000000 items; put them into a table, or pass them to json_each()",
-        );
+        return Err(SqlTextError::LongInLists);
     }
     Ok(())
 }

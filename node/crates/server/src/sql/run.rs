@@ -409,7 +409,7 @@ impl Runner<'_> {
         let message = match (denial, code, error) {
             (Some(why), _, _) => why,
             (_, Some(ErrorCode::OperationInterrupted | ErrorCode::OutOfMemory), _)
-                if self.guard.is_past_deadline() =>
+                if self.guard.is_timed_out() =>
             {
                 return self.timeout_failure();
             }

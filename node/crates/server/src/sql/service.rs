@@ -216,7 +216,7 @@ pub(crate) struct Service {
     /// Transactions over several requests.
     pub transactions: Arc<Transactions>,
     /// Historical views, if the node has an archive.
-    pub pasts: ViewResolver,
+    pub views: ViewResolver,
     reader_pool: Arc<ReaderPool>,
     /// Where requests run.
     pub threads: HttpThreads,
@@ -242,7 +242,7 @@ impl Service {
             databases: Mutex::default(),
             queues: Queues::default(),
             transactions: Arc::default(),
-            pasts: ViewResolver::default(),
+            views: ViewResolver::default(),
             reader_pool: Arc::new(ReaderPool::new(runtime.clone())),
             threads,
         });
@@ -653,7 +653,7 @@ impl Service {
         if request.kind == Kind::Execute {
             return Reply::bad_request(READ_ONLY);
         }
-        let get = |point| self.pasts.get(node, &options.database, point, options.timeout);
+        let get = |point| self.views.get(node, &options.database, point, options.timeout);
         let found = async {
             let other = match options.against {
                 Some(point) => Some(get(point).await?),

@@ -86,10 +86,10 @@ fn audit(node: &Node) {
 /// After the leader's clock was set back, records the times that it passes twice: from the last check until well
 /// after the next.
 fn check_clock(node: &Node, since_last: Duration) {
-    let calendar = node.machine().commit_clock();
+    let commit_clock = node.machine().commit_clock();
     // After a clean stop, only the archive has the time of the last commit.
     let archived = node.archive().status().map_or(0, |status| status.newest_time);
-    let (clock, paused_at) = (calendar.clock(), calendar.now().max(archived));
+    let (clock, paused_at) = (commit_clock.clock(), commit_clock.now().max(archived));
     if is_uploader(node) && paused_at > clock + CLOCK_SETBACK_THRESHOLD_MS {
         let from = clock.saturating_sub(since_last.as_millis() as u64);
         let to = paused_at.min(clock + 2 * MANIFEST_INTERVAL.as_millis() as u64);

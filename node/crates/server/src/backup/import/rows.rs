@@ -7,6 +7,7 @@
 use super::dialect::TextDialect;
 use crate::backup::script::MAX_STATEMENT;
 use std::io::{self, BufRead, ErrorKind, Read};
+use std::str::Utf8Error;
 
 /// The width of a spreadsheet, which may export empty columns. A table takes 2000 at most.
 const MAX_FIELDS: usize = 16_384;
@@ -68,6 +69,8 @@ impl<R: BufRead> TextRows<R> {
     pub(super) fn next(&mut self) -> io::Result<Option<TextRow>> {
         let line = self.lines + 1;
         let bad = |why: &str| io::Error::new(ErrorKind::InvalidData, format!("line {line}: {why}"));
+        let not_utf8 =
+            |_: Utf8Error| bad("this is no UTF-8 text; say what it is, such as --encoding windows-1252");
         let mut bytes = Vec::new();
         let mut fields = Vec::new();
         let (mut begin, mut field) = (0, FieldState::Begin);
@@ -99,7 +102,7 @@ impl<R: BufRead> TextRows<R> {
                     return Err(bad(&format!("a row has more than {MAX_FIELDS} fields")));
                 }
                 _ if byte == self.dialect.separator => {
-                    fields.push(parse_field(&bytes[begin..at], begin, field).map_err(bad)?);
+                    fields.push(parse_field(&bytes[begin..at], begin, field).map_err(not_utf8)?);
                     begin = at + 1;
                     FieldState::Begin
                 }
@@ -123,23 +126,19 @@ impl<R: BufRead> TextRows<R> {
         while at < bytes.len() && last.ends_with(b"\r") {
             last = &last[..last.len() - 1];
         }
-        fields.push(parse_field(last, begin, field).map_err(bad)?);
+        fields.push(parse_field(last, begin, field).map_err(not_utf8)?);
         Ok(Some(TextRow { line, fields }))
     }
 }
 
 /// Parses the field at offset `begin`, and removes its quotes.
-fn parse_field(bytes: &[u8], begin: usize, at: FieldState) -> Result<Field, &'static str> {
-    let utf_8 = |bytes| {
-        std::str::from_utf8(bytes)
-            .map_err(|_| "this is no UTF-8 text; say what it is, such as --encoding windows-1252")
-    };
+fn parse_field(bytes: &[u8], begin: usize, at: FieldState) -> Result<Field, Utf8Error> {
     Ok(match at {
         FieldState::Closed(open, closed) => {
-            let inner = utf_8(&bytes[open + 1 - begin..closed - begin])?;
+            let inner = str::from_utf8(&bytes[open + 1 - begin..closed - begin])?;
             Field { text: inner.replace("\"\"", "\""), is_quoted: true }
         }
-        _ => Field { text: utf_8(bytes)?.to_owned(), is_quoted: false },
+        _ => Field { text: str::from_utf8(bytes)?.to_owned(), is_quoted: false },
     })
 }
 
@@ -149,10 +148,10 @@ mod tests {
 
     const COMMAS: TextDialect = TextDialect { separator: b',', end: b'\n' };
 
-    fn rows(text: &str, dialect: TextDialect) -> Result<Vec<(u64, Vec<String>)>, String> {
+    fn rows(text: &str, dialect: TextDialect) -> io::Result<Vec<(u64, Vec<String>)>> {
         let mut rows = TextRows::new(text.as_bytes(), dialect);
         let mut all = Vec::new();
-        while let Some(row) = rows.next().map_err(|why| why.to_string())? {
+        while let Some(row) = rows.next()? {
             all.push((row.line, row.fields.into_iter().map(|field| field.text).collect()));
         }
         Ok(all)
@@ -205,7 +204,7 @@ mod tests {
             ("\"a\" \"\n", "line 1: unexpected text after"),
             ("\"a\"b\"\n", "line 1: unexpected text after"),
         ] {
-            let message = rows(text, COMMAS).unwrap_err();
+            let message = rows(text, COMMAS).unwrap_err().to_string();
             assert!(message.starts_with(why), "{text:?}: {message}");
         }
         let mut rows = TextRows::new(&b"\xff\n"[..], COMMAS);

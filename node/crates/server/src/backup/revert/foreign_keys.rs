@@ -1,18 +1,18 @@
 //! Checks that a change leaves every row with its parent.
 //!
 //! **Orphans.** A row without a parent is accepted only if that very row had none before the change, or in the
-//! past state. Foreign keys are off by default in SQLite, so many databases have some.
+//! earlier state. Foreign keys are off by default in SQLite, so many databases have some.
 //!
-//! **Reused keys.** A key may name different rows in the past state and now: user 1 was deleted, and a new user
+//! **Reused keys.** A key may name different rows in the earlier state and now: user 1 was deleted, and a new user
 //! got the id. Rows of one time must then not refer to the parent of the other. The two states alone can't
 //! distinguish that from an update of the parent, so the check takes three steps, each for fewer keys:
 //!
 //! 1. the keys whose parent rows differ between the states,
 //! 2. of those, the keys whose children after the change aren't the children that this version of the parent had,
-//! 3. of those, the keys that some commit since the past state has vacated ([`KeyHistory`]).
+//! 3. of those, the keys that some commit since the earlier state has vacated ([`KeyHistory`]).
 
 use super::catalog::{self, Columns, TableNames, column_list, display_key, is_sql_error, values};
-use super::{MAIN, PAST, RevertError};
+use super::{EARLIER, MAIN, RevertError};
 use crate::sql::keywords::identifier;
 use quire_node_rowdiff::{Change, Pair, Row, Table, Value};
 use rusqlite::{Connection, Result};
@@ -46,7 +46,7 @@ impl ParentKey {
     }
 }
 
-/// The parent keys that commits since the past state have deleted or changed, as hashes; or why they are unknown.
+/// The parent keys that commits since the earlier state have deleted or changed, as hashes; or why they are unknown.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct KeyHistory(BTreeMap<ParentKey, Vacated>);
 
@@ -57,7 +57,7 @@ enum Vacated {
 }
 
 impl KeyHistory {
-    /// Starts to track these keys. The caller then records every commit since the past state.
+    /// Starts to track these keys. The caller then records every commit since the earlier state.
     pub(crate) fn track(&mut self, keys: Vec<ParentKey>) {
         self.0.extend(keys.into_iter().map(|key| (key, Vacated::Known(HashSet::new()))));
     }
@@ -161,19 +161,20 @@ impl ForeignKey {
         Ok(())
     }
 
-    /// Calls `visit` with each key whose parent row differs between the past state and now.
+    /// Calls `visit` with each key whose parent row differs between the earlier state and now.
     fn changed_parents(&self, db: &Connection, mut visit: impl FnMut(Vec<Value>)) -> Result<()> {
-        let (Some(past), Some(now)) = (self.parent_columns(db, PAST)?, self.parent_columns(db, MAIN)?) else {
+        let (Some(earlier), Some(now)) = (self.parent_columns(db, EARLIER)?, self.parent_columns(db, MAIN)?)
+        else {
             return Ok(());
         };
         let differs = |name: &String| format!("+p.{0} IS NOT +c.{0} COLLATE BINARY", identifier(name));
         let mut terms: Vec<String> =
-            past.stored.iter().filter(|name| now.stored.contains(name)).map(differs).collect();
+            earlier.stored.iter().filter(|name| now.stored.contains(name)).map(differs).collect();
         // Without the same columns, rows can't be proven equal.
-        terms.push((terms.len() < past.stored.len()).to_string());
+        terms.push((terms.len() < earlier.stored.len()).to_string());
         let (key, table) = (&self.parent.columns, identifier(&self.parent.table));
         let mut select = db.prepare(&format!(
-            "SELECT {} FROM {PAST}.{table} AS c JOIN {MAIN}.{table} AS p ON {} WHERE {}",
+            "SELECT {} FROM {EARLIER}.{table} AS c JOIN {MAIN}.{table} AS p ON {} WHERE {}",
             column_list("c.", key),
             self.join(key),
             terms.join(" OR ")
@@ -192,7 +193,7 @@ impl ForeignKey {
             return Ok(digests);
         }
         let mut select = db.prepare(&format!(
-            "SELECT {}, {} FROM {schema}.{} AS c JOIN {PAST}.{} AS p ON {}",
+            "SELECT {}, {} FROM {schema}.{} AS c JOIN {EARLIER}.{} AS p ON {}",
             column_list("p.", &self.parent.columns),
             column_list("c.", &child.stored),
             identifier(&self.child),
@@ -224,7 +225,7 @@ impl ForeignKey {
     }
 }
 
-/// The parents of a foreign key that differed from the past state before the change.
+/// The parents of a foreign key that differed from the earlier state before the change.
 struct Suspects {
     foreign_key: ForeignKey,
     keys: HashSet<u64>,
@@ -238,10 +239,10 @@ impl Suspects {
         let Suspects { foreign_key, keys, children } = self;
         let mut restored = keys.clone();
         foreign_key.changed_parents(db, |key| _ = restored.remove(&hash(key)))?;
-        let past = foreign_key.children(db, PAST, &restored)?;
+        let earlier = foreign_key.children(db, EARLIER, &restored)?;
         let mut now = foreign_key.children(db, MAIN, keys)?;
         now.retain(|key, digest| {
-            if restored.contains(key) { &past } else { children }.get(key) != Some(digest)
+            if restored.contains(key) { &earlier } else { children }.get(key) != Some(digest)
         });
         Ok(now.into_keys().collect())
     }
@@ -250,7 +251,7 @@ impl Suspects {
     fn example(&self, db: &Connection, hashes: &HashSet<u64>) -> Result<String> {
         let ParentKey { table, columns } = &self.foreign_key.parent;
         let mut select =
-            db.prepare(&format!("SELECT {} FROM {PAST}.{}", column_list("", columns), identifier(table)))?;
+            db.prepare(&format!("SELECT {} FROM {EARLIER}.{}", column_list("", columns), identifier(table)))?;
         let mut keys = select.query_map([], |row| values(row, 0..columns.len()))?;
         let found = keys.find(|key| key.as_ref().map_or(true, |key| hashes.contains(&hash(key))));
         Ok(display_key(&found.transpose()?.unwrap_or_default()))
@@ -271,7 +272,7 @@ impl References {
             References { tables: tables.clone(), orphans: HashSet::new(), suspects: Vec::new() };
         references.accept_orphans(db, MAIN, &current)?;
         let all: BTreeSet<ForeignKey> =
-            current.into_iter().chain(ForeignKey::related(db, PAST, tables)?).collect();
+            current.into_iter().chain(ForeignKey::related(db, EARLIER, tables)?).collect();
         for foreign_key in all {
             let (mut keys, mut excess) = (HashSet::new(), None);
             let changed = foreign_key.changed_parents(db, |key| match keys.len() < MAX_TRACKED {
@@ -310,9 +311,9 @@ impl References {
     pub(super) fn verify_orphans(&mut self, db: &Connection) -> Result<(), RevertError> {
         let keys = ForeignKey::related(db, MAIN, &self.tables)?;
         match self.check_orphans(db, &keys) {
-            // The past state is slower to read, and mostly not needed.
+            // The earlier state is slower to read, and mostly not needed.
             Err(RevertError::Orphans { .. }) => {
-                self.accept_orphans(db, PAST, &ForeignKey::related(db, PAST, &self.tables)?)?;
+                self.accept_orphans(db, EARLIER, &ForeignKey::related(db, EARLIER, &self.tables)?)?;
                 self.check_orphans(db, &keys)
             }
             checked => checked,

@@ -2,7 +2,7 @@
 //! ones, and [`revert_tables`] restores entire tables.
 //!
 //! Both run inside the caller's write transaction, with foreign keys off, and with the earlier state attached
-//! as the schema [`PAST`]. An undo also needs the later state as [`UNTIL`]. After an error the caller must roll
+//! as the schema [`EARLIER`]. An undo also needs the later state as [`UNTIL`]. After an error the caller must roll
 //! back; a preview is a run that is rolled back.
 //!
 //! The result mixes rows of two points in time, so it is checked before it may commit:
@@ -10,7 +10,7 @@
 //! | module | what it does |
 //! |---|---|
 //! | `undo`, `rows` | reverses changes: of the schema, and row by row |
-//! | `tables` | recreates a table from the past state |
+//! | `tables` | recreates a table from the earlier state |
 //! | `checks` | runs the three checks below around a change |
 //! | `foreign_keys` | no row loses its parent, or gets another one through a reused key |
 //! | `virtual_tables` | full-text indexes match their content; shadow tables are never mixed |
@@ -36,7 +36,7 @@ pub(crate) use undo::{Selection, undo};
 use quire_node_rowdiff::RowsError;
 
 /// The schema name of the state that is restored.
-pub(crate) const PAST: &str = "was";
+pub(crate) const EARLIER: &str = "was";
 /// The schema name of the state after the changes that are undone.
 pub(crate) const UNTIL: &str = "until";
 const MAIN: &str = "main";

@@ -5,7 +5,7 @@
 //! are skipped. Every changed row is removed before any is restored, so rows may have exchanged unique values.
 
 use super::catalog::{Columns, column_list, display_key, values};
-use super::{MAIN, PAST, RevertError, UNTIL};
+use super::{EARLIER, MAIN, RevertError, UNTIL};
 use crate::sql::keywords::identifier;
 use crate::sql::words::words;
 use quire_node_rowdiff::schema::value_ref;
@@ -174,7 +174,7 @@ impl UndoTarget {
             db.prepare("SELECT 1 FROM pragma_index_list(?1, ?2)")?.exists([&self.table.name, schema])
         };
         if !self.table.key.is_empty()
-            || version(PAST)? == version(MAIN)?
+            || version(EARLIER)? == version(MAIN)?
             || has_index(UNTIL)? && has_index(MAIN)?
         {
             return Ok(false);

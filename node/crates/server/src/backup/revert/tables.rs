@@ -1,11 +1,11 @@
-//! Reverts tables to the past state, with their rows, rowids, indexes and triggers. No trigger fires, and all other
+//! Reverts tables to the earlier state, with their rows, rowids, indexes and triggers. No trigger fires, and all other
 //! tables stay as they are.
 
 use super::catalog::{self, Columns, SchemaObject, TableNames, column_list};
 use super::checks::Checks;
 use super::triggers::Usage;
 use super::virtual_tables::VirtualTable;
-use super::{MAIN, PAST, Policy, RevertError, RevertReport};
+use super::{EARLIER, MAIN, Policy, RevertError, RevertReport};
 use crate::sql::keywords::identifier;
 use rusqlite::Connection;
 
@@ -49,9 +49,9 @@ pub(crate) fn revert_tables(
     Ok(RevertReport { tables, notes, has_changes: true })
 }
 
-/// The table of the past state, if it can be reverted on its own.
+/// The table of the earlier state, if it can be reverted on its own.
 pub(super) fn find(db: &Connection, name: &str) -> Result<SchemaObject, RevertError> {
-    for schema in [PAST, MAIN] {
+    for schema in [EARLIER, MAIN] {
         let objects = catalog::objects(db, schema)?;
         let is_shadow = VirtualTable::list(db, schema)?.iter().any(|table| table.owns(name));
         match catalog::relation(&objects, name) {
@@ -62,30 +62,30 @@ pub(super) fn find(db: &Connection, name: &str) -> Result<SchemaObject, RevertEr
             _ => {}
         }
     }
-    catalog::relation(&catalog::objects(db, PAST)?, name)
+    catalog::relation(&catalog::objects(db, EARLIER)?, name)
         .cloned()
         .ok_or_else(|| RevertError::NoTable(name.to_owned()))
 }
 
-/// Replaces a table by that of the past state.
+/// Replaces a table by that of the earlier state.
 pub(super) fn recreate(db: &Connection, table: &SchemaObject) -> Result<Reverted, RevertError> {
     let (name, quoted) = (&table.name, identifier(&table.name));
     let exists = catalog::relation(&catalog::objects(db, MAIN)?, name).is_some();
     let count = || db.query_row(&format!("SELECT count(*) FROM {MAIN}.{quoted}"), [], |row| row.get(0));
     let before = exists.then(count).transpose()?;
-    let sequence = last_sequence(db, PAST, name)?.max(last_sequence(db, MAIN, name)?);
+    let sequence = last_sequence(db, EARLIER, name)?.max(last_sequence(db, MAIN, name)?);
 
     db.execute_batch(&format!("DROP TABLE IF EXISTS {MAIN}.{quoted}"))?;
     table.create(db)?;
-    let Columns { rowid, mut writable, .. } = Columns::of(db, PAST, name)?;
+    let Columns { rowid, mut writable, .. } = Columns::of(db, EARLIER, name)?;
     writable.extend(rowid.map(str::to_owned));
     let columns = column_list("", &writable);
     let rows = db.execute(
-        &format!("INSERT OR ABORT INTO {MAIN}.{quoted}({columns}) SELECT {columns} FROM {PAST}.{quoted}"),
+        &format!("INSERT OR ABORT INTO {MAIN}.{quoted}({columns}) SELECT {columns} FROM {EARLIER}.{quoted}"),
         [],
     )?;
     // After the rows: indexes are built faster then, and triggers don't fire.
-    for object in catalog::objects(db, PAST)? {
+    for object in catalog::objects(db, EARLIER)? {
         if object.kind != "table" && object.table.eq_ignore_ascii_case(name) {
             object.create(db).map_err(|error| RevertError::Object {
                 kind: object.kind,

@@ -88,7 +88,7 @@ impl History {
         let mut policy = Policy { force, ..Policy::default() };
         loop {
             let mut db = History::connect(&self.dir);
-            for (schema, state) in [(PAST, from), (UNTIL, to)] {
+            for (schema, state) in [(EARLIER, from), (UNTIL, to)] {
                 let path = self.dir.path().join(schema);
                 std::fs::write(&path, &self.states[state].0).unwrap();
                 db.execute("ATTACH ?1 AS ?2", [&format!("file:{}?mode=ro", path.display()), schema]).unwrap();

@@ -11,7 +11,7 @@ use super::checks::Checks;
 use super::rows::{UndoStep, UndoTarget, Undone};
 use super::triggers::{TriggerLog, Usage};
 use super::virtual_tables::{Content, VirtualTable};
-use super::{MAIN, PAST, Policy, RevertError, RevertReport, UNTIL, tables};
+use super::{EARLIER, MAIN, Policy, RevertError, RevertReport, UNTIL, tables};
 use crate::sql::keywords::identifier;
 use quire_node_rowdiff::{Change, Pair, RowsError, ScanControl, Table};
 use rusqlite::Connection;
@@ -55,8 +55,8 @@ pub(crate) fn undo(
     selection: Selection<'_>,
     policy: &Policy,
 ) -> Result<RevertReport<Undone>, RevertError> {
-    let (past, until) = (catalog::objects(db, PAST)?, catalog::objects(db, UNTIL)?);
-    let undo = Undo { changes, selection, past, until };
+    let (earlier, until) = (catalog::objects(db, EARLIER)?, catalog::objects(db, UNTIL)?);
+    let undo = Undo { changes, selection, earlier, until };
     undo.validate_selection(db)?;
     let ChangedTables { changed, dropped } = undo.find_tables(db)?;
     let names: TableNames =
@@ -68,7 +68,7 @@ pub(crate) fn undo(
     // The virtual tables whose shadow tables can be undone row by row, and the others.
     let (mut unchanged, mut diverged, mut notes) = (Vec::new(), Vec::new(), Vec::new());
     for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires) {
-        let is_old = catalog::relation(&undo.past, &table.name).is_some();
+        let is_old = catalog::relation(&undo.earlier, &table.name).is_some();
         if !is_old && table.is_written(&usage) {
             policy.check::<()>(Err(RevertError::Maintained(table.name.clone())), &mut notes)?;
         }
@@ -189,7 +189,7 @@ fn check_moves(targets: &[&UndoTarget]) -> Result<(), RevertError> {
 struct Undo<'a> {
     changes: ChangeSource<'a>,
     selection: Selection<'a>,
-    past: Vec<SchemaObject>,
+    earlier: Vec<SchemaObject>,
     until: Vec<SchemaObject>,
 }
 
@@ -211,7 +211,7 @@ impl Undo<'_> {
     }
 
     fn find_tables(&self, db: &Connection) -> Result<ChangedTables, RevertError> {
-        let (virtual_tables, mut dropped) = (VirtualTable::list(db, PAST)?, Vec::new());
+        let (virtual_tables, mut dropped) = (VirtualTable::list(db, EARLIER)?, Vec::new());
         // A part of a virtual table can't be undone. Triggers update it instead.
         let is_selected = |name: &str| {
             self.selection.has_table(name)
@@ -240,7 +240,7 @@ impl Undo<'_> {
         let is_redefined = |table: &&SchemaObject| {
             table.is_virtual && catalog::relation(&self.until, &table.name) != Some(table)
         };
-        if let Some(table) = self.past.iter().find(is_redefined).filter(|_| !self.selection.is_partial()) {
+        if let Some(table) = self.earlier.iter().find(is_redefined).filter(|_| !self.selection.is_partial()) {
             return Err(RevertError::VirtualTable(table.name.clone()));
         }
         let dropped = dropped.iter().map(|name| tables::find(db, name)).collect::<Result<_, _>>()?;
@@ -333,7 +333,7 @@ impl Undo<'_> {
         let mut notes = Vec::new();
         let is_selected = |object: &&SchemaObject| self.selection.has_table(&object.table);
         let mut current = catalog::objects(db, MAIN)?;
-        for old in self.past.iter().filter(is_selected).filter(|object| object.kind != "table") {
+        for old in self.earlier.iter().filter(is_selected).filter(|object| object.kind != "table") {
             let SchemaObject { kind, name, .. } = old;
             let [until, now] =
                 [&self.until, &current].map(|objects| objects.iter().find(|object| object.is(old)));
@@ -366,7 +366,7 @@ impl Undo<'_> {
         }
         let virtual_tables = VirtualTable::list(db, UNTIL)?;
         for new in
-            self.until.iter().filter(is_selected).filter(|new| !self.past.iter().any(|old| old.is(new)))
+            self.until.iter().filter(is_selected).filter(|new| !self.earlier.iter().any(|old| old.is(new)))
         {
             if current.iter().any(|now| now.is(new))
                 && !virtual_tables.iter().any(|table| table.owns(&new.name))

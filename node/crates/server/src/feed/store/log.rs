@@ -1,10 +1,10 @@
-//! The files of one feed: where the changes after an entry are, and how far they go.
+//! The files of one feed: finds the changes after an entry, and tracks the feed's end.
 //!
-//! Somebody may remove, replace or corrupt files. Readers notice that when they reach such a file, and the
-//! writer at its next sync. The changes before it count as removed then.
+//! Another process may remove, replace or corrupt files. Readers notice when they reach such a file, and the
+//! writer at its next sync. All changes up to the end of that file are then discarded.
 //!
-//! Changes are written at once, and synced before checkpoints and every second. An incomplete transaction at
-//! the end is cut off when the files are opened, as the log has it.
+//! Changes are written immediately, and synced before checkpoints and every second. When the files are opened, an
+//! incomplete transaction at the end is truncated; the Raft log still has it.
 
 use crate::feed::segment::{FeedRecord, HEADER, PREFIX, header, header_of_version};
 use quire_node_core::command::DbId;
@@ -26,9 +26,9 @@ use tracing::warn;
 pub(crate) struct FeedEnd {
     /// Its last transaction, or the entry after which it begins.
     pub(crate) index: u64,
-    /// The time of that, in milliseconds since 1970.
+    /// The time of that transaction, in milliseconds since 1970.
     pub(crate) time: u64,
-    /// Whether it has ended.
+    /// Why the feed has ended, if it has.
     pub(crate) reason: Option<EndReason>,
 }
 
@@ -73,7 +73,7 @@ pub(in crate::feed) enum FeedLookup {
 
 #[derive(Debug, Default)]
 pub(super) struct FeedSegments {
-    /// The entry after which all begins.
+    /// The entry after which the stored changes begin.
     oldest: u64,
     pub(super) all: VecDeque<Segment>,
 }
@@ -84,7 +84,7 @@ impl FeedLog {
         FeedLog { id, directory, files: Mutex::new(files), end, readers: AtomicUsize::new(0) }
     }
 
-    /// Begins after an entry.
+    /// Starts an empty feed after entry `first`, and removes any old files.
     pub(super) fn begin(id: DbId, directory: &Path, first: u64) -> FeedLog {
         let _ = remove_dir_all(directory);
         let files = FeedSegments { oldest: first, all: VecDeque::new() };
@@ -118,12 +118,12 @@ impl FeedLog {
         Ok(Some(FeedLog::new(id, directory, FeedSegments { oldest, all }, end)))
     }
 
-    /// Its progress.
+    /// The feed's progress.
     pub(crate) fn end(&self) -> FeedEnd {
         *self.end.borrow()
     }
 
-    /// The same, as it moves.
+    /// Watches the feed's progress.
     pub(crate) fn watch(&self) -> watch::Receiver<FeedEnd> {
         self.end.subscribe()
     }
@@ -142,7 +142,7 @@ impl FeedLog {
         lock(&self.files).all.get(1).map_or(self.end().index, |segment| segment.first)
     }
 
-    /// Removes the oldest file. False: there is none.
+    /// Removes the oldest file. Returns false if there is none.
     pub(super) fn remove_first(&self, files: &mut FeedSegments) -> bool {
         let Some(oldest) = files.all.pop_front() else { return false };
         files.oldest = files.all.front().map_or(self.end().index, |segment| segment.first);
@@ -152,13 +152,13 @@ impl FeedLog {
     }
 
     /// Removes a missing or corrupt file from the feed, with all before it. If it was the last one, the feed
-    /// begins again.
+    /// restarts.
     pub(in crate::feed) fn discard_through(&self, first: u64, why: &dyn Display) {
         let mut files = lock(&self.files);
-        // Otherwise it was removed as one of the oldest.
+        // A file that isn't listed has been trimmed already.
         let Some(at) = files.all.iter().position(|segment| segment.first == first) else { return };
         warn!(
-            "{}: {why}; the changes up to there are no longer kept",
+            "{}: {why}; discarding the changes up to the end of this file",
             path(&self.directory, first).display()
         );
         if at + 1 < files.all.len() {
@@ -209,11 +209,11 @@ fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> 
     }
     from.read_exact(&mut head)?;
     if head == header_of_version(1, id.0, first) {
-        // Before records of version 2 follow, which earlier versions would misread.
+        // Upgrade the header before appending version 2 records, which earlier versions would misread.
         file.write_all_at(&header(id.0, first), 0)?;
         file.sync_data()?;
     } else if head != header(id.0, first) {
-        let why = "it is damaged, or another version of Quire wrote it";
+        let why = "it is corrupt, or another version of Quire wrote it";
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     let mut at = HEADER;

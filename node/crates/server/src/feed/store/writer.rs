@@ -1,4 +1,4 @@
-//! Writes the files of a feed, and notices when somebody removes or replaces them.
+//! Writes the files of a feed, and detects when another process removes or replaces them.
 
 use super::log::{FeedLog, Segment, path};
 use super::{Feeds, GAP_MESSAGE, segment};
@@ -17,15 +17,15 @@ const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
 #[derive(Debug)]
 pub(in crate::feed) struct FeedWriter {
-    kept: Arc<FeedLog>,
+    log: Arc<FeedLog>,
     pub(in crate::feed) feeds: Arc<Feeds>,
     file: Option<(u64, File)>,
-    /// Buffered records, and how many of their bytes are written at once.
+    /// Buffered records. They are written once they reach `block` bytes.
     buffer: Vec<u8>,
     block: usize,
     /// The last complete transaction in the buffer: its entry, its time, and its end.
     last: Option<(u64, u64, usize)>,
-    /// Bytes of the file, and those up to the end of the last transaction.
+    /// The file's length. `committed` is the end of its last complete transaction.
     at: u64,
     committed: u64,
     is_dirty: bool,
@@ -34,9 +34,9 @@ pub(in crate::feed) struct FeedWriter {
 }
 
 impl FeedWriter {
-    pub(in crate::feed) fn new(kept: Arc<FeedLog>, feeds: &Arc<Feeds>) -> FeedWriter {
+    pub(in crate::feed) fn new(log: Arc<FeedLog>, feeds: &Arc<Feeds>) -> FeedWriter {
         FeedWriter {
-            kept,
+            log,
             feeds: feeds.clone(),
             file: None,
             buffer: Vec::new(),
@@ -79,7 +79,7 @@ impl FeedWriter {
             Some((_, _, end)) => (self.buffer.len() - end) as u64,
             None => self.at - self.committed + self.buffer.len() as u64,
         };
-        if unfinished > 0 && !self.feeds.make_space(Some((self.kept.id, unfinished))) {
+        if unfinished > 0 && !self.feeds.make_space(Some((self.log.id, unfinished))) {
             let why = "a transaction has changed more than --changes-mib allows, or the free disk space";
             return Err(io::Error::other(why));
         }
@@ -91,21 +91,21 @@ impl FeedWriter {
         self.is_dirty = true;
         if let Some((index, time, end)) = self.last.take() {
             self.committed = begun + end as u64;
-            if let Some(last) = lock(&self.kept.files).all.back_mut() {
+            if let Some(last) = lock(&self.log.files).all.back_mut() {
                 last.bytes = self.committed;
             }
-            self.kept.end.send_modify(|end| (end.index, end.time) = (index, time));
+            self.log.end.send_modify(|end| (end.index, end.time) = (index, time));
         }
         Ok(())
     }
 
     fn last_file(&self) -> Option<Segment> {
-        lock(&self.kept.files).all.back().copied()
+        lock(&self.log.files).all.back().copied()
     }
 
-    /// Other files may have replaced its own by now.
+    /// Fails if the feed has ended, as a new feed's files may have replaced this writer's.
     fn check(&self) -> io::Result<()> {
-        match self.kept.end().reason {
+        match self.log.end().reason {
             Some(_) => Err(io::Error::other(GAP_MESSAGE)),
             None => Ok(()),
         }
@@ -114,7 +114,7 @@ impl FeedWriter {
     /// Continues the last file, or begins a new one.
     fn open(&mut self, last: Option<Segment>) -> io::Result<()> {
         self.sync()?;
-        let directory = &self.kept.directory;
+        let directory = &self.log.directory;
         let (first, file) = match last {
             Some(last) => {
                 let mut file = File::options().write(true).open(path(directory, last.first))?;
@@ -123,13 +123,13 @@ impl FeedWriter {
                 (last.first, file)
             }
             None => {
-                let first = self.kept.end().index;
+                let first = self.log.end().index;
                 let path = path(directory, first);
                 let created = create_dir_all(directory).and_then(|()| File::create(&path));
                 let named = |error| io::Error::other(format!("{}: {error}", path.display()));
                 let mut file = created.map_err(named)?;
-                file.write_all(&header(self.kept.id.0, first))?;
-                lock(&self.kept.files).all.push_back(Segment { first, bytes: HEADER });
+                file.write_all(&header(self.log.id.0, first))?;
+                lock(&self.log.files).all.push_back(Segment { first, bytes: HEADER });
                 (self.at, self.is_new) = (HEADER, true);
                 (first, file)
             }
@@ -147,19 +147,19 @@ impl FeedWriter {
         };
         file.sync_data()?;
         if self.last_file().is_some_and(|last| last.first == *first) {
-            check_not_replaced(file, &path(&self.kept.directory, *first))?;
+            check_not_replaced(file, &path(&self.log.directory, *first))?;
         }
         if self.is_new {
-            sync_dir(&path(&self.kept.directory, *first))?;
-            sync_dir(&self.kept.directory)?;
-            self.kept.directory.parent().map_or(Ok(()), sync_dir)?;
+            sync_dir(&path(&self.log.directory, *first))?;
+            sync_dir(&self.log.directory)?;
+            self.log.directory.parent().map_or(Ok(()), sync_dir)?;
         }
         (self.is_dirty, self.is_new) = (false, false);
         Ok(())
     }
 }
 
-/// Fails if somebody has removed or replaced a file.
+/// Fails if `path` no longer names the open file.
 fn check_not_replaced(file: &File, path: &Path) -> io::Result<()> {
     let identity = |of: &Metadata| (of.dev(), of.ino());
     match metadata(path) {

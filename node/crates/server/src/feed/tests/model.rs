@@ -1,4 +1,4 @@
-//! A reader that follows "Apply the events" in docs/changes.md, and rejects any event that doesn't fit its copy.
+//! A reader that follows "Apply the events" in docs/changes.md, and rejects any event that doesn't fit its state.
 
 use quire_node_rowdiff::Value;
 use quire_node_rowdiff::schema::value;
@@ -112,7 +112,7 @@ impl Model {
         }
     }
 
-    /// What SQL says of a database.
+    /// Reads a database's content with SQL.
     pub(super) fn read(db: &Connection) -> Model {
         let tables = "SELECT name, NOT wr FROM pragma_table_list WHERE schema = 'main' AND type IN ('table', 'shadow') \
                       AND name NOT LIKE 'sqlite_%'";

@@ -234,22 +234,22 @@ impl Case {
         (from, to): (usize, usize),
         only: Option<&Value>,
     ) -> (Vec<Vec<Value>>, Vec<Value>) {
-        let [past, until, now] = [from, to, self.states.len() - 1].map(|state| &self.states[state][table]);
+        let [earlier, until, now] = [from, to, self.states.len() - 1].map(|state| &self.states[state][table]);
         let name = |(key, rowid): &(Value, i64)| {
             if self.schema.keys[table] == Key::None { Value::Integer(*rowid) } else { key.clone() }
         };
         let is_changed =
-            |id: &&(Value, i64)| past.get(id) != until.get(id) && only.is_none_or(|key| *key == name(id));
+            |id: &&(Value, i64)| earlier.get(id) != until.get(id) && only.is_none_or(|key| *key == name(id));
         let (mut rows, mut restored, mut skipped) = (now.clone(), Vec::new(), Vec::new());
         for id in until.keys().filter(is_changed) {
             if now.get(id) == until.get(id) {
                 rows.remove(id);
-                restored.extend(past.get(id).cloned());
+                restored.extend(earlier.get(id).cloned());
             } else {
                 skipped.push(name(id));
             }
         }
-        for (id, row) in past.iter().filter(|(id, _)| is_changed(id) && !until.contains_key(id)) {
+        for (id, row) in earlier.iter().filter(|(id, _)| is_changed(id) && !until.contains_key(id)) {
             match self.find(table, &rows, id) {
                 Some(later) if later == row || id.0 != Value::Null => skipped.push(name(id)),
                 _ => restored.push(row.clone()),
@@ -312,7 +312,7 @@ fn run(rng: &mut Rng, log: &mut Vec<String>) -> String {
     let rows = (0..10).map(|n| case.schema.insert(rng, usize::from(n >= 6))).collect();
     case.commit(rows);
     random_commits(&mut case, rng, 1);
-    let (from, past_links) = (case.states.len() - 1, case.links());
+    let (from, earlier_links) = (case.states.len() - 1, case.links());
     let undone = 1 + rng.below(2);
     random_commits(&mut case, rng, undone);
     let (range, later) = ((from, case.states.len() - 1), rng.below(4));
@@ -355,7 +355,7 @@ fn run(rng: &mut Rng, log: &mut Vec<String>) -> String {
             false => (sorted(&now[table]), Vec::new()),
         });
     let fires = !is_revert && (!tables.is_empty() || only.is_some());
-    let is_known = |link: &Vec<Value>| past_links.contains(link) || now_links.contains(link);
+    let is_known = |link: &Vec<Value>| earlier_links.contains(link) || now_links.contains(link);
     let was_orphan = |link: &Vec<Value>| is_known(&[&link[..TAG], &[Value::Null]].concat());
 
     let (undone, notes) = match attempt(false) {
