@@ -11,8 +11,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn variable(name: &str) -> Result<OsString, String> {
-    std::env::var_os(name).ok_or_else(|| format!("cargo didn't set {name}"))
+fn variable(name: &str) -> Result<OsString, Box<dyn Error>> {
+    std::env::var_os(name).ok_or_else(|| format!("cargo didn't set {name}").into())
 }
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -1,6 +1,6 @@
-//! Commands that begin with a dot: which there are, how a line becomes one, and those that set something.
+//! Dot commands: their table, their parser, and those that change a setting.
 
-use super::error::ShellError;
+use super::error::{ParseError, ShellError};
 use super::mode::Mode;
 use super::session::LEVELS;
 use super::{Flow, Shell, dot_cluster, dot_files, dot_import, dot_schema};
@@ -16,10 +16,10 @@ enum Category {
     Shell,
 }
 
-/// As `.help` shows them.
+/// The headings of `.help`, in order.
 const CATEGORIES: [(Category, &str); 6] = [
     (Category::Inspect, "See what is there"),
-    (Category::Results, "Choose how results look"),
+    (Category::Results, "Format results"),
     (Category::Files, "Move data in and out"),
     (Category::Statements, "Choose how statements run"),
     (Category::Cluster, "See and change the cluster"),
@@ -28,7 +28,7 @@ const CATEGORIES: [(Category, &str); 6] = [
 
 /// Unsupported commands of `sqlite3`, with their alternatives.
 const UNSUPPORTED: [(&str, &str); 4] = [
-    ("open", "the databases are the cluster's: .db NAME goes on with another one"),
+    ("open", "the databases are the cluster's: .db NAME switches to another one"),
     ("save", ".backup FILE does that"),
     ("once", ".output FILE does that until the next .output"),
     ("load", "the node loads no extensions"),
@@ -36,7 +36,7 @@ const UNSUPPORTED: [(&str, &str); 4] = [
 
 pub(super) struct DotCommand {
     category: Category,
-    /// Without the dot; the first is its own, the others are rqlite's or SQLite's.
+    /// Names without the dot. The first is the primary one; the others are aliases from rqlite or SQLite.
     pub(super) names: &'static [&'static str],
     arguments: &'static str,
     help: &'static str,
@@ -79,8 +79,8 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     Shell, ["help"], "[COMMAND]", 1, "List the commands, or explain one", help;
     Files, ["import"], "[--csv|--tabs] [--skip N] [--header|--no-header] [--encoding NAME] FILE TABLE", 10, "Load the rows of a text file, such as CSV, into a table", dot_import::import;
     Inspect, ["indexes", "indices"], "[TABLE]", 1, "List the indexes", dot_schema::indexes;
-    Cluster, ["leader"], "[transfer [NODE_ID]]", 2, "Show the leader, or have it hand over the lead", dot_cluster::leader;
-    Statements, ["level", "consistency"], "[LEVEL]", 1, "Choose how new reads are: none, weak, linearizable, strong, auto", level;
+    Cluster, ["leader"], "[transfer [NODE_ID]]", 2, "Show the leader, or transfer leadership", dot_cluster::leader;
+    Statements, ["level", "consistency"], "[LEVEL]", 1, "Set read consistency: none, weak, linearizable, strong, auto", level;
     Results, ["mode"], "[MODE [TABLE]]", 2,
         "Choose the output format, such as box, csv, spreadsheet or json", mode;
     Cluster, ["nodes"], "", 0, "List the nodes of the cluster", dot_cluster::nodes;
@@ -95,7 +95,7 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
     Shell, ["quit", "exit"], "[STATUS]", 1, "Leave the shell", quit;
     Files, ["read"], "FILE", 1, "Run the statements and commands of a file", dot_files::read;
     Cluster, ["ready"], "", 0, "Show whether the node serves", dot_cluster::ready;
-    Cluster, ["remove"], "NODE_ID", 1, "Remove a member from the cluster for good", dot_cluster::remove;
+    Cluster, ["remove"], "NODE_ID", 1, "Remove a member from the cluster permanently", dot_cluster::remove;
     Files, ["restore"], "[--force] FILE", 2, "Replace the database by a SQLite file or an SQL script", dot_files::restore;
     Inspect, ["schema"], "[PATTERN]", 1, "Show the CREATE statements of tables, indexes, views and triggers", dot_schema::schema;
     Results, ["separator"], "TEXT", 1, "Print this between the columns of a list", |shell, args| {
@@ -115,9 +115,9 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
 };
 
 pub(super) fn run(shell: &mut Shell, line: &str) -> Result<Flow, ShellError> {
-    let mut words = split(line).map_err(ShellError::message)?;
+    let mut words = split(line)?;
     let name = words.remove(0).trim_start_matches('.').to_lowercase();
-    let command = find(&name).map_err(ShellError::Message)?;
+    let command = find(&name)?;
     if words.len() > command.max_args {
         return Err(usage(command));
     }
@@ -136,7 +136,7 @@ pub(super) fn usage_error<T>() -> Result<T, ShellError> {
 }
 
 /// Finds a command by name or unique prefix; the error has suggestions.
-fn find(name: &str) -> Result<&'static DotCommand, String> {
+fn find(name: &str) -> Result<&'static DotCommand, ParseError> {
     if let Some(exact) = COMMANDS.iter().find(|command| command.names.contains(&name)) {
         return Ok(exact);
     }
@@ -145,11 +145,11 @@ fn find(name: &str) -> Result<&'static DotCommand, String> {
         [] => {
             let unsupported = UNSUPPORTED.iter().find(|(other, _)| *other == name);
             let hint = unsupported.map_or(".help lists them", |(_, hint)| hint);
-            Err(format!("there is no command .{name}; {hint}"))
+            Err(ParseError::UnknownCommand { name: name.to_owned(), hint })
         }
         [ref others @ .., (last, _)] => {
             let others: Vec<String> = others.iter().map(|(name, _)| format!(".{name}")).collect();
-            Err(format!(".{name} may be {} or .{last}", others.join(", ")))
+            Err(ParseError::AmbiguousCommand { name: name.to_owned(), others, last })
         }
     }
 }
@@ -163,8 +163,9 @@ fn by_prefix(name: &str) -> Vec<(&'static str, &'static DotCommand)> {
     COMMANDS.iter().filter_map(begins).collect()
 }
 
-/// The words of a line. One in quotes may have spaces; in double quotes, `\t`, `\n`, `\"` and `\\` have their meaning.
-fn split(line: &str) -> Result<Vec<String>, String> {
+/// Splits a line into words. A quoted word may contain spaces; double quotes also allow the escapes `\t`, `\n`,
+/// `\"` and `\\`.
+fn split(line: &str) -> Result<Vec<String>, ParseError> {
     let mut words = Vec::new();
     let mut chars = line.chars().peekable();
     loop {
@@ -183,7 +184,7 @@ fn split(line: &str) -> Result<Vec<String>, String> {
                         None => {}
                     },
                     Some(c) => word.push(c),
-                    None => return Err(format!("{first} is never closed")),
+                    None => return Err(ParseError::UnclosedQuote(first)),
                 }
             }
         } else {
@@ -193,7 +194,7 @@ fn split(line: &str) -> Result<Vec<String>, String> {
         }
         words.push(word);
     }
-    if words.is_empty() { Err("a command is missing".into()) } else { Ok(words) }
+    if words.is_empty() { Err(ParseError::MissingCommand) } else { Ok(words) }
 }
 
 fn is_on(args: &[String]) -> Result<bool, ShellError> {
@@ -208,7 +209,7 @@ fn mode(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(name) = args.first() else {
         return Ok(shell.output.line(shell.style.mode.name())?);
     };
-    shell.style.mode = Mode::find(name).map_err(ShellError::Message)?;
+    shell.style.mode = Mode::find(name)?;
     if let Some(table) = args.get(1) {
         shell.style.table.clone_from(table);
     }
@@ -233,7 +234,7 @@ fn timeout(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     let Some(text) = args.first() else {
         return Ok(shell.output.line(&format!("{:?}", shell.session.timeout))?);
     };
-    // Whoever means seconds says so as elsewhere.
+    // A duration has the same syntax as in the HTTP API.
     let parsed = Params::parse(&format!("timeout={text}")).duration("timeout");
     match parsed.map_err(|why| ShellError::Message(why.to_string()))? {
         Some(timeout) if timeout.as_millis() > 0 && timeout.as_secs() <= 3600 => {
@@ -260,7 +261,7 @@ fn show(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
         ("bail", flag(shell.has_bail)),
         ("changes", flag(shell.has_changes)),
         ("db", shell.session.chosen_database().unwrap_or("(the default)").to_owned()),
-        ("headers", shell.style.headers.map_or_else(|| "as the mode has it".into(), flag)),
+        ("headers", shell.style.headers.map_or_else(|| "(the mode's default)".into(), flag)),
         ("level", shell.session.level.clone()),
         ("mode", shell.style.mode.name().to_owned()),
         ("nullvalue", format!("{:?}", shell.style.null)),
@@ -283,7 +284,7 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
         Err(why) => {
             let found = by_prefix(&name);
             if found.is_empty() {
-                return Err(ShellError::Message(why));
+                return Err(why.into());
             }
             found.into_iter().map(|(_, command)| command).collect()
         }
@@ -294,7 +295,7 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
     Ok(())
 }
 
-/// All commands by what they are for, a line for each.
+/// All commands by category, one per line.
 fn overview() -> String {
     let mut text = String::new();
     for (category, heading) in CATEGORIES {
@@ -313,7 +314,7 @@ impl DotCommand {
         format!(".{} {}", self.names[0], self.arguments).trim_end().to_owned()
     }
 
-    /// Without what would need a line of its own.
+    /// The usage, abbreviated to fit the first column of the overview.
     fn short(&self) -> String {
         let usage = self.usage();
         if usage.chars().count() <= 32 { usage } else { format!(".{} …", self.names[0]) }
@@ -348,7 +349,7 @@ mod tests {
         }
         assert_eq!(find("tab").unwrap().names, ["tables"]);
         assert_eq!(find("consist").unwrap().names, ["level", "consistency"]);
-        let why = |name| find(name).map(|command| command.names[0]).unwrap_err();
+        let why = |name| find(name).map(|command| command.names[0]).unwrap_err().to_string();
         assert_eq!(why("t"), ".t may be .tables, .timeout or .timer");
         assert_eq!(why("rea"), ".rea may be .read or .ready");
         assert_eq!(why("none"), "there is no command .none; .help lists them");

@@ -1,5 +1,6 @@
 //! Errors of statements and commands, by what the shell does after them.
 
+use super::mode::MODES;
 use std::io;
 
 #[derive(Debug, thiserror::Error)]
@@ -33,5 +34,30 @@ impl From<io::Error> for ShellError {
 impl From<anyhow::Error> for ShellError {
     fn from(error: anyhow::Error) -> ShellError {
         ShellError::Message(format!("{error:#}"))
+    }
+}
+
+/// An invalid dot command or mode name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParseError {
+    #[error("a command is missing")]
+    MissingCommand,
+    #[error("{0} is never closed")]
+    UnclosedQuote(char),
+    #[error("there is no command .{name}; {hint}")]
+    UnknownCommand { name: String, hint: &'static str },
+    #[error(".{name} may be {} or .{last}", .others.join(", "))]
+    AmbiguousCommand { name: String, others: Vec<String>, last: &'static str },
+    #[error("there is no mode {0}; there are {known}", known = mode_names())]
+    UnknownMode(String),
+}
+
+fn mode_names() -> String {
+    MODES.map(|(name, _)| name).join(", ")
+}
+
+impl From<ParseError> for ShellError {
+    fn from(error: ParseError) -> ShellError {
+        ShellError::Message(error.to_string())
     }
 }

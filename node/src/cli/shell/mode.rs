@@ -1,6 +1,7 @@
-//! How results look. All modes but those of [`super::table`] print a row as soon as they have it.
+//! Output formats. All modes but those of [`super::table`] print each row as soon as it arrives.
 
 use super::cell::{Cell, hex, quote_json};
+use super::error::ParseError;
 use super::output::ShellOutput;
 use super::reply::Rows;
 use super::table::TextTable;
@@ -53,17 +54,16 @@ impl Mode {
         exact.or_else(|| begins.next().filter(|_| begins.next().is_none())).map(|(_, mode)| *mode)
     }
 
-    /// The same, or an error that lists the modes.
-    pub(super) fn find(name: &str) -> Result<Mode, String> {
-        let known = || MODES.map(|(name, _)| name).join(", ");
-        Mode::named(name).ok_or_else(|| format!("there is no mode {name}; there are {}", known()))
+    /// Like `named`, with an error that lists the modes.
+    pub(super) fn find(name: &str) -> Result<Mode, ParseError> {
+        Mode::named(name).ok_or_else(|| ParseError::UnknownMode(name.to_owned()))
     }
 
     pub(super) fn name(self) -> &'static str {
         MODES.iter().find(|(_, mode)| *mode == self).map_or("", |(name, _)| name)
     }
 
-    /// Whether headings are printed unless somebody decides.
+    /// Whether headings are printed by default.
     fn has_headers(self) -> bool {
         self.is_table() || self == Mode::Spreadsheet
     }
@@ -78,7 +78,7 @@ impl Mode {
 #[derive(Clone, Debug)]
 pub(super) struct Style {
     pub(super) mode: Mode,
-    /// Whether headings are printed; `None`: as the mode has it.
+    /// Whether headings are printed; `None`: the mode's default.
     pub(super) headers: Option<bool>,
     pub(super) null: String,
     /// Between the columns of a list.
@@ -124,7 +124,7 @@ impl<'a> Printer<'a> {
         self.output.is_terminal() && (self.style.mode.is_table() || self.style.mode == Mode::Line)
     }
 
-    /// The text for NULL, which people must be able to tell from the empty text.
+    /// The text for NULL. At a terminal, it must differ from the empty string.
     fn null(&self) -> &'a str {
         if self.style.null.is_empty() && self.is_for_people() { "NULL" } else { &self.style.null }
     }
@@ -227,8 +227,8 @@ impl Rows for Printer<'_> {
     }
 }
 
-/// A text as RFC 4180 has it. What could be taken for something else is quoted: the empty text, what stands for NULL or reads
-/// as a BLOB, and what has a meaning at the beginning of a file.
+/// A field as in RFC 4180. Ambiguous text is quoted too: the empty string, the text for NULL, a BLOB literal,
+/// and anything that has a meaning at the beginning of a file.
 fn csv(text: &str, null: &str) -> String {
     let must = text.is_empty()
         || text == null
