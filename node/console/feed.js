@@ -29,7 +29,7 @@ export async function recentCommits(api, database, signal) {
     const path = `/db/changes?${new URLSearchParams({ db: name, from: String(from) })}`;
     for await (const line of api.lines(path, AbortSignal.any([signal, enough.signal]))) {
       if (line.events) add(commits, line);
-      // The feed goes on for ever.
+      // The feed never ends.
       if (line.index >= index && !line.more) break;
     }
     enough.abort();

@@ -344,7 +344,7 @@ export class Grid {
     } else if (event.code === 'KeyS' && event.altKey && !isFar) {
       this.source.onsort?.(column);
     } else if (this.typing.key(event)) {
-      // The field gets what is typed, and nobody else: a question mark asks for no help here.
+      // Only the field gets the key, so that `?` doesn't open the help.
       event.stopPropagation();
       return;
     } else if (event.key === 'Enter' && isFar) {
@@ -515,7 +515,7 @@ function position(cell, left, width) {
 }
 
 /**
- * A value in a cell. NULL and BLOB get their look from the style sheet, so that no text looks like them.
+ * A value in a cell. NULL and BLOB are styled by the style sheet, so that no text can be mistaken for them.
  * @param {Value} value
  */
 export function shown(value) {

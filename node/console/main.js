@@ -236,7 +236,7 @@ export class App {
   }
 
   /**
-   * Whether a table is somebody's own: a full-text index keeps its data in others.
+   * Whether a table is a user's table: a full-text index keeps its data in others.
    * @param {{ table?: string }} of
    */
   isOwn({ table }) {
@@ -303,7 +303,7 @@ export class App {
 
   /**
    * The database to open: that of the last visit, or else the largest. `main` is created by any request for it, and may be
-   * empty for good.
+   * empty permanently.
    */
   get ownDatabase() {
     const last = this.databases.find(({ name }) => name === this.database);
@@ -395,7 +395,7 @@ export class App {
     fill(this.health, dot(severity), h('span', {}, short), h('span', { class: 'between' }, ' · '), h('span', {}, state));
   }
 
-  /** The node is dead: goes on at another one. */
+  /** The node is dead: fails over to another one. */
   async failOver() {
     const { session } = this.api;
     this.banner.hidden = false;

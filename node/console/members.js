@@ -46,7 +46,7 @@ const MAX_ARCHIVE_LAG = 5000;
  * @property {boolean} ready
  * @property {string | null} disk_full
  * @property {string | null} [disk_stalled]
- * @property {string | null} [removed] the cluster goes on without this node
+ * @property {string | null} [removed] the cluster continues without this node
  * @property {Archive | null} [archive]
  * @property {number} database_count
  * @property {Replica[]} databases

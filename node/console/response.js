@@ -122,7 +122,7 @@ export class ResponseParser {
       default: {
         let end = at;
         while (end < text.length && !endsScalar(text.charCodeAt(end))) end += 1;
-        // A number may go on.
+        // A number may continue.
         if (end === text.length) return at;
         this.put(this.scalar(text.slice(at, end)));
         return end;

@@ -97,7 +97,7 @@ function closes(text, start, quote) {
 }
 
 /**
- * What a name token says, without its quotes.
+ * The name in a token, without its quotes.
  * @param {string} text
  * @param {Token} token
  */

@@ -57,7 +57,7 @@ export class Tree {
       ({ name, columns, isShadow }) =>
         isShadow ? wanted !== '' && has(name) : has(name) || columns.some((column) => has(column.name)),
     );
-    // Not while somebody uses it: the focus would be lost.
+    // Not while it is in use: the focus would be lost.
     const focused = document.activeElement instanceof HTMLElement ? document.activeElement.dataset.key : undefined;
     fill(
       this.list,

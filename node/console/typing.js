@@ -1,5 +1,5 @@
 // The field in which a cell of a grid is changed, with the keys of a spreadsheet: what is typed replaces the value, F2 and Enter
-// change it, Delete makes it NULL. Enter and Tab go on to the next cell, Escape leaves the value as it was.
+// change it, Delete makes it NULL. Enter and Tab move to the next cell, Escape leaves the value as it was.
 
 import { h } from './dom.js';
 import { plain } from './value.js';
@@ -100,7 +100,7 @@ export class Typing {
 
   /** @param {KeyboardEvent} event */
   typed(event) {
-    // Whoever saves means this value, too.
+    // Saving includes the value that is being typed.
     if (event.key === 's' && (event.ctrlKey || event.metaKey)) {
       this.finish();
       return;

@@ -2,7 +2,7 @@
 //! as typed. [`quire_node_engine::config`] checks them.
 //!
 //! All commands share one grammar: `--db NAME`, `--table TABLE`, `--at`, `--from` and `--to TIME`, `--force` to
-//! overwrite, `--yes` to skip a question, and `--dry-run`. Former spellings are hidden aliases.
+//! overwrite, `--yes` to skip a confirmation, and `--dry-run`. Former spellings are hidden aliases.
 
 mod bench;
 mod client;
@@ -126,9 +126,9 @@ pub enum CliCommand {
     #[command(
         long_about = "Show which rows of a database each transaction has changed, with the values before and after: no triggers, \
         and no change to the app. Each line is a transaction, as JSON; one that only names a log entry says that all was read up to \
-        there. Those of the past need an archive (quire node --archive), those that come need quire node --changes.",
+        there. Earlier changes need an archive (quire node --archive), and live ones need quire node --changes.",
         after_help = with_times("Who changed this row, and when:\n  quire changes --db app --table orders --key 42 --from -7d\n\n\
-        All rows, then each change as it comes:\n  quire changes --db app --snapshot\n\n\
+        All rows, then each change as it happens:\n  quire changes --db app --snapshot\n\n\
         A webhook, sent from one node at a time:\n  quire run --single=hook --restart -- quire changes --db app --to https://example.org/hook")
     )]
     Changes(ChangesArgs),
@@ -136,7 +136,7 @@ pub enum CliCommand {
     #[command(
         long_about = "Run SQL, at a prompt or in a pipe, on a node of Quire or any server with rqlite's API. At a prompt \
         there are history, completion (Tab), statements of several lines, and commands that begin with a dot: .help \
-        lists them. BEGIN opens a transaction, which COMMIT ends. When a node dies, the shell goes on at another. Without \
+        lists them. BEGIN opens a transaction, which COMMIT ends. When a node dies, the shell fails over to another. Without \
         a terminal it reads statements from standard input, prints results without headings, columns separated by '|', \
         and fails if any statement did.",
         after_help = with_times("Examples:\n  quire shell --db shop\n  quire shell 10.0.0.1:4001,10.0.0.2:4001 --db shop\n  \
@@ -169,23 +169,23 @@ pub enum CliCommand {
     Inspect(Inspect),
     /// Measure commits through the VFS against plain SQLite.
     Bench(BenchArgs),
-    /// Remove a node from the cluster for good.
+    /// Remove a node from the cluster permanently.
     #[command(
-        long_about = "Remove a member from the cluster for good, voter or read replica, running or not. \
-        A leader that is to go hands the lead over first. It takes a majority of the voters to remove one. \
-        The removed node notices, says so in its log and its status, and serves no more writes; stop it. Its id \
+        long_about = "Remove a member from the cluster permanently, voter or read replica, running or not. \
+        A leader transfers leadership first. It takes a majority of the voters to remove one. \
+        The removed node reports this in its log and its status, and serves no more writes; stop it. Its id \
         must never be used again: the machine may come back under a new id, with an empty directory and --join."
     )]
     Remove(RemoveArgs),
-    /// Show the leader, or transfer the lead.
+    /// Show the leader, or transfer leadership.
     #[command(
-        long_about = "Without --to and --step-down: show which node leads. Otherwise transfer the lead to the \
-        node named, or to the voter that can best take it, and wait until that one leads."
+        long_about = "Without --to and --step-down: show which node leads. Otherwise transfer leadership to the \
+        node named, or to the most suitable voter, and wait until that one leads."
     )]
     Leader(LeaderArgs),
-    /// Make a stopped node the only voter, after a majority was lost for good.
+    /// Make a stopped node the only voter, after a majority was lost permanently.
     #[command(
-        long_about = "When a majority of the voters is gone for good: make one survivor, which must be \
+        long_about = "When a majority of the voters is lost permanently: make one survivor, which must be \
         stopped, the only voter of its cluster. It shows what may be lost, and asks; without a terminal it \
         needs --yes. Afterwards start the node, and let others join under new \
         node ids with empty directories. Check every survivor with --dry-run first, and recover the one with the greatest last \
@@ -196,8 +196,8 @@ pub enum CliCommand {
     Passwd,
     /// Look up the outcome of a transaction.
     #[command(
-        long_about = "Look up the outcome of a transaction of which the app was not told: an error in COMMIT \
-        whose line in SQLite's error log says `outcome of transaction ID on NAME unknown`. Any node may be asked; it \
+        long_about = "Look up the outcome of a transaction whose result the app didn't get: an error in COMMIT \
+        whose line in SQLite's error log says `outcome of transaction ID on NAME unknown`. It works on any node, which \
         remembers the last 4096 transactions of each database, of those that it has read from its log since its start."
     )]
     Tx(TxArgs),

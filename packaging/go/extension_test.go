@@ -13,7 +13,7 @@ func TestUnpackRepairsAndKeepsOthersOut(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(path, []byte("damaged"), 0o600); err != nil {
+	if err := os.WriteFile(path, []byte("corrupt"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	if again, err := unpack(directory); err != nil || again != path {

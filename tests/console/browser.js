@@ -32,7 +32,7 @@ async function open(browser, address, options = {}) {
   const page = await context.newPage();
   const faults = [];
   page.on('pageerror', (error) => faults.push(error.stack));
-  // Requests that fail are reported here, too; the cases look at what becomes of them.
+  // Requests that fail are reported here, too; the test cases check how they are handled.
   page.on('console', (message) => {
     if (message.type() === 'error' && !/Failed to load resource|ERR_/.test(message.text())) faults.push(message.text());
   });

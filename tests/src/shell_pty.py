@@ -104,7 +104,7 @@ shell.type("SELECT 7 FROM afterw" + TAB, r"FROM afterwards$")
 shell.type(INTERRUPT, r"\n" + PROMPT)
 shell.type("SELECT 'never" + ENTER, r"\n\s*'\.\.\.> $")
 shell.type(INTERRUPT, r"\n" + PROMPT)
-# It ends a statement that runs, and the shell goes on.
+# It ends a statement that runs, and the shell continues.
 shell.type("WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n+1 FROM c) SELECT max(n) FROM c;" + ENTER, r"\n$")
 shell.interrupt()
 # What is pasted, or typed while a statement runs, is kept: of 20 statements one ran.

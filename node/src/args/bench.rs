@@ -9,7 +9,7 @@ pub struct DemoArgs {
     /// Orders that the app writes.
     #[arg(long, default_value_t = 600, value_name = "N")]
     pub orders: u32,
-    /// The loadable extension [default: beside this program, else the one that it carries].
+    /// The loadable extension [default: beside this program, else the embedded one].
     #[arg(long, env = "QUIRE_EXTENSION", value_name = "FILE")]
     pub extension: Option<PathBuf>,
     /// Keep the data directories, and print their paths.
@@ -29,7 +29,7 @@ pub struct BenchArgs {
     /// Seconds per measurement; plain SQLite and Quire take turns.
     #[arg(long, default_value_t = 2, value_name = "S")]
     pub seconds: u64,
-    /// Write on a node that doesn't lead.
+    /// Write on a follower.
     #[arg(long)]
     pub follower: bool,
     /// Show when each step of a commit on the leader happens, instead of measuring.
@@ -38,7 +38,7 @@ pub struct BenchArgs {
     /// Also count system calls and allocations, which slows the commits. Needs `perf`, and usually root.
     #[arg(long, conflicts_with = "trace")]
     pub calls: bool,
-    /// Turns of each.
+    /// Number of measurements of each.
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub turns: u32,
     /// Measure one-row commits of PostgreSQL in turns, too, by `pgbench`: postgres://USER@HOST/DATABASE.
@@ -51,7 +51,7 @@ pub struct BenchArgs {
 /// Flags of all benchmarks of an app.
 #[derive(Clone, Debug, Args)]
 pub struct BenchAppArgs {
-    /// The loadable extension [default: beside this program, else the one that it carries].
+    /// The loadable extension [default: beside this program, else the embedded one].
     #[arg(long, env = "QUIRE_EXTENSION", value_name = "FILE")]
     pub extension: Option<PathBuf>,
     /// Print JSON.
@@ -87,7 +87,7 @@ pub struct BenchReadsArgs {
     /// Seconds per measurement; plain SQLite and Quire take turns.
     #[arg(long, default_value_t = 1, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Turns of each.
+    /// Number of measurements of each.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
     #[command(flatten)]
@@ -103,7 +103,7 @@ pub struct BenchLargeArgs {
     /// Size of the table, whose rows have 100 bytes.
     #[arg(long, default_value_t = 100, value_name = "MB", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub megabytes: u32,
-    /// Turns of each.
+    /// Number of measurements of each.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
     #[command(flatten)]
@@ -116,10 +116,10 @@ pub struct BenchRecoveryArgs {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(3..=9))]
     pub nodes: u32,
-    /// Megabytes that are written while the node is away.
+    /// Megabytes that are written while the node is down.
     #[arg(long, default_value_t = 20, value_name = "MB", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub megabytes: u32,
-    /// How often the leader is killed.
+    /// How many times the leader is killed.
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
     #[command(flatten)]
@@ -135,10 +135,10 @@ pub struct BenchAllArgs {
     /// Seconds per measurement.
     #[arg(long, default_value_t = 1, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Turns of each.
+    /// Number of measurements of each.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
-    /// How many HTTP clients at the same time; several numbers are measured one after the other.
+    /// Number of concurrent HTTP clients; several numbers are measured one after the other.
     #[arg(long, default_value = "1,16,64,256", value_delimiter = ',', value_name = "C",
         value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub concurrency: Vec<u16>,
@@ -161,7 +161,7 @@ pub struct BenchWritersArgs {
     /// Seconds per measurement, of which there are five in a turn.
     #[arg(long, default_value_t = 2, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
-    /// Turns.
+    /// Number of turns.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
     #[command(flatten)]
@@ -174,23 +174,23 @@ pub struct BenchHttpArgs {
     /// The server, http://HOST:PORT or https://HOST:PORT [default: a temporary cluster].
     #[arg(long, value_name = "URL")]
     pub url: Option<String>,
-    /// Another such server, measured in turns with the first and asked by the same user; or postgres://USER@HOST/DATABASE,
-    /// which `pgbench` measures.
+    /// Another such server, measured in turns with the first and with the same credentials; or
+    /// postgres://USER@HOST/DATABASE, which `pgbench` measures.
     #[arg(long, value_name = "URL")]
     pub beside: Option<String>,
-    /// Who asks, if the server lets only its users ask.
+    /// Credentials, if the server requires authentication.
     #[arg(long, env = "QUIRE_USER", value_name = "NAME:PASSWORD", hide_env_values = true)]
     pub user: Option<String>,
-    /// The CA that vouches for the server's HTTPS, in PEM.
+    /// The CA certificate for the server's HTTPS, in PEM.
     #[arg(long, env = "QUIRE_CACERT", value_name = "FILE")]
     pub cacert: Option<PathBuf>,
-    /// Take any certificate, whosever it is.
+    /// Don't verify the server's certificate.
     #[arg(long)]
     pub insecure: bool,
     /// Number of nodes of the temporary cluster.
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub nodes: u32,
-    /// How many clients at the same time; several numbers are measured one after the other.
+    /// Number of concurrent clients; several numbers are measured one after the other.
     #[arg(long, default_value = "1,4,16,64", value_delimiter = ',', value_name = "C",
         value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub concurrency: Vec<u16>,
@@ -200,7 +200,7 @@ pub struct BenchHttpArgs {
     /// Seconds per measurement; plain SQLite and the server take turns.
     #[arg(long, default_value_t = 2, value_name = "S")]
     pub seconds: u64,
-    /// Turns of each.
+    /// Number of measurements of each.
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub turns: u32,
     /// Print JSON.
@@ -217,7 +217,7 @@ pub struct HostArgs {
     /// The database, as a path or a URI.
     #[arg(long)]
     pub database: String,
-    /// What to do, read from standard input line by line if absent.
+    /// The SQL to run [default: each line of standard input].
     #[arg(long)]
     pub run: Option<String>,
 }

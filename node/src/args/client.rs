@@ -1,4 +1,4 @@
-//! Flags of the commands that ask a running node.
+//! Flags of the commands that are clients of a running node.
 
 use super::ConfirmArgs;
 use clap::Args;
@@ -7,16 +7,16 @@ use std::path::PathBuf;
 /// The default address of a node.
 const DEFAULT: &str = "127.0.0.1:4001";
 
-/// Flags of every command that asks a running node.
+/// Flags of every command that connects to a running node.
 #[derive(Clone, Debug, Args)]
 pub struct ClientArgs {
     /// HTTP address of a node; https://HOST:PORT if it uses HTTPS.
     #[arg(long, env = "QUIRE_HTTP_ADDR", default_value = DEFAULT, value_name = "HOST:PORT")]
     pub http_addr: String,
-    /// Who asks, if the node lets only its users ask.
+    /// Credentials, if the node requires authentication.
     #[arg(long, env = "QUIRE_USER", value_name = "NAME:PASSWORD", hide_env_values = true)]
     pub user: Option<String>,
-    /// The CA that vouches for the node's HTTPS, in PEM.
+    /// The CA certificate for the node's HTTPS, in PEM.
     #[arg(long, env = "QUIRE_CACERT", value_name = "FILE")]
     pub cacert: Option<PathBuf>,
     /// Print JSON.
@@ -52,7 +52,7 @@ pub struct ShellArgs {
     /// for it.
     #[arg(long, env = "QUIRE_USER", value_name = "NAME[:PASSWORD]", hide_env_values = true)]
     pub user: Option<String>,
-    /// The CA that vouches for the node's HTTPS, in PEM.
+    /// The CA certificate for the node's HTTPS, in PEM.
     #[arg(long, env = "QUIRE_CACERT", value_name = "FILE")]
     pub cacert: Option<PathBuf>,
     /// Format of results: list, csv, spreadsheet, tabs, json, line, column, table, box, markdown, insert or quote
@@ -97,10 +97,10 @@ pub struct RemoveArgs {
 /// Flags of `quire leader`.
 #[derive(Clone, Debug, Args)]
 pub struct LeaderArgs {
-    /// Transfer the lead to the voter with this id or name.
+    /// Transfer leadership to the voter with this id or name.
     #[arg(long, value_name = "NODE")]
     pub to: Option<String>,
-    /// Transfer the lead to the voter that can best take it.
+    /// Transfer leadership to the most suitable voter.
     #[arg(long, conflicts_with = "to")]
     pub step_down: bool,
     #[command(flatten)]
@@ -116,7 +116,7 @@ pub struct TxArgs {
     /// Its database, if known.
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
-    /// The entry that it was written on, as in the app's log line. The answer then says whether the node
+    /// The log index that it was based on, as in the app's log line. With it, the node can check that it
     /// remembers all transactions since.
     #[arg(long, value_name = "N")]
     pub base: Option<u64>,
@@ -145,7 +145,7 @@ pub enum ConfigAction {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Return a setting to its default on all nodes, whatever their flags say.
+    /// Return a setting to its default on all nodes, regardless of their flags.
     Unset {
         /// The setting.
         key: String,
@@ -162,7 +162,7 @@ pub struct VerifyArgs {
     /// Also checkpoint every database on every node, and compare SHA-256 of the files. Writers wait meanwhile.
     #[arg(long)]
     pub files: bool,
-    /// Also have every node read all its pages, and repair what is damaged.
+    /// Also have every node read all its pages, and repair corrupt ones.
     #[arg(long)]
     pub scrub: bool,
     /// Also restore each database from the archive into a temporary file, and compare its checksum. Needs the

@@ -21,7 +21,7 @@ pub enum Db {
     /// Drop a database on all nodes.
     #[command(
         long_about = "Drop a database on all nodes, with all that it has. Apps that have it open are refused when they \
-        write, and read on what they have until they close it. One of the same name that is created later is another \
+        write, and can read their last state until they close it. One of the same name that is created later is another \
         database."
     )]
     Drop {
@@ -43,10 +43,10 @@ pub enum Db {
     /// Import a SQLite file or an SQL script as a database, or a CSV file as a table.
     #[command(
         long_about = "Make a database of a SQLite file, in whatever journal mode (its WAL, beside it, is read, too) \
-        and with whatever page size, or of an SQL script. A file that other processes write meanwhile is read as it is at \
-        one moment; one in WAL mode is copied to the temporary directory for that. Into a database that exists, the pages \
+        and with whatever page size, or of an SQL script. A file that other processes write meanwhile is read as of \
+        one point in time; one in WAL mode is copied to the temporary directory for that. Into a database that exists, the pages \
         are converted to its page size.\n\n\
-        Or put the rows of a text file, such as CSV, into a table. Separator, headings, encoding and types are found out. \
+        Or put the rows of a text file, such as CSV, into a table. Separator, headings, encoding and types are detected. \
         A table that exists gets them in the columns that the headings name.\n\n\
         The file may have any size and be compressed by gzip. All of it becomes one transaction: apps see one switch, and \
         if anything fails nothing is changed."
@@ -62,7 +62,7 @@ pub enum Db {
         after_help = with_times("Example:\n  quire db diff --from -10m --table orders")
     )]
     Diff(DiffArgs),
-    /// Create a database from a past state of another one.
+    /// Create a database from another one as of a point in time.
     #[command(after_help = with_times("Example:\n  quire db fork app-test --db app --at yesterday"))]
     Fork(ForkArgs),
     /// Return a database or some tables to a point in time.
@@ -164,7 +164,7 @@ pub struct ChangesArgs {
     /// Continue with new changes as they happen.
     #[arg(long, short)]
     pub follow: bool,
-    /// Begin with all present rows, and continue with new changes.
+    /// Begin with all current rows, and continue with new changes.
     #[arg(long, conflicts_with = "from")]
     pub snapshot: bool,
     /// Only this table; may be repeated.
@@ -256,7 +256,7 @@ pub struct BackupArgs {
     /// Only this table; may be repeated. Needs --format sql.
     #[arg(long = "table", alias = "tables", value_delimiter = ',', value_name = "TABLE")]
     pub tables: Vec<String>,
-    /// Compact the file, as VACUUM does; the node needs room for a copy.
+    /// Compact the file, as VACUUM does; the node needs free space for a copy.
     #[arg(long)]
     pub vacuum: bool,
     /// Save the state at this time, from the archive [default: now].

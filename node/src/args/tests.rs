@@ -22,33 +22,35 @@ fn all_commands_share_one_grammar() {
     walk(&Cli::command(), "", &mut |path, command| {
         for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
             let value = arg.get_value_names().map_or("", |names| names[0].as_str());
-            let place = format!("quire {path}: {}", arg.get_id());
-            assert!(arg.get_visible_aliases().unwrap_or_default().is_empty(), "{place}");
+            let context = format!("quire {path}: {}", arg.get_id());
+            assert!(arg.get_visible_aliases().unwrap_or_default().is_empty(), "{context}");
             let Some(flag) = arg.get_long() else {
-                assert!(value != "NAME" || ["db create", "db drop"].contains(&path), "{place}");
+                assert!(value != "NAME" || ["db create", "db drop"].contains(&path), "{context}");
                 continue;
             };
             let former = ["database", "tables", "since", "until", "replace", "overwrite", "fmt", "preview"];
-            assert!(!former.contains(&flag) && value != "MOMENT", "{place}");
+            assert!(!former.contains(&flag) && value != "MOMENT", "{context}");
             match (path, flag) {
                 // The app's own file, and the node that is to lead.
                 ("run", "db") | ("leader", "to") => {}
                 (_, "db") => {
-                    assert_eq!((value, arg.get_default_values().len()), ("NAME", 0), "{place}");
+                    assert_eq!((value, arg.get_default_values().len()), ("NAME", 0), "{context}");
                     with_database.push(path.to_owned());
                 }
-                (_, "table") => assert_eq!(value, "TABLE", "{place}"),
+                (_, "table") => assert_eq!(value, "TABLE", "{context}"),
                 (_, "at" | "from" | "to") => {
-                    assert!(value.starts_with("TIME") && arg.is_allow_hyphen_values_set(), "{place}");
+                    assert!(value.starts_with("TIME") && arg.is_allow_hyphen_values_set(), "{context}");
                     let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-                    assert!(help.contains("TIME is one of"), "{place}");
+                    assert!(help.contains("TIME is one of"), "{context}");
                 }
-                (_, "force") => assert!(command.get_arguments().any(|arg| arg.get_id() == "yes"), "{place}"),
-                _ => assert!(value != "TIME" && value != "TABLE", "{place}"),
+                (_, "force") => {
+                    assert!(command.get_arguments().any(|arg| arg.get_id() == "yes"), "{context}")
+                }
+                _ => assert!(value != "TIME" && value != "TABLE", "{context}"),
             }
-            // The environment says where and who, but never what to destroy.
+            // The environment may name nodes and credentials, but never what to destroy.
             let is_decision = ["db", "table", "at", "force", "yes", "into"].contains(&flag);
-            assert!(!is_decision || arg.get_env().is_none(), "{place}");
+            assert!(!is_decision || arg.get_env().is_none(), "{context}");
         }
     });
     let expected = "db create, db drop, db import, db diff, db fork, db revert, history, undo, changes, shell, backup, \

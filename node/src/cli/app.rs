@@ -9,7 +9,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
-/// A statement must be answered within this time: longer than the app's busy timeout and a commit's deadline.
+/// Timeout of a statement: longer than the app's busy timeout and a commit's deadline.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(40);
 const END_MARKER: &str = "quire-end-of-answer";
 
@@ -30,7 +30,7 @@ for line in sys.stdin:
 
 #[derive(Debug)]
 pub struct StockApp {
-    /// What it is, for messages.
+    /// The kind of app, for messages.
     pub kind: &'static str,
     pub connection: String,
     child: Child,
@@ -88,7 +88,7 @@ impl StockApp {
         self.send(&format!("SELECT '{END_MARKER}';"))?;
         let mut rows = Vec::new();
         loop {
-            let line = self.output.recv_timeout(STATEMENT_TIMEOUT).context("the app does not answer")?;
+            let line = self.output.recv_timeout(STATEMENT_TIMEOUT).context("the app doesn't respond")?;
             if line == END_MARKER {
                 return Ok(rows);
             }

@@ -1,4 +1,4 @@
-//! `quire restore --archive`: states of databases from an archive, to files. No node needs to run for that.
+//! `quire restore --archive`: restores databases from an archive to files. It needs no running node.
 
 use super::backup::{BackupTarget, confirm_overwrite};
 use super::cleanup::CleanupGuard;
@@ -115,7 +115,8 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     check_all_restored(&failed)
 }
 
-/// Restores each of these databases as of its last entry, and returns what differs from its checksum there.
+/// Restores each of these databases as of its last entry, and returns a message for each checksum mismatch or
+/// failure.
 pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow::Result<Vec<String>> {
     let status = || Client::with(flags)?.get("/status?key=store.archive");
     let url = status()?["url"].as_str().context("--archive: the cluster has no archive")?.to_owned();
@@ -137,7 +138,7 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
             Err(why) => problems.push(format!("{name} in the archive: {why:#}")),
         }
     }
-    // The uploader knows whether later states in it are the cluster's.
+    // Only the uploader knows whether the archive's later states belong to this cluster.
     problems.extend(status()?["error"].as_str().map(|why| format!("the archive: {why}")));
     Ok(problems)
 }
@@ -147,7 +148,7 @@ fn check_outside(file: &Path, url: &str) -> anyhow::Result<()> {
     let root = Url::parse(url).ok().filter(|url| url.scheme() == "file");
     let root = root.and_then(|url| url.to_file_path().ok()?.canonicalize().ok());
     let is_inside = root.zip(file.canonicalize().ok()).is_some_and(|(root, file)| {
-        // A database that an earlier restore has put there is not the archive's.
+        // A database that an earlier restore wrote there is not part of the archive.
         file.starts_with(root) && file.extension().is_none_or(|extension| extension != "db")
     });
     ensure!(!is_inside, "{} is in the archive that is being read; name another file", file.display());
@@ -157,7 +158,7 @@ fn check_outside(file: &Path, url: &str) -> anyhow::Result<()> {
 fn target(file: &Path, may_replace: bool) -> anyhow::Result<PathBuf> {
     let target = BackupTarget::new(file, may_replace).map_err(|why| match replicated(file) {
         Some(found) => {
-            anyhow!("{why}. To restore the database itself, put --into --db {found} in the place of the file")
+            anyhow!("{why}. To restore the database itself, give --into --db {found} instead of the file")
         }
         None => why,
     })?;
@@ -169,7 +170,7 @@ fn target(file: &Path, may_replace: bool) -> anyhow::Result<PathBuf> {
     }
 }
 
-/// Restores databases, each by itself. Returns the restored ones, and the failures.
+/// Restores each database independently. Returns the results, and the names of those that failed.
 pub(super) fn restore_each(
     names: &[String],
     mut restore: impl FnMut(&str) -> anyhow::Result<Option<Value>>,
@@ -188,14 +189,14 @@ pub(super) fn restore_each(
     Ok((done, failed))
 }
 
-/// The error of a command that has failed to restore these.
+/// Fails with the names of the databases that weren't restored, if there are any.
 pub(super) fn check_all_restored(failed: &[&str]) -> anyhow::Result<ExitCode> {
     ensure!(failed.is_empty(), "not restored: {}", failed.join(", "));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Asks the cluster to upload new transactions now, if the archive is its own, as it may do so only once an
-/// hour. Without a cluster, the archive stays as it is.
+/// Makes the cluster upload new transactions now if the archive is its own, since it may otherwise upload only
+/// once an hour. Does nothing without a cluster.
 fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTime) {
     let is_recent = match point {
         PointInTime::Newest => true,
@@ -207,7 +208,7 @@ fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTi
     if !is_recent || !is_its_own() {
         return;
     }
-    // A read of a past time waits until everything before that is archived.
+    // A point-in-time read waits until all earlier commits are archived.
     std::thread::sleep(Duration::from_secs(1));
     let path = format!("/db/query?db={database}&at=-1s&timeout=60s");
     let _ = client.post_json(&path, &json!(["SELECT 1"]));

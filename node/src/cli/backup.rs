@@ -127,7 +127,7 @@ impl BackupTarget {
                     File::options().write(true).open(file).context(shown.to_string())?,
                 ));
             }
-            ensure!(kind.is_file(), "{shown} is no file");
+            ensure!(kind.is_file(), "{shown} is not a regular file");
             ensure!(may_replace, "{shown} exists; name another file, or overwrite it with --force");
         }
         let parent = file.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -149,7 +149,7 @@ impl BackupTarget {
         matches!(self, BackupTarget::File(_))
     }
 
-    /// An interrupted command removes the incomplete file.
+    /// Registers the incomplete file for removal if the command is interrupted.
     fn track_partial(&self, cleanup: &CleanupGuard) {
         if let BackupTarget::File(file) = self {
             cleanup.track(&partial(file));
@@ -157,7 +157,7 @@ impl BackupTarget {
     }
 }
 
-/// The request for a backup.
+/// The request path of a backup.
 fn path(args: &BackupArgs, name: &str, at: Option<&str>) -> String {
     let format = match args.format {
         BackupFormat::Sqlite => "delete",
@@ -187,16 +187,13 @@ pub(super) struct Downloaded {
 pub(super) fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body>> {
     let response = client.download(path)?;
     if path.contains("&at=") && !response.headers().contains_key("x-quire-at") {
-        // rqlite ignores unknown parameters, and would send the present state.
-        bail!(
-            "{} can't save past states; upgrade that node, or use quire restore --archive",
-            client.address()
-        );
+        // rqlite ignores unknown parameters, and would send the current state.
+        bail!("{} doesn't support --at; upgrade that node, or use quire restore --archive", client.address());
     }
     Ok(response)
 }
 
-/// Writes what a path of `/db/backup` gives; its size is known beforehand unless it is compressed.
+/// Downloads a path of `/db/backup` to `target`. Checks the size if the backup is uncompressed (`is_plain`).
 pub(super) fn download(
     client: &Client,
     path: &str,
@@ -228,7 +225,7 @@ pub(super) fn tables(names: &[String]) -> String {
     format!("&tables={}", names.iter().map(|name| escape(name)).collect::<Vec<_>>().join(","))
 }
 
-/// A value in the query of a URL.
+/// Escapes a value for the query of a URL.
 pub(super) fn escape(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
@@ -248,7 +245,7 @@ pub(super) fn create(file: &Path) -> anyhow::Result<File> {
     })
 }
 
-/// Copies the whole stream, or leaves no file.
+/// Copies the stream to a file atomically: a failure leaves no partial file.
 fn write(from: &mut impl Read, expected: Option<u64>, file: &Path) -> anyhow::Result<u64> {
     let new = open_partial(file).with_context(|| partial(file).display().to_string())?;
     let written = (|| {
@@ -266,9 +263,9 @@ fn write(from: &mut impl Read, expected: Option<u64>, file: &Path) -> anyhow::Re
 }
 
 fn copy(from: &mut impl Read, expected: Option<u64>, mut to: &File) -> anyhow::Result<u64> {
-    let bytes = io::copy(from, &mut to).context("the backup broke off")?;
+    let bytes = io::copy(from, &mut to).context("the backup was interrupted")?;
     match expected.filter(|expected| *expected != bytes) {
-        Some(expected) => bail!("the backup broke off after {bytes} of {expected} bytes"),
+        Some(expected) => bail!("the backup was interrupted after {bytes} of {expected} bytes"),
         None => Ok(bytes),
     }
 }

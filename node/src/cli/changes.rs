@@ -1,5 +1,5 @@
-//! `quire changes`: the rows that each transaction has changed. From the archive up to a point in time, or live, until
-//! the database is dropped: to standard output, or to a webhook.
+//! `quire changes`: the rows that each transaction has changed. It reads a time range from the archive, or
+//! follows live changes until the database is dropped, and delivers them to standard output or a webhook.
 
 mod batch;
 mod lines;
@@ -26,7 +26,7 @@ use std::sync::mpsc::sync_channel;
 use url::Url;
 use webhook::Webhook;
 
-/// Lines that are buffered for a webhook.
+/// Maximum number of lines buffered for a webhook.
 const MAX_QUEUED_LINES: usize = 32;
 
 /// Prints or sends changes as they happen.
@@ -34,11 +34,11 @@ pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
     quire_node_util::name::check(&args.name)?;
     match args.to.as_deref() {
         Some(to) if to.contains("://") && !args.key.is_empty() => {
-            bail!("--key chooses among past changes: leave it out, or give a moment with --to")
+            bail!("--key selects among archived changes: leave it out, or give a time with --to")
         }
         Some(to) if to.contains("://") => send(args, webhook::url(to)?)?,
         Some(_) if args.is_live() => {
-            bail!("--follow and --snapshot go on for ever: leave out --to, or give it a URL")
+            bail!("--follow and --snapshot have no end time: leave out --to, or give it a URL")
         }
         _ if args.secret_file.is_some() => bail!("--secret-file signs what is sent: give its URL with --to"),
         _ if args.webhook_name.is_some() => bail!("--name names a webhook: give its URL with --to"),
@@ -56,8 +56,8 @@ fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
     let key: String = args.key.iter().map(|value| format!("&key={}", escape(value))).collect();
     let (from, to) = (escape(from), escape(to));
     let path = format!("/db/changes?{}&from={from}&to={to}{key}&timeout=10m", base_query(args));
-    let answer = client.open_long(&path)?;
-    let mut lines = Lines::new(nodes::check_exact(&client, answer, args.exact)?.into_body().into_reader());
+    let response = client.open_long(&path)?;
+    let mut lines = Lines::new(nodes::check_exact(&client, response, args.exact)?.into_body().into_reader());
     let mut out = io::stdout().lock();
     loop {
         let cut_off = || format!("{} did not send all changes", client.address());
@@ -97,10 +97,11 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
         args.name,
         position.target().replace('\'', "''")
     );
-    // Also without a position: a supervisor may restart the command as soon as that was deleted.
+    // Check the epoch even without a position: a supervisor may restart the command as soon as the position is
+    // deleted.
     let starts_over = position.at.is_none() && (args.snapshot || args.from.is_some());
     (live.epoch, live.webhook) = (position.epoch()?.filter(|_| !starts_over), Some(position.clone()));
-    // The requested tables need not exist now, if they do in the changes that are still to be sent.
+    // The requested tables may exist only in the changes that are still to be sent.
     let is_checked = std::mem::replace(&mut live.has_tables, true);
     live.now()?;
     (live.last, live.has_tables) = (position.at, is_checked);
@@ -121,7 +122,7 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
 /// Delivers everything before the live changes: all rows, or changes from the archive.
 fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Result<()> {
     if args.snapshot {
-        // Begun first, so that the feed reaches back to the backup.
+        // Open the feed first, so that it reaches back to the snapshot.
         let now = live.now()?;
         let index = snapshot::read(&mut live.nodes, args, take)?;
         live.last = Some(index.max(now));
@@ -129,7 +130,7 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Res
     }
     match args.from.as_deref().map(|from| (from, from.parse())) {
         None | Some(("now", _)) => {
-            // Stored now, so that later changes aren't missed if the node fails before the next line.
+            // Fix the start position now, so that no change is missed if the node fails before the next line.
             let now = live.now()?;
             live.last = Some(now);
             take(&LineHead::mark(now), format!("{{\"index\":{now}}}\n").as_bytes())
@@ -143,7 +144,7 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Res
 }
 
 fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
-    let advice = "begin anew with all rows (--snapshot)".into();
+    let advice = "start again with all rows (--snapshot)".into();
     Ok(Live {
         nodes: FeedNodes::named(&args.client)?,
         base_query: base_query(args),
@@ -162,11 +163,11 @@ fn base_query(args: &ChangesArgs) -> String {
     format!("db={}{}{exact}{allow_missing}", args.name, tables(&args.tables))
 }
 
-/// Ends the command when nobody reads its output any more, even if there is nothing to print.
+/// Exits when the reader of standard output is gone, even if there is nothing to print.
 fn exit_on_closed_output() -> anyhow::Result<()> {
     let output = io::stdout().as_fd().try_clone_to_owned()?;
     let wait = move || {
-        // Without a reader, a pipe has an error.
+        // A pipe without a reader reports POLLERR.
         while let Err(nix::errno::Errno::EINTR) =
             poll(&mut [PollFd::new(output.as_fd(), PollFlags::empty())], PollTimeout::NONE)
         {}

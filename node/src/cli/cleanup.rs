@@ -20,7 +20,7 @@ impl CleanupGuard {
         let ours = guard.clone();
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             if let Ok(signal) = signals.wait() {
-                // The lock is kept, so that no other file is begun.
+                // Hold the lock until the exit, so that no other file is started.
                 let path = lock(&ours.0);
                 if let Some(path) = &*path {
                     let _ = if path.is_dir() {
@@ -35,7 +35,7 @@ impl CleanupGuard {
         Ok(guard)
     }
 
-    /// Sets the incomplete file.
+    /// Sets the path to remove.
     pub(super) fn track(&self, path: &Path) {
         *lock(&self.0) = Some(path.to_owned());
     }

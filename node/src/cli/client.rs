@@ -21,18 +21,19 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Timeout of each read or write while a database is sent.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
-/// Timeout of `/nodes`, and the most members taken from its response.
+/// Timeout of `/nodes`.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of members taken from `/nodes`.
 const MAX_NODES: usize = 64;
-/// Most bytes of an error.
+/// Maximum size of an error response that is read.
 const MAX_ERROR_BYTES: u64 = 64 << 10;
 /// Timeout for checking and committing an uploaded database.
 pub const LOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 
-/// A node's answer, whose body has any size.
+/// A node's response, with a streamed body.
 pub type Response = ureq::http::Response<ureq::Body>;
 
-/// A node has answered with an error status.
+/// A response with an error status.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(super) struct StatusError {
@@ -46,19 +47,19 @@ pub(super) struct StatusError {
 #[derive(Clone, Debug)]
 pub struct Client {
     agent: Agent,
-    /// With its scheme.
+    /// The node's URL, including the scheme.
     base: String,
     /// Value of `Authorization`, if a user was given.
     authorization: Option<String>,
 }
 
 impl Client {
-    /// For the node at `HOST:PORT`, by HTTP, without a user.
+    /// Creates an unauthenticated HTTP client for the node at `HOST:PORT`.
     pub fn new(address: &str) -> Client {
         Client { agent: config().build().into(), base: base(address), authorization: None }
     }
 
-    /// As the flags of a command say.
+    /// Creates a client from a command's flags. Fails if the address or the CA certificate is invalid.
     pub fn with(args: &ClientArgs) -> anyhow::Result<Client> {
         let authorization = args.user.as_deref().map(authorization);
         check(&args.http_addr)?;
@@ -78,28 +79,28 @@ impl Client {
         Ok(Client { agent: config.build().into(), base, authorization })
     }
 
-    /// The same for another node, given by its URL.
+    /// A client with the same settings for the node at `address`.
     pub fn at(&self, address: &str) -> Client {
         Client { base: base(address), ..self.clone() }
     }
 
-    /// The same with connections of its own.
+    /// A client with the same settings and a new connection pool.
     pub fn renewed(&self) -> Client {
         let agent = Agent::new_with_config(self.agent.config().clone());
         Client { agent, ..self.clone() }
     }
 
-    /// Ends all requests of this client and its clones at once. Later ones fail.
+    /// Aborts all requests of this client and its clones. Later requests fail.
     pub fn shutdown(&self) {
         self.agent.clone().shutdown();
     }
 
-    /// Where the node is.
+    /// The node's URL.
     pub fn address(&self) -> &str {
         &self.base
     }
 
-    /// A request of `method`, such as `Agent::get`, by the user that was given.
+    /// Builds a request with the user's credentials. `method` is `Agent::get`, for example.
     fn request<B>(&self, method: fn(&Agent, String) -> RequestBuilder<B>, path: &str) -> RequestBuilder<B> {
         let request = method(&self.agent, format!("{}{path}", self.base));
         match &self.authorization {
@@ -108,17 +109,17 @@ impl Client {
         }
     }
 
-    /// GET, as JSON.
+    /// GET; returns the JSON response.
     pub fn get(&self, path: &str) -> anyhow::Result<Value> {
         self.read(self.request(Agent::get, path).call())
     }
 
-    /// POST without a body, as JSON.
+    /// POST without a body; returns the JSON response.
     pub fn post(&self, path: &str) -> anyhow::Result<Value> {
         self.read(self.request(Agent::post, path).send_empty())
     }
 
-    /// The same, repeated until the deadline while the cluster is unavailable.
+    /// Like `post`, but retries until the deadline while the cluster is unavailable.
     pub(super) fn post_until(&self, path: &str, deadline: Instant) -> anyhow::Result<Value> {
         loop {
             match self.request(Agent::post, path).send_empty() {
@@ -141,7 +142,7 @@ impl Client {
         self.read(self.send(path, "", LOAD_TIMEOUT))
     }
 
-    /// The same for an answer of any size. A status other than 2xx is an error.
+    /// Like `post_long`, but streams the response. A status other than 2xx is an error.
     pub fn open_long(&self, path: &str) -> anyhow::Result<Response> {
         self.successful(self.send(path, "", LOAD_TIMEOUT))
     }
@@ -158,7 +159,7 @@ impl Client {
         self.successful(config.timeout_per_read(Some(IDLE_TIMEOUT)).build().call())
     }
 
-    /// POST of a body of any size, with a long timeout for the answer.
+    /// POST of a body of any size, with a long timeout for the response.
     pub fn upload(&self, path: &str, body: &mut dyn Read, length: u64) -> anyhow::Result<Value> {
         let request = self.request(Agent::post, path).header("content-length", length);
         // The node can refuse the request before the body is sent.
@@ -168,7 +169,7 @@ impl Client {
         self.read(config.build().send(SendBody::from_reader(body)))
     }
 
-    /// POST of JSON, with a timeout for the first byte of the answer. Returns any status.
+    /// POST of JSON, with a timeout for the first byte of the response. Returns any status.
     pub fn send(&self, path: &str, body: &str, timeout: Duration) -> Result<Response, ureq::Error> {
         let request = self.request(Agent::post, path).header("content-type", "application/json");
         let config = request.config().timeout_global(None).timeout_connect(Some(CONNECT_TIMEOUT));
@@ -195,10 +196,10 @@ impl Client {
     }
 
     /// The URLs of the cluster's nodes that use this client's scheme, so that a password for HTTPS is never
-    /// sent in the clear. `None`: the user lacks the permission, or the node doesn't answer.
+    /// sent in the clear. `None`: the user lacks the permission, or the node is unreachable.
     pub(super) fn members(&self) -> Option<Vec<String>> {
-        let mut answer = self.fetch("/nodes?nonvoters&ver=2&timeout=1s", DISCOVERY_TIMEOUT).ok()?;
-        let nodes = members(&answer.body_mut().read_json().ok()?);
+        let mut response = self.fetch("/nodes?nonvoters&ver=2&timeout=1s", DISCOVERY_TIMEOUT).ok()?;
+        let nodes = members(&response.body_mut().read_json().ok()?);
         let scheme = |address: &str| address.split_once("://").map(|(scheme, _)| scheme.to_owned());
         let addresses = nodes.iter().filter_map(|node| Some(base(node["api_addr"].as_str()?)));
         Some(addresses.filter(|address| scheme(address) == scheme(&self.base)).take(MAX_NODES).collect())
@@ -211,9 +212,7 @@ impl Client {
             let (base, (why, body)) = (&self.base, error_and_body(response));
             let message = match status.as_u16() {
                 401 => unauthorized_message(base),
-                429 => format!(
-                    "{base} checks no password for now, as too many were wrong; try again in some seconds"
-                ),
+                429 => format!("{base} has received too many wrong passwords; try again in a few seconds"),
                 _ if why == "there is no such path" => {
                     format!("{base}: {why}; it is of an earlier version than this command: upgrade it")
                 }
@@ -223,17 +222,17 @@ impl Client {
         }
         let text = response.body_mut().read_to_string().with_context(|| self.base.clone())?;
         serde_json::from_str(&text)
-            .with_context(|| format!("{} did not answer with JSON (HTTP {status})", self.base))
+            .with_context(|| format!("{} did not respond with JSON (HTTP {status})", self.base))
     }
 
-    /// An answer, unless it is an error.
+    /// Returns the response if its status is 2xx, and otherwise its error.
     fn successful(&self, response: Result<Response, ureq::Error>) -> anyhow::Result<Response> {
         let response = response.map_err(|error| self.unreachable(&error))?;
         if response.status().is_success() {
             return Ok(response);
         }
         self.read(Ok(response))?;
-        bail!("{}: an unexpected answer", self.base)
+        bail!("{}: unexpected response", self.base)
     }
 
     fn unreachable(&self, error: &ureq::Error) -> anyhow::Error {
@@ -266,27 +265,27 @@ pub(super) fn members(nodes: &Value) -> Vec<Value> {
     }
 }
 
-/// Prints an answer as JSON, or `message` for people.
-pub(super) fn print(as_json: bool, answer: &Value, message: std::fmt::Arguments<'_>) {
-    if as_json { println!("{answer}") } else { println!("{message}") }
+/// Prints the response as JSON, or else `message`.
+pub(super) fn print(as_json: bool, response: &Value, message: std::fmt::Arguments<'_>) {
+    if as_json { println!("{response}") } else { println!("{message}") }
 }
 
-/// A text in an answer; `-` if there is none.
+/// The value as a string; `-` if it isn't one.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or("-")
 }
 
-/// The values of an array in an answer; none if there is no array.
+/// The elements of an array; none if the value isn't one.
 pub fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
 /// The error for status 401.
 pub(super) fn unauthorized_message(node: &str) -> String {
-    format!("{node} wants a user who may do that; give one with --user NAME:PASSWORD")
+    format!("{node} requires a user with that permission; give one with --user NAME:PASSWORD")
 }
 
-/// The message of a refusal, from plain text or JSON.
+/// The message of an error response, from plain text or JSON.
 pub(super) fn error_message(response: Response) -> String {
     error_and_body(response).0
 }
@@ -314,13 +313,13 @@ pub(super) fn describe_error(error: &ureq::Error) -> String {
             Some(rustls::Error::InvalidMessage(_)) => "it speaks HTTP there: leave out https://".into(),
             _ => io.to_string(),
         },
-        // A node that speaks HTTPS answers HTTP with bytes that are not HTTP.
+        // An HTTPS listener responds to plain HTTP with bytes that are not HTTP.
         ureq::Error::Protocol(why) => format!("{why}; if it speaks HTTPS, give https://HOST:PORT"),
         error => error.to_string(),
     }
 }
 
-/// Refuses an address that can't be a node's, before connecting to it.
+/// Checks the syntax of a node's address, without connecting to it.
 pub(super) fn check(address: &str) -> anyhow::Result<()> {
     // The text may contain a password, so the error doesn't repeat it.
     if address.contains('@') {
@@ -330,19 +329,19 @@ pub(super) fn check(address: &str) -> anyhow::Result<()> {
     let (scheme, rest) = base.split_once("://").unwrap_or_default();
     // Some systems read a lone port as an address: 26002 as 0.0.101.146.
     if address.bytes().all(|byte| byte.is_ascii_digit()) && !address.is_empty() {
-        bail!("{address:?} is no address of a node: give HOST:PORT, such as 127.0.0.1:4001");
+        bail!("{address:?} is not a valid node address: give HOST:PORT, such as 127.0.0.1:4001");
     }
     let is_host =
         |host: &str| !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || "/?#".contains(c));
     let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port != 0);
     let is_address = rest.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
     if !is_address || !matches!(scheme, "http" | "https") {
-        bail!("{address:?} is no address of a node: give HOST:PORT, such as 127.0.0.1:4001");
+        bail!("{address:?} is not a valid node address: give HOST:PORT, such as 127.0.0.1:4001");
     }
     Ok(())
 }
 
-/// The value of the header that names the user, from `NAME:PASSWORD`.
+/// The `Authorization` header for `NAME:PASSWORD`.
 pub(super) fn authorization(user: &str) -> String {
     let mut value = b"Basic ".to_vec();
     base64(user.as_bytes(), &mut value);
@@ -367,7 +366,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// `quire verify` gave up when the leader took over 10 s, whatever its `--timeout` was.
+    /// Regression: `quire verify` ignored its `--timeout`, and gave up when an election took over 10 s.
     #[test]
     fn a_request_is_repeated_while_the_cluster_is_unavailable() {
         use std::io::{BufRead as _, BufReader, Write as _};
@@ -401,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused() {
+    fn an_invalid_address_is_refused() {
         for good in ["db:4001", "db", "[::1]", "[::1]:4001", "https://db.example", "http://10.0.0.1:80/"] {
             assert!(check(good).is_ok(), "{good}");
         }

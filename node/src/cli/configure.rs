@@ -48,8 +48,8 @@ pub(super) fn configure(args: NodeArgs) -> anyhow::Result<Config> {
     configure_in(args, own_dir)
 }
 
-/// The data directory of the node that serves an app. Flags for a cluster or an address ask for a node of the
-/// user's own.
+/// The settings of the node that serves an app. Flags for a cluster or an address select the user's own node
+/// rather than the system service.
 pub(super) fn configure_for_app(args: NodeArgs) -> anyhow::Result<Config> {
     let is_own = !args.join.is_empty() || args.join_file.is_some() || args.raft_addr.is_some();
     configure_in(args, if is_own { own_dir } else { serving_dir })
@@ -90,7 +90,7 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
     Ok(Config { invited: key, ..Config::new(args)? })
 }
 
-/// The id of the node that the directory belongs to. The start reports a corrupt identity.
+/// The id of the node that the directory belongs to. A corrupt identity is reported later, at startup.
 fn known_id(directory: &Path) -> Option<u64> {
     let text = std::fs::read_to_string(directory.join("identity")).ok()?;
     Some(Identity::decode(&text).ok()?.node)
@@ -102,7 +102,7 @@ fn new_id(is_first: bool) -> u64 {
     if is_first { 1 } else { 100_000 + RandomState::new().hash_one(std::process::id()) % 900_000 }
 }
 
-/// This machine's address on the way to a cluster on other machines. Nothing is sent for it.
+/// This machine's address on the route to a cluster on other machines. No packet is sent.
 fn outbound_address(cluster: &[String]) -> Option<SocketAddr> {
     cluster.iter().find_map(|address| {
         let to = address.to_socket_addrs().ok()?.next()?;
@@ -115,8 +115,9 @@ fn outbound_address(cluster: &[String]) -> Option<SocketAddr> {
     })
 }
 
-/// The address that the node had last. A first node whose machine has another one by now, as laptops do, starts without it: it may
-/// be alone. Others would tell their cluster a wrong one, so their start fails.
+/// The node's last address. If the machine no longer has it, as happens on laptops, node 1 ignores it, since
+/// that node may be alone. Other nodes keep it and fail to start, rather than announce a wrong address to their
+/// cluster.
 fn saved_address(directory: &Path, node_id: Option<u64>) -> Option<SocketAddr> {
     let text = std::fs::read_to_string(directory.join(RAFT_ADDR_FILE)).ok()?;
     let address: SocketAddr = text.trim().parse().ok()?;
@@ -128,7 +129,7 @@ pub(super) fn save_address(config: &Config) -> anyhow::Result<()> {
     let (path, address) = (config.data_dir.join(RAFT_ADDR_FILE), config.raft_addr);
     let text = format!("{address}\n");
     let is_needed = !address.ip().is_loopback() || path.exists();
-    // 0.0.0.0 is no address that others could connect to.
+    // Other nodes can't connect to 0.0.0.0.
     if is_needed
         && !address.ip().is_unspecified()
         && !std::fs::read(&path).is_ok_and(|found| found == text.as_bytes())
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
     use nix::unistd::{Uid, chown, geteuid};
 
-    /// `quire run` started a second node beside that of the service.
+    /// Regression: `quire run` started a second node beside that of the service.
     #[test]
     fn apps_are_served_by_the_service_unless_their_user_has_a_node() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Questions at a terminal. A destructive command shows what will be lost and asks, unless it has `--yes`, or its
-//! standard input or error is not a terminal: scripts are never asked.
+//! Confirmation prompts. A destructive command shows what will be lost and prompts, unless it has `--yes`, or
+//! its standard input or error is not a terminal: scripts are never prompted.
 
 use super::shell::visible;
 use crate::args::ConfirmArgs;
@@ -7,15 +7,15 @@ use anyhow::ensure;
 use nix::sys::termios::{LocalFlags, SetArg, SpecialCharacterIndices as Key, tcgetattr, tcsetattr};
 use std::io::{self, BufRead as _, IsTerminal as _, stderr, stdin};
 
-/// The error after any other answer than yes.
+/// The error if the user doesn't confirm.
 const CANCELLED: &str = "cancelled; nothing was changed";
 
-/// Whether a command is to ask.
+/// Whether a command must prompt for confirmation.
 pub(super) fn is_needed(args: ConfirmArgs) -> bool {
     !args.yes && stdin().is_terminal() && stderr().is_terminal()
 }
 
-/// Asks whether to continue, if that is needed and `loss` finds something that would be lost.
+/// Prompts for confirmation, if that is needed and `loss` returns something that would be lost.
 pub(super) fn before_losing(args: ConfirmArgs, loss: impl FnOnce() -> Option<String>) -> anyhow::Result<()> {
     is_needed(args).then(loss).flatten().map_or(Ok(()), |loss| ask(&loss, None))
 }
@@ -25,10 +25,10 @@ pub(super) fn before_losing(args: ConfirmArgs, loss: impl FnOnce() -> Option<Str
 pub(super) fn ask(loss: &str, word: Option<&str>) -> anyhow::Result<()> {
     eprintln!("{}", visible(loss.trim_end()));
     let prompt = word.map_or("Continue? [y/N] ".into(), |word| format!("Type {word} to continue: "));
-    let answer = read_line(&visible(&prompt), true)?.unwrap_or_default();
+    let input = read_line(&visible(&prompt), true)?.unwrap_or_default();
     let is_yes = match word {
-        Some(word) => answer.trim() == word && !word.is_empty(),
-        None => matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"),
+        Some(word) => input.trim() == word && !word.is_empty(),
+        None => matches!(input.trim().to_lowercase().as_str(), "y" | "yes"),
     };
     ensure!(is_yes, CANCELLED);
     Ok(())
@@ -40,12 +40,12 @@ pub(super) fn ask(loss: &str, word: Option<&str>) -> anyhow::Result<()> {
 pub(super) fn read_line(prompt: &str, echo: bool) -> io::Result<Option<String>> {
     let input = stdin();
     let original = tcgetattr(&input)?;
-    let mut asking = original.clone();
-    asking.local_flags.remove(LocalFlags::ISIG);
-    asking.local_flags.insert(LocalFlags::ICANON);
-    asking.local_flags.set(LocalFlags::ECHO, echo);
-    asking.control_chars[Key::VEOL as usize] = original.control_chars[Key::VINTR as usize];
-    tcsetattr(&input, SetArg::TCSAFLUSH, &asking)?;
+    let mut modified = original.clone();
+    modified.local_flags.remove(LocalFlags::ISIG);
+    modified.local_flags.insert(LocalFlags::ICANON);
+    modified.local_flags.set(LocalFlags::ECHO, echo);
+    modified.control_chars[Key::VEOL as usize] = original.control_chars[Key::VINTR as usize];
+    tcsetattr(&input, SetArg::TCSAFLUSH, &modified)?;
     eprint!("{prompt}");
     let mut locked = input.lock();
     // In canonical mode, one read returns one line.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 /// The database of HTTP requests that name none, and so of a cluster that has no other.
 pub(super) const MAIN: &str = "main";
-/// Most names in an error message.
+/// Maximum number of names in an error message.
 const MAX_LISTED: usize = 20;
 
 /// The database that is named, or the cluster's default.
@@ -22,8 +22,8 @@ pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<Str
     Ok(name)
 }
 
-/// The same for a command that overwrites it if `force` is set. Unasked, that needs a name: in earlier versions, such a
-/// script wrote `main`.
+/// Like `choose`, for a command that overwrites the database if `force` is set. Without a confirmation prompt,
+/// a database other than `main` must be named: in earlier versions, such a script overwrote `main`.
 pub(super) fn choose_to_load(
     client: &Client,
     given: Option<&str>,
@@ -38,7 +38,7 @@ pub(super) fn choose_to_load(
     Ok(name)
 }
 
-/// The same for a command that takes several addresses; the first node that answers decides.
+/// Like `choose`, for a command that takes several addresses. The first node that responds decides.
 pub(super) fn choose_on_any(args: &ClientArgs, given: Option<&str>) -> anyhow::Result<String> {
     let mut chosen = Err(anyhow!("no address is given"));
     for address in args.http_addr.split(',') {
@@ -70,7 +70,7 @@ pub(super) fn default_of(names: &[String]) -> anyhow::Result<String> {
     }
 }
 
-/// Names for a message.
+/// Joins names for a message, up to `MAX_LISTED` of them.
 pub(super) fn listed(names: &[String]) -> String {
     match names.split_at_checked(MAX_LISTED) {
         Some((first, rest)) if !rest.is_empty() => format!("{} and {} more", first.join(", "), rest.len()),

@@ -1,11 +1,11 @@
-//! `quire demo`: three nodes on loopback, a stock SQLite app that takes orders, a killed leader, and a
-//! verified end. Needs no root and leaves nothing behind.
+//! `quire demo`: starts three nodes on loopback and a stock SQLite app that takes orders, kills the leader, and
+//! verifies the replicas. Needs no root and leaves nothing behind.
 
 use super::app::StockApp;
 use super::client::{list, text};
 use super::local::{LocalCluster, LocalNode, find_extension, scaled_timeout};
+use super::print_line;
 use super::progress::style;
-use super::say;
 use super::verify;
 use crate::args::DemoArgs;
 use anyhow::{Context as _, bail, ensure};
@@ -41,7 +41,7 @@ pub fn run(args: &DemoArgs) -> anyhow::Result<ExitCode> {
     let dir = tempfile::Builder::new().prefix("quire-demo-").tempdir()?;
     let result = Demo::new(dir.path(), &extension, args).and_then(|mut demo| demo.play());
     if args.keep {
-        say!("kept: {}", dir.keep().display());
+        print_line!("kept: {}", dir.keep().display());
     }
     result.map(|()| ExitCode::SUCCESS)
 }
@@ -61,18 +61,18 @@ impl<'a> Demo<'a> {
         Ok(Demo { cluster, extension, orders: args.orders.max(2), dashboard, began: Instant::now() })
     }
 
-    fn say(&self, text: &str) {
-        self.dashboard.say(&format!("[{:>6.2}s] {text}", self.began.elapsed().as_secs_f64()));
+    fn log(&self, text: &str) {
+        self.dashboard.log(&format!("[{:>6.2}s] {text}", self.began.elapsed().as_secs_f64()));
     }
 
     fn play(&mut self) -> anyhow::Result<()> {
-        self.say("starting three nodes on loopback");
+        self.log("starting three nodes on loopback");
         self.cluster.start().context("starting the cluster")?;
         let first = self.cluster.wait_leader()?;
-        self.say(&format!("the cluster is up, node {first} leads"));
+        self.log(&format!("the cluster is up, node {first} leads"));
 
         let mut app = self.app(first)?;
-        self.say(&format!("the app is {}; it opens {}", app.kind, app.connection));
+        self.log(&format!("the app is {}; it opens {}", app.kind, app.connection));
         for sql in SCHEMA {
             app.execute(sql).context("creating the schema")?;
         }
@@ -82,9 +82,9 @@ impl<'a> Demo<'a> {
             self.order(&mut app, n)?;
         }
         let rate = f64::from(half) / writing.elapsed().as_secs_f64();
-        self.say(&format!("{half} orders committed on a majority, {rate:.0} per second"));
+        self.log(&format!("{half} orders committed on a majority, {rate:.0} per second"));
 
-        self.say(&format!("killing the leader, node {first} (SIGKILL)"));
+        self.log(&format!("killing the leader, node {first} (SIGKILL)"));
         let killed = Instant::now();
         self.cluster.kill(first)?;
         drop(app);
@@ -93,7 +93,7 @@ impl<'a> Demo<'a> {
         let mut app = self.app(second)?;
         self.order(&mut app, half + 1).context("the first order after the failover")?;
         let failover = killed.elapsed();
-        self.say(&format!(
+        self.log(&format!(
             "node {second} leads after {:.2}s; the app, moved there, has its next order committed after {:.2}s",
             elected.as_secs_f64(),
             failover.as_secs_f64()
@@ -103,22 +103,22 @@ impl<'a> Demo<'a> {
             self.order(&mut app, n)?;
         }
         let rate = f64::from(self.orders - half - 1) / writing.elapsed().as_secs_f64();
-        self.say(&format!(
+        self.log(&format!(
             "{} more orders on two of three nodes, {rate:.0} per second",
             self.orders - half - 1
         ));
 
-        self.say(&format!("bringing node {first} back"));
+        self.log(&format!("bringing node {first} back"));
         let back = Instant::now();
         self.cluster.start_node(first)?;
         self.cluster.wait_applied("shop").context("waiting for the node to catch up")?;
         self.dashboard.draw(&self.cluster, self.orders);
-        self.say(&format!("node {first} has caught up after {:.2}s", back.elapsed().as_secs_f64()));
+        self.log(&format!("node {first} has caught up after {:.2}s", back.elapsed().as_secs_f64()));
         drop(app);
 
         self.verify_replicas()?;
         self.dashboard.finish();
-        say!(
+        print_line!(
             "failover {:.2}s; all {} acknowledged orders are on all nodes",
             failover.as_secs_f64(),
             self.orders
@@ -146,7 +146,7 @@ impl<'a> Demo<'a> {
         for found in report.databases.get("shop").into_iter().flatten() {
             let (id, checksum, sha256) =
                 (&found["node_id"], text(&found["checksum"]), text(&found["sha256"]));
-            self.say(&format!("node {id}: checksum {checksum}, sha256 {sha256}"));
+            self.log(&format!("node {id}: checksum {checksum}, sha256 {sha256}"));
         }
         for node in &self.cluster.nodes {
             // Stock SQLite, without the extension, reads the replica's file.
@@ -161,12 +161,13 @@ impl<'a> Demo<'a> {
                 bail!("node {}: {orders} of {} orders, integrity {check}", node.id, self.orders);
             }
         }
-        self.say("identical on all nodes, byte for byte; integrity_check is ok");
+        self.log("identical on all nodes, byte for byte; integrity_check is ok");
         Ok(())
     }
 }
 
-/// The live table: a line for each node, and the app's progress. Lines only where there is no terminal.
+/// The live display: a line for each node, and the app's progress. Without a terminal, only messages are
+/// printed.
 struct Dashboard {
     all: MultiProgress,
     nodes: Vec<ProgressBar>,
@@ -183,7 +184,7 @@ impl Dashboard {
         Dashboard { all, nodes, orders, drawn: None }
     }
 
-    fn say(&self, text: &str) {
+    fn log(&self, text: &str) {
         if !self.all.is_hidden() {
             let _ = self.all.println(text);
         } else {

@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 /// Rows of each table in a preview.
 pub(super) const PREVIEW_ROWS: u32 = 5;
-/// Longer values are cut, in characters.
+/// Longer values are truncated to this many characters.
 const MAX_VALUE_CHARS: usize = 60;
 
 /// Prints the rows that differ, and returns 1 if there are any, as `diff` does.
@@ -23,8 +23,8 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let (from, to) = (time::resolve("--from", &args.from)?, time::resolve("--to", &args.to)?);
     let client = Client::with(&args.client)?;
     let name = database::choose(&client, args.database.given())?;
-    let mut answer = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
-    let found = answer["differences"].as_array_mut().context("malformed answer from the node")?;
+    let mut response = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
+    let found = response["differences"].as_array_mut().context("malformed response from the node")?;
     let is_selected =
         |difference: &Value, table: &String| text(&difference["table"]).eq_ignore_ascii_case(table);
     found.retain(|difference| {
@@ -32,7 +32,7 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     });
     let differs = !found.is_empty();
     if args.client.json {
-        println!("{answer}");
+        println!("{response}");
     } else {
         found.iter().for_each(|difference| print(difference, args.limit as usize));
     }
@@ -42,10 +42,10 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
 fn request(client: &Client, name: &str, (from, to): (&str, &str), parameters: &str) -> anyhow::Result<Value> {
     let (from, to, timeout) = (escape(from), escape(to), LOAD_TIMEOUT.as_secs());
     let bar = spinner(name, "comparing");
-    let answer =
+    let response =
         client.post_long(&format!("/db/diff?db={name}&from={from}&to={to}{parameters}&timeout={timeout}s"));
     bar.finish_and_clear();
-    answer
+    response
 }
 
 /// The kind and name of the object that differs.
@@ -55,7 +55,7 @@ fn object(difference: &Value) -> (&'static str, String) {
     (kind, line(text(&difference[kind])))
 }
 
-/// Prints a difference, with so many rows at most.
+/// Prints a difference, with at most `limit` rows.
 fn print(difference: &Value, limit: usize) {
     let (kind, name) = object(difference);
     println!("{kind} {name}");
@@ -93,16 +93,16 @@ pub(super) fn paired(
     selection: &str,
     limit: u32,
 ) -> anyhow::Result<Value> {
-    let answer = request(client, name, range, &format!("&paired&limit={limit}{selection}"))?;
+    let response = request(client, name, range, &format!("&paired&limit={limit}{selection}"))?;
     ensure!(
-        answer["from"]["index"].is_u64(),
+        response["from"]["index"].is_u64(),
         "{} is too old to show these changes; upgrade it",
         client.address()
     );
-    Ok(answer)
+    Ok(response)
 }
 
-/// The same for one commit. All databases share the log, so an index may well be that of another one.
+/// Like `paired`, for one commit. All databases share the log, so the index may belong to another database.
 pub(super) fn commit(
     client: &Client,
     name: &str,
@@ -111,12 +111,12 @@ pub(super) fn commit(
     limit: u32,
 ) -> anyhow::Result<Value> {
     let before = index.saturating_sub(1).to_string();
-    let answer = paired(client, name, (&before, &index.to_string()), selection, limit)?;
+    let response = paired(client, name, (&before, &index.to_string()), selection, limit)?;
     ensure!(
-        answer["to"]["index"] == index,
+        response["to"]["index"] == index,
         "{index} is not a commit of {name}; `quire history --db {name}` lists them"
     );
-    Ok(answer)
+    Ok(response)
 }
 
 /// How many rows of a table have changed.
@@ -147,15 +147,15 @@ impl RowCounts {
     }
 }
 
-/// The result of [`paired`] for people: each table with its counts and its first rows.
-pub(super) fn describe(answer: &Value) -> String {
+/// Formats the result of [`paired`]: each table with its counts and its first rows.
+pub(super) fn describe(response: &Value) -> String {
     let verb = |sql: &Value| match (sql["was"].is_null(), sql["is"].is_null()) {
         (true, _) => "created",
         (_, true) => "dropped",
         _ => "altered",
     };
     let mut out = String::new();
-    for difference in list(&answer["differences"]) {
+    for difference in list(&response["differences"]) {
         let (kind, name) = object(difference);
         let Some(rows) = difference["rows"].as_array() else {
             out += &format!("  {kind} {name} {}\n", verb(difference));

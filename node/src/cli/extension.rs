@@ -1,5 +1,5 @@
-//! `quire extension`: the loadable extension, which this program carries, as a file that apps can load. Release builds carry
-//! one for each C library, others that for their own.
+//! `quire extension`: writes the embedded loadable extension to a file that apps can load. Release builds embed
+//! one for each C library; other builds only the one for their own.
 //!
 //! Files are unpacked into a directory named after their content. So a newer `quire` doesn't replace what running apps have
 //! loaded, and a corrupt or truncated file is found and written again.
@@ -16,9 +16,9 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// The file's name, wherever it is.
+/// The extension's file name.
 pub const NAME: &str = "libquire_vfs.so";
-/// Empty if this program doesn't carry it.
+/// Empty if this build doesn't embed it.
 static GNU: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gnu.so"));
 static MUSL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/musl.so"));
 
@@ -89,7 +89,7 @@ pub(super) fn put(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     if std::fs::read(path).is_ok_and(|found| found == content) {
         return Ok(());
     }
-    let Some(directory) = path.parent() else { bail!("{}: no file can be there", path.display()) };
+    let Some(directory) = path.parent() else { bail!("{}: not a valid file path", path.display()) };
     let write = || -> std::io::Result<()> {
         let readable = Permissions::from_mode(0o644);
         let mut file =
@@ -111,7 +111,7 @@ mod tests {
     const OWN: Libc = if cfg!(target_env = "musl") { Libc::Musl } else { Libc::Gnu };
 
     #[test]
-    fn whoever_unpacks_at_the_same_time_gets_the_whole_file() {
+    fn concurrent_unpacks_all_get_the_complete_file() {
         let dir = tempfile::tempdir().unwrap();
         std::thread::scope(|scope| {
             for _ in 0..8 {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_written_again_and_a_whole_one_stays() {
+    fn a_corrupt_file_is_rewritten_and_an_intact_one_stays() {
         use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let path = unpack(Some(dir.path()), OWN).unwrap();

@@ -18,7 +18,7 @@ use std::process::ExitCode;
 
 /// Commits in a page: the most that a node sends.
 const PAGE_SIZE: u32 = 1000;
-/// A search ends after this many pages, and says how to continue.
+/// A search stops after this many pages, and prints the command that continues it.
 const MAX_PAGES: u32 = 100;
 /// A commit that deletes this many rows of a table is highlighted.
 const LARGE_DELETION: u64 = 100;
@@ -40,14 +40,14 @@ struct History<'a> {
     args: &'a HistoryArgs,
     client: Client,
     name: String,
-    /// `--from`, as nodes read it.
+    /// `--from`, in the form that nodes accept.
     from: Option<String>,
 }
 
 /// Commits, oldest first.
 struct HistoryPage {
     commits: Vec<Value>,
-    /// Where the page before it ends; `None` at the beginning of the archive.
+    /// The index at which the previous page ends; `None` at the beginning of the archive.
     older: Option<u64>,
 }
 
@@ -56,7 +56,7 @@ impl History<'_> {
         Hint::new(command, &self.name, &self.args.client)
     }
 
-    /// The same, for the selected tables and row.
+    /// Like `hint`, with the selected tables and row.
     fn hint_for_rows(&self, command: &str) -> Hint {
         self.hint(command).with("--table", &self.args.rows.tables).with("--key", &self.args.rows.key)
     }
@@ -207,7 +207,7 @@ impl History<'_> {
             [only] if only["dropped"] != true => only["index"].to_string(),
             _ => "INDEX".into(),
         };
-        // The list shows whole commits, unless it is of one row.
+        // The list shows all tables of a commit, unless `--key` selects one row.
         let hint = |verb: &str| {
             let command = format!("{verb} {index}");
             if args.rows.key.is_empty() { self.hint(&command) } else { self.hint_for_rows(&command) }

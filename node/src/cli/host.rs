@@ -34,7 +34,7 @@ pub fn open(extension: Option<&Path>, database: &str) -> anyhow::Result<Connecti
     Ok(connection)
 }
 
-/// Has SQLite call the entry point of the VFS that is linked into this program: a static one can't load a library.
+/// Registers the VFS that is linked into this program, since a static executable can't load a library.
 fn register_own() -> anyhow::Result<()> {
     unsafe extern "C" fn entry(
         db: *mut ffi::sqlite3,

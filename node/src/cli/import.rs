@@ -1,5 +1,5 @@
-//! `quire db import`: finds out what a file is. A SQLite file or an SQL script becomes a database ([`restore`]), and the rows of
-//! a text file, such as CSV, those of a table.
+//! `quire db import`: detects a file's format. A SQLite file or an SQL script becomes a database ([`restore`]);
+//! the rows of a text file, such as CSV, go into a table.
 
 use super::client::Client;
 use super::display::{count, line};
@@ -99,8 +99,9 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     if args.force && !known.is_empty() {
         confirm::before_losing(args.confirm, || {
             let sql = format!("SELECT count(*) FROM {}", quoted(&options.table));
-            let answer = client.post_json(&format!("/db/query?db={name}"), &json!([sql])).unwrap_or_default();
-            let rows = answer["results"][0]["values"][0][0]
+            let response =
+                client.post_json(&format!("/db/query?db={name}"), &json!([sql])).unwrap_or_default();
+            let rows = response["results"][0]["values"][0][0]
                 .as_u64()
                 .map_or("all rows".into(), |rows| count(rows, "row"));
             Some(format!(

@@ -69,7 +69,7 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
         match &segment.header {
             Ok(head) => println!("  node {}, next index {}", head.node_id, head.next_index),
             Err(why) => {
-                println!("  DAMAGED {why}");
+                println!("  CORRUPT {why}");
                 is_valid = false;
                 continue;
             }
@@ -106,7 +106,7 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
 fn database(path: &Path) -> anyhow::Result<ExitCode> {
     std::fs::metadata(path).with_context(|| path.display().to_string())?;
     let found = SideFile::identify(path)?;
-    let (id, page_size) = found.with_context(|| format!("{} is no database of a node", path.display()))?;
+    let (id, page_size) = found.with_context(|| format!("{} is not a database of a node", path.display()))?;
     let (_, contents) = SideFile::open(path, id, page_size)?;
     let durable = contents.durable;
     println!("database {id}, pages of {page_size} bytes");

@@ -1,5 +1,5 @@
-//! `quire restore --archive URL --into` loads states from an archive into a cluster; with `--all`, those of a
-//! whole lost cluster.
+//! `quire restore --archive URL --into` loads databases from an archive into a cluster. With `--all`, it
+//! restores every database of a lost cluster.
 //!
 //! It skips a database that has its state already, so an interrupted restore can be run again.
 
@@ -44,7 +44,7 @@ impl ArchiveSource {
         check_all_restored(&failed)
     }
 
-    /// Nothing is loaded where the state is there already.
+    /// Loads one database. Returns `None` if the cluster has the requested state already.
     fn load(
         &self,
         client: &Client,
@@ -62,9 +62,9 @@ impl ArchiveSource {
         }
         let file = directory.join(format!("{name}.db"));
         self.restore_one(name, &file).map_err(|why| match why.downcast_ref() {
-            Some(ArchiveError::Io { error, .. }) if error.kind() == ErrorKind::StorageFull => {
-                why.context("a restore goes by way of the temporary directory; name a larger one with TMPDIR")
-            }
+            Some(ArchiveError::Io { error, .. }) if error.kind() == ErrorKind::StorageFull => why.context(
+                "the temporary directory is too small for the restore; name a larger one with TMPDIR",
+            ),
             _ => why,
         })?;
         let loaded = load(client, StableFile::open(&file)?, name, args.force);
@@ -72,7 +72,7 @@ impl ArchiveSource {
         loaded.map(Some)
     }
 
-    /// Whether a database of the cluster has the requested state. Of both, only the first page is read.
+    /// Whether a database of the cluster has the requested state. Reads only the first page of each side.
     fn has_state(&self, client: &Client, name: &str) -> anyhow::Result<bool> {
         let find = async {
             let view = Arc::new(HistoricalView::find(&self.archive.of(name), self.point).await?);
@@ -89,7 +89,7 @@ impl ArchiveSource {
         let response = client.download(&format!("/db/backup?db={name}&fmt=binary"))?;
         let header = |key: &str| response.headers().get(key)?.to_str().ok().map(str::to_owned);
         let found = header("x-quire-checksum").and_then(|text| u64::from_str_radix(&text, 16).ok());
-        let found = found.context("the node doesn't say which checksum the database has")?;
+        let found = found.context("the node didn't send the database's checksum")?;
         if header("x-quire-size") != Some(view.size().to_string()) {
             return Ok(false);
         }
@@ -99,8 +99,8 @@ impl ArchiveSource {
     }
 }
 
-/// A copy and its original agree in this: the checksum of all pages but the first, and the first without
-/// those fields.
+/// A value that a backup shares with its original: the checksum of all pages but the first, and the first page
+/// without its volatile fields.
 fn fingerprint(checksum: u64, mut first: Vec<u8>) -> (u64, Vec<u8>) {
     let rest = checksum ^ page_hash(PageNo(1), &first);
     VOLATILE_FIELDS.into_iter().for_each(|range| first[range].fill(0));

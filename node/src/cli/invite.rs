@@ -1,4 +1,5 @@
-//! `quire invite`: prints the command by which another machine joins, with all that it needs in one word.
+//! `quire invite`: prints the command with which another machine joins. One token holds the key and the
+//! addresses.
 
 use super::client::{Client, list};
 use super::display::quoted;
@@ -14,7 +15,7 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 use std::process::ExitCode;
 
-const SECRET_WARNING: &str = "quire: this is a secret: whoever has it can read and change all databases of the cluster. Other \
+const SECRET_WARNING: &str = "quire: this is a secret: anyone who has it can read and change all databases of the cluster. Other \
                       users of a machine see a process's flags; QUIRE_JOIN and --join-file keep it from them.";
 
 pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
@@ -54,8 +55,8 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The addresses of the members. The contacted node knows its own address better than the membership, which gets
-/// a new one some seconds after a start.
+/// The addresses of the members. For the contacted node, its own report is used: the membership learns of a new
+/// address only some seconds after a start.
 fn addresses(store: &Value) -> Vec<String> {
     let of = |node: &Value| {
         let is_contacted = node["id"] == store["node_id"];
@@ -91,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_beside_gets_what_nobody_has() {
+    fn a_second_node_gets_an_unused_directory_and_ports() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("my data");
         std::fs::create_dir(dir.path().join("my data-2")).unwrap();
@@ -104,9 +105,9 @@ mod tests {
         drop(held);
     }
 
-    /// An invitation led to an address where nobody was any more.
+    /// Regression: an invitation contained a node's former address.
     #[test]
-    fn a_node_that_moved_is_invited_to_where_it_is() {
+    fn an_invitation_has_the_current_address_of_a_moved_node() {
         let nodes = serde_json::json!([{ "id": "1", "addr": "10.0.0.1:4002" }, { "id": "2", "addr": "10.0.0.2:4002" }]);
         let store = serde_json::json!({ "node_id": "1", "addr": "10.0.0.9:4002", "nodes": nodes });
         assert_eq!(addresses(&store), ["10.0.0.9:4002", "10.0.0.2:4002"]);

@@ -1,4 +1,4 @@
-//! Which C library programs use: their ELF headers name its loader.
+//! Detects a program's C library from the dynamic loader that its ELF headers name.
 
 use crate::args::Libc;
 use std::ffi::OsStr;
@@ -59,15 +59,15 @@ pub(super) mod tests {
         let mut file = vec![0; 64 + 2 * 56];
         file[..6].copy_from_slice(b"\x7fELF\x02\x01");
         (file[32], file[54], file[56]) = (64, 56, 2);
-        let (header, place) = (64 + 56, file.len() as u8);
-        (file[64], file[header], file[header + 8]) = (6, 3, place);
+        let (header, offset) = (64 + 56, file.len() as u8);
+        (file[64], file[header], file[header + 8]) = (6, 3, offset);
         file[header + 32] = loader.len() as u8 + 1;
         file.extend([loader.as_bytes(), b"\0"].concat());
         file
     }
 
     #[test]
-    fn programs_are_told_by_their_loader() {
+    fn the_loader_identifies_the_c_library() {
         let dir = tempfile::tempdir().unwrap();
         let libc = |content: &[u8]| {
             let path = dir.path().join("program");
@@ -76,20 +76,20 @@ pub(super) mod tests {
         };
         assert_eq!(libc(&program("/lib/ld-musl-aarch64.so.1")), Some(Libc::Musl));
         assert_eq!(libc(&program("/lib64/ld-linux-x86-64.so.2")), Some(Libc::Gnu));
-        // A static program, a file that is no program, a truncated one, and one with an impossible size.
-        let whole = program("/lib/ld-musl-aarch64.so.1");
-        let mut endless = whole.clone();
+        // A static program, a script, an empty file, a truncated one, and two with impossible sizes or offsets.
+        let complete = program("/lib/ld-musl-aarch64.so.1");
+        let mut endless = complete.clone();
         endless[64 + 56 + 39] = 0xff;
-        let mut far = whole.clone();
+        let mut far = complete.clone();
         far[32..40].fill(0xff);
-        for content in [&whole[..64 + 56], b"#!/bin/sh\n", b"", &whole[..200], &endless, &far] {
+        for content in [&complete[..64 + 56], b"#!/bin/sh\n", b"", &complete[..200], &endless, &far] {
             assert_eq!(libc(content), None);
         }
         assert_eq!(of(&dir.path().join("missing")), None);
     }
 
     #[test]
-    fn this_machine_has_that_of_its_programs() {
+    fn this_machine_has_the_c_library_of_its_programs() {
         assert_eq!(of_this_machine(), of(&std::env::current_exe().unwrap()).unwrap_or(of_this_machine()));
     }
 }

@@ -1,4 +1,5 @@
-//! A cluster of node processes on loopback, for the demo, the benchmark and the tests. Ends with its owner.
+//! A cluster of node processes on loopback, for the demo, the benchmark and the tests. Dropping it kills the
+//! nodes.
 
 use super::client::Client;
 use super::extension::{self, NAME};
@@ -19,20 +20,20 @@ use std::time::{Duration, Instant};
 /// The longest [`scaled_timeout`].
 pub const MAX_SCALED_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// How long a wait that begins now may take. It grows with the load of the machine.
+/// A timeout for a wait that begins now. It grows with the load of the machine.
 pub fn scaled_timeout() -> Duration {
     let loads = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let load = loads.split(' ').next().and_then(|load| load.parse().ok()).unwrap_or(0.0);
     timeout_for_load(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
 }
 
-/// 40 s for each process that wants a processor; two minutes at least.
+/// 40 s per runnable process and CPU, and at least two minutes.
 fn timeout_for_load(load: f64) -> Duration {
     Duration::from_secs(((40.0 * load) as u64).max(120)).min(MAX_SCALED_TIMEOUT)
 }
 
-/// Polls until `check` finds something, and fails if it fails. `None` after `timeout`. Long waits poll less often,
-/// which leaves the processors to the nodes.
+/// Polls until `check` returns a value or an error. Returns `None` after `timeout`. Long waits poll less often,
+/// which leaves the CPUs to the nodes.
 pub fn poll<T>(
     timeout: Duration,
     mut check: impl FnMut() -> anyhow::Result<Option<T>>,
@@ -67,7 +68,7 @@ pub struct LocalNode {
     child: Option<Child>,
 }
 
-/// Some nodes that form a cluster.
+/// The nodes of one cluster.
 #[derive(Debug)]
 pub struct LocalCluster {
     program: PathBuf,
@@ -124,7 +125,7 @@ impl LocalNode {
         Ok(kill(pid, signal)?)
     }
 
-    /// What it has logged.
+    /// The contents of its log file.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }
@@ -133,13 +134,13 @@ impl LocalNode {
         self.dir.with_extension("log")
     }
 
-    /// What its `/status` has under `store`; null if it doesn't answer.
+    /// The `store` section of its `/status`; null if it is unreachable.
     pub fn store(&self) -> Value {
         let status = self.child.as_ref().and_then(|_| self.client().get("/status").ok());
         status.map(|mut status| status["store"].take()).unwrap_or_default()
     }
 
-    /// What it says of a database; null if it has none of that name, or doesn't answer.
+    /// Its status of a database; null if it has none of that name, or is unreachable.
     pub fn database_status(&self, name: &str) -> Value {
         let mut store = self.store();
         let databases = store["databases"].as_array_mut();
@@ -151,7 +152,7 @@ impl LocalNode {
         self.store()["leader"]["node_id"].as_str()?.parse().ok()
     }
 
-    /// The ids of the voters, in order, as this node knows them, if it answers.
+    /// The ids of the voters in order, as this node knows them; `None` if it is unreachable.
     pub fn voters(&self) -> Option<Vec<u64>> {
         let store = self.store();
         let nodes = store["nodes"].as_array()?.iter().filter(|n| n["suffrage"] == "voter");
@@ -165,8 +166,8 @@ impl LocalCluster {
         LocalCluster::on(Ipv4Addr::LOCALHOST.into(), program, dir, count)
     }
 
-    /// The same on another loopback address, so that no other program, nor an outgoing connection, takes the
-    /// port of a stopped node.
+    /// Like `new`, on another loopback address, so that no other program or outgoing connection takes the port
+    /// of a stopped node.
     pub fn on(ip: IpAddr, program: &Path, dir: &Path, count: u64) -> anyhow::Result<LocalCluster> {
         std::fs::create_dir_all(dir)?;
         ClusterKey::generate(dir.join("cluster.key"))?;
@@ -195,7 +196,7 @@ impl LocalCluster {
         self.start_by(LocalCluster::start_node)
     }
 
-    /// The same; `start` starts each node.
+    /// Like `start`, but starts each node with `start_node`.
     pub fn start_by(
         &mut self,
         start_node: impl Fn(&mut LocalCluster, u64) -> anyhow::Result<()>,
@@ -223,7 +224,7 @@ impl LocalCluster {
         })
     }
 
-    /// Addresses for HTTP and Raft that no node has. The kernel may assign the same port twice before a node binds it.
+    /// Unused addresses for HTTP and Raft. The kernel may assign the same port twice before a node binds it.
     pub fn unused_ports(&self) -> anyhow::Result<(String, String)> {
         loop {
             let http = TcpListener::bind((self.ip, 0))?.local_addr()?.to_string();
@@ -321,7 +322,7 @@ impl LocalCluster {
         })
     }
 
-    /// Waits for a condition; the error says for what, and shows how the nodes' logs end.
+    /// Waits for a condition. On timeout, the error names `what`, and has the last lines of the nodes' logs.
     pub fn wait(
         &self,
         what: &str,

@@ -1,4 +1,4 @@
-//! `quire leader`, `quire remove` and `quire rotate-key`: who leads, who is a member, and who may become one.
+//! `quire leader`, `quire remove` and `quire rotate-key`: leadership, membership and the cluster key.
 
 use super::client::{Client, members, print, text};
 use super::confirm;
@@ -6,7 +6,7 @@ use crate::args::{ClientArgs, LeaderArgs, RemoveArgs};
 use serde_json::json;
 use std::process::ExitCode;
 
-/// Prints the leader, after it was changed if that was asked for. Fails if there is none or it didn't change.
+/// Transfers leadership if requested, and prints the leader. Fails if there is none or the transfer fails.
 pub fn leader(args: &LeaderArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     if let Some(to) = &args.to {
@@ -65,10 +65,10 @@ pub(super) fn confirm_removal(client: &Client, id: &str) -> anyhow::Result<()> {
 
 /// Rotates the cluster key; fails unless the old one is revoked on all members.
 pub fn rotate_key(args: &ClientArgs) -> anyhow::Result<ExitCode> {
-    let answer = Client::with(args)?.post_json("/rotate-key", &json!({}))?;
+    let response = Client::with(args)?.post_json("/rotate-key", &json!({}))?;
     print(
         args.json,
-        &answer,
+        &response,
         format_args!(
             "the old key and its invitations are revoked. New nodes need a new invitation, or cluster.key from a \
              member's data directory"

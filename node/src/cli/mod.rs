@@ -52,18 +52,19 @@ fn named_directory(variable: &str) -> Option<PathBuf> {
 }
 
 /// Prints a line for a command that has child processes. If the reader of its output is gone, such as `head`,
-/// the command ends them and itself.
-macro_rules! say {
+/// it returns the error, so that the command stops its children before it exits.
+macro_rules! print_line {
     ($($text:tt)*) => {
         std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{}\n", format_args!($($text)*)))?
     };
 }
-use say;
+use print_line;
 
 /// The status of a program that is ended by SIGPIPE.
 const CLOSED_OUTPUT: u8 = 141;
 
-/// A command whose output is cut off, as by `head`, ends there like any other program.
+/// Restores the default action of SIGPIPE, so that a command exits when a reader such as `head` closes its
+/// output.
 fn end_on_broken_pipe() {
     use nix::sys::signal::{SigHandler, Signal, signal};
     // SAFETY: the default action runs no code of this program, and no thread relies on another one yet.

@@ -25,9 +25,9 @@ pub(super) const PARENT: &str = "QUIRE_RUN_PID";
 pub(super) const STOP: Signal = Signal::SIGINT;
 /// State for the supervisor once the node has a leader, after `READY=1`.
 pub(super) const HAS_LEADER: &[u8] = b"X_QUIRE_LEADER=1";
-/// Prefix of a state that is a line for the user.
+/// Prefix of a notification that carries a status line for the user.
 pub(super) const STATUS: &str = "STATUS=";
-/// Shortest time between two such lines.
+/// Minimum interval between two status lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between checks for a leader.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -35,7 +35,7 @@ const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Sends the node's state to its supervisor, with the protocol of systemd (`sd_notify(3)`).
 fn notify_supervisor(state: &[u8]) {
     if let Err(error) = systemd::notify(state) {
-        warn!("can't tell NOTIFY_SOCKET that the node is up: {error}");
+        warn!("can't send the node's state to NOTIFY_SOCKET: {error}");
     }
 }
 
@@ -66,7 +66,7 @@ async fn report_restore(node: Arc<Node>) {
     }
 }
 
-/// Has the kernel signal this process when its parent ends.
+/// Makes the kernel signal this process when its parent exits.
 pub(super) fn end_with_parent(signal: Signal) -> anyhow::Result<()> {
     let Some(parent) = std::env::var(PARENT).ok().and_then(|pid| pid.parse::<i32>().ok()) else {
         return Ok(());
@@ -78,9 +78,8 @@ pub(super) fn end_with_parent(signal: Signal) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A task of the node that panicked would be missing without anybody noticing: replication to one member,
-/// say, or a database's worker. So the node ends, as it can be killed at any time. A panic in an HTTP request
-/// only fails that request.
+/// Aborts the node on a panic, which is safe at any time. Otherwise a task, such as replication to one member
+/// or a database's worker, would stop unnoticed. A panic in an HTTP request only fails that request.
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -92,8 +91,8 @@ fn abort_on_panic() {
     }));
 }
 
-/// Has memory for large transactions and values go back to the system when they are done. By default glibc keeps blocks of up to
-/// 32 MiB once one of that size was freed, and a node that had applied 100 MB kept as much for good.
+/// Makes glibc return the memory of large transactions and values to the system. By default it keeps blocks of
+/// up to 32 MiB once one of that size was freed, so a node that had applied 100 MB kept as much permanently.
 #[cfg(target_env = "gnu")]
 fn return_large_blocks() {
     const LARGE: i32 = 1 << 20;
@@ -110,8 +109,8 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     return_large_blocks();
     let config = configure(args)?;
     abort_on_panic();
-    // Raft and the gate have one thread: what a commit hands from task to task then needs no wake-up
-    // (docs/decisions/0010). HTTP has others, so that no flood of requests can keep a heartbeat waiting.
+    // Raft and the gate share one thread, so a commit passes from task to task without a wake-up
+    // (docs/decisions/0010). HTTP has its own threads, so that a flood of requests can't delay a heartbeat.
     let raft = Builder::new_current_thread().enable_all().build()?;
     let auth = config.auth.as_deref().map(Auth::load).transpose()?.map(Arc::new);
     let tls = config.https.as_ref().map(|(cert, key)| Tls::load(cert, key)).transpose()?.map(Arc::new);
@@ -121,7 +120,8 @@ pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
         info!(node = node.id(), name = node.config().node_name, http = %node.config().http_addr, raft = %node.config().raft_addr, "started");
         serve(node).await
     });
-    // It ends with the process. Writers on other threads may still wait on its timers, which would panic if it shut down.
+    // Leak the runtime: writers on other threads may still wait on its timers, which would panic if it shut
+    // down.
     std::mem::forget(raft);
     code
 }

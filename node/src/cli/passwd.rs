@@ -22,6 +22,6 @@ pub(super) fn ask(prompt: &str) -> anyhow::Result<String> {
         input.lock().read_line(&mut line).context("can't read a password from standard input")?;
     }
     let password = line.trim_end_matches(['\n', '\r']);
-    ensure!(!password.is_empty(), "an empty password is none");
+    ensure!(!password.is_empty(), "the password must not be empty");
     Ok(password.to_owned())
 }

@@ -8,7 +8,7 @@ pub(super) fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
-/// A bar for so many bytes; without a size, a counter.
+/// A bar for `size` bytes; without a size, a counter.
 pub(super) fn bytes(what: &str, size: Option<u64>) -> ProgressBar {
     let (bar, template) = match size {
         Some(size) => {
@@ -19,14 +19,14 @@ pub(super) fn bytes(what: &str, size: Option<u64>) -> ProgressBar {
     bar.with_style(style(template)).with_prefix(what.to_owned())
 }
 
-/// A spinner with the time that the node has worked.
+/// A spinner with the elapsed time.
 pub(super) fn spinner(what: &str, doing: &'static str) -> ProgressBar {
     let bar = ProgressBar::new_spinner().with_prefix(what.to_owned());
     set_spinner(&bar, doing);
     bar
 }
 
-/// Turns a bar into that spinner.
+/// Turns a bar into such a spinner.
 pub(super) fn set_spinner(bar: &ProgressBar, doing: &'static str) {
     bar.set_message(doing);
     bar.set_style(style("{prefix} {spinner} {elapsed} {msg}"));

@@ -19,10 +19,10 @@ async fn recover(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
     if !args.json {
         print(&plan, &survivor.cluster_id);
     }
-    let asks = !args.dry_run && !args.json && confirm::is_needed(ConfirmArgs { yes: args.yes });
+    let prompts = !args.dry_run && !args.json && confirm::is_needed(ConfirmArgs { yes: args.yes });
     let is_confirmed =
         || confirm::ask("A recovery can't be undone.", Some(&plan.node_id.to_string())).is_ok();
-    let done = if args.yes || asks && is_confirmed() {
+    let done = if args.yes || prompts && is_confirmed() {
         Some(survivor.recovery.run().await?)
     } else {
         survivor.recovery.cancel().await;
@@ -33,7 +33,7 @@ async fn recover(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
         value["done"] = done.is_some().into();
         println!("{value}");
     } else if let Some(at) = done {
-        println!("Done, as entry {at}. Start node {} as ever; it will lead by itself.", plan.node_id);
+        println!("Done, as entry {at}. Start node {} as usual; it will lead by itself.", plan.node_id);
     } else {
         println!("Nothing was changed. To recover, run this again with --yes.");
     }
@@ -67,7 +67,7 @@ fn print(plan: &RecoveryPlan, cluster: &str) {
     }
     for (id, peer) in plan.abandoned() {
         let role = if plan.voters.contains(&id) { "voter" } else { "read replica" };
-        println!("  given up for good     node {id} at {} ({role})", peer.raft_addr);
+        println!("  abandoned             node {id} at {} ({role})", peer.raft_addr);
     }
     if !plan.voters.contains(node_id) {
         println!("  note                  node {node_id} had no vote until now");
@@ -96,12 +96,12 @@ fn print(plan: &RecoveryPlan, cluster: &str) {
             "What may appear: entries {first} to {} are not known to be committed. They will be. If the others",
             last.index
         );
-        println!("have gone on without them, an app may have been told that such a transaction was refused.");
+        println!(
+            "have continued without them, an app may have been told that such a transaction was refused."
+        );
     }
     println!();
-    println!(
-        "The nodes that are given up must not run on: keep them stopped, remove their directories, and let"
-    );
+    println!("The abandoned nodes must not run again: keep them stopped, remove their directories, and let");
     println!("the machines join again under new node ids. This cluster will not listen to the old ones.");
     println!();
 }

@@ -75,7 +75,7 @@ fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
     else {
         return Ok(true);
     };
-    // Either direction would overwrite something, and earlier versions took this for the other one.
+    // Either reading would overwrite something, and earlier versions chose the opposite direction.
     ensure!(
         !args.force && input != Path::new("-"),
         "QUIRE_ARCHIVE is set, so {0} could be the input or the output; nothing was changed. To write it from the archive, \
@@ -119,7 +119,7 @@ fn files(dir: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
         let Some(name) = name.strip_suffix(".db").or_else(|| name.strip_suffix(".sql")) else { continue };
         quire_node_util::name::check(name).with_context(|| path.display().to_string())?;
         if let Some((other, _)) = found.iter().find(|(_, taken)| taken == name) {
-            bail!("{} and {} are both of {name}; keep one", other.display(), path.display());
+            bail!("{} and {} are both backups of {name}; keep one", other.display(), path.display());
         }
         found.push((path.clone(), name.to_owned()));
     }
@@ -152,7 +152,7 @@ pub(super) fn load(
     })
 }
 
-/// Shows the bytes that were sent, then that the node works.
+/// Shows the bytes sent, and then a spinner while the node commits them.
 struct ProgressReader<'a> {
     file: &'a mut File,
     bar: indicatif::ProgressBar,
@@ -175,7 +175,8 @@ pub(super) struct StableFile {
     /// The name for error messages.
     name: String,
     file: File,
-    /// Keeps writers of the file away. After `file`: closing that would drop the locks that this one has.
+    /// Blocks writers of the file. Closing `file` drops this connection's locks too, so both are dropped
+    /// together.
     _lock: Option<Connection>,
 }
 
@@ -191,7 +192,7 @@ impl StableFile {
         Ok(StableFile { file: input.file()?, name: input.name, _lock: None })
     }
 
-    /// By name.
+    /// Opens a file, and locks or copies it if it is a SQLite database.
     pub(super) fn open(path: &Path) -> anyhow::Result<StableFile> {
         StableFile::hold(path).with_context(|| path.display().to_string())
     }
@@ -221,7 +222,7 @@ impl StableFile {
             Err(error) if wal_of(path).is_some() => bail!("it can't be read together with its WAL: {error}"),
             Err(_) => return Ok(StableFile { name, file, _lock: None }),
         }
-        // With a rollback journal, readers keep writers away.
+        // With a rollback journal, a read transaction blocks writers.
         if head[18] == 1 {
             return Ok(StableFile { name, file, _lock: Some(connection) });
         }
@@ -231,7 +232,7 @@ impl StableFile {
             .and_then(|backup| backup.run_to_completion(i32::MAX, COPY_RETRY_DELAY, None));
         copied.with_context(|| format!("copying it to {}", copy.path().display()))?;
         drop(to);
-        // The copy needs no name any more, and is gone once it is closed.
+        // The temporary file is unlinked on return, and freed when this handle is closed.
         Ok(StableFile { name, file: File::open(copy.path())?, _lock: None })
     }
 }

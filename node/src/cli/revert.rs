@@ -1,4 +1,5 @@
-//! `quire db revert` and `quire db fork` write a past state of a database, through a node that has an archive.
+//! `quire db revert` and `quire db fork` commit a historical state of a database, through a node that has an
+//! archive.
 
 use super::backup::{escape, tables};
 use super::client::{Client, LOAD_TIMEOUT, StatusError, list, text};
@@ -66,11 +67,11 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
                 let preview = diff::describe(&changes);
                 (changes, preview)
             }
-            // A database that is dropped or corrupt has no present state to compare, and can still be reverted.
+            // A database that is dropped or corrupt has no current state to compare, and can still be reverted.
             Err(why) => (changes_until(&at)?, format!("  all later ones, which can't be listed: {why:#}")),
         };
         confirm::ask(&format!("{}\n{preview}{notes}", heading(&changes)), None)?;
-        // A relative time has moved while the user was reading.
+        // Pin the previewed state: a relative time has moved while the user was reading.
         at = changes["from"]["index"].to_string();
     }
     let route = if args.tables.is_empty() { "revert" } else { "revert/tables" };
@@ -95,14 +96,14 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Creates a database from a past state of another one.
+/// Creates a database from a historical state of another one.
 pub(super) fn fork(args: &ForkArgs) -> anyhow::Result<ExitCode> {
     let (source, new) = args.names();
     quire_node_util::name::check(new)?;
     let at = time::resolve("--at", &args.at)?;
     let client = Client::with(&args.client)?;
     let name = &database::choose(&client, source)?;
-    // The node would revert it.
+    // With the same name, the node would revert the source.
     ensure!(new != name, "a fork of {name} needs another name: quire db fork NEW --db {name} --at TIME");
     let done = write(client, name, "revert", &at, &format!("&to={new}"))?;
     super::client::print(
@@ -122,14 +123,14 @@ fn write(client: Client, name: &str, route: &str, at: &str, parameters: &str) ->
     let path = format!("/db/{route}?db={name}&at={}{parameters}&timeout={timeout}s", escape(at));
     // Tables are reverted where they were previewed: the leader may run a version without the same checks.
     let client = if route == "revert" { leader(client) } else { client };
-    let bar = spinner(name, "committing the past state");
+    let bar = spinner(name, "committing the earlier state");
     let done = client.post_long(&path);
     bar.finish_and_clear();
     done
 }
 
-/// The leader, if it has the archive and is reachable: it leaves out of the log the pages that the other
-/// nodes have.
+/// The leader if it is reachable and has the archive, else `node`. The leader can omit from the log the pages
+/// that the other nodes have already.
 fn leader(node: Client) -> Client {
     let address = node.get("/leader").ok().and_then(|leader| Some(leader["api_addr"].as_str()?.to_owned()));
     let leader = address.map(|address| node.at(&address));

@@ -8,13 +8,13 @@ use quire_node_engine::config::shared::check_key;
 use serde_json::json;
 use std::process::ExitCode;
 
-/// Prints the settings, after a change if one is asked for. Fails if the one that is asked for has no value.
+/// Applies the requested change, if any, and prints the settings. Fails if a requested setting has no value.
 pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
     let (ConfigAction::Get { client: flags, .. }
     | ConfigAction::Set { client: flags, .. }
     | ConfigAction::Unset { client: flags, .. }) = args;
     let client = Client::with(flags)?;
-    let answer = match args {
+    let response = match args {
         ConfigAction::Get { key, .. } => {
             key.as_deref().map(check_key).transpose()?;
             client.get("/config")?
@@ -32,15 +32,15 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
         }
     };
     if flags.json {
-        println!("{answer}");
+        println!("{response}");
     } else if let ConfigAction::Get { key: Some(key), .. } = args {
-        let Some(value) = answer["settings"][key].as_str() else { anyhow::bail!("{key} is not set") };
+        let Some(value) = response["settings"][key].as_str() else { anyhow::bail!("{key} is not set") };
         println!("{}", visible(value));
     } else {
-        for (key, value) in answer["settings"].as_object().into_iter().flatten() {
+        for (key, value) in response["settings"].as_object().into_iter().flatten() {
             println!("{key:<20} {}", visible(value.as_str().unwrap_or("(not set)")));
         }
-        list(&answer["ignored_flags"]).for_each(|line| println!("{}", visible(text(line))));
+        list(&response["ignored_flags"]).for_each(|line| println!("{}", visible(text(line))));
     }
     Ok(ExitCode::SUCCESS)
 }

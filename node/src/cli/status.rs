@@ -131,7 +131,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// What a node reports as not served: a line for each database, and one each for its disk and its log.
+/// The faults in a node's report: a line for each unavailable database, and lines for its disk and its log.
 fn faults_of(report: &Value) -> Vec<String> {
     let full = report["disk_full"].as_str().map(|why| format!("the disk is full: {why}"));
     let stalled = report["disk_stalled"].as_str().map(|why| format!("the disk is stalled: {why}"));
@@ -145,7 +145,7 @@ fn faults_of(report: &Value) -> Vec<String> {
     full.into_iter().chain(stalled).chain(rolled_back).chain(awaited).chain(databases).collect()
 }
 
-/// The same for the other nodes. Those of earlier versions report less.
+/// The faults of the other nodes. Nodes of earlier versions report fewer.
 fn peer_faults(nodes: &Value, own_id: &str) -> Vec<String> {
     let others = list(nodes).filter(|node| text(&node["id"]) != own_id);
     others
@@ -156,8 +156,8 @@ fn peer_faults(nodes: &Value, own_id: &str) -> Vec<String> {
         .collect()
 }
 
-/// The copies that nodes have set aside. They don't change the exit status: the cluster serves, and a copy stays
-/// after it was adopted.
+/// The database files that nodes have set aside. They don't change the exit status: the cluster serves, and
+/// such a file remains after it was adopted.
 fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
     let own_id = text(&store["node_id"]);
     let others =
@@ -177,7 +177,7 @@ fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
     lines
 }
 
-/// What is wrong with the archive, by the node that has found it.
+/// The archive's errors, by the id of the node on which they occurred.
 fn archive_faults(store: &Value, nodes: &Value) -> BTreeMap<String, String> {
     let own = (text(&store["node_id"]), &store["archive"]);
     let reports = list(nodes).map(|node| (text(&node["id"]), &node["details"]["archive"]));
@@ -190,7 +190,7 @@ fn archive_faults(store: &Value, nodes: &Value) -> BTreeMap<String, String> {
 
 fn archive_state(archive: &Value) -> Option<String> {
     let url = archive["url"].as_str()?;
-    // If no transaction waits, this is how long the last one had waited.
+    // If no transaction is waiting, `delay_ms` is that of the last one, so it is ignored.
     let waits = archive["waits_since"].is_u64();
     let delay = archive["delay_ms"].as_u64().filter(|_| waits).unwrap_or_default();
     let is_failing = archive["error"].is_string();
@@ -216,24 +216,24 @@ fn archive_state(archive: &Value) -> Option<String> {
     Some(format!("archive {url}: {state}{since}{holes}{until}"))
 }
 
-/// A hint for two voters, as both are needed to write.
+/// A warning if there is no quorum, or if there are two voters, which are both needed to write.
 fn quorum_warning(nodes: &Value) -> Option<String> {
     let voters = || list(nodes).filter(|node| node["voter"] == true);
     let (all, reachable) = (voters().count(), voters().filter(|node| node["reachable"] == true).count());
     let needed = all / 2 + 1;
     if reachable < needed {
         return Some(format!(
-            "no writes: {needed} of {all} voters are needed, {reachable} can be reached. Start the others; if they are lost for good, \
-             `quire recover` goes on with what a survivor has"
+            "no writes: {needed} of {all} voters are needed, {reachable} can be reached. Start the others; if they are lost permanently, \
+             `quire recover` continues from a surviving node"
         ));
     }
     (all == 2).then(|| {
-        "both voters are needed to write, unless one is stopped in order; with a third, any one may fail"
+        "both voters are needed to write, unless one is stopped cleanly; with a third, any one may fail"
             .into()
     })
 }
 
-/// Who has written a database for a while.
+/// Describes the database's long-running writer, if it has one.
 fn writer(db: &Value) -> Option<String> {
     let (writer, waiting) = (db["writer"].as_object()?, db["waiting"].as_u64()?);
     let number = |key: &str| writer.get(key)?.as_u64();
@@ -248,15 +248,15 @@ mod tests {
 
     #[test]
     fn the_number_of_voters_is_explained_where_it_matters() {
-        let say = |reachable: &[bool]| {
+        let warning = |reachable: &[bool]| {
             let node = |reachable| serde_json::json!({ "voter": true, "reachable": reachable });
             quorum_warning(&reachable.iter().map(node).collect())
         };
-        assert_eq!(say(&[true]), None);
-        assert_eq!(say(&[true, true, false]), None);
-        assert!(say(&[true, true]).unwrap().contains("with a third"));
-        assert!(say(&[true, false]).unwrap().contains("2 of 2 voters are needed, 1 can be reached"));
-        assert!(say(&[true, false, false]).unwrap().contains("2 of 3"));
+        assert_eq!(warning(&[true]), None);
+        assert_eq!(warning(&[true, true, false]), None);
+        assert!(warning(&[true, true]).unwrap().contains("with a third"));
+        assert!(warning(&[true, false]).unwrap().contains("2 of 2 voters are needed, 1 can be reached"));
+        assert!(warning(&[true, false, false]).unwrap().contains("2 of 3"));
     }
     #[test]
     fn faults_of_other_nodes_and_of_the_archive_are_named() {
@@ -265,7 +265,7 @@ mod tests {
             "disk_full": "9 bytes are left", "databases": [{ "name": "app", "fenced": "no room" }, { "name": "b" }],
             "archive": { "error": "denied", "failed_on": 2 },
         });
-        // It says what node 2 has told it; node 3 is of an earlier version.
+        // Node 1 repeats the error of node 2; node 3 is of an earlier version.
         let failing = serde_json::json!({ "archive": { "error": "denied", "failed_on": 2 } });
         let old = serde_json::json!({ "archive": { "error": "away" } });
         let nodes = Value::from(vec![node("1", failing), node("2", full), node("3", old)]);

@@ -7,8 +7,8 @@ use nix::libc;
 use quire_node_archive::history::point_in_time::{PointInTime, calendar_time, split_zone, zone_offset};
 use std::ffi::CStr;
 
-/// Converts the value of a flag to a form that nodes of all versions accept. Says on standard error how a time
-/// without a zone was read.
+/// Converts the value of a flag to a form that nodes of all versions accept. Prints to standard error how a
+/// time without a zone was interpreted.
 pub(super) fn resolve(flag: &str, text: &str) -> anyhow::Result<String> {
     let text = text.trim();
     let (rest, zone) = split_zone(text);
@@ -36,12 +36,13 @@ pub(super) fn resolve(flag: &str, text: &str) -> anyhow::Result<String> {
     Ok(time.to_utc().to_rfc3339_opts(SecondsFormat::Millis, true))
 }
 
-/// The same for an optional flag.
+/// Like `resolve`, for an optional flag.
 pub(super) fn resolve_optional(flag: &str, text: Option<&str>) -> anyhow::Result<Option<String>> {
     text.map(|text| resolve(flag, text)).transpose()
 }
 
-/// Reads a time in a zone, which must have this abbreviation then. `None`: the text is not a time.
+/// Parses a time in `zone`, whose abbreviation at that time must be `name`, if given. `None`: the text is not a
+/// time.
 fn in_zone(
     zone: &impl TimeZone,
     text: &str,
@@ -90,7 +91,7 @@ fn from_millis(millis: u64) -> Option<DateTime<FixedOffset>> {
     Some(Local.timestamp_millis_opt(millis.try_into().ok()?).single()?.fixed_offset())
 }
 
-/// With its zone, in a form that [`resolve`] reads.
+/// Formats a time with its zone, in a form that [`resolve`] accepts.
 fn display(time: DateTime<FixedOffset>) -> String {
     let form = if time.offset().local_minus_utc() == 0 { "%F %T UTC" } else { "%F %T %:z" };
     time.format(form).to_string()

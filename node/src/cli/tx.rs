@@ -1,4 +1,4 @@
-//! `quire tx`: finds the outcome of a transaction whose COMMIT got no answer.
+//! `quire tx`: finds the outcome of a transaction whose COMMIT got no response.
 
 use super::client::{Client, list, text};
 use crate::args::TxArgs;
@@ -9,7 +9,10 @@ use std::process::ExitCode;
 /// Prints the outcome. Fails if it is unknown.
 pub fn run(args: &TxArgs) -> anyhow::Result<ExitCode> {
     if TxnId::parse(&args.id).is_none() {
-        bail!("{:?} is no transaction id: give the 32 hexadecimal digits of the app's log line", args.id);
+        bail!(
+            "{:?} is not a valid transaction id: give the 32 hexadecimal digits of the app's log line",
+            args.id
+        );
     }
     let db = args.db.as_ref().map_or(String::new(), |db| format!("&db={db}"));
     if let Some(db) = &args.db {
@@ -29,7 +32,7 @@ pub fn run(args: &TxArgs) -> anyhow::Result<ExitCode> {
             "not in the log" if args.base.is_some() => println!("not in the log, and never will be"),
             "not in the log" => {
                 println!(
-                    "not in the log, and never will be, as far as this node remembers (enough? give --base):"
+                    "not in the log, and never will be, as far as this node remembers (to be certain, give --base):"
                 );
                 for seen in list(&found["databases"]) {
                     let name = text(&seen["db"]);

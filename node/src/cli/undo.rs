@@ -31,9 +31,9 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
             "/db/revert/rows?db={name}&from={from}&to={index}{selection}{force}{preview}&timeout={timeout}s"
         );
         let bar = spinner(name, if preview.is_empty() { "undoing" } else { "preparing the preview" });
-        let answer = client.post_long(&path);
+        let response = client.post_long(&path);
         bar.finish_and_clear();
-        answer.map_err(explain_refusal)
+        response.map_err(explain_refusal)
     };
     if args.dry_run || confirm::is_needed(args.confirm) {
         let plan = undo("&preview")?;
@@ -68,7 +68,7 @@ pub(super) fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     Ok(status)
 }
 
-/// Replaces the node's advice about HTTP parameters by this command line's.
+/// Adds advice in terms of command-line flags to a node's refusal.
 pub(super) fn explain_refusal(error: anyhow::Error) -> anyhow::Error {
     match error.downcast_ref::<StatusError>().map(|refusal| &refusal.body) {
         Some(body) if body["can_force"] == true => anyhow!("{error}\nTo force it, add --skip-checks."),
@@ -80,9 +80,9 @@ pub(super) fn explain_refusal(error: anyhow::Error) -> anyhow::Error {
 }
 
 /// The rows of each table, every skipped row, and the node's notes.
-fn outcome(answer: &Value) -> String {
+fn outcome(response: &Value) -> String {
     let mut out = String::new();
-    for table in list(&answer["tables"]) {
+    for table in list(&response["tables"]) {
         let [rows, kept] = ["rows", "kept"].map(|key| table[key].as_u64().unwrap_or_default());
         let skipped = if kept > 0 { format!(", {} skipped", count(kept, "row")) } else { String::new() };
         out += &format!("  {}: {} reverted{skipped}\n", line(text(&table["table"])), count(rows, "row"));
@@ -104,7 +104,7 @@ fn outcome(answer: &Value) -> String {
     if out.is_empty() {
         out += "  no rows\n";
     }
-    list(&answer["notes"]).fold(out, |out, note| out + &format!("Note: {}\n", line(text(note))))
+    list(&response["notes"]).fold(out, |out, note| out + &format!("Note: {}\n", line(text(note))))
 }
 
 #[cfg(test)]

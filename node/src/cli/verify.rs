@@ -1,4 +1,4 @@
-//! `quire verify`: asks every node for its checksums at one entry of the log, and compares them.
+//! `quire verify`: requests every node's checksums at one entry of the log, and compares them.
 
 use super::client::{Client, list, text};
 use crate::args::VerifyArgs;
@@ -16,9 +16,9 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(500);
 /// Result of a verification.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    /// The entry.
+    /// The log index at which the replicas were compared.
     pub index: u64,
-    /// Whether everything agrees.
+    /// Whether all replicas are identical.
     pub identical: bool,
     /// The differences.
     pub faults: Vec<String>,

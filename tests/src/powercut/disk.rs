@@ -45,7 +45,7 @@ pub struct Op {
 
 /// What an operation did.
 #[derive(Clone, Debug)]
-#[allow(missing_docs, reason = "the names say it")]
+#[allow(missing_docs, reason = "the names are self-explanatory")]
 pub enum Change {
     /// `data` is a range of the journal.
     Write {

@@ -148,7 +148,7 @@ fn a_reader_waits_for_a_node_and_warns_once() {
     let mut follower = shop.follow(1, &["-f"]);
     follower.begin();
     shop.test.kill(1);
-    wait("a warning", || shop.stderr_text().contains("waiting for a node that can go on")).unwrap();
+    wait("a warning", || shop.stderr_text().contains("waiting for an available node")).unwrap();
     shop.test.start_node(1);
     follower.until(shop.write("INSERT INTO item VALUES (1, 'tea')"));
     assert_eq!(shop.stderr_text().lines().count(), 1, "{}", shop.stderr_text());
@@ -273,7 +273,7 @@ fn a_webhook_gets_each_change_despite_errors_and_restarts() {
     assert_eq!((&body["service_id"], &body["node_id"]), (&json!(DATABASE), &json!("1")));
     assert!(requests.iter().all(|request| request.head.contains("\r\nx-quire-signature: sha256=")));
     assert!(
-        shop.stderr_text().contains("answers 302") && !shop.stderr_text().contains("/hook"),
+        shop.stderr_text().contains("responded with 302") && !shop.stderr_text().contains("/hook"),
         "{}",
         shop.stderr_text()
     );

@@ -340,7 +340,7 @@ fn the_shell_works_with_rqlite() {
         ("BEGIN;", "BEGIN: rqlite v8.36.5 has no transactions over several statements"),
         (".db shop", ".db: only Quire's nodes can do that, and this is rqlite v8.36.5"),
         (".dbs", "only Quire's nodes can do that"),
-        (".restore x.db", "say so with --force"),
+        (".restore x.db", "confirm with --force"),
         (".expvar", "404 page not found"),
     ] {
         let ran = shell(&address, &[], input);

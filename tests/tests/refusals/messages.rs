@@ -33,7 +33,7 @@ fn command_errors_suggest_a_fix() {
         (&["status", "--http-addr", &free], "start the node, or name another with --http-addr"),
         (&["status", "--http-addr", "127.0.0.1:http"], "give HOST:PORT, such as 127.0.0.1:4001"),
         (&["shell", &free, "SELECT 1"], "start the node, or name another: quire shell HOST:PORT"),
-        (&["shell", &several, "SELECT 1"], "\"127.0.0.1:x\" is no address of a node: give HOST:PORT"),
+        (&["shell", &several, "SELECT 1"], "\"127.0.0.1:x\" is not a valid node address: give HOST:PORT"),
         (
             &["shell", address, "--db", "mian", "SELECT 1"],
             "there is no database mian: `quire db list` lists them",
@@ -41,7 +41,7 @@ fn command_errors_suggest_a_fix() {
         (&["shell", address, "--db", "mian", "SELECT 1"], "`quire db create mian` creates it"),
         (&["shell", address, ".t"], ".t may be .tables, .timeout or .timer"),
         (&["shell", address, "VACUUM INTO 'x.db'"], ".backup FILE in the shell"),
-        (&["shell", address, "ATTACH 'x.db' AS x"], ".db NAME goes on with another one"),
+        (&["shell", address, "ATTACH 'x.db' AS x"], ".db NAME switches to another one"),
         (&["shell", address, "SAVEPOINT s"], "BEGIN opens a transaction"),
         (&["shell", address, "--mode", "tabel"], "there are box, column, csv"),
         (&["backup", &backup, "--http-addr", address], "there is no directory"),

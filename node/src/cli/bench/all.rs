@@ -1,7 +1,7 @@
 //! `quire bench all`: runs every benchmark in sequence.
 
 use super::postgres::Postgres;
-use super::{commits, http, large, reads, recovery, say_unless, writers};
+use super::{commits, http, large, print_line_unless, reads, recovery, writers};
 use crate::args::{
     BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs,
     BenchWritersArgs,
@@ -12,18 +12,18 @@ pub(super) fn measure(args: &BenchAllArgs) -> anyhow::Result<Value> {
     let &BenchAllArgs { nodes, seconds, turns, .. } = args;
     let (app, json) = (|| args.app.clone(), args.app.json);
 
-    say_unless!(json, "\nCommits through the VFS");
+    print_line_unless!(json, "\nCommits through the VFS");
     let (follower, trace, calls) = (false, false, false);
     let beside = args.beside.clone().filter(|url| Postgres::is_named_by(url));
     let options = BenchArgs { what: None, nodes, seconds, follower, trace, calls, turns, beside, app: app() };
     let commits = commits::measure(&options)?;
-    say_unless!(json, "\nWriters");
+    print_line_unless!(json, "\nWriters");
     let writers = writers::measure(&BenchWritersArgs { nodes, databases: 8, seconds, turns, app: app() })?;
-    say_unless!(json, "\nLarge transactions");
+    print_line_unless!(json, "\nLarge transactions");
     let large = large::measure(&BenchLargeArgs { nodes, megabytes: 10, turns, app: app() })?;
-    say_unless!(json, "\nAn app's reads");
+    print_line_unless!(json, "\nAn app's reads");
     let reads = reads::measure(&BenchReadsArgs { nodes, rows: 100_000, seconds, turns, app: app() })?;
-    say_unless!(json, "\nHTTP");
+    print_line_unless!(json, "\nHTTP");
     let options = BenchHttpArgs {
         url: None,
         beside: args.beside.clone(),
@@ -38,7 +38,7 @@ pub(super) fn measure(args: &BenchAllArgs) -> anyhow::Result<Value> {
         json,
     };
     let http = http::measure(&options, &[None, Some("none"), Some("weak"), Some("linearizable")])?;
-    say_unless!(json, "\nRecovery");
+    print_line_unless!(json, "\nRecovery");
     let recovery = recovery::measure(&BenchRecoveryArgs { nodes, megabytes: 20, turns, app: app() })?;
     Ok(json!({ "commits": commits, "writers": writers, "large": large, "reads": reads,
         "http": http, "recovery": recovery }))

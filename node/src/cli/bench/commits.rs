@@ -6,7 +6,8 @@ use super::postgres::Postgres;
 use super::processor::ClusterUsage;
 use super::trace::{self, TracedStep};
 use super::{
-    CREATE, Round, Testbed, WARM_UP, calls, commit, commits, median_of, plain, say, say_unless, sorted,
+    CREATE, Round, Testbed, WARM_UP, calls, commit, commits, median_of, plain, print_line, print_line_unless,
+    sorted,
 };
 use crate::args::BenchArgs;
 use anyhow::Context as _;
@@ -109,7 +110,7 @@ pub(super) fn measure(args: &BenchArgs) -> anyhow::Result<Value> {
     let to_other =
         other.map(|_| median_of(rows.iter().filter_map(|row| Some(row.quire.per_second / row.other?))));
     let beside = to_other.map_or(String::new(), |ratio| format!(", {ratio:.2} times PostgreSQL"));
-    say_unless!(
+    print_line_unless!(
         args.app.json,
         "medians of {} turns: {of_plain:.2} of plain SQLite, {of_floor:.2} of the floor{beside}",
         rows.len()
@@ -124,7 +125,7 @@ impl Row {
     fn print(&self, nodes: u32) -> std::io::Result<()> {
         let Row { plain, floor, quire, cost, calls, other } = self;
         let beside = other.map_or(String::new(), |other| format!("   PostgreSQL {other:>6.0}/s"));
-        say!(
+        print_line!(
             "plain FULL {plain:>6.0}/s   floor {floor:>6.0}/s{beside}   quire on {nodes} nodes {:>6.0}/s: \
              {:.2} of plain, {:.2} of the floor   p50 {:?} p99 {:?} p99.9 {:?}",
             quire.per_second,
@@ -138,7 +139,7 @@ impl Row {
         let [syncs, packets, bytes, allocations] = cost.all;
         let calls = calls
             .map(|calls| format!(", {calls:.0} system calls, {allocations:.0} allocations in the nodes"));
-        say!(
+        print_line!(
             "    each commit, app and nodes together: {milliseconds:.2} ms of processor time, {switches:.0} switches, \
              {syncs:.1} syncs, {packets:.1} packets with {bytes:.0} bytes{}",
             calls.unwrap_or_default()
@@ -176,10 +177,10 @@ pub(super) fn trace(args: &BenchArgs) -> anyhow::Result<Value> {
     })?;
     let steps = trace::steps(&testbed.cluster, testbed.leader, &times)?;
     if !args.app.json {
-        say!("µs after the app began; logging the steps takes time, too");
-        say!("medians of {:>6} commits   of the slowest hundredth", times.len());
+        print_line!("µs after the app began; logging the steps takes time, too");
+        print_line!("medians of {:>6} commits   of the slowest hundredth", times.len());
         for TracedStep { what, micros, slowest } in &steps {
-            say!("{micros:>25} {slowest:>26}  {what}");
+            print_line!("{micros:>25} {slowest:>26}  {what}");
         }
     }
     Ok(json!({ "nodes": args.nodes, "steps": steps }))

@@ -8,7 +8,7 @@
 use super::client::{authorization, unauthorized_message};
 use super::postgres::Postgres;
 use super::stream::{ServerAddress, Stream};
-use super::{Round, Testbed, WARM_UP, directory, median_of, plain, say_unless};
+use super::{Round, Testbed, WARM_UP, directory, median_of, plain, print_line_unless};
 use crate::args::BenchHttpArgs;
 use anyhow::{Context as _, bail, ensure};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -59,7 +59,7 @@ pub(super) fn measure(args: &BenchHttpArgs, kinds: &[Option<&str>]) -> anyhow::R
     plain.execute(INSERT, [BODY])?;
     let mut runs = Vec::new();
     for &read in kinds {
-        say_unless!(
+        print_line_unless!(
             args.json,
             "{}",
             read.map_or("one-row inserts".into(), |level| format!("reads of a row at level {level}"))
@@ -125,7 +125,7 @@ fn run(
             row["ratio_to_beside"] = json!(ratio);
             to_other.push(ratio);
         }
-        say_unless!(
+        print_line_unless!(
             args.json,
             "C {clients:>3}   plain SQLite {:>6.0}/s   HTTP {:>6.0}/s   ratio {ratio:.2}   p50 {:?} p95 {:?} p99 {:?}{beside}",
             a.per_second,
@@ -145,7 +145,11 @@ fn run(
         beside = format!(", {median:.2} times the other server's");
         report["median_ratio_to_beside"] = json!(median);
     }
-    say_unless!(args.json, "C {clients:>3}   median ratio {median:.2}{beside} (of {} turns)", args.turns);
+    print_line_unless!(
+        args.json,
+        "C {clients:>3}   median ratio {median:.2}{beside} (of {} turns)",
+        args.turns
+    );
     Ok(report)
 }
 
@@ -202,7 +206,7 @@ fn requests(server: &Server, request: &[u8], clients: usize, length: Duration) -
         let mut fds: Vec<_> =
             waiting.iter().map(|&i| PollFd::new(all[i].stream.as_fd(), PollFlags::POLLIN)).collect();
         if poll(&mut fds, PollTimeout::try_from(RESPONSE_TIMEOUT).unwrap_or(PollTimeout::MAX))? == 0 {
-            bail!("{} did not answer for {RESPONSE_TIMEOUT:?}", server.target.url);
+            bail!("{} did not respond for {RESPONSE_TIMEOUT:?}", server.target.url);
         }
         let ready: Vec<usize> =
             fds.iter().zip(&waiting).filter(|(fd, _)| fd.any() == Some(true)).map(|(_, &i)| i).collect();
@@ -248,7 +252,7 @@ impl Client {
         }
         ensure!(
             self.response.len() <= MAX_RESPONSE_BYTES,
-            "{} sends more than an answer to an insert",
+            "{} sends more than one response to an insert",
             self.address
         );
         if !is_complete(&self.response)? {
@@ -259,7 +263,7 @@ impl Client {
             bail!(unauthorized_message(&self.address));
         }
         if !text.starts_with("HTTP/1.1 200") || text.contains("\"error\"") {
-            bail!("{} answered: {text}", self.address);
+            bail!("{} responded: {text}", self.address);
         }
         self.response.clear();
         Ok(self.sent.take().map(|sent| sent.elapsed()))
@@ -276,7 +280,7 @@ fn is_complete(response: &[u8]) -> anyhow::Result<bool> {
     if header("transfer-encoding:") == Some("chunked") {
         return Ok(body.ends_with(b"0\r\n\r\n"));
     }
-    let length: usize = header("content-length:").context("an answer without a length")?.parse()?;
+    let length: usize = header("content-length:").context("a response without a length")?.parse()?;
     Ok(body.len() >= length)
 }
 

@@ -3,7 +3,7 @@
 //! Both times end when the statement returns. Plain SQLite has checkpointed by then; nodes do that afterwards, and the next
 //! measurement waits until they are done.
 
-use super::{CREATE, Testbed, median_of, plain, say_unless};
+use super::{CREATE, Testbed, median_of, plain, print_line_unless};
 use crate::args::BenchLargeArgs;
 use crate::cli::local::{LocalNode, scaled_timeout};
 use rusqlite::Connection;
@@ -33,7 +33,7 @@ pub(super) fn measure(args: &BenchLargeArgs) -> anyhow::Result<Value> {
             await_checkpoints(&testbed)?;
             let (plain, quire) = (seconds(&plain, sql)?, seconds(&quire, sql)?);
             let ratio = quire / plain;
-            say_unless!(
+            print_line_unless!(
                 args.app.json,
                 "{name}   plain SQLite {plain:.2} s   quire {quire:.2} s: {ratio:.2} times"
             );
@@ -41,7 +41,7 @@ pub(super) fn measure(args: &BenchLargeArgs) -> anyhow::Result<Value> {
         }
     }
     let [insert, update, vacuum] = ratios.map(|ratios| median_of(ratios.into_iter()));
-    say_unless!(
+    print_line_unless!(
         args.app.json,
         "medians of {} turns, times plain SQLite: insert {insert:.2}, update {update:.2}, vacuum {vacuum:.2}",
         args.turns

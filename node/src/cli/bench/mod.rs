@@ -17,7 +17,7 @@ mod trace;
 mod writers;
 
 use super::local::{LocalCluster, find_extension};
-use super::{client, host, say};
+use super::{client, host, print_line};
 use crate::args::{BenchArgs, BenchWhat};
 use nix::sys::signal::Signal;
 use rusqlite::Connection;
@@ -35,14 +35,14 @@ const WARM_UP: Duration = Duration::from_millis(300);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Prints a line of figures, unless the result is printed as JSON.
-macro_rules! say_unless {
+macro_rules! print_line_unless {
     ($as_json:expr, $($text:tt)*) => {
         if !$as_json {
-            $crate::cli::say!($($text)*);
+            $crate::cli::print_line!($($text)*);
         }
     };
 }
-use say_unless;
+use print_line_unless;
 
 pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
     let (figures, json) = match &args.what {
@@ -56,7 +56,7 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
         Some(BenchWhat::All(args)) => (all::measure(args)?, args.app.json),
     };
     if json {
-        say!("{figures}");
+        print_line!("{figures}");
     }
     Ok(ExitCode::SUCCESS)
 }

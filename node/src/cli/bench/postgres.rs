@@ -36,7 +36,7 @@ impl Postgres {
         let time = format!("--time={}", length.as_secs().max(1));
         let flags = [&time, &format!("--client={clients}"), "--protocol=prepared"];
         let report = self.run(if reads { READ } else { INSERT }, &flags)?;
-        per_second(&report).with_context(|| format!("pgbench says no rate: {report}"))
+        per_second(&report).with_context(|| format!("pgbench reported no rate: {report}"))
     }
 
     fn run(&self, script: &str, flags: &[&str]) -> anyhow::Result<String> {

@@ -1,7 +1,7 @@
 //! Reads by an app through the VFS, beside the same reads of plain SQLite. Both databases hold the same rows, at first all in
 //! the write-ahead log, then all in the file: a page in the log takes longer to find.
 
-use super::{CREATE, Round, Testbed, WARM_UP, median_of, plain, say};
+use super::{CREATE, Round, Testbed, WARM_UP, median_of, plain, print_line};
 use crate::args::BenchReadsArgs;
 use anyhow::{Context as _, ensure};
 use rusqlite::Connection;
@@ -48,7 +48,9 @@ pub(super) fn measure(args: &BenchReadsArgs) -> anyhow::Result<Value> {
             let ratio = median("ratio");
             if !args.app.json {
                 let (a, b) = (median("plain_per_second"), median("quire_per_second"));
-                say!("{what}, pages in the {place}: plain SQLite {a:.0}/s, Quire {b:.0}/s, ratio {ratio:.2}");
+                print_line!(
+                    "{what}, pages in the {place}: plain SQLite {a:.0}/s, Quire {b:.0}/s, ratio {ratio:.2}"
+                );
             }
             report.push(json!({ "what": what, "pages_in": place, "median_ratio": ratio, "turns": rows }));
         }

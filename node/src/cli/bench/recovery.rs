@@ -1,6 +1,6 @@
 //! How long an app's commits stop when the leader is killed, and how soon the restarted node is up to date.
 
-use super::{Testbed, median_of, millis, say_unless, sorted};
+use super::{Testbed, median_of, millis, print_line_unless, sorted};
 use crate::args::BenchRecoveryArgs;
 use crate::cli::local::scaled_timeout;
 use anyhow::{Context as _, ensure};
@@ -35,13 +35,13 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
         let node = testbed.cluster.node(killed)?;
         retry("the node to be ready", limit, || {
             let status = node.client().fetch("/readyz", limit)?.status();
-            ensure!(status.is_success(), "it answers with HTTP {status}");
+            ensure!(status.is_success(), "it responds with HTTP {status}");
             Ok(())
         })?;
         let start = began.elapsed();
         testbed.cluster.wait_applied(NAME)?;
         let catch_up = began.elapsed();
-        say_unless!(
+        print_line_unless!(
             args.app.json,
             "after the leader's end an app on another node writes in {:.0} ms; started again, the node answers in \
              {:.0} ms, and has {} MB more in {:.0} ms",
@@ -55,7 +55,7 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
     let [failovers, starts, catch_ups] = [0, 1, 2].map(|n| sorted(rows.iter().map(|row| row[n])));
     let [failover, start, catch_up] =
         [&failovers, &starts, &catch_ups].map(|times| median_of(times.iter().copied()));
-    say_unless!(
+    print_line_unless!(
         args.app.json,
         "medians of {} turns: {failover:.0}, {start:.0} and {catch_up:.0} ms",
         args.turns

@@ -10,7 +10,7 @@ pub(super) const LOG_FILTER: &str = "info,openraft=error,quire_commit=trace";
 
 const DAY_MICROS: u64 = 24 * 60 * 60 * 1_000_000;
 
-/// Where a step happens: on the leader, or on the first follower to answer.
+/// Where a step happens: on the leader, or on the first follower to respond.
 const LEADER: &str = "leader";
 const FOLLOWER: &str = "follower";
 

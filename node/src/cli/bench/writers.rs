@@ -8,7 +8,7 @@
 //!
 //! Compare figures of one run only.
 
-use super::{CREATE, Round, Testbed, WARM_UP, commit, commits, median_of, millis, say_unless};
+use super::{CREATE, Round, Testbed, WARM_UP, commit, commits, median_of, millis, print_line_unless};
 use crate::args::BenchWritersArgs;
 use anyhow::{Context as _, anyhow};
 use rusqlite::Connection;
@@ -57,7 +57,7 @@ pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
             one_per_second: concurrently(&mut many[..1], length)?,
             many_per_second: concurrently(&mut many, length)?,
         };
-        say_unless!(
+        print_line_unless!(
             args.app.json,
             "p50 on the leader {:.2} ms, on a follower {:.2} ms ({:.2} times), alternating {:.2} ms: hand-over {:.2} ms   \
              1 database {:.0}/s, {} {:.0}/s ({:.2} times)",
@@ -77,7 +77,7 @@ pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
     let hand_over = median_of(turns.iter().map(|turn| turn.hand_over_ms));
     let relative = median_of(turns.iter().map(|turn| turn.hand_over_ms / turn.leader_p50_ms));
     let parallel = median_of(turns.iter().map(|turn| turn.many_per_second / turn.one_per_second));
-    say_unless!(
+    print_line_unless!(
         args.app.json,
         "medians of {} turns: a follower's commit takes {follower:.2} times a leader's; a hand-over {hand_over:.2} ms, \
          {relative:.2} times a leader's commit; {} databases {parallel:.2} times the commits of one",

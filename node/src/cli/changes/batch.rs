@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use std::collections::VecDeque;
 
-/// More than the bytes that a line has beside its events.
+/// An upper bound on the size of a line without its events, in bytes.
 const LINE_OVERHEAD: usize = 128;
 
 /// The changes that the receiver has yet to acknowledge.
@@ -26,7 +26,7 @@ struct Content {
     events: VecDeque<Box<RawValue>>,
 }
 
-/// The first of the pending changes.
+/// A prefix of the pending changes that fits into one request.
 #[derive(Default)]
 pub(super) struct Payload {
     /// Lines, with commas between them. Empty if there is nothing to send.
@@ -34,9 +34,9 @@ pub(super) struct Payload {
     pub(super) events: usize,
     /// The entry of its last event.
     pub(super) index: u64,
-    /// The entry up to which the receiver has everything once it has this.
+    /// The index up to which the receiver has all changes once it acknowledges this payload.
     pub(super) complete: Option<u64>,
-    /// The lines that it finishes.
+    /// The number of pending lines that it completes.
     lines: usize,
 }
 
@@ -52,7 +52,7 @@ impl PendingLines {
         Ok(())
     }
 
-    /// As much as fits into `limit` bytes, but at least one event.
+    /// The next payload: as many events as fit into `limit` bytes, but at least one.
     pub(super) fn peek(&self, limit: usize) -> Payload {
         let mut payload = Payload::default();
         for (head, content) in &self.lines {

@@ -13,12 +13,12 @@ pub(super) struct LineHead {
     pub(super) index: u64,
     #[serde(default)]
     events: Option<IgnoredAny>,
-    /// The transaction goes on in the next line.
+    /// The transaction continues in the next line.
     #[serde(default)]
     pub(super) more: bool,
     #[serde(default)]
     pub(super) dropped: bool,
-    /// The error that ends the answer.
+    /// The error that ends the response.
     #[serde(default)]
     pub(super) error: Option<String>,
     /// The HTTP status of an error that a retry would get again.
@@ -43,7 +43,7 @@ impl LineHead {
     }
 }
 
-/// Takes a line with its end, and what it says.
+/// A callback that receives a line's parsed fields, and the line including its newline.
 pub(super) type TakeLine<'a> = &'a mut dyn FnMut(&LineHead, &[u8]) -> anyhow::Result<()>;
 
 pub(super) struct Lines<R> {

@@ -1,9 +1,9 @@
 //! Follows the changes of a database until it is dropped. Each transaction arrives complete and once, whichever
 //! nodes fail.
 //!
-//! If a node fails, the reader asks the next one for what follows the last complete transaction. So it keeps the
+//! If a node fails, the reader resumes on the next one after the last complete transaction. So it keeps the
 //! parts of a large transaction in a file until the last part has arrived. Transactions that the nodes have
-//! deleted come from the archive, if there is one.
+//! deleted are read from the archive, if there is one.
 
 use super::lines::{LineHead, Lines, TakeLine};
 use super::nodes::{FeedError, FeedNodes, check_exact, check_response};
@@ -17,15 +17,15 @@ use ureq::{Body, http::Response};
 
 /// A transaction beyond this size goes to a file.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
-/// How long a node may take to begin its answer.
+/// Timeout for the first byte of a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout between two lines: a node sends its position every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
 /// Timeout of the first transaction from the archive.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
-/// How often the reader asks for an epoch. A cluster has none until all of its nodes are upgraded.
+/// How often the reader polls for an epoch. A cluster has none until all of its nodes are upgraded.
 const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// Status if the node has deleted the transactions that were asked for.
+/// HTTP status if the node has deleted the requested transactions.
 const GONE: u16 = 410;
 const NEW_EPOCH: &str =
     "the cluster was recovered or restored, so the receiver may have commits that it has lost";
@@ -35,7 +35,7 @@ pub(super) struct Live {
     pub(super) nodes: FeedNodes,
     /// `db=NAME&tables=a,b`
     pub(super) base_query: String,
-    /// Whether `base_query` asks for exact values.
+    /// Whether `base_query` requests exact values.
     pub(super) exact: bool,
     /// Whether a node has accepted the requested tables. After that, a migration may drop them for a while.
     pub(super) has_tables: bool,
@@ -52,7 +52,7 @@ pub(super) struct Live {
 
 /// Why a stream ended.
 enum StreamEnd {
-    /// It had all transactions.
+    /// All transactions were read.
     Done,
     /// The cluster had no epoch, and may have one by now.
     Reopen,
@@ -105,7 +105,7 @@ impl Live {
         loop {
             let mut lines = Lines::new(self.open()?);
             match lines.next() {
-                // A line with events waits to be passed on.
+                // The events of this line weren't delivered, so the position is just before it.
                 Ok(Some((head, _))) if head.error.is_none() => {
                     self.has_tables = true;
                     return Ok(head.index.saturating_sub(u64::from(!head.is_mark())));
@@ -121,8 +121,8 @@ impl Live {
         let mut from = escape(from);
         loop {
             let path = format!("/db/changes?{}&from={from}&to=now&timeout=10m", self.query());
-            let answer = self.get(&path, ARCHIVE_TIMEOUT, ARCHIVE_TIMEOUT)?;
-            let stream = answer.into_body().into_reader();
+            let response = self.get(&path, ARCHIVE_TIMEOUT, ARCHIVE_TIMEOUT)?;
+            let stream = response.into_body().into_reader();
             match self.read(stream, take, |_, head| head.is_mark().then_some(StreamEnd::Done))? {
                 StreamEnd::Done => return Ok(()),
                 StreamEnd::Reopen => {}
@@ -155,8 +155,8 @@ impl Live {
     fn open(&mut self) -> Result<impl Read + use<>, FeedError> {
         let from = self.last.map_or_else(String::new, |last| format!("&from={last}"));
         let path = format!("/db/changes?{}{from}", self.query());
-        let answer = self.get(&path, RESPONSE_TIMEOUT, IDLE_TIMEOUT)?;
-        if let Some(epoch) = answer.headers().get("x-quire-epoch").and_then(|epoch| epoch.to_str().ok()) {
+        let response = self.get(&path, RESPONSE_TIMEOUT, IDLE_TIMEOUT)?;
+        if let Some(epoch) = response.headers().get("x-quire-epoch").and_then(|epoch| epoch.to_str().ok()) {
             match (&mut self.webhook, &self.epoch) {
                 (Some(position), None) => position.store_epoch(epoch)?,
                 (Some(_), Some(ours)) if ours != epoch => {
@@ -166,7 +166,7 @@ impl Live {
             }
             self.epoch = Some(epoch.to_owned());
         }
-        Ok(answer.into_body().into_reader())
+        Ok(response.into_body().into_reader())
     }
 
     /// Passes on each complete transaction, until `is_last` returns why the stream ends.
@@ -224,7 +224,7 @@ impl Live {
 fn spill_error_context() -> String {
     let directory = std::env::temp_dir();
     format!(
-        "a large transaction waits in {} until it is whole; name another directory with TMPDIR",
+        "a large transaction waits in {} until it is complete; name another directory with TMPDIR",
         directory.display()
     )
 }

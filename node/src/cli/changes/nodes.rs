@@ -1,4 +1,4 @@
-//! The nodes of a cluster, for a command that runs as long as one of them answers.
+//! Failover between a cluster's nodes, for a command that runs as long as one of them is reachable.
 //!
 //! The command reads `/nodes` once a minute to learn of new members. It connects to them by the scheme of the
 //! first node only, so that it never sends a password for HTTPS in the clear.
@@ -24,13 +24,13 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub(super) struct FeedError {
-    /// The HTTP status, if the node answered.
+    /// The HTTP status, if the node responded.
     pub(super) status: Option<u16>,
     pub(super) why: String,
 }
 
 impl FeedError {
-    /// Whether a repeated request would get the same answer.
+    /// Whether a retry would get the same response.
     fn is_final(&self) -> bool {
         self.status.is_some_and(|status| (400..500).contains(&status) && status != 408 && status != 429)
     }
@@ -73,8 +73,8 @@ impl FeedNodes {
         })
     }
 
-    /// Asks one node after the other until one returns a result, or until all that answer refuse for good.
-    /// Tells the user once what it waits for.
+    /// Tries the nodes in turn until one returns a result, or a round ends in which one gave a final error.
+    /// Prints a warning once while it waits.
     pub(super) fn request<T>(
         &mut self,
         send: impl Fn(&Client) -> Result<T, FeedError>,
@@ -120,7 +120,7 @@ impl FeedNodes {
 
     pub(super) fn wait(&mut self, why: &str) {
         if !std::mem::replace(&mut self.has_warned, true) {
-            eprintln!("quire: {}; waiting for a node that can go on", visible(why));
+            eprintln!("quire: {}; waiting for an available node", visible(why));
         }
         sleep(RETRY_DELAY);
     }
@@ -154,46 +154,47 @@ impl FeedNodes {
             return false;
         }
         self.checked_at = Some(Instant::now());
-        let answer = self.client.fetch("/readyz", REQUEST_TIMEOUT);
-        answer.is_ok_and(|answer| answer.status() == 503 && error_message(answer).contains("[-]leader"))
+        let response = self.client.fetch("/readyz", REQUEST_TIMEOUT);
+        response
+            .is_ok_and(|response| response.status() == 503 && error_message(response).contains("[-]leader"))
     }
 
     pub(super) fn post(&mut self, path: &str, body: &Value) -> Result<Value, FeedError> {
         let body = body.to_string();
         self.request(|client| {
             let mut response = check_response(client, client.send(path, &body, REQUEST_TIMEOUT))?;
-            let answer: Result<Value, _> = response.body_mut().read_json();
-            let answer = answer.map_err(|why| FeedError { status: None, why: describe_error(&why) })?;
+            let response: Result<Value, _> = response.body_mut().read_json();
+            let response = response.map_err(|why| FeedError { status: None, why: describe_error(&why) })?;
             // For example, the error of a statement that a change of leader interrupted.
-            let failed = answer["error"].as_str().or(answer["results"][0]["error"].as_str());
+            let failed = response["error"].as_str().or(response["results"][0]["error"].as_str());
             match failed {
                 Some(why) => Err(FeedError { status: None, why: format!("{}: {why}", client.address()) }),
-                None => Ok(answer),
+                None => Ok(response),
             }
         })
     }
 }
 
-/// Rejects the answer of a node that has ignored a request for exact values.
+/// Rejects the response of a node that has ignored a request for exact values.
 pub(super) fn check_exact(
     client: &Client,
-    answer: Response<Body>,
+    response: Response<Body>,
     exact: bool,
 ) -> Result<Response<Body>, FeedError> {
-    if exact && !answer.headers().contains_key("x-quire-exact") {
+    if exact && !response.headers().contains_key("x-quire-exact") {
         let why = format!("{} runs a version of Quire without --exact: upgrade it", client.address());
         return Err(FeedError { status: Some(400), why });
     }
-    Ok(answer)
+    Ok(response)
 }
 
-/// The answer, or an error if it is a refusal.
+/// Returns the response if its status is 2xx, and otherwise its error.
 pub(super) fn check_response(
     client: &Client,
-    answer: Result<Response<Body>, ureq::Error>,
+    response: Result<Response<Body>, ureq::Error>,
 ) -> Result<Response<Body>, FeedError> {
     let at = client.address();
-    let response = answer.map_err(|why| FeedError {
+    let response = response.map_err(|why| FeedError {
         status: None,
         why: format!("{at} does not answer ({})", describe_error(&why)),
     })?;

@@ -36,7 +36,7 @@ const ALL_TARGETS: &str = "SELECT target FROM webhook WHERE database = ?";
 const ADD_NAME: &str = "INSERT INTO webhook_name VALUES (?, ?, ?) ON CONFLICT DO NOTHING";
 /// Separates a URL's origin from its hash. A `--name` doesn't contain it.
 const HASH_SEPARATOR: &str = "/…";
-/// Status if the database exists.
+/// HTTP status if the database exists already.
 const CONFLICT: u16 = 409;
 
 /// Position of a webhook in the changes of a database.
@@ -76,12 +76,12 @@ impl Position {
         Ok(position)
     }
 
-    /// Its name in the table.
+    /// The webhook's key in the table.
     pub(super) fn target(&self) -> &str {
         &self.of[1]
     }
 
-    /// The epoch in which the receiver has got its changes, if that is known.
+    /// The epoch of the changes that the receiver has, if it is known.
     pub(super) fn epoch(&mut self) -> Result<Option<String>, FeedError> {
         Ok(self.query(FIND_EPOCH)?.as_str().map(str::to_owned))
     }
@@ -91,7 +91,7 @@ impl Position {
         self.execute(&json!([[SET_EPOCH, database, target, epoch]])).map(drop)
     }
 
-    /// Stores that all up to an entry was received.
+    /// Records that the receiver has all changes up to `index`.
     pub(super) fn store(&mut self, index: u64) -> anyhow::Result<()> {
         let [database, target] = &self.of;
         let change = match self.at {
@@ -99,7 +99,7 @@ impl Position {
             Some(at) => json!([[MOVE, database, target, index, at]]),
         };
         let done = self.execute(&change)?;
-        // The update may have been committed although its answer was lost.
+        // The update may have been committed although its response was lost.
         if done["results"][0]["rows_affected"] != 1 && self.read()? != Some(index) {
             bail!(
                 "another command sends the changes of {} to {}: run one at a time, by quire run --single, and \
@@ -141,7 +141,7 @@ struct StoredWebhooks {
 }
 
 impl StoredWebhooks {
-    /// The target of a webhook. `has_start`: the command says where a new one begins.
+    /// The target of a webhook. `has_start`: the command gives a start position for a new one.
     fn resolve(&self, name: Option<&str>, url: &Url, has_start: bool) -> anyhow::Result<String> {
         let own = target(url);
         let targets_of = |name: &str| -> Vec<&String> {
@@ -209,14 +209,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_target_tells_urls_apart_and_no_secret() {
+    fn a_target_distinguishes_urls_and_hides_secrets() {
         let of = |url: &str| target(&url.parse().unwrap());
         let found = of("https://ann:secret@example.org/hooks/secret?token=secret");
         assert!(found.starts_with("https://example.org/…") && !found.contains("secret"), "{found}");
         assert_ne!(found, of("https://example.org/hooks/secret"));
     }
 
-    /// A new `?token=` began at the present, and skipped the changes before it.
+    /// Regression: a new `?token=` started at the current position, and skipped the changes before it.
     #[test]
     fn a_position_follows_its_webhook() {
         let url = |query: &str| format!("https://example.org/hook?{query}").parse::<Url>().unwrap();

@@ -67,7 +67,7 @@ fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, Fee
     let (index, size) = (number("x-quire-index"), number("x-quire-size"));
     let broken = |why: String| FeedError {
         status: None,
-        why: format!("{}: the backup broke off: {why}", client.address()),
+        why: format!("{}: the backup was interrupted: {why}", client.address()),
     };
     let (index, size) = index.zip(size).ok_or_else(|| broken("it doesn't name its entry".into()))?;
     let mut from = response.into_body().into_reader();
@@ -89,7 +89,7 @@ fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, Fee
         }
     }
     if received != size {
-        return Err(broken(format!("{received} of {size} bytes came")));
+        return Err(broken(format!("{received} of {size} bytes arrived")));
     }
     Ok(Snapshot::new(file, index, size))
 }
@@ -105,7 +105,7 @@ impl Snapshot {
         let page_size =
             Some(u16::from_be_bytes(bytes)).filter(|size| *size != 1).map_or(1 << 16, usize::from);
         let pages = size.checked_div(page_size as u64).and_then(|pages| u32::try_from(pages).ok());
-        Ok(Snapshot { file, index, page_size, pages: pages.context("the backup is no database")? })
+        Ok(Snapshot { file, index, page_size, pages: pages.context("the backup is not a valid database")? })
     }
 
     fn emit_rows(
@@ -139,7 +139,7 @@ impl Snapshot {
     }
 }
 
-/// Writes the lines of one transaction that inserts all.
+/// Writes all rows as the lines of one transaction.
 struct Lines<'a> {
     index: u64,
     time: u64,

@@ -4,9 +4,9 @@
 //! {"service_id":"app","node_id":"1","payload":[{"index":1207,"commit_timestamp":1777630830123,"events":[…]}]}
 //! ```
 //!
-//! The receiver acknowledges a request by any status 2xx; after any other answer, the command sends it
-//! again. It stores each acknowledged position in the cluster ([`super::position`]) before it sends the next
-//! request. So a restarted command repeats at most the last request. After a 413, it halves its requests.
+//! The receiver acknowledges a request by any status 2xx; otherwise the command retries it. It stores each
+//! acknowledged position in the cluster ([`super::position`]) before it sends the next request. So a restarted
+//! command repeats at most the last request. After a 413, it halves the size of its requests.
 
 use super::batch::{Payload, PendingLines};
 use super::lines::LineHead;
@@ -25,7 +25,7 @@ use ureq::http::StatusCode;
 use ureq::tls::{RootCerts, TlsConfig};
 use url::Url;
 
-/// Timeout of the receiver.
+/// Timeout of each phase of a request to the receiver.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bounds of the exponential backoff between attempts.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const MAX_BODY: usize = 100_000;
 /// A response is read up to this size, so that the connection can be reused.
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
-/// After so many entries, the command stores the position even if it had nothing to send.
+/// After this many entries, the command stores the position even if it had nothing to send.
 const IDLE_STORE_ENTRIES: u64 = 100;
 
 /// A line to send, and its fields.
@@ -45,7 +45,7 @@ pub(super) type Delivery = (LineHead, Vec<u8>);
 enum PostError {
     #[error("does not answer ({0})")]
     Unreachable(String),
-    #[error("answers {0}")]
+    #[error("responded with {0}")]
     Status(StatusCode),
 }
 
@@ -60,13 +60,13 @@ pub(super) struct Webhook {
 
 /// Parses an HTTP URL.
 pub(super) fn url(text: &str) -> anyhow::Result<Url> {
-    let url: Url = text.parse().with_context(|| format!("{text:?} is no URL"))?;
+    let url: Url = text.parse().with_context(|| format!("{text:?} is not a valid URL"))?;
     ensure!(matches!(url.scheme(), "http" | "https"), "{text:?}: changes are sent to https://… or http://…");
     Ok(url)
 }
 
 impl Webhook {
-    /// For the changes of a database, as a node sees them.
+    /// Creates a webhook whose envelopes name `database` and `node`.
     pub(super) fn new(
         mut url: Url,
         secret: Option<&Path>,
@@ -93,7 +93,7 @@ impl Webhook {
         Ok(Webhook { agent, url, authorization, secret: secret.map(key).transpose()?, begin })
     }
 
-    /// Sends the lines that wait, and stores the position after each request. Returns once the channel is closed.
+    /// Sends the queued lines, and stores the position after each request. Returns once the channel is closed.
     pub(super) fn send(&self, lines: &Receiver<Delivery>, position: &mut Position) -> anyhow::Result<()> {
         let (mut pending, mut limit) = (PendingLines::default(), MAX_BODY.saturating_sub(self.begin.len()));
         loop {
@@ -140,7 +140,7 @@ impl Webhook {
                         body.len()
                     ),
                     false => {
-                        eprintln!("quire: {origin} {why}; the changes are sent again until it takes them")
+                        eprintln!("quire: {origin} {why}; the changes are sent again until it accepts them")
                     }
                 }
             }
@@ -158,18 +158,18 @@ impl Webhook {
         if let Some(secret) = &self.secret {
             request = request.header("x-quire-signature", signature(secret, body));
         }
-        let mut answer = request.send(body).map_err(|why| PostError::Unreachable(describe_error(&why)))?;
-        match answer.status().as_u16() {
+        let mut response = request.send(body).map_err(|why| PostError::Unreachable(describe_error(&why)))?;
+        match response.status().as_u16() {
             200..300 => {
-                let _ = answer.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
+                let _ = response.body_mut().with_config().limit(MAX_RESPONSE_BYTES).read_to_vec();
                 Ok(())
             }
-            _ => Err(PostError::Status(answer.status())),
+            _ => Err(PostError::Status(response.status())),
         }
     }
 }
 
-/// The key of a file, without the end of its line.
+/// Reads the signing key from a file, without trailing whitespace.
 fn key(file: &Path) -> anyhow::Result<hmac::Key> {
     let secret = std::fs::read(file).with_context(|| file.display().to_string())?;
     let secret = secret.trim_ascii_end();
@@ -182,7 +182,7 @@ fn signature(key: &hmac::Key, body: &[u8]) -> String {
     format!("sha256={}", hex(hmac::sign(key, body).as_ref()))
 }
 
-/// A name or password of a URL.
+/// Percent-decodes the user name or password of a URL.
 fn decoded(text: &str) -> String {
     let text = text.replace('+', "%2B").replace('&', "%26");
     form_urlencoded::parse(text.as_bytes()).map(|(text, _)| text.into_owned()).collect()
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_may_stand_in_the_url() {
+    fn the_url_may_contain_credentials() {
         let url = url("https://ann:a%20b%2B%26c@example.org/x").unwrap();
         assert_eq!(decoded(url.password().unwrap()), "a b+&c");
         let webhook = Webhook::new(url, None, "app", "1").unwrap();

@@ -101,7 +101,7 @@ impl AppDirectory {
                 self.name,
                 other.display()
             ),
-            // A record that can't be written is no reason not to run the app.
+            // The app runs even if the record can't be written.
             Err(_) => drop(remove_if_there(&record).and_then(|_| symlink(&self.root, &record))),
         }
         Ok(())

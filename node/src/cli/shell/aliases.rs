@@ -3,7 +3,7 @@
 
 use super::mode::Mode;
 
-/// The command that does what a line asks for, in a shell with this mode and timer.
+/// The dot command that corresponds to a line, given the shell's current mode and timer.
 pub(super) fn command(line: &str, mode: Mode, has_timer: bool) -> Option<String> {
     let line = line.trim().trim_end_matches(';').trim_end();
     let mut words = line.split_whitespace();

@@ -1,7 +1,7 @@
 //! A value from the JSON of a result, and the forms in which it is printed.
 //!
-//! BLOBs come as arrays of numbers (`blob_array`), so that they can be told from texts. Numbers keep the text that the
-//! server wrote: nothing is lost by reading them, and `9e999`, SQLite's infinity, is no error.
+//! BLOBs arrive as arrays of numbers (`blob_array`), which distinguishes them from text. Numbers keep the text
+//! that the server wrote, so they lose no precision, and `9e999`, SQLite's infinity, is accepted.
 
 use quire_node_server::sql::json::base64;
 use quire_node_util::text;
@@ -17,7 +17,7 @@ pub(super) enum Cell {
 }
 
 impl Cell {
-    /// Reads one; the text is JSON.
+    /// Parses a JSON value.
     pub(super) fn parse(json: &str) -> Cell {
         let other = || Cell::Text(json.to_owned());
         match json.as_bytes().first() {
@@ -32,7 +32,7 @@ impl Cell {
         }
     }
 
-    /// As text for people and programs.
+    /// The value as plain text, with `null` for NULL.
     pub(super) fn text(&self, null: &str) -> String {
         match self {
             Cell::Null => null.to_owned(),
@@ -42,7 +42,7 @@ impl Cell {
         }
     }
 
-    /// As SQL.
+    /// The value as an SQL literal.
     pub(super) fn literal(&self) -> String {
         match self {
             Cell::Null => "NULL".into(),

@@ -17,7 +17,7 @@ pub(super) enum Completions {
     Files,
 }
 
-/// What completes the line up to the cursor. Lines before it belong to the same statement.
+/// The completions of `line`, which ends at the cursor. `before` has the earlier lines of the same statement.
 pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> Completions {
     if before.is_empty() && line.starts_with('.') {
         return dot(line, names);

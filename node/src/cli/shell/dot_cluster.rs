@@ -1,4 +1,4 @@
-//! Commands that ask about the cluster, or change it.
+//! Commands that inspect or change the cluster.
 
 use super::cell::Cell;
 use super::dot::usage_error;
@@ -15,9 +15,9 @@ use std::time::Duration;
 /// Timeout of a request about the node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Prints objects as the rows of a result, with headings, in the present mode.
+/// Prints objects as the rows of a result, with headings, in the current mode.
 pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> Result<(), ShellError> {
-    // A list is for results, which have few columns; here it would be hard to read.
+    // With this many columns, list mode would be hard to read.
     let mode = if shell.style.mode == Mode::List { Mode::Column } else { shell.style.mode };
     let style = Style { mode, headers: Some(true), ..shell.style.clone() };
     let mut printer = Printer::new(&style, &mut shell.output);
@@ -40,7 +40,7 @@ pub(super) fn nodes(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     print(shell, &["id", "api_addr", "addr", "voter", "leader", "reachable", "error"], &nodes)
 }
 
-/// Prints what a path of the node answers, or the part of it that is named.
+/// Prints the JSON at a path of the node's API, or the part of it under the given key.
 pub(super) fn describe(shell: &mut Shell, path: &str, args: &[String]) -> Result<(), ShellError> {
     let client = shell.session.nodes.reachable_client()?;
     let key = args.first().map(|key| format!("?key={}", escape(key))).unwrap_or_default();
@@ -52,9 +52,9 @@ pub(super) fn describe(shell: &mut Shell, path: &str, args: &[String]) -> Result
 pub(super) fn ready(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let client = shell.session.nodes.reachable_client()?;
     let at = client.address();
-    let answer = client.fetch("/readyz", REQUEST_TIMEOUT);
-    let answer = answer.map_err(|error| ShellError::message(format!("{at}: {error}")))?;
-    let (status, text) = (answer.status().as_u16(), error_message(answer));
+    let response = client.fetch("/readyz", REQUEST_TIMEOUT);
+    let response = response.map_err(|error| ShellError::message(format!("{at}: {error}")))?;
+    let (status, text) = (response.status().as_u16(), error_message(response));
     match status {
         200 => shell.output.line(&text)?,
         401 => return Err(ShellError::message(unauthorized_message(at))),

@@ -13,7 +13,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Most levels of `.read` within files.
+/// Maximum nesting depth of `.read`.
 const MAX_DEPTH: usize = 16;
 
 fn flag(args: &[String], flag: &str) -> (bool, Vec<String>) {
@@ -35,7 +35,7 @@ pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
 fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Result<(), ShellError> {
     let target =
         BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::message(why.to_string()))?;
-    // Earlier output comes first.
+    // Flush first, as the backup may go to standard output too.
     shell.output.flush()?;
     let state = shell.session.state()?;
     let client = shell.session.nodes.reachable_client()?;
@@ -65,7 +65,9 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
     loop {
         line.clear();
         let read = script.read_until(b'\n', &mut line);
-        if read.map_err(|error| interrupted(shell, anyhow::anyhow!("the dump broke off: {error}")))? == 0 {
+        if read.map_err(|error| interrupted(shell, anyhow::anyhow!("the dump was interrupted: {error}")))?
+            == 0
+        {
             return Ok(());
         }
         shell.output.write(&String::from_utf8_lossy(&line))?;
@@ -83,7 +85,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
         && !does_replace
     {
         return Err(ShellError::message(format!(
-            "{server} replaces what the database has; say so with --force"
+            "{server} replaces the database's content; confirm with --force"
         )));
     }
     let name = shell.session.database()?;
@@ -114,9 +116,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
 pub(super) fn read(shell: &mut Shell, args: &[String]) -> Result<Flow, ShellError> {
     let [name] = args else { return usage_error() };
     if shell.scripts.len() >= MAX_DEPTH {
-        return Err(ShellError::message(format!(
-            "{name}: files are read within each other {MAX_DEPTH} deep at most"
-        )));
+        return Err(ShellError::message(format!("{name}: .read can be nested at most {MAX_DEPTH} deep")));
     }
     let file = File::open(name).map_err(|error| ShellError::message(format!("{name}: {error}")))?;
     shell.scripts.push(name.into());

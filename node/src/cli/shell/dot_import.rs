@@ -1,4 +1,4 @@
-//! `.import`: the rows of a text file become rows of a table, all or none.
+//! `.import`: loads the rows of a text file into a table, in one transaction.
 
 use super::dot::usage_error;
 use super::error::ShellError;
@@ -38,7 +38,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     options.table = table.to_owned();
     let separator = separator.or_else(|| default_separator(&shell.style, file));
     options.separator = separator.as_deref().map(self::separator).transpose().map_err(anyhow::Error::from)?;
-    // Standard input is the shell's own.
+    // `-` names a file here, since standard input is the shell's own.
     let path = Path::new(".").join(file);
     let input =
         Input::open(if file == "-" { &path } else { Path::new(file) }).map_err(anyhow::Error::from)?;
@@ -56,11 +56,11 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     Ok(())
 }
 
-/// What separates columns in the present mode; `None` if that is to be found out.
+/// The column separator of the current mode; `None` if it must be detected.
 fn default_separator(style: &Style, file: &str) -> Option<String> {
     let is_table = [".csv", ".tsv"].iter().any(|ending| file.to_ascii_lowercase().ends_with(ending));
     match style.mode {
-        // This is the default mode in a pipe, so it says nothing about the file.
+        // This is the default mode in a pipe, so it implies nothing about the file.
         Mode::List if is_table && style.separator == DEFAULT_SEPARATOR => None,
         Mode::List => Some(style.separator.clone()),
         Mode::Tabs => Some("\t".into()),

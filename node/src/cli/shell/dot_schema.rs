@@ -109,7 +109,7 @@ pub(super) fn db(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
 pub(super) fn dbs(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     if shell.session.point_in_time().is_some() {
         return Err(ShellError::message(
-            ".dbs: a node knows the databases of now only; quire restore --archive URL --list shows all that the archive has",
+            ".dbs: a node lists only the current databases; quire restore --archive URL --list shows all that the archive has",
         ));
     }
     shell.session.check_quire_server(".dbs")?;

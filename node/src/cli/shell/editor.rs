@@ -1,5 +1,5 @@
-//! Lines at a terminal, with history and completion. rustyline: small, MIT, used and kept up for many years; of its
-//! features only the history file, and a buffer that keeps what was typed or pasted ahead for the next line.
+//! Line editing at a terminal, with history and completion. Of rustyline's optional features, it uses only the
+//! history file, and a buffer that keeps typed-ahead or pasted input for the next line.
 
 use super::Shell;
 use super::complete::{Completions, Names, offer};
@@ -19,7 +19,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// Entries that are kept.
+/// Maximum number of history entries.
 const MAX_HISTORY: usize = 5000;
 
 pub(super) struct Editor {
@@ -34,7 +34,7 @@ impl Editor {
             .history_ignore_space(true)
             .max_history_size(MAX_HISTORY)
             .context("the history can't be kept")?
-            // Where results go elsewhere, the prompt must not.
+            // If standard output is redirected, the prompt must still go to the terminal.
             .behavior(if stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
             .build();
         let mut editor = rustyline::Editor::with_config(config)?;
@@ -45,13 +45,13 @@ impl Editor {
         if let Some(path) = &history
             && let Err(why) = prepare(path).and_then(|()| Ok(editor.load_history(path)?))
         {
-            eprintln!("quire: {}: {why:#}; nothing is remembered", path.display());
+            eprintln!("quire: {}: {why:#}; the history is not saved", path.display());
             history = None;
         }
         Ok(Editor { editor, history })
     }
 
-    /// The next line, which goes on with the statement so far.
+    /// Reads the next line. `before` is the statement so far, for completion.
     pub(super) fn line(&mut self, prompt: &str, before: &str) -> rustyline::Result<String> {
         if let Some(help) = self.editor.helper_mut() {
             before.clone_into(&mut help.before);
@@ -59,7 +59,7 @@ impl Editor {
         self.editor.readline(prompt)
     }
 
-    /// How many characters the terminal has in a line.
+    /// The terminal's width in characters.
     pub(super) fn width(&mut self) -> Option<usize> {
         self.editor.dimensions().map(|(columns, _)| columns.into())
     }
@@ -71,13 +71,13 @@ impl Editor {
         if let (Ok(true), Some(path)) = (added, &self.history)
             && let Err(why) = self.editor.append_history(path)
         {
-            eprintln!("quire: {}: {why}; nothing more is remembered", path.display());
+            eprintln!("quire: {}: {why}; the history is no longer saved", path.display());
             self.history = None;
         }
     }
 }
 
-/// Where the history is: QUIRE_HISTORY, which may be empty for none, or the user's directory for such things.
+/// The history file: `QUIRE_HISTORY` (empty for none), or else one in the user's state directory.
 fn history_file() -> Option<PathBuf> {
     if let Some(path) = std::env::var_os("QUIRE_HISTORY") {
         return Some(PathBuf::from(path)).filter(|path| !path.as_os_str().is_empty());
@@ -87,7 +87,7 @@ fn history_file() -> Option<PathBuf> {
     Some(state.or_else(home)?.join("quire/history"))
 }
 
-/// Makes sure that the file is there, and the user's alone.
+/// Creates the file if needed, and makes it private to the user.
 fn prepare(path: &Path) -> anyhow::Result<()> {
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;

@@ -1,5 +1,5 @@
-//! Lines become statements and dot commands. A statement ends where SQLite's `sqlite3_complete` says, on whichever line; a
-//! dot command is a line that begins with a dot where no statement is open.
+//! Splits lines into statements and dot commands. A statement may span lines, and ends by the rules of
+//! `sqlite3_complete`. A dot command is a line that begins with a dot while no statement is open.
 
 use quire_node_server::backup::script::MAX_STATEMENT;
 use quire_node_server::sql::splitter::Splitter;
@@ -10,7 +10,7 @@ use std::io::{self, BufRead, ErrorKind, Read};
 pub(super) struct InputItem {
     pub(super) is_dot: bool,
     pub(super) text: String,
-    /// Where it begins, from 1.
+    /// The line on which it begins, counted from 1.
     pub(super) line: u64,
 }
 
@@ -19,14 +19,14 @@ pub(super) struct InputBuffer {
     splitter: Splitter,
     /// The statement so far.
     pub(super) text: String,
-    /// Lines taken.
+    /// The number of lines read.
     pub(super) lines: u64,
-    /// Where the open statement begins.
+    /// The line on which the open statement begins.
     begins: u64,
 }
 
 impl InputBuffer {
-    /// Takes a line, or several, without the last line's end; returns what is complete.
+    /// Adds one or more lines, without the final newline, and returns the completed items.
     pub(super) fn take(&mut self, lines: &str) -> Vec<InputItem> {
         let mut items = Vec::new();
         for line in lines.split('\n') {
@@ -73,12 +73,13 @@ impl InputBuffer {
         !self.text.is_empty()
     }
 
-    /// What has to come before a semicolon can end the open statement: a quote, or the end of a comment.
+    /// The delimiter that must be closed before a semicolon can end the statement: a quote, or the end of a
+    /// comment.
     pub(super) fn awaits(&self) -> &'static str {
         self.splitter.awaits()
     }
 
-    /// The statement that is open where the input ends.
+    /// Takes the unterminated statement at the end of the input.
     pub(super) fn rest(&mut self) -> Option<InputItem> {
         let (text, line) = (std::mem::take(&mut self.text), self.begins);
         self.splitter = Splitter::default();
@@ -91,7 +92,8 @@ impl InputBuffer {
     }
 }
 
-/// The next line of a file or a pipe, without its end; `None` after the last. No line is longer than a statement may be.
+/// Reads a line without its line ending; `None` at the end of the input. Fails if it is longer than a statement
+/// may be.
 pub(super) fn read_line(input: &mut dyn BufRead) -> io::Result<Option<String>> {
     let mut line = Vec::new();
     if input.take(MAX_STATEMENT as u64 + 1).read_until(b'\n', &mut line)? == 0 {
@@ -108,7 +110,7 @@ pub(super) fn read_line(input: &mut dyn BufRead) -> io::Result<Option<String>> {
         line.pop();
     }
     let text = String::from_utf8(line);
-    text.map(Some).map_err(|_| io::Error::new(ErrorKind::InvalidData, "this is no UTF-8 text"))
+    text.map(Some).map_err(|_| io::Error::new(ErrorKind::InvalidData, "this is not valid UTF-8"))
 }
 
 #[cfg(test)]
@@ -151,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn comments_are_no_statements() {
+    fn comments_are_not_statements() {
         let mut buffer = InputBuffer::default();
         assert_eq!(buffer.take("-- nothing; to do"), []);
         assert!(!buffer.is_open());

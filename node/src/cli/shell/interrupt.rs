@@ -1,5 +1,6 @@
-//! Ctrl-C while a statement runs: its connection is closed, at which the node gives the statement up, and the shell goes
-//! on. A thread waits for the signal, which is blocked everywhere else; at the prompt, Ctrl-C is a key like others.
+//! Ctrl-C while a statement runs closes its connection. The node then cancels the statement, and the shell
+//! continues. One thread waits for the signal, which all others block. At the prompt, Ctrl-C is an ordinary
+//! key.
 
 use crate::cli::client::Client;
 use nix::sys::signal::{SigSet, Signal};
@@ -15,7 +16,7 @@ pub(super) struct Interrupt {
 }
 
 impl Interrupt {
-    /// Takes the signal from now on. To be called before there are other threads, which inherit that it is blocked.
+    /// Starts to handle SIGINT. Call it before other threads start, as they inherit the signal mask.
     pub(super) fn catch() -> anyhow::Result<Arc<Interrupt>> {
         let interrupt: Arc<Interrupt> = Arc::default();
         let mut signals = SigSet::empty();

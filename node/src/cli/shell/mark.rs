@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_place_of_an_error_is_marked() {
+    fn the_position_of_an_error_is_marked() {
         for (sql, error, shown) in [
             ("SELECT *\nFORM t;", "near \"FORM\": syntax error", "  FORM t;\n  ^"),
             ("SELECT é, 1 2;", "near \"2\": syntax error", "  SELECT é, 1 2;\n              ^"),

@@ -1,8 +1,8 @@
 //! `quire shell`: SQL at a prompt or in a pipe, over HTTP.
 //!
-//! A line goes through `input`, which gathers statements and dot commands; a statement through `session`, which sends
-//! it to a node that answers (`nodes`) and hands the rows of the answer on as they come (`reply`) to what prints them
-//! (`mode`, `table`) on the `output`. At a terminal, `editor` reads the lines, with history and completion.
+//! `input` splits lines into statements and dot commands. `session` sends each statement to a reachable node
+//! (`nodes`), and streams the rows of the response (`reply`) to a printer (`mode`, `table`), which writes to
+//! `output`. At a terminal, `editor` reads the lines, with history and completion.
 
 mod aliases;
 mod cell;
@@ -79,9 +79,9 @@ struct Shell {
     has_bail: bool,
     has_changes: bool,
     has_failed: bool,
-    /// What completion knows of the database, until that changes.
+    /// Cached names for completion; cleared when the schema may have changed.
     names: Option<Names>,
-    /// Files that are being read, within each other.
+    /// The files that nested `.read` commands are reading.
     scripts: Vec<PathBuf>,
 }
 
@@ -112,7 +112,7 @@ pub fn run(args: &ShellArgs) -> anyhow::Result<ExitCode> {
 /// The address, the database if one is named, and the statements to run.
 fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
     let is_sql = |text: &str| text.starts_with('.') || text.contains(|c: char| c.is_whitespace() || c == ';');
-    // A host of that name wins, as it always has.
+    // A word that resolves as a host name is an address, as in earlier versions.
     let is_database = |word: &str| {
         let is_name =
             quire_node_util::name::check(word).is_ok() && !word.contains('.') && word.parse::<u64>().is_err();
@@ -127,13 +127,13 @@ fn targets(args: &ShellArgs) -> (&str, Option<&str>, Vec<&String>) {
     }
 }
 
-/// A session for a command that is no shell. Ctrl-C ends what it does; to be called before there are other threads.
+/// A session for a command other than the shell. Ctrl-C interrupts it. Call this before other threads start.
 pub(super) fn session(args: &ClientArgs, database: &str) -> anyhow::Result<ShellSession> {
     let nodes = Nodes::new(Client::with(args)?, &[], Interrupt::catch()?);
     Ok(ShellSession::new(nodes, Some(database), "weak", None))
 }
 
-/// The user with a password.
+/// Completes `--user` to `NAME:PASSWORD`, from the environment or a prompt.
 fn user(given: Option<&String>) -> anyhow::Result<Option<String>> {
     let Some(user) = given else { return Ok(None) };
     if user.contains(':') {
@@ -147,7 +147,7 @@ fn user(given: Option<&String>) -> anyhow::Result<Option<String>> {
     Ok(Some(format!("{user}:{password}")))
 }
 
-/// Reads lines at the prompt and runs what they say.
+/// Reads lines at the prompt and runs them.
 fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
     let mut editor = Editor::new(shell)?;
     let mut buffer = InputBuffer::default();
@@ -262,12 +262,12 @@ impl Shell {
         Ok(())
     }
 
-    /// The command for a line that belongs to another shell.
+    /// The dot command for a line in the syntax of another shell, such as `psql`.
     fn command(&self, line: &str) -> Option<String> {
         aliases::command(line, self.style.mode, self.session.has_timings)
     }
 
-    /// The prompt; within a statement, with what the text has to have before a semicolon ends it.
+    /// The prompt. Within a statement, it shows the delimiter that must be closed before a semicolon ends it.
     fn prompt(&self, awaits: Option<&str>) -> String {
         let pinned = self.session.point_in_time().map(|pinned| format!("@{pinned}")).unwrap_or_default();
         let database = self.session.chosen_database().map(|name| format!(":{name}")).unwrap_or_default();
@@ -278,7 +278,7 @@ impl Shell {
         }
     }
 
-    /// Runs all of an input, whose name is for errors.
+    /// Runs all statements and commands of an input. `name` is for error messages.
     fn input(&mut self, input: &mut dyn BufRead, name: Option<&str>) -> Flow {
         let mut buffer = InputBuffer::default();
         loop {
@@ -300,7 +300,7 @@ impl Shell {
                     return flow;
                 }
             }
-            // Learns the other nodes while this one answers. A single statement needs no others.
+            // Discover the other nodes while this one is reachable. A single statement needs no others.
             if name.is_some() {
                 self.session.nodes.discover_once();
             }
@@ -315,7 +315,7 @@ impl Shell {
         done.unwrap_or_else(|error| self.failed(&error, item.line, input))
     }
 
-    /// Whether a destructive command asks first: it was typed at the prompt.
+    /// Whether a destructive command prompts for confirmation: only if it was typed at the prompt.
     fn may_ask(&self) -> bool {
         self.is_interactive && self.scripts.is_empty()
     }
@@ -373,7 +373,7 @@ impl Shell {
         Ok(())
     }
 
-    /// Ends the session; the exit status.
+    /// Ends the session, and returns the exit status.
     fn close(&mut self, flow: Flow) -> u8 {
         if self.session.close() && !matches!(flow, Flow::Quit(CLOSED_OUTPUT)) {
             eprintln!("quire: the open transaction is rolled back");

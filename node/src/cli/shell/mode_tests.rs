@@ -2,12 +2,12 @@ use super::*;
 use crate::cli::shell::reply;
 use std::fs;
 
-/// What is printed of an answer.
-fn printed(style: &Style, answer: &str) -> String {
+/// The output for a response.
+fn printed(style: &Style, response: &str) -> String {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut output = ShellOutput::file(file.path()).unwrap();
     let mut printer = Printer::new(style, &mut output);
-    let read = reply::read(answer.as_bytes(), &mut printer);
+    let read = reply::read(response.as_bytes(), &mut printer);
     printer.end(read.is_ok()).unwrap();
     output.flush().unwrap();
     fs::read_to_string(file.path()).unwrap()
@@ -24,13 +24,13 @@ fn style(mode: Mode) -> Style {
     }
 }
 
-const ANSWER: &str = r#"{"results":[{"columns":["id","na\"me","data"],"types":["integer","text","blob"],"values":[
+const RESPONSE: &str = r#"{"results":[{"columns":["id","na\"me","data"],"types":["integer","text","blob"],"values":[
     [1,"it's, \"é\"\u001b[2J",[0,255]],[-2.5,null,null],[3,"two\nlines",[]],[true,"","a|b"]]}]}"#;
 
 fn golden(mode: Mode, expected: &str) {
     let mut style = style(mode);
     style.null = "NIL".into();
-    assert_eq!(printed(&style, ANSWER), expected.trim_start_matches('\n'), "{}", mode.name());
+    assert_eq!(printed(&style, RESPONSE), expected.trim_start_matches('\n'), "{}", mode.name());
 }
 
 #[test]
@@ -134,7 +134,7 @@ id    na"me           data
 }
 
 #[test]
-fn headers_nothing_and_nothing_to_show() {
+fn headers_and_empty_results() {
     let with = |mode, headers| Style { headers, ..style(mode) };
     let one = r#"{"results":[{"columns":["a","b c"],"types":["",""],"values":[[1,2]]}]}"#;
     assert_eq!(printed(&with(Mode::List, Some(true)), one), "a|b c\n1|2\n");
@@ -154,14 +154,14 @@ fn headers_nothing_and_nothing_to_show() {
 #[test]
 fn tables_of_wide_characters_long_blobs_and_many_rows() {
     let blob = vec!["7"; 40].join(",");
-    let answer =
+    let response =
         format!(r#"{{"results":[{{"columns":["a","b"],"types":["",""],"values":[["日本\tx",[{blob}]]]}}]}}"#);
     let shown = format!("x'{}…' (40 bytes)", "07".repeat(16));
     let expected = format!("a          b\n---------  {}\n日本    x  {shown}\n", "-".repeat(47));
-    assert_eq!(printed(&style(Mode::Column), &answer), expected);
+    assert_eq!(printed(&style(Mode::Column), &response), expected);
     let rows = (0..5000).map(|n| format!("[{n}]")).collect::<Vec<_>>().join(",");
-    let answer = format!(r#"{{"results":[{{"columns":["a"],"types":[""],"values":[{rows},[1234567]]}}]}}"#);
-    let lines = printed(&style(Mode::Table), &answer);
+    let response = format!(r#"{{"results":[{{"columns":["a"],"types":[""],"values":[{rows},[1234567]]}}]}}"#);
+    let lines = printed(&style(Mode::Table), &response);
     assert_eq!(lines.lines().count(), 5001 + 4);
     assert!(lines.contains("| 4999 |\n| 1234567 |\n+------+\n"), "a wider row widens its line");
 }
@@ -175,7 +175,7 @@ fn modes_by_name() {
 
 #[test]
 fn a_spreadsheet_gets_text_as_text() {
-    let answer = r#"{"results":[{"columns":["=a","b"],"values":[["=1+1","@SUM(A1:A2)"],[" -x","007"],[-5,9007199254740993],
+    let response = r#"{"results":[{"columns":["=a","b"],"values":[["=1+1","@SUM(A1:A2)"],[" -x","007"],[-5,9007199254740993],
         ["é \"1\"",null],["2026-05-01","TRUE"]]}]}"#;
     let expected = r#""'=a","b"
 "'=1+1","'@SUM(A1:A2)"
@@ -184,6 +184,6 @@ fn a_spreadsheet_gets_text_as_text() {
 "é ""1""",
 "'2026-05-01","'TRUE"
 "#;
-    assert_eq!(printed(&style(Mode::Spreadsheet), answer), format!("\u{feff}{expected}"));
-    assert!(printed(&style(Mode::Csv), answer).starts_with("=1+1,@SUM(A1:A2)\n"));
+    assert_eq!(printed(&style(Mode::Spreadsheet), response), format!("\u{feff}{expected}"));
+    assert!(printed(&style(Mode::Csv), response).starts_with("=1+1,@SUM(A1:A2)\n"));
 }

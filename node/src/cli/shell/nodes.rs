@@ -1,10 +1,10 @@
-//! The nodes that the shell knows, and requests that find one that answers.
+//! Failover between the nodes that the shell knows.
 //!
-//! A request goes to the node that answered last. If that one can't be reached, or says that nobody leads,
-//! the request was certainly not done: it goes to the next one, and so on, until [`FAILOVER_TIMEOUT`] is over. If a
-//! connection breaks during a request, the shell repeats only a request that is safe to repeat. The others
-//! are discovered from `/nodes`, and asked only over the same scheme as the first: a password that was given for
-//! HTTPS is sent to nobody in the clear.
+//! A request goes to the node that responded last. If that node is unreachable or has no leader, the request
+//! was certainly not executed, and the shell tries the next node until [`FAILOVER_TIMEOUT`] expires. If a
+//! connection breaks during a request, only an idempotent request is retried. Other nodes are discovered from
+//! `/nodes`, and contacted only over the scheme of the first, so that a password for HTTPS is never sent in the
+//! clear.
 
 use super::error::ShellError;
 use super::interrupt::Interrupt;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use ureq::{Body, Timeout, http::Response};
 
-/// How long a request looks for a node that takes it.
+/// How long a request is retried on other nodes.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between two rounds over all nodes.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -24,7 +24,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Server {
-    /// No node has answered yet.
+    /// No node has responded yet.
     Unknown,
     Quire,
     /// Another server with rqlite's API, and its version.
@@ -33,7 +33,7 @@ pub(super) enum Server {
 
 #[derive(Debug)]
 pub(super) struct Nodes {
-    /// With the connections; to the node that answered last.
+    /// The client of the node that responded last. It owns the connection pool.
     client: Client,
     known: Vec<String>,
     at: usize,
@@ -54,26 +54,26 @@ pub(super) struct NodeRequest<'a> {
 }
 
 impl Nodes {
-    /// Some of the cluster's, the first of which `client` is for.
+    /// The node of `client`, followed by the addresses in `others`.
     pub(super) fn new(client: Client, others: &[&str], interrupt: Arc<Interrupt>) -> Nodes {
         let known = std::iter::once(client.address().to_owned());
         let known = known.chain(others.iter().map(|other| client.at(other).address().to_owned())).collect();
         Nodes { client, known, at: 0, server: Server::Unknown, has_discovered: false, interrupt }
     }
 
-    /// A client of the node that answered last. Ctrl-C ends its requests.
+    /// A client of the node that responded last. Ctrl-C aborts its requests.
     pub(super) fn client(&self) -> Client {
         self.interrupt.arm(&self.client);
         self.client.clone()
     }
 
-    /// The same, for another node if the last one no longer answers.
+    /// Like `client`, but fails over first if that node is unreachable.
     pub(super) fn reachable_client(&mut self) -> Result<Client, ShellError> {
         let request =
             NodeRequest { path: "/readyz?noleader", body: None, is_repeatable: true, timeout: PROBE_TIMEOUT };
         match self.send(request) {
             Err(error) if self.server == Server::Unknown || self.was_interrupted() => Err(error),
-            // It answers, even if with a refusal.
+            // Any other error is left to the caller's own request.
             _ => Ok(self.client()),
         }
     }
@@ -116,7 +116,7 @@ impl Nodes {
                 }
                 Err(AttemptError::Final(error)) => return Err(error),
                 Err(AttemptError::TimedOut(error)) => {
-                    // The stream may pause for long.
+                    // The node may stay stalled, so the next request goes to another one.
                     self.next_node();
                     return Err(error);
                 }
@@ -124,7 +124,7 @@ impl Nodes {
             };
             tries += 1;
             let is_round = tries % self.known.len() == 0;
-            // If no node has ever answered, the address is probably wrong.
+            // If no node has ever responded, the address is probably wrong.
             let is_unreachable = is_round && self.server == Server::Unknown;
             if is_unreachable {
                 return Err(ShellError::message(format!(
@@ -135,10 +135,7 @@ impl Nodes {
                 return Err(ShellError::message(why));
             }
             if tries == 1 {
-                eprintln!(
-                    "quire: {why}; looking for another node for up to {} s",
-                    FAILOVER_TIMEOUT.as_secs()
-                );
+                eprintln!("quire: {why}; trying other nodes for up to {} s", FAILOVER_TIMEOUT.as_secs());
             }
             if is_round {
                 std::thread::sleep(RETRY_DELAY);
@@ -192,7 +189,7 @@ impl Nodes {
             }
             Err(error) => {
                 let why = ShellError::message(format!(
-                    "outcome unknown: {at} did not answer ({}); the statement may or may not have been done. Look \
+                    "outcome unknown: {at} did not answer ({}); the statement may or may not have been done. Check \
                      before you try again",
                     describe_error(&error)
                 ));
@@ -211,7 +208,7 @@ impl Nodes {
         };
     }
 
-    /// Reads `/nodes` once, after the first answer.
+    /// Reads `/nodes` once, after the first response.
     pub(super) fn discover_once(&mut self) {
         if self.server != Server::Unknown && !self.has_discovered {
             self.discover();
@@ -233,7 +230,7 @@ enum AttemptError {
     /// The request had no effect, or can be repeated: the next node may get it.
     Retryable(String),
     Final(ShellError),
-    /// The node took it, and did not answer in time.
+    /// The node accepted the request, and didn't respond in time.
     TimedOut(ShellError),
 }
 
@@ -279,8 +276,8 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_stalled_app_is_asked_once() {
-        // A connection to it is taken, as the kernel does it for a process that is stopped.
+    fn a_stalled_node_is_tried_once() {
+        // Connections succeed and get no response, as with a process that is stopped.
         let still = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let [first, second] = [&still, &other].map(|listener| listener.local_addr().unwrap().to_string());

@@ -23,7 +23,7 @@ impl ShellOutput {
         ShellOutput::to(stdout())
     }
 
-    /// A file, new or emptied.
+    /// Creates or truncates a file.
     pub(super) fn file(path: &Path) -> anyhow::Result<ShellOutput> {
         Ok(ShellOutput::to(backup::create(path).with_context(|| path.display().to_string())?))
     }
@@ -53,13 +53,13 @@ impl ShellOutput {
     }
 }
 
-/// Characters that would make a terminal do something, or show text in another order than it has; not tab and newline.
+/// Whether a character controls a terminal or reorders text. Tab and newline don't count.
 fn is_command(c: char) -> bool {
     c.is_control() && c != '\n' && c != '\t'
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// The text with such characters as `^[`, `^?` or `\u{9b}`.
+/// Replaces such characters by `^[`, `^?` or `\u{9b}`.
 pub(in crate::cli) fn visible(text: &str) -> Cow<'_, str> {
     if !text.contains(is_command) {
         return Cow::Borrowed(text);
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_commands_a_terminal() {
+    fn control_characters_are_escaped() {
         assert_eq!(visible("a\tb\n\u{e9} \u{1f600}"), "a\tb\n\u{e9} \u{1f600}");
         let bad = "\x1b[2J\0\r\x7f\u{9b}31m\u{202e}";
         assert_eq!(visible(bad), "^[[2J^@^M^?\\u{9b}31m\\u{202e}");

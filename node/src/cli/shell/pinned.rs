@@ -1,5 +1,5 @@
-//! The past state that a shell reads. It stays the same for the whole session: "ten minutes ago" counts from
-//! the start of the shell.
+//! The point in time that a shell reads. It stays the same throughout the session: "ten minutes ago" counts
+//! from the start of the shell.
 
 use quire_node_archive::history::point_in_time::PointInTime;
 use std::time::Instant;
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    /// Who looked around for ten minutes saved what was ten minutes younger.
+    /// Regression: a backup taken ten minutes into a session had a state that was ten minutes newer.
     #[test]
     fn it_does_not_move_while_the_shell_runs() {
         let mut pinned = PinnedState::new("-10m").unwrap();

@@ -1,4 +1,4 @@
-//! Parses the answer to one statement as a stream. It passes each row on at once, so that a result of any
+//! Parses the response to one statement as a stream. It passes each row on at once, so that a result of any
 //! size takes the memory of one row. The shape is that of rqlite: `{"results":[{"columns":…,"values":…}]}`.
 
 use super::cell::Cell;
@@ -8,7 +8,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::rc::Rc;
 
-/// Most bytes of a row in JSON, where each byte of a BLOB takes up to four.
+/// Maximum size of a row in JSON, where each byte of a BLOB takes up to four.
 const MAX_ROW: u64 = 2 << 30;
 
 /// Receives the rows of a result.
@@ -20,7 +20,7 @@ pub(super) trait Rows {
     fn row(&mut self, row: Vec<Cell>) -> io::Result<()>;
 }
 
-/// The fields of the answer beside its rows.
+/// The fields of the response other than its rows.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct ReplySummary {
     pub(super) last_insert_id: i64,
@@ -33,26 +33,26 @@ pub(super) struct ReplySummary {
     pub(super) error: Option<String>,
 }
 
-/// Error while reading an answer.
+/// Error while reading a response.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReplyError {
     /// The receiver of the rows failed.
     #[error("{0}")]
     Sink(io::Error),
-    #[error("the answer broke off, or is malformed: {0}")]
-    Answer(serde_json::Error),
+    #[error("the response is truncated or malformed: {0}")]
+    Malformed(serde_json::Error),
 }
 
-pub(super) fn read(answer: impl Read, rows: &mut dyn Rows) -> Result<ReplySummary, ReplyError> {
+pub(super) fn read(response: impl Read, rows: &mut dyn Rows) -> Result<ReplySummary, ReplyError> {
     let left = Rc::new(std::cell::Cell::new(MAX_ROW));
-    let input = io::BufReader::with_capacity(64 << 10, Metered { input: answer, left: left.clone() });
+    let input = io::BufReader::with_capacity(64 << 10, Metered { input: response, left: left.clone() });
     let mut state = State { rows, left, summary: ReplySummary::default(), failed: None, columns: 0 };
     let mut json = serde_json::Deserializer::from_reader(input);
     let read = Document(&mut state).deserialize(&mut json);
     if let Some(failed) = state.failed {
         return Err(ReplyError::Sink(failed));
     }
-    read.map_err(ReplyError::Answer)?;
+    read.map_err(ReplyError::Malformed)?;
     Ok(state.summary)
 }
 
@@ -74,7 +74,7 @@ impl State<'_> {
     }
 }
 
-/// Ends a row that is too long.
+/// A reader that fails once a row exceeds `MAX_ROW`.
 struct Metered<R> {
     input: R,
     left: Rc<std::cell::Cell<u64>>,
@@ -118,7 +118,7 @@ macro_rules! seed {
     };
 }
 
-seed! { Document, "an answer",
+seed! { Document, "a response",
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some(key) = map.next_key::<String>()? {
             match key.as_str() {
@@ -180,7 +180,7 @@ seed! { Values, "rows",
 #[derive(Debug, Default)]
 pub(super) struct CollectedRows(pub(super) Vec<Vec<Cell>>);
 
-/// Most rows of the shell's own queries.
+/// Maximum number of rows of the shell's own queries.
 pub(super) const MAX_COLLECTED_ROWS: usize = 100_000;
 
 impl Rows for CollectedRows {
@@ -198,29 +198,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_and_what_stands_beside() {
+    fn rows_and_summary_are_parsed() {
         let mut kept = CollectedRows::default();
-        let answer = r#"{"results":[{"columns":["a","b"],"types":["","blob"],"values":[[1,[0]],[9e999,null]],
+        let response = r#"{"results":[{"columns":["a","b"],"types":["","blob"],"values":[[1,[0]],[9e999,null]],
             "time":0.5}],"time":1}"#;
-        let summary = read(answer.as_bytes(), &mut kept).unwrap();
+        let summary = read(response.as_bytes(), &mut kept).unwrap();
         assert_eq!(summary, ReplySummary { rows: 2, time: Some(0.5), ..ReplySummary::default() });
         let number = |text: &str| Cell::Number(text.into());
         assert_eq!(kept.0, [[number("1"), Cell::Blob(vec![0])], [number("9e999"), Cell::Null]]);
         let mut kept = CollectedRows::default();
-        let answer = r#"{"results":[{"last_insert_id":-3,"rows_affected":1,"rows":null}],"raft_index":9}"#;
-        let summary = read(answer.as_bytes(), &mut kept).unwrap();
+        let response = r#"{"results":[{"last_insert_id":-3,"rows_affected":1,"rows":null}],"raft_index":9}"#;
+        let summary = read(response.as_bytes(), &mut kept).unwrap();
         assert_eq!(summary, ReplySummary { last_insert_id: -3, rows_affected: 1, ..ReplySummary::default() });
-        for (answer, error) in [
+        for (response, error) in [
             (r#"{"results":[{"error":"no such table: t"}]}"#, "no such table: t"),
             (r#"{"results":[],"error":"stale read"}"#, "stale read"),
             (r#"{"results":[{"columns":["a"],"types":[""],"values":[[1]],"error":"cut"}]}"#, "cut"),
         ] {
-            assert_eq!(read(answer.as_bytes(), &mut kept).unwrap().error.as_deref(), Some(error));
+            assert_eq!(read(response.as_bytes(), &mut kept).unwrap().error.as_deref(), Some(error));
         }
     }
 
     #[test]
-    fn what_makes_no_sense_is_an_error() {
+    fn a_malformed_response_is_an_error() {
         for bad in [
             "",
             "x",
@@ -231,7 +231,7 @@ mod tests {
             r#"{"results":[{"rows_affected":"x"}]}"#,
         ] {
             assert!(
-                matches!(read(bad.as_bytes(), &mut CollectedRows::default()), Err(ReplyError::Answer(_))),
+                matches!(read(bad.as_bytes(), &mut CollectedRows::default()), Err(ReplyError::Malformed(_))),
                 "{bad}"
             );
         }
@@ -248,8 +248,8 @@ mod tests {
                 unreachable!()
             }
         }
-        let answer = r#"{"results":[{"columns":["a"],"values":[[1]]}]}"#;
-        let read = read(answer.as_bytes(), &mut Closed);
+        let response = r#"{"results":[{"columns":["a"],"values":[[1]]}]}"#;
+        let read = read(response.as_bytes(), &mut Closed);
         assert!(matches!(read, Err(ReplyError::Sink(error)) if error.kind() == io::ErrorKind::BrokenPipe));
     }
 }

@@ -1,8 +1,8 @@
 //! A shell's session: a database, its nodes, and the open transaction.
 //!
-//! Each statement is a request to `/db/request`, where SQLite says whether it reads or writes. Between BEGIN
-//! and COMMIT statements go through `/tx`, at the node where that was begun. If such a transaction is lost
-//! because of a timeout or a failed node, the shell refuses all statements until the user enters COMMIT or
+//! Each statement is a request to `/db/request`, where SQLite decides whether it reads or writes. Between BEGIN
+//! and COMMIT, statements go through `/tx` on the node that began the transaction. If such a transaction is
+//! lost because of a timeout or a failed node, the shell refuses all statements until the user enters COMMIT or
 //! ROLLBACK. Otherwise the rest of the transaction would be committed alone.
 
 use super::cell::Cell;
@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use ureq::{Body, http::Response};
 
-/// Extra time for an answer, beyond a statement's own timeout.
+/// Extra time for a response, beyond a statement's own timeout.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(20);
-/// The longest duration and the longest pause of a transaction that a node allows.
+/// The longest duration and idle time of a transaction that a node allows.
 const TRANSACTION_LIMITS: &str = "timeout=1h&idle=60s";
 /// Timeout of completion's queries.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,11 +45,11 @@ pub(in crate::cli) struct ShellSession {
     /// The default is chosen on first use, as commands about the cluster need none.
     is_chosen: bool,
     pub(super) level: String,
-    /// Which past state is read.
+    /// The point in time of `--at`.
     pinned: Option<PinnedState>,
     /// How long a statement may take.
     pub(super) timeout: Duration,
-    /// Whether requests ask for the server's time.
+    /// Whether requests have the `timings` parameter.
     pub(super) has_timings: bool,
     transaction: Transaction,
 }
@@ -140,12 +140,12 @@ impl ShellSession {
         }
     }
 
-    /// As `--at` names it.
+    /// The point in time, as given to `--at`.
     pub(super) fn point_in_time(&self) -> Option<&str> {
         self.pinned.as_ref().map(|pinned| &*pinned.given)
     }
 
-    /// Refuses commands that need the present state.
+    /// Refuses commands that need the current state if the shell has `--at`.
     pub(super) fn check_not_historical(&self, what: &str) -> Result<(), ShellError> {
         match self.pinned {
             None => Ok(()),
@@ -212,7 +212,7 @@ impl ShellSession {
         self.read(response, kind, rows)
     }
 
-    /// Has a node that answers run statements outside a transaction.
+    /// Runs statements outside a transaction, on any reachable node.
     fn request(
         &mut self,
         parameters: &str,
@@ -225,13 +225,13 @@ impl ShellSession {
         self.nodes.send(NodeRequest { path: &path, body: Some(body), is_repeatable, timeout })
     }
 
-    /// The parameter for a past state.
+    /// The `at` parameter, or nothing for the current state.
     fn at(&self) -> String {
         let pinned = self.pinned.as_ref();
         pinned.map(|pinned| format!("&at={}", escape(&pinned.parameter(&self.database)))).unwrap_or_default()
     }
 
-    /// The parameters that name the database, and its state if that is a past one.
+    /// The parameters that name the database and the point in time, if any.
     pub(super) fn state(&mut self) -> Result<String, ShellError> {
         self.resolve()?;
         Ok(format!("db={}{}", self.database, self.at()))
@@ -244,9 +244,9 @@ impl ShellSession {
             return Ok(());
         }
         let body = json!(["SELECT file FROM pragma_database_list WHERE name = 'main'"]).to_string();
-        let answer = self.request("blob_array", &body, true)?;
+        let response = self.request("blob_array", &body, true)?;
         let mut collected = CollectedRows::default();
-        self.read(answer, StatementKind::Read, &mut collected)?;
+        self.read(response, StatementKind::Read, &mut collected)?;
         if let (Some(pinned), Some(Cell::Text(file))) =
             (&mut self.pinned, collected.0.iter().flatten().next())
         {
@@ -255,7 +255,7 @@ impl ShellSession {
         Ok(())
     }
 
-    /// Parameters for how results look.
+    /// The parameters for the format of results.
     fn output(&self) -> &'static str {
         if self.has_timings { "blob_array&exact&timings" } else { "blob_array&exact" }
     }
@@ -272,7 +272,7 @@ impl ShellSession {
         let summary = match reply::read(response.into_body().into_reader(), rows) {
             Ok(summary) => summary,
             Err(ReplyError::Sink(error)) => return Err(ShellError::Output(error)),
-            Err(ReplyError::Answer(_)) if self.nodes.was_interrupted() => {
+            Err(ReplyError::Malformed(_)) if self.nodes.was_interrupted() => {
                 return Err(ShellError::Interrupted(""));
             }
             Err(error) if kind == StatementKind::Read => return Err(ShellError::message(error.to_string())),
@@ -293,7 +293,7 @@ impl ShellSession {
         Ok(collected)
     }
 
-    /// The same for completion: with a short timeout, and without an error message.
+    /// Like `rows`, for completion: with a short timeout, and without an error message.
     pub(super) fn quick_query(&mut self, sql: &str) -> Option<CollectedRows> {
         let (client, path) = match &self.transaction {
             Transaction::Lost(_) => return None,
@@ -336,7 +336,8 @@ impl ShellSession {
         })
     }
 
-    /// Runs statements in the open transaction; if one of them failed, which, and why.
+    /// Runs statements in the open transaction. Returns the index and error of the first one that failed, if
+    /// any.
     pub(super) fn within_transaction(
         &mut self,
         statements: &[Value],
@@ -350,14 +351,14 @@ impl ShellSession {
         if !response.status().is_success() {
             return Err(ShellError::message(error_message(response)));
         }
-        let answer = response.body_mut().read_json::<Value>();
-        let answer = answer.map_err(|error| {
+        let body = response.body_mut().read_json::<Value>();
+        let body = body.map_err(|error| {
             ShellError::message(format!("{}: {}", client.address(), describe_error(&error)))
         })?;
-        let results = answer["results"].as_array().into_iter().flatten();
+        let results = body["results"].as_array().into_iter().flatten();
         let failed =
             results.enumerate().find_map(|(at, result)| Some((at, result["error"].as_str()?.to_owned())));
-        Ok(failed.or_else(|| Some((0, answer["error"].as_str()?.to_owned()))))
+        Ok(failed.or_else(|| Some((0, body["error"].as_str()?.to_owned()))))
     }
 
     fn begin(&mut self) -> Result<(), ShellError> {
@@ -368,7 +369,7 @@ impl ShellSession {
             )));
         }
         let path = format!("/tx?db={}&{TRANSACTION_LIMITS}", self.database()?);
-        // An unused transaction has changed nothing.
+        // This can be retried: an unused transaction changes nothing.
         let request = NodeRequest {
             path: &path,
             body: Some(""),
@@ -379,8 +380,8 @@ impl ShellSession {
         if !response.status().is_success() {
             return Err(ShellError::message(format!("BEGIN: {}", error_message(response))));
         }
-        let answer = response.body_mut().read_json::<Value>();
-        let id = answer.ok().and_then(|answer| Some(answer["id"].as_str()?.to_owned()));
+        let body = response.body_mut().read_json::<Value>();
+        let id = body.ok().and_then(|body| Some(body["id"].as_str()?.to_owned()));
         let id = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()));
         let id = id.ok_or_else(|| ShellError::message("BEGIN: the node gave the transaction no id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
@@ -437,7 +438,7 @@ impl ShellSession {
                 describe_error(&error)
             ))),
             Err(error) => Err(ShellError::Message(format!(
-                "outcome unknown: {address} did not answer ({}); the transaction may or may not be committed. Look before \
+                "outcome unknown: {address} did not answer ({}); the transaction may or may not be committed. Check before \
                  you try again",
                 describe_error(&error)
             ))),
@@ -453,7 +454,8 @@ impl ShellSession {
         }
     }
 
-    /// Has the node end a transaction, and returns the status and message. A busy one stays open.
+    /// Commits or rolls back a transaction on its node, and returns the status and message. A busy one stays
+    /// open.
     fn end(
         &mut self,
         id: String,
@@ -461,15 +463,15 @@ impl ShellSession {
         how: &str,
     ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
-        let answer = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + RESPONSE_MARGIN);
-        let answer = answer.map(|response| (response.status().as_u16(), error_message(response)));
-        if let Ok((409, why)) = &answer
+        let response = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + RESPONSE_MARGIN);
+        let response = response.map(|response| (response.status().as_u16(), error_message(response)));
+        if let Ok((409, why)) = &response
             && is_busy(why)
         {
             self.transaction = Transaction::Open { id, address: address.to_owned() };
             return Err(ShellError::message(why.as_str()));
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Ends the session; true if a transaction was open, which is rolled back.
@@ -485,11 +487,11 @@ impl ShellSession {
 /// Replaces advice about an HTTP parameter by the shell's command.
 fn adapt_advice(error: String) -> String {
     if error.starts_with("transactions can't be begun or ended by a statement") {
-        return "savepoints work within one: BEGIN opens a transaction, and COMMIT or ROLLBACK ends it"
+        return "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it"
             .into();
     }
     for (way, here) in [
-        ("; name one with the parameter db", "; .db NAME goes on with another one"),
+        ("; name one with the parameter db", "; .db NAME switches to another one"),
         ("; to write, leave out at=", "; to write, start a shell without --at"),
     ] {
         if let Some(why) = error.strip_suffix(way) {
@@ -499,7 +501,7 @@ fn adapt_advice(error: String) -> String {
     error
 }
 
-/// Whether the transaction still runs a statement, and accepts others after that.
+/// Whether the error means that the transaction is still running a statement, and remains usable.
 fn is_busy(why: &str) -> bool {
     why == quire_node_server::sql::interactive::EndError::Busy.to_string()
 }

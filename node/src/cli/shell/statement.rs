@@ -14,7 +14,7 @@ pub(super) enum StatementKind {
     Empty,
     Begin,
     Commit,
-    /// Not to a savepoint.
+    /// A rollback of the transaction, not to a savepoint.
     Rollback,
     /// Nothing changes if it runs twice.
     Read,
@@ -41,7 +41,8 @@ pub(super) fn kind(sql: &str) -> StatementKind {
     }
 }
 
-/// What a statement creates that ends with its connection. Outside a transaction, each statement has its own.
+/// Describes what a statement creates that lasts only as long as its connection. Outside a transaction, each
+/// statement has its own connection.
 pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
     let words: Vec<Word<'_>> = words(sql).take(6).collect();
     let is = |at: usize, known: &[&str]| words.get(at).is_some_and(|word| is_any(*word, known));
@@ -93,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_over_with_its_statement() {
+    fn connection_scoped_statements_are_recognized() {
         for sql in ["PRAGMA foreign_keys=ON;", "pragma main.foreign_keys ( 1 )", "PRAGMA busy_timeout = 100"]
         {
             assert_eq!(connection_scoped(sql), Some("a setting"), "{sql}");

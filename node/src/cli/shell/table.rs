@@ -1,6 +1,5 @@
-//! Results as tables: columns as wide as what is in them. The first rows, up to [`MAX_BUFFERED_ROWS`] or
-//! [`MAX_BUFFERED_BYTES`], decide about the widths. Later rows are printed at once; a wider value makes its line
-//! longer.
+//! Results as aligned tables. The first rows, up to [`MAX_BUFFERED_ROWS`] or [`MAX_BUFFERED_BYTES`], determine
+//! the column widths. Later rows are printed at once; a wider value makes its line longer.
 //!
 //! If a table is wider than the terminal, each value gets its own line.
 
@@ -10,9 +9,9 @@ use super::output::{ShellOutput, visible};
 use std::io;
 use unicode_width::UnicodeWidthStr;
 
-/// Most rows that decide about the widths.
+/// Maximum number of rows that determine the widths.
 const MAX_BUFFERED_ROWS: usize = 2000;
-/// Most bytes of them.
+/// Maximum total size of those rows.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 const MAX_BLOB_PREVIEW: usize = 16;
 
@@ -172,7 +171,7 @@ impl TextTable {
         Ok(())
     }
 
-    /// Prints a line between rows, if the mode has them: in a box, of these characters.
+    /// Prints a horizontal rule, if the mode has them. Box mode uses the characters in `of_box`.
     fn rule(&self, of_box: [&str; 4], output: &mut ShellOutput) -> io::Result<()> {
         match self.mode {
             Mode::Table => self.line(["+", "-", "+", "+"], output),
@@ -181,7 +180,7 @@ impl TextTable {
         }
     }
 
-    /// Prints a line of these characters: its left end, what fills it, what is between columns, and its right end.
+    /// Prints a rule from its left end, fill, column crossing and right end.
     fn line(&self, [left, fill, cross, right]: [&str; 4], output: &mut ShellOutput) -> io::Result<()> {
         let parts: Vec<String> = self.widths.iter().map(|&width| fill.repeat(width + 2)).collect();
         output.line(&format!("{left}{}{right}", parts.join(cross)))

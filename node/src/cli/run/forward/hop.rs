@@ -53,7 +53,7 @@ impl Endpoints {
     }
 }
 
-/// Asks a standby for its client's addresses. `None` if they aren't authentic.
+/// Requests a client's addresses from a standby. `None` if they aren't authentic.
 pub(super) async fn challenge(standby: &mut TcpStream, keys: &[String]) -> io::Result<Option<Endpoints>> {
     let mut nonce = Nonce::default();
     getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;

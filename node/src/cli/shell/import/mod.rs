@@ -1,4 +1,4 @@
-//! Text files become rows of a table by way of a node: in a transaction over several requests.
+//! Imports a text file into a table through a node, in one transaction over several requests.
 
 #[cfg(test)]
 mod tests;
@@ -10,7 +10,7 @@ use quire_node_server::backup::import::{ImportColumn, ImportError, ImportTarget,
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long the node may take for some rows, and to commit all of them.
+/// Timeout of each batch of rows, and of the commit.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl From<ImportError> for ShellError {
@@ -30,7 +30,7 @@ impl ImportTarget for ShellSession {
     }
 }
 
-/// The columns of a table that rows can be put into; none if there is no such table.
+/// The insertable columns of a table; none if there is no such table.
 pub(in crate::cli) fn columns(
     session: &mut ShellSession,
     table: &str,
@@ -43,7 +43,7 @@ pub(in crate::cli) fn columns(
     Ok(found.iter().filter_map(column).collect())
 }
 
-/// Puts all rows into the table, and says after each request how many those were; how many there are.
+/// Inserts all rows, and returns their number. Calls `progress` after each request with the rows that it had.
 pub(in crate::cli) fn run(
     plan: &Plan<'_>,
     what: &str,

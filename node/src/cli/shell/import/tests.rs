@@ -72,7 +72,7 @@ fn integer() -> impl Strategy<Value = Stored> {
     prop_oneof![any::<i64>(), Just(i64::MIN), Just(i64::MAX), Just((1 << 53) + 1)].prop_map(Stored::Integer)
 }
 
-/// A row as a table with types holds it, but for the last column, which may have anything that isn't taken for a number.
+/// A row whose values match their columns' types. The last column is untyped, and holds text or a BLOB.
 fn row() -> impl Strategy<Value = Vec<Stored>> {
     const DATES: [&str; 4] = ["2024-01-02", "2024-01-02 03:04:05", "2024-01-02T03:04:05.678Z", "some day"];
     let or_null = |value: BoxedStrategy<Stored>| prop_oneof![4 => value, 1 => Just(Stored::Null)];
@@ -102,7 +102,7 @@ fn stored(connection: &Connection, table: &str) -> Vec<Vec<Stored>> {
     rows.map(Result::unwrap).collect()
 }
 
-/// What the shell prints of rows, as a node sends them.
+/// Writes rows to `file` as the shell prints them from a node's response.
 fn exported(rows: &[Vec<Stored>], style: &Style, file: &Path) {
     let mut json = Json::default();
     json.begin_array();
@@ -113,11 +113,11 @@ fn exported(rows: &[Vec<Stored>], style: &Style, file: &Path) {
     }
     json.end_array();
     let values = String::from_utf8(json.out).unwrap();
-    let answer =
+    let response =
         format!(r#"{{"results":[{{"columns":["i","r","t","b","d","x"],"types":[],"values":{values}}}]}}"#);
     let mut output = ShellOutput::file(file).unwrap();
     let mut printer = Printer::new(style, &mut output);
-    reply::read(answer.as_bytes(), &mut printer).unwrap();
+    reply::read(response.as_bytes(), &mut printer).unwrap();
     printer.end(true).unwrap();
     output.flush().unwrap();
 }
