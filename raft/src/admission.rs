@@ -26,9 +26,9 @@ impl Admission {
     /// Determines whether the node is already admitted.
     pub(crate) fn new(config: &RaftConfig, log: &LogStore, applied: &AppliedState) -> Result<Self, LogError> {
         let path = config.dir.join("log").join("admitted");
-        let has_past =
+        let has_history =
             log.term() > 0 || log.last().is_some() || log.purged().is_some() || applied.position.is_some();
-        let known = !config.await_admission || has_past;
+        let known = !config.await_admission || has_history;
         let stored = path.try_exists().map_err(|source| LogError::Io { path: path.clone(), source })?;
         Ok(Admission { path, admitted: AtomicBool::new(known || stored) })
     }

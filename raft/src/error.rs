@@ -107,7 +107,7 @@ pub enum RaftError {
         /// The leader, if it is known and is another node.
         leader: Option<(NodeId, Peer)>,
     },
-    /// A quorum didn't answer.
+    /// A quorum didn't respond.
     #[error("no quorum: {0}")]
     NoQuorum(String),
     /// The request is not valid in the current state.

@@ -95,7 +95,9 @@ fn golden_vote() {
 fn golden_vote_of_a_newer_version() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("vote");
-    for (versions, said) in [([2, 2], "vote file has version 2"), ([2, 3], "both vote slots are bad")] {
+    for (versions, expected_reason) in
+        [([2, 2], "vote file has version 2"), ([2, 3], "both vote slots are bad")]
+    {
         let mut bytes = vec![0; vote::FILE_BYTES as usize];
         for (slot, version) in versions.iter().enumerate() {
             let at = slot * 4096;
@@ -107,7 +109,9 @@ fn golden_vote_of_a_newer_version() {
         let disk = crate::log::disk::RealDisk::new(dir.path()).unwrap();
         let file = crate::log::disk::Disk::open(&disk, "vote").unwrap();
         match vote::VoteFile::open(file, OWNER).map(drop) {
-            Err(vote::VoteError::Fault(fault)) => assert!(fault.reason.contains(said), "{}", fault.reason),
+            Err(vote::VoteError::Fault(fault)) => {
+                assert!(fault.reason.contains(expected_reason), "{}", fault.reason)
+            }
             other => panic!("{other:?}"),
         }
         assert_eq!(std::fs::read(&path).unwrap(), bytes, "nothing is written");

@@ -531,7 +531,7 @@ impl Raft {
         self.inner.elections.leader()
     }
 
-    /// How long ago this node last heard from a leader, or voted. `None` if it never did, or the core doesn't answer.
+    /// How long ago this node last heard from a leader, or voted. `None` if it never did, or the core doesn't respond.
     pub async fn leader_contact(&self) -> Option<Duration> {
         let modified = read_core_state(&self.inner.core, |state| state.vote_last_modified());
         let modified = timed(CORE_CALL_TIMEOUT, "leader contact", modified).await.ok()?.ok()??;
@@ -651,7 +651,7 @@ impl Raft {
         links.offers.oldest(is_kept).map_or(durable, |index| index.min(durable))
     }
 
-    /// Sends a request to a member; its [`RequestHandler`] answers.
+    /// Sends a request to a member; its [`RequestHandler`] responds.
     pub async fn request(
         &self,
         to: NodeId,

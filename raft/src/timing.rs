@@ -166,7 +166,7 @@ mod tests {
             assert_eq!((timing.election(), timing.liveness_timeout()), (ms(election), ms(2 * election)));
             assert_eq!(timing.too_far(), None, "{round_trip} ms");
             let core = timing.core();
-            assert!(core.heartbeat * 3 / 4 > ms(round_trip), "an answer comes in time");
+            assert!(core.heartbeat * 3 / 4 > ms(round_trip), "a response arrives in time");
             assert!(core.election_min >= timing.election() && core.election_max >= timing.liveness_timeout());
         }
         timing.measure([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter());

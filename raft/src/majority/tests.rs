@@ -267,7 +267,7 @@ fn spare_after(voters: &[NodeId], responses: &[(NodeId, u64)]) -> Vec<NodeId> {
 }
 
 #[test]
-fn members_are_spare_while_a_majority_answers_before_them() {
+fn members_are_spare_while_a_majority_responds_before_them() {
     assert_eq!(spare_after(&[1, 2, 3], &[(2, 5), (3, 5)]), [3]);
     assert_eq!(
         spare_after(&[1, 2, 3], &[(2, 5), (3, 5), (2, 5)]),

@@ -304,7 +304,7 @@ impl AppendStream {
             let deadline = {
                 let s = self.in_flight.state();
                 if s.requests.is_empty() {
-                    // All written and all answered.
+                    // All written and all acknowledged.
                     self.requests.as_ref()?;
                     None
                 } else {

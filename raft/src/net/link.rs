@@ -141,7 +141,7 @@ impl Links {
         Links { endpoint, node, connect_timeout, links, moved, offered, eager, offers, announced }
     }
 
-    /// The link to `peer` (`None`: any member that answers there) at `addr`.
+    /// The link to `peer` (`None`: any member that responds there) at `addr`.
     pub(crate) fn to(&self, peer: Option<NodeId>, addr: &str, lane: Lane) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(|e| e.into_inner());
         if links.len() >= MAX_LINKS {

@@ -179,7 +179,7 @@ async fn send(endpoint: &quinn::Endpoint, addr: SocketAddr, bytes: &[u8]) -> Res
     tx.write_all(bytes).await.map_err(|e| e.to_string())?;
     let _ = tx.finish();
     match tokio::time::timeout(TEST_TIMEOUT, rx.read_to_end(1 << 20)).await {
-        Ok(Ok(answer)) if !answer.is_empty() => Ok(answer),
+        Ok(Ok(reply)) if !reply.is_empty() => Ok(reply),
         Ok(_) => Err(connection.closed().await.to_string()),
         Err(e) => Err(e.to_string()),
     }
@@ -194,7 +194,7 @@ fn request(from: u64, body: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_holders_of_the_key_get_an_answer() {
+async fn only_holders_of_the_key_get_a_response() {
     let tmp = tempfile::tempdir().unwrap();
     let node = Node::start(1, tmp.path()).await;
     node.raft.initialize(BTreeMap::from([(1, node.peer())])).await.unwrap();
@@ -204,8 +204,8 @@ async fn only_holders_of_the_key_get_an_answer() {
     let newest = client(issued("node-9.quire"), "quire-raft/4");
     let nine = client(issued("node-9.quire"), "quire-raft/1");
     for endpoint in [&newest, &nine] {
-        let answer = send(endpoint, node.addr, &good).await.unwrap();
-        assert_eq!(&answer[12..], b"gnip", "the test speaks the protocol");
+        let reply = send(endpoint, node.addr, &good).await.unwrap();
+        assert_eq!(&reply[12..], b"gnip", "the test speaks the protocol");
     }
     // Any peer can obtain a node's certificate, but it is useless without the private key.
     let connection = nine.connect(node.addr, "cluster.quire").unwrap().await.unwrap();
@@ -244,12 +244,12 @@ async fn only_holders_of_the_key_get_an_answer() {
         ("another protocol version", issued("node-9.quire"), "quire-raft/5"),
         ("another protocol", issued("node-9.quire"), "h3"),
     ] {
-        let answer = send(&client(credential, alpn), node.addr, &good).await;
-        assert!(answer.is_err(), "{what}: {answer:?}");
+        let reply = send(&client(credential, alpn), node.addr, &good).await;
+        assert!(reply.is_err(), "{what}: {reply:?}");
     }
     // The right CA, but another node's name in the stream: nothing of it is read.
-    let answer = send(&nine, node.addr, &request(1, b"ping")).await;
-    assert!(answer.as_ref().is_err_and(|why| why.contains("malformed")), "{answer:?}");
+    let reply = send(&nine, node.addr, &request(1, b"ping")).await;
+    assert!(reply.as_ref().is_err_and(|why| why.contains("malformed")), "{reply:?}");
     assert_eq!(
         node.echo.handled.load(std::sync::atomic::Ordering::Relaxed),
         2,
@@ -308,8 +308,8 @@ async fn impostors_and_garbage_lose_their_connection_only() {
         ("an append with four billion entries", frame(2, &append)),
         ("a truncated append", frame(2, &append[..10])),
     ] {
-        let answer = send(&nine(), node.addr, &bytes).await;
-        assert!(answer.as_ref().is_err_and(|e| e.contains("malformed")), "{what}: {answer:?}");
+        let reply = send(&nine(), node.addr, &bytes).await;
+        assert!(reply.as_ref().is_err_and(|e| e.contains("malformed")), "{what}: {reply:?}");
     }
     assert_eq!(node.raft.status().term, term);
     assert!(steady.close_reason().is_none(), "a bystander lost its connection");

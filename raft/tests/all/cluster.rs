@@ -99,13 +99,13 @@ async fn grow_transfer_shrink() {
     for id in 2..=3 {
         let n = Node::start_steady(id, tmp.path()).await;
         // Use only the address, as a joining node does.
-        let answer = n
+        let reply = n
             .raft
             .request_addr(&nodes[0].addr.to_string(), Bytes::from_static(b"join"), TEST_TIMEOUT)
             .await
             .unwrap();
-        assert_eq!(&answer[8..], b"nioj");
-        assert_eq!(answer[..8], id.to_le_bytes());
+        assert_eq!(&reply[8..], b"nioj");
+        assert_eq!(reply[..8], id.to_le_bytes());
         nodes[0].raft.add_learner(id, n.peer(), TEST_TIMEOUT).await.unwrap();
         nodes[0].raft.promote(id).await.unwrap();
         nodes.push(n);
@@ -120,8 +120,8 @@ async fn grow_transfer_shrink() {
         Err(RequestError::Unreachable(_))
     ));
 
-    let answer = nodes[0].raft.request(3, Bytes::from_static(b"abc"), TEST_TIMEOUT).await.unwrap();
-    assert_eq!(&answer[8..], b"cba");
+    let reply = nodes[0].raft.request(3, Bytes::from_static(b"abc"), TEST_TIMEOUT).await.unwrap();
+    assert_eq!(&reply[8..], b"cba");
     let big = Bytes::from(vec![5; 9 << 20]);
     assert_eq!(nodes[0].raft.request(3, big.clone(), TEST_TIMEOUT).await.unwrap().len(), big.len() + 8);
 
@@ -217,7 +217,7 @@ async fn jumbo_commands() {
     }
     let last = nodes[l].raft.propose(Bytes::from_static(b"small")).await.unwrap();
     converge(&nodes, last.index).await;
-    assert_eq!(nodes[l].raft.status().term, term, "large entries must not cost the lead");
+    assert_eq!(nodes[l].raft.status().term, term, "large entries must not cause an election");
     let f = &nodes[(l + 1) % 3];
     f.raft.shutdown().await;
     let f = f.restart().await;

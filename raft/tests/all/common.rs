@@ -124,7 +124,7 @@ impl Machine {
     }
 }
 
-/// Answers with the sender's id and the reversed body.
+/// Responds with the sender's id and the reversed body.
 #[derive(Default)]
 pub(crate) struct Echo {
     /// The number of requests handled.
@@ -135,10 +135,10 @@ impl RequestHandler for Echo {
     fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes> {
         self.handled.fetch_add(1, Ordering::Relaxed);
         Box::pin(async move {
-            let mut answer = from.to_le_bytes().to_vec();
-            answer.extend_from_slice(&request);
-            answer[8..].reverse();
-            answer.into()
+            let mut reply = from.to_le_bytes().to_vec();
+            reply.extend_from_slice(&request);
+            reply[8..].reverse();
+            reply.into()
         })
     }
 

@@ -164,7 +164,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     }
     let nothing = tmp.path().join("nothing");
     refused(open(1, &nothing).await);
-    assert!(!nothing.exists(), "looking makes nothing");
+    assert!(!nothing.exists(), "a read creates nothing");
     assert!(matches!(open(2, &nodes[0].dir).await, Err(RecoverError::Start(_))), "another node's log");
 
     let recovery = open(1, &nodes[0].dir).await.unwrap();
@@ -228,7 +228,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     converge(&new, last).await;
     new[0].raft.shutdown().await;
     new[0] = new[0].restart().await;
-    assert!(new[0].raft.is_abandoned(2), "for good");
+    assert!(new[0].raft.is_abandoned(2), "permanently");
     leader(&new).await;
     for n in nodes[1..].iter().chain(&new) {
         n.raft.shutdown().await;

@@ -60,7 +60,7 @@ mod tests {
             path.push("s".repeat(length - path.as_os_str().len() - 1));
             assert_eq!(path.as_os_str().len(), length);
             let listener = UnixListener::bind(SocketPath::new(&path).unwrap().as_path()).unwrap();
-            assert!(path.exists(), "it is where it is looked for");
+            assert!(path.exists(), "the socket is at its full path");
             let mut app = UnixStream::connect(SocketPath::new(&path).unwrap().as_path()).unwrap();
             app.write_all(b"x").unwrap();
             listener.accept().unwrap().0.read_exact(&mut [0]).unwrap();
