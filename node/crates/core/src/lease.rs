@@ -103,6 +103,17 @@ pub struct GrantCondition {
     pub head: u64,
 }
 
+/// Why a writer can't be queued for a database's lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueueFull {
+    /// The limit for the writer's node is reached.
+    #[error("too many writers of this node wait for it")]
+    Node,
+    /// The limit for all nodes together is reached.
+    #[error("too many writers wait for it")]
+    Cluster,
+}
+
 /// A message to a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
@@ -219,7 +230,7 @@ impl LeaseTable {
         head: u64,
         deadline: Instant,
         now: Instant,
-    ) -> Result<Option<Lease>, &'static str> {
+    ) -> Result<Option<Lease>, QueueFull> {
         if let Some(holder) = self.holder.filter(|holder| holder.who == who) {
             if holder.ticket == ticket {
                 return Ok(Some(holder.lease));
@@ -234,10 +245,10 @@ impl LeaseTable {
         }
         let here = self.waiters.iter().filter(|waiter| waiter.who.node == who.node).count();
         if here >= MAX_WAITING_PER_NODE {
-            return Err("too many writers of this node wait for it");
+            return Err(QueueFull::Node);
         }
         if self.waiters.len() >= MAX_WAITING {
-            return Err("too many writers wait for it");
+            return Err(QueueFull::Cluster);
         }
         let reservation = self
             .reservations

@@ -20,8 +20,20 @@ use std::sync::Arc;
 /// Memory limit for a table's differing rows; the rest of the table isn't read.
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
-/// Fails, with the reason, if the work was cancelled.
-pub type CancelCheck<'a> = &'a dyn Fn() -> Result<(), String>;
+/// The caller has cancelled the work, for this reason.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Cancelled(String);
+
+impl Cancelled {
+    /// A cancellation whose reason is shown to the user.
+    pub fn new(reason: impl std::fmt::Display) -> Cancelled {
+        Cancelled(reason.to_string())
+    }
+}
+
+/// Fails if the work was cancelled. Called before each page is read.
+pub type CancelCheck<'a> = &'a dyn Fn() -> Result<(), Cancelled>;
 
 /// A historical view whose reads fail once the request is cancelled.
 pub(super) struct CancellableView<'a> {
@@ -35,7 +47,7 @@ impl Pages for CancellableView<'_> {
     }
 
     fn read(&self, page: u32) -> Result<Bytes, rowdiff::RowsError> {
-        (self.check_cancelled)().map_err(rowdiff::RowsError::Read)?;
+        (self.check_cancelled)().map_err(|Cancelled(reason)| rowdiff::RowsError::Read(reason))?;
         self.view.image(PageNo(page)).map_err(|error| rowdiff::RowsError::Read(error.to_string()))
     }
 }

@@ -50,6 +50,22 @@ pub enum PointInTime {
     Ago(u64),
 }
 
+/// A point in time can't be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PointInTimeError {
+    /// This text has none of the accepted forms.
+    #[error("{0:?} is not a valid point in time: {help}", help = HELP)]
+    Invalid(String),
+    /// The time is later than the clock of this process.
+    #[error("{} is in the future: it is {} now", rfc3339(*.time), rfc3339(*.now))]
+    Future {
+        /// The requested time, in milliseconds since 1970.
+        time: u64,
+        /// The current time, in milliseconds since 1970.
+        now: u64,
+    },
+}
+
 /// The time now, in milliseconds since 1970.
 pub fn now() -> u64 {
     u64::try_from(Utc::now().timestamp_millis()).unwrap_or_default()
@@ -74,12 +90,10 @@ impl fmt::Display for PointInTime {
 
 impl PointInTime {
     /// Converts [`PointInTime::Ago`] to an absolute time. Rejects times in the future.
-    pub fn resolve(self, now: u64) -> Result<PointInTime, String> {
+    pub fn resolve(self, now: u64) -> Result<PointInTime, PointInTimeError> {
         match self {
             PointInTime::Ago(millis) => Ok(PointInTime::Time(now.saturating_sub(millis))),
-            PointInTime::Time(time) if time > now => {
-                Err(format!("{self} is in the future: it is {} now", rfc3339(now)))
-            }
+            PointInTime::Time(time) if time > now => Err(PointInTimeError::Future { time, now }),
             _ => Ok(self),
         }
     }
@@ -170,11 +184,11 @@ fn iso_time(text: &str) -> Option<i64> {
 }
 
 impl FromStr for PointInTime {
-    type Err = String;
+    type Err = PointInTimeError;
 
-    fn from_str(text: &str) -> Result<PointInTime, String> {
+    fn from_str(text: &str) -> Result<PointInTime, PointInTimeError> {
         let text = text.trim();
-        let bad = || format!("{text:?} is not a valid point in time: {HELP}");
+        let bad = || PointInTimeError::Invalid(text.to_owned());
         if text == "now" {
             return Ok(PointInTime::Ago(0));
         }

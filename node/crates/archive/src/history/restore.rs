@@ -203,7 +203,7 @@ pub async fn restore(
 ) -> Result<Restored, ArchiveError> {
     let file =
         &std::path::absolute(file).map_err(|error| ArchiveError::Io { path: file.to_owned(), error })?;
-    let point = point.resolve(now()).map_err(ArchiveError::Missing)?;
+    let point = point.resolve(now()).map_err(|error| ArchiveError::Missing(error.to_string()))?;
     let (mut history, mut chain) = History::look_up(folder, point, false).await?;
     let (mut attempts, mut before) = (0, None);
     loop {
