@@ -29,7 +29,8 @@ use crate::uploader::{bootstrap, shutdown, task as archive_task};
 use nix::fcntl::{Flock, FlockArg};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
-use quire_node_engine::cluster::{announce, clocks, join, membership, names, parting, settings};
+use quire_node_engine::cluster::join::{self, EnterError};
+use quire_node_engine::cluster::{announce, clocks, membership, names, parting, settings};
 use quire_node_engine::config::Config;
 use quire_node_engine::db::context::Context;
 use quire_node_engine::db::registry::Registry;
@@ -46,7 +47,7 @@ use quire_node_engine::node::machine::{Machine, MachineError};
 use quire_node_engine::node::settings::NodeSettings;
 use quire_node_engine::node::{Node, Parts, key};
 use quire_node_engine::tasks::{self, REPLAY_TIMEOUT};
-use quire_raft::{ClusterKey, KeyError, NodeId, Peer, Raft, RaftConfig, StartError};
+use quire_raft::{ClusterKey, KeyError, NodeId, Peer, Raft, RaftConfig, RaftError, StartError};
 use quire_vfs::fault;
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -137,7 +138,10 @@ pub enum NodeError {
     /// The socket for apps can't be created.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// The node can't form or join a cluster.
+    /// Forming or joining a cluster failed.
+    #[error("can't become part of a cluster: {0}")]
+    Enter(#[from] EnterError),
+    /// The node's flags don't allow it to join, or the cluster has rejected it as a member.
     #[error("can't become part of a cluster: {0}")]
     Cluster(String),
     /// Raft or its state machine has stopped after a fatal error.
@@ -251,7 +255,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     quire_raft::refuse_diverged(&dir.join("raft"))?;
     sql::register()?;
 
-    let (context, asked) = Context::new(config.node_id, config.databases);
+    let (context, requests) = Context::new(config.node_id, config.databases);
     let context = Arc::new(context);
     let keep = config.keep.within(descriptors);
     if keep.most < config.keep.most {
@@ -297,15 +301,15 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     });
     handler.attach(&node);
     tasks::start(&node);
-    tokio::spawn(repair::repair(node.clone(), asked.repairs));
+    tokio::spawn(repair::repair(node.clone(), requests.repairs));
     tokio::spawn(repair::scrub(node.clone()));
     tokio::spawn(repair::watch(node.clone()));
-    tokio::spawn(takeover::run(node.clone(), asked.changed));
+    tokio::spawn(takeover::run(node.clone(), requests.changed));
     // Databases that were found changed or corrupt when they were opened.
     for database in node.registry().open_databases().iter().filter(|database| database.fenced().is_some()) {
         warn!(database = database.name, "fenced: {}", database.fenced().unwrap_or_default());
     }
-    tokio::spawn(checkpointer::run(node.clone(), asked.checkpoints));
+    tokio::spawn(checkpointer::run(node.clone(), requests.checkpoints));
     tokio::spawn(close_idle(node.clone()));
     tokio::spawn(disk::watch(node.clone()));
     tokio::spawn(members::sample_log(node.clone()));
@@ -334,7 +338,7 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
 /// Forms a new cluster or joins the one named by `--join`, unless the node is a member already.
 pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     if node.raft().is_initialized() {
-        join::check_own(node, &node.config().join).await.map_err(NodeError::Cluster)?;
+        join::check_own(node, &node.config().join).await?;
     } else {
         let config = node.config();
         let voter = !config.non_voter;
@@ -346,10 +350,14 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
                 .await
             }
             _ if !config.join.is_empty() => join::join_cluster(node, &config.join, voter).await,
-            _ if config.non_voter => Err("--non-voter needs --join: a cluster's first node votes".into()),
+            _ if config.non_voter => {
+                return Err(NodeError::Cluster(
+                    "--non-voter needs --join: a cluster's first node votes".into(),
+                ));
+            }
             _ => start_alone(node).await,
         };
-        entered.map_err(NodeError::Cluster)?;
+        entered?;
     }
     let ours = node.clone();
     tokio::spawn(async move { ours.fatal.send_replace(announce::keep(ours.clone()).await.err()) });
@@ -359,10 +367,20 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     Ok(())
 }
 
-async fn start_alone(node: &Arc<Node>) -> Result<(), String> {
+async fn start_alone(node: &Arc<Node>) -> Result<(), EnterError> {
     info!("starting a cluster of one");
-    start_cluster(node, [(node.id(), node.peer.clone())].into(), node.archive().url()).await?;
+    let started = start_cluster(node, [(node.id(), node.peer.clone())].into(), node.archive().url()).await;
+    started.map_err(|error| EnterError::Start(error.into()))?;
     join::admit(node).await
+}
+
+/// Why a new cluster can't be started.
+#[derive(Debug, thiserror::Error)]
+enum StartClusterError {
+    #[error(transparent)]
+    Restore(#[from] bootstrap::BootstrapError),
+    #[error(transparent)]
+    Initialize(#[from] RaftError),
 }
 
 /// Starts a cluster of these voters: from an archive that has data, or else empty.
@@ -370,11 +388,11 @@ async fn start_cluster(
     node: &Arc<Node>,
     members: BTreeMap<NodeId, Peer>,
     archive: Option<String>,
-) -> Result<(), String> {
-    if bootstrap::restore_cluster(node, members.clone(), archive).await.map_err(|error| error.to_string())? {
+) -> Result<(), StartClusterError> {
+    if bootstrap::restore_cluster(node, members.clone(), archive).await? {
         return Ok(());
     }
-    node.raft().initialize(members).await.map_err(|error| error.to_string())
+    Ok(node.raft().initialize(members).await?)
 }
 
 /// Stops the node. It checkpoints all databases first, so that the next start has little to replay. A cluster's last

@@ -10,8 +10,9 @@ use axum::response::{IntoResponse, Response};
 use quire_node_core::apps::{self, AppStatus, NodeApps};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_engine::cluster::{self, PeerRequest, PeerResponse, read_index, report};
+use quire_node_engine::db::registry::OpenFailed;
 use quire_node_engine::node::Node;
-use quire_node_engine::node::confirmed;
+use quire_node_engine::node::confirmed::{self, ConfirmError};
 use quire_node_engine::node::leader;
 use quire_node_engine::runtime::clock;
 use quire_node_engine::runtime::leadership::NO_QUORUM;
@@ -24,6 +25,35 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// Default timeout for another node to respond: for `/nodes`, and for the leader in `/readyz`.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why `/readyz` has no confirmed leader.
+#[derive(Debug, thiserror::Error)]
+enum LeaderCheckError {
+    #[error("not known")]
+    Unknown,
+    #[error("{}", NO_QUORUM)]
+    NoQuorum,
+    #[error(transparent)]
+    Unconfirmed(ConfirmError),
+}
+
+/// Why a member is reported as unreachable in `/nodes`.
+#[derive(Debug, thiserror::Error)]
+enum ProbeError {
+    #[error(
+        "HTTP at {address} is this node's own address; start node {id} with --http-addr at one that the others reach"
+    )]
+    OwnAddress { address: String, id: NodeId },
+    /// The member's message, or why the request didn't reach it.
+    #[error("{0}")]
+    Unavailable(String),
+    #[error("malformed response: {0:?}")]
+    Malformed(Box<PeerResponse>),
+    #[error("HTTP at {address}: {error}")]
+    Connect { address: String, error: std::io::Error },
+    #[error("HTTP at {address}: no connection within {timeout:?}")]
+    TimedOut { address: String, timeout: Duration },
+}
 
 /// Whether the node serves: 200, or 503 and what is missing.
 ///
@@ -40,11 +70,12 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     };
     let behind = match &confirmed {
         Some(Ok(index)) if sync => {
-            let timed_out = || format!("is not there within {timeout:?}");
-            let done = tokio::time::timeout_at(deadline, wait_in_sync(node, *index)).await;
-            Some(done.unwrap_or_else(|_| Err(timed_out())).err())
+            Some(match tokio::time::timeout_at(deadline, wait_in_sync(node, *index)).await {
+                Ok(done) => done.err().map(|error| error.to_string()),
+                Err(_) => Some(format!("is not there within {timeout:?}")),
+            })
         }
-        Some(Err(why)) if sync => Some(Some(why.clone())),
+        Some(Err(why)) if sync => Some(Some(why.to_string())),
         _ => None,
     };
     let status = node.raft_status();
@@ -59,7 +90,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     };
     line("node", status.running.as_ref().err().map(ToString::to_string));
     if let Some(confirmed) = confirmed.filter(|_| !noleader) {
-        line("leader", confirmed.err());
+        line("leader", confirmed.err().map(|error| error.to_string()));
     }
     if let Some(behind) = behind {
         line("sync", behind);
@@ -100,22 +131,22 @@ async fn confirmed(
     node: &Arc<Node>,
     waits_for_leader: bool,
     deadline: tokio::time::Instant,
-) -> Result<u64, String> {
+) -> Result<u64, LeaderCheckError> {
     if !waits_for_leader && !node.leadership().leads_alone() && leader::current(node).is_none() {
-        return Err("not known".to_owned());
+        return Err(LeaderCheckError::Unknown);
     }
     if !waits_for_leader && node.leadership().leads_alone() {
-        return Err(NO_QUORUM.to_owned());
+        return Err(LeaderCheckError::NoQuorum);
     }
-    confirmed::newest(node, read_index, deadline).await
+    confirmed::newest(node, read_index, deadline).await.map_err(LeaderCheckError::Unconfirmed)
 }
 
 /// Waits until this node has applied everything up to an entry.
-async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), String> {
+async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), OpenFailed> {
     node.wait_dispatched(index).await;
     // A closed database has all its entries.
     for id in node.registry().in_use() {
-        if let Some(database) = node.registry().open(id).await.map_err(|error| error.to_string())? {
+        if let Some(database) = node.registry().open(id).await? {
             database.caught_up().await;
         }
     }
@@ -307,33 +338,35 @@ pub(super) async fn probe(
         "time": began.elapsed().as_secs_f64(),
     });
     if let Err(why) = reached {
-        entry["error"] = Value::String(why);
+        entry["error"] = Value::String(why.to_string());
     }
     entry
 }
 
 /// Checks that a member responds, and that its HTTP port accepts a connection. The latter isn't enough, as
 /// the kernel accepts connections for a stalled process.
-async fn check_reachable(node: &Arc<Node>, id: NodeId, peer: &Peer, timeout: Duration) -> Result<(), String> {
+async fn check_reachable(
+    node: &Arc<Node>,
+    id: NodeId,
+    peer: &Peer,
+    timeout: Duration,
+) -> Result<(), ProbeError> {
     // Each machine has a 127.0.0.1 of its own.
     if peer.http_addr == node.peer.http_addr {
-        return Err(format!(
-            "HTTP at {} is this node's own address; start node {id} with --http-addr at one that the others reach",
-            peer.http_addr
-        ));
+        return Err(ProbeError::OwnAddress { address: peer.http_addr.clone(), id });
     }
     let responds = async {
         match cluster::ask(node, id, &PeerRequest::Hello, timeout).await {
             PeerResponse::Hello { .. } => Ok(()),
-            PeerResponse::Unavailable(why) | PeerResponse::Refused(why) => Err(why),
-            other => Err(format!("malformed response: {other:?}")),
+            PeerResponse::Unavailable(why) | PeerResponse::Refused(why) => Err(ProbeError::Unavailable(why)),
+            other => Err(ProbeError::Malformed(Box::new(other))),
         }
     };
     let connects = async {
         match tokio::time::timeout(timeout, tokio::net::TcpStream::connect(&peer.http_addr)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(format!("HTTP at {}: {error}", peer.http_addr)),
-            Err(_) => Err(format!("HTTP at {}: no connection within {timeout:?}", peer.http_addr)),
+            Ok(Err(error)) => Err(ProbeError::Connect { address: peer.http_addr.clone(), error }),
+            Err(_) => Err(ProbeError::TimedOut { address: peer.http_addr.clone(), timeout }),
         }
     };
     tokio::try_join!(responds, connects).map(|_| ())

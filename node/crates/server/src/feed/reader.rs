@@ -65,17 +65,17 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
 /// Enables and disables feeds according to the `changes` setting. Blocks.
 fn apply_setting(node: &Node, feeds: &Feeds) {
     let names = node.settings().get(|shared| shared.changes.clone());
-    let (fed, next) = (
+    let (watermark, next) = (
         node.context().fed.get_or_init(|| FeedWatermark::new(Vec::new())),
         FeedWatermark::new(names.clone()),
     );
     let databases = node.registry().known().into_iter().map(|known| known.database);
     let switched: Vec<_> =
-        databases.filter(|database| fed.has(&database.name) != next.has(&database.name)).collect();
+        databases.filter(|database| watermark.has(&database.name) != next.has(&database.name)).collect();
     // Reset before clients can open a newly enabled feed. Reset disabled feeds again after the switch, as a
     // client may have opened one in between.
     switched.iter().for_each(|database| feeds.reset(database.id));
-    fed.set_names(names);
+    watermark.set_names(names);
     switched
         .iter()
         .filter(|database| !next.has(&database.name))
@@ -128,9 +128,9 @@ impl Reader {
     /// Reads until a feed has to restart, or the setting changes.
     async fn run(mut self) -> io::Result<()> {
         let node = self.node.clone();
-        let Some(fed) = node.context().fed.get() else { return Ok(()) };
+        let Some(watermark) = node.context().fed.get() else { return Ok(()) };
         let mut is_sync_requested = false;
-        let is_current = || node.settings().get(|shared| shared.changes == fed.names());
+        let is_current = || node.settings().get(|shared| shared.changes == watermark.names());
         while self.retry.is_none_or(|at| Instant::now() < at) && is_current() {
             let end = node.dispatched_index() + 1;
             let entries = match self.next < end {
@@ -161,7 +161,7 @@ impl Reader {
                 sleep(delay).await;
             };
             tokio::select! {
-                () = fed.asked() => is_sync_requested = true,
+                () = watermark.asked() => is_sync_requested = true,
                 () = new_entries => {}
                 () = sleep_until(sync_at) => {}
             }
@@ -295,7 +295,7 @@ impl Reader {
         let registry = self.node.registry();
         let has_feed = registry
             .name_of(id)
-            .is_some_and(|name| self.node.context().fed.get().is_some_and(|fed| fed.has(&name)));
+            .is_some_and(|name| self.node.context().fed.get().is_some_and(|watermark| watermark.has(&name)));
         let database = if has_feed { Handle::current().block_on(registry.open(id))? } else { None };
         match &database {
             Some(database) => _ = open.insert(id, database.clone()),
@@ -329,7 +329,7 @@ impl Reader {
         self.feeds.lost().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
         self.for_each_producer(|producer| producer.writer.sync());
         fault::point("feed.synced");
-        self.node.context().fed.get().into_iter().for_each(|fed| fed.moved_to(self.next - 1));
+        self.node.context().fed.get().into_iter().for_each(|watermark| watermark.moved_to(self.next - 1));
         self.synced = Instant::now();
         self.producers.retain(|id, producer| match registry.stored(*id) {
             Some((stored, is_open)) => !producer.evict_durable(stored.position.index) || is_open,

@@ -5,16 +5,25 @@ use super::run;
 use super::service::{LEADER_TIMEOUT, NO_LEADER, Reply, RequestContext};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_engine::cluster::catalog::{self, OpenError};
-use quire_node_engine::cluster::{PeerRequest, ask_leader, read_index};
+use quire_node_engine::cluster::{LeaderError, PeerRequest, ask_leader, read_index};
 use quire_node_engine::db::database::Database;
 use quire_node_engine::node::Node;
-use quire_node_engine::node::confirmed;
+use quire_node_engine::node::confirmed::{self, ConfirmError};
 use quire_node_engine::node::leader;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The database of requests that name none. It exists implicitly, as rqlite's clients expect.
 const DEFAULT: &str = "main";
+
+/// Why the index that a read must wait for is unknown.
+#[derive(Debug, thiserror::Error)]
+enum IndexError {
+    #[error(transparent)]
+    Leader(LeaderError),
+    #[error(transparent)]
+    Confirm(ConfirmError),
+}
 
 /// Opens the database of a request that may write. `main` is created if it doesn't exist.
 pub(super) async fn open(node: &Arc<Node>, name: &str, deadline: Instant) -> Result<Arc<Database>, Reply> {
@@ -85,14 +94,14 @@ pub(super) async fn wait_until_fresh(
     }
     let leader_index = async {
         match level {
-            Level::Strong => ask_for_index(node, PeerRequest::Barrier, remaining).await,
+            Level::Strong => request_index(node, PeerRequest::Barrier, remaining).await,
             Level::Linearizable => {
                 // Concurrent requests and apps share one quorum confirmation.
                 let until = Instant::now() + remaining.min(options.linearizable_timeout);
-                confirmed::newest(node, read_index, until.into()).await
+                confirmed::newest(node, read_index, until.into()).await.map_err(IndexError::Confirm)
             }
             _ => {
-                ask_for_index(node, PeerRequest::ReadIndex { confirm: false }, remaining.min(LEADER_TIMEOUT))
+                request_index(node, PeerRequest::ReadIndex { confirm: false }, remaining.min(LEADER_TIMEOUT))
                     .await
             }
         }
@@ -104,7 +113,7 @@ pub(super) async fn wait_until_fresh(
     };
     let index = index.map_err(|why| match leader::current(node) {
         None => Reply::unavailable(format!("{NO_LEADER}: {why}")),
-        Some(_) => Reply::unavailable(why),
+        Some(_) => Reply::unavailable(why.to_string()),
     })?;
     wait_applied(context, database, index).await
 }
@@ -139,8 +148,8 @@ async fn wait_applied(
     Ok(())
 }
 
-async fn ask_for_index(node: &Arc<Node>, request: PeerRequest, limit: Duration) -> Result<u64, String> {
-    ask_leader(node, request, limit).await.map_err(|error| error.to_string())
+async fn request_index(node: &Arc<Node>, request: PeerRequest, limit: Duration) -> Result<u64, IndexError> {
+    ask_leader(node, request, limit).await.map_err(IndexError::Leader)
 }
 
 /// Fails a read at level `none` if this node has not heard from the leader within `freshness`.
