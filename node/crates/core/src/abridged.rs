@@ -14,27 +14,27 @@ use std::sync::Arc;
 pub trait PageSource {
     /// The size of a page, in bytes.
     fn page_size(&self) -> usize;
-    /// Reads pages that follow each other. False if that fails.
+    /// Fills `out` with consecutive pages, starting at `first`. Returns false if they can't be read.
     fn read(&self, first: PageNo, out: &mut [u8]) -> bool;
 }
 
-/// Abridges a command that ends with the images of these pages: marks those that the other database has, and
-/// leaves them out.
+/// Abridges a command that ends with the images of `pages`. Those marked true are the same in `database`, and are
+/// replaced by references to it.
 pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_size: usize) -> Bytes {
     let (head, images) = command.split_at(command.len() - pages.len() * page_size);
     let mut out = BytesMut::with_capacity(head.len() + 64);
     out.put_u64_le(database.0);
-    let contain = |out: &mut BytesMut, bytes: &[u8]| {
+    let put_literal = |out: &mut BytesMut, bytes: &[u8]| {
         out.put_u32_le(0);
         out.put_u32_le(bytes.len() as u32);
         out.put_slice(bytes);
     };
-    contain(&mut out, head);
-    let goes_on = |(a, has_a): &(PageNo, bool), (b, has_b): &(PageNo, bool)| {
+    put_literal(&mut out, head);
+    let is_same_run = |(a, has_a): &(PageNo, bool), (b, has_b): &(PageNo, bool)| {
         has_a == has_b && (!has_a || a.0 + 1 == b.0)
     };
     let mut rest = images;
-    for run in pages.chunk_by(goes_on) {
+    for run in pages.chunk_by(is_same_run) {
         let (images, after) = rest.split_at(run.len() * page_size);
         rest = after;
         match run[0] {
@@ -42,7 +42,7 @@ pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_si
                 out.put_u32_le(first.0);
                 out.put_u32_le(run.len() as u32);
             }
-            (_, false) => contain(&mut out, images),
+            (_, false) => put_literal(&mut out, images),
         }
     }
     out.freeze()
@@ -101,7 +101,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_abridged_is_completed(
+        fn an_abridged_command_round_trips(
             head in proptest::collection::vec(any::<u8>(), 0..50),
             pages in proptest::collection::btree_map(1u32..200, any::<bool>(), 0..60),
         ) {

@@ -67,7 +67,7 @@ pub struct Unreplicated {
 pub struct ClaimReport {
     /// The app's name.
     pub app: String,
-    /// The node that has the claim instead, according to the leader's last answer.
+    /// The node that has the claim instead, according to the leader's last response.
     pub holder: Option<u64>,
     /// Since when this claim is held.
     pub since: Option<u64>,
@@ -85,7 +85,7 @@ pub struct NodeApps {
     pub claims: Vec<ClaimReport>,
 }
 
-/// A node's answer to a [`RunReport`].
+/// A node's response to a [`RunReport`].
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeSummary {
@@ -93,7 +93,7 @@ pub struct NodeSummary {
     pub console: String,
     /// Whether HTTP requires a user.
     pub auth: bool,
-    /// Includes this node if it is waiting for its vote.
+    /// The number of voters, including this node if it is waiting to become one.
     pub voters: usize,
     /// The number of members that don't vote.
     pub replicas: usize,
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stay_text() {
+    fn control_characters_are_escaped() {
         assert_eq!(printable("a\n\x1b[2J\u{202e}ü's"), "a\\n\\u{1b}[2J\\u{202e}ü's");
     }
 }

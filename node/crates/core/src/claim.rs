@@ -1,14 +1,14 @@
 //! Decides which node runs an app that runs on one node at a time (`quire run --single`): the table of the leader.
 //!
 //! A node that runs such an app has a *claim*: a number under which the app writes. The leader grants leases to the
-//! app's connections only while their number is in this table. So an app that was paused, cut off or not ended in time
-//! can't write once another node has the claim, whatever any clock says. Time only decides when a silent node loses its
-//! claim.
+//! app's connections only while their number is in this table. So an app that was suspended, partitioned or not
+//! stopped in time can't write once another node has the claim, regardless of clocks. Time only decides when a
+//! silent node loses its claim.
 //!
 //! ```text
-//! free ──ask──► reserved: leases of the last holder end, a barrier is appended ──take──► held, under the barrier's index
+//! free ─request─► reserved: the last holder's leases end, a barrier is appended ─grant─► held, under the barrier's index
 //!  ▲                                                                                     │ renewed every second
-//!  └───────────── given up by its holder, or not renewed for `EXPIRY` ◄──────────────────┘
+//!  └───────────── released by its holder, or not renewed for `EXPIRY` ◄──────────────────┘
 //! ```
 //!
 //! The table is in memory, and belongs to one term. Holders renew their claims with the next leader at once; it gives
@@ -25,9 +25,9 @@ pub const EXPIRY: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct Claim {
     who: Who,
-    /// `None`: it is reserved, or was given up.
+    /// `None`: it is reserved, or was released.
     number: Option<u64>,
-    /// When its holder last renewed it. `None`: it was given up.
+    /// When its holder last renewed it. `None`: it was released.
     renewed: Option<Instant>,
     /// The app's address.
     address: String,
@@ -35,9 +35,9 @@ struct Claim {
     before: Option<u64>,
 }
 
-/// The table's answer to a node that wants a claim.
+/// The table's response to a request for a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ClaimAnswer {
+pub enum ClaimResponse {
     /// The claim is reserved for it. The leases of the previous holder must end first.
     Reserved {
         /// The node of the previous holder, if it may still have leases.
@@ -52,11 +52,11 @@ pub enum ClaimAnswer {
         /// The app's address there.
         address: String,
     },
-    /// Its holder may not have reached this leader yet.
+    /// The term has just begun, and a holder from the last term may still renew the claim.
     Early,
 }
 
-/// The table's answer to a holder.
+/// The result of renewing a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
     /// It still has the claim. The leases of another node must end.
@@ -89,35 +89,35 @@ impl ClaimTable {
         self.term.is_none_or(|(_, early)| now < early)
     }
 
-    /// Answers a node that wants to run an app.
-    pub fn ask(&mut self, app: &str, who: Who, address: &str, now: Instant) -> ClaimAnswer {
+    /// Handles a node's request to run an app, and reserves the claim if it is free.
+    pub fn request(&mut self, app: &str, who: Who, address: &str, now: Instant) -> ClaimResponse {
         let is_early = self.is_early(now);
         let before = match self.claims.get_mut(app) {
             Some(claim) if claim.who == who && claim.renewed.is_some() => {
                 claim.renewed = Some(now);
                 return claim
                     .number
-                    .map_or(ClaimAnswer::Reserved { before: claim.before }, ClaimAnswer::Held);
+                    .map_or(ClaimResponse::Reserved { before: claim.before }, ClaimResponse::Held);
             }
             Some(claim)
                 if claim.renewed.is_some_and(|renewed| now.saturating_duration_since(renewed) < EXPIRY) =>
             {
-                return ClaimAnswer::Taken { node: claim.who.node, address: claim.address.clone() };
+                return ClaimResponse::Taken { node: claim.who.node, address: claim.address.clone() };
             }
-            // A node whose reservation came to nothing has had no leases.
+            // A node whose reservation was never granted has had no leases.
             Some(claim) if claim.number.is_none() && claim.renewed.is_some() => claim.before,
             Some(claim) => Some(claim.who.node),
-            None if is_early => return ClaimAnswer::Early,
+            None if is_early => return ClaimResponse::Early,
             None => None,
         };
         let claim = Claim { who, number: None, renewed: Some(now), address: address.to_owned(), before };
         self.claims.insert(app.to_owned(), claim);
-        ClaimAnswer::Reserved { before }
+        ClaimResponse::Reserved { before }
     }
 
-    /// Gives out a reserved claim. Everything that the last holder wrote is before this entry, whose index
-    /// becomes the claim's number. False if the claim is no longer reserved.
-    pub fn take(&mut self, app: &str, who: Who, number: u64, now: Instant) -> bool {
+    /// Grants a reserved claim. `number` is the index of an entry that follows everything that the last holder
+    /// wrote. False if the claim is no longer reserved.
+    pub fn grant(&mut self, app: &str, who: Who, number: u64, now: Instant) -> bool {
         let claim = self.claims.get_mut(app);
         let Some(claim) =
             claim.filter(|claim| claim.who == who && claim.number.is_none() && claim.renewed.is_some())
@@ -148,10 +148,10 @@ impl ClaimTable {
         Renewal::Held { evicted }
     }
 
-    /// Ends a node's claim, or its wish for one.
-    pub fn give_up(&mut self, app: &str, who: Who) {
+    /// Releases a node's claim or reservation.
+    pub fn release(&mut self, app: &str, who: Who) {
         if let Some(claim) = self.claims.get_mut(app).filter(|claim| claim.who == who) {
-            // A node whose reservation came to nothing has had no leases.
+            // A node whose reservation was never granted has had no leases.
             if let Some(before) = claim.before {
                 claim.who.node = before;
             }
@@ -184,49 +184,49 @@ mod tests {
         table
     }
 
-    fn taken(node: u64) -> ClaimAnswer {
-        ClaimAnswer::Taken { node, address: node.to_string() }
+    fn taken(node: u64) -> ClaimResponse {
+        ClaimResponse::Taken { node, address: node.to_string() }
     }
 
-    fn ask(table: &mut ClaimTable, node: u64, now: Instant) -> ClaimAnswer {
-        table.ask(APP, who(node), &node.to_string(), now)
+    fn request(table: &mut ClaimTable, node: u64, now: Instant) -> ClaimResponse {
+        table.request(APP, who(node), &node.to_string(), now)
     }
 
     #[test]
-    fn a_silent_holder_is_given_up_and_can_not_write_any_more() {
+    fn an_expired_claim_allows_no_more_writes() {
         let now = Instant::now();
         let mut table = table(now);
-        assert_eq!(ask(&mut table, 1, now), ClaimAnswer::Reserved { before: None });
-        assert_eq!(ask(&mut table, 2, now), taken(1));
-        assert!(table.take(APP, who(1), 7, now) && !table.take(APP, who(1), 8, now));
+        assert_eq!(request(&mut table, 1, now), ClaimResponse::Reserved { before: None });
+        assert_eq!(request(&mut table, 2, now), taken(1));
+        assert!(table.grant(APP, who(1), 7, now) && !table.grant(APP, who(1), 8, now));
         assert!(table.allows(1, 7) && !table.allows(1, 8) && !table.allows(2, 7));
         let later = now + EXPIRY / 2;
         assert_eq!(table.renew(APP, who(1), 7, "1", later), Renewal::Held { evicted: None });
-        assert_eq!(ask(&mut table, 2, now + EXPIRY), taken(1));
+        assert_eq!(request(&mut table, 2, now + EXPIRY), taken(1));
         let late = later + EXPIRY;
-        assert_eq!(ask(&mut table, 2, late), ClaimAnswer::Reserved { before: Some(1) });
+        assert_eq!(request(&mut table, 2, late), ClaimResponse::Reserved { before: Some(1) });
         assert!(!table.allows(1, 7), "before its leases end");
         assert_eq!(table.renew(APP, who(1), 7, "1", late), Renewal::Lost);
-        // The first answer was lost.
-        assert_eq!(ask(&mut table, 2, late), ClaimAnswer::Reserved { before: Some(1) });
-        assert!(table.take(APP, who(2), 9, late));
-        assert_eq!(ask(&mut table, 2, late), ClaimAnswer::Held(9));
+        // The first response was lost.
+        assert_eq!(request(&mut table, 2, late), ClaimResponse::Reserved { before: Some(1) });
+        assert!(table.grant(APP, who(2), 9, late));
+        assert_eq!(request(&mut table, 2, late), ClaimResponse::Held(9));
     }
 
     #[test]
-    fn a_claim_that_is_given_up_is_free_at_once() {
+    fn a_released_claim_is_free_at_once() {
         let now = Instant::now();
         let mut table = table(now);
-        ask(&mut table, 1, now);
-        table.take(APP, who(1), 7, now);
-        table.give_up(APP, who(2));
+        request(&mut table, 1, now);
+        table.grant(APP, who(1), 7, now);
+        table.release(APP, who(2));
         assert!(table.allows(1, 7));
-        table.give_up(APP, who(1));
+        table.release(APP, who(1));
         assert!(!table.allows(1, 7));
-        assert_eq!(ask(&mut table, 2, now), ClaimAnswer::Reserved { before: Some(1) });
-        // It was not taken: the leases to end are still those of the first.
-        table.give_up(APP, who(2));
-        assert_eq!(ask(&mut table, 3, now), ClaimAnswer::Reserved { before: Some(1) });
+        assert_eq!(request(&mut table, 2, now), ClaimResponse::Reserved { before: Some(1) });
+        // The reservation was never granted, so the leases to end are still those of node 1.
+        table.release(APP, who(2));
+        assert_eq!(request(&mut table, 3, now), ClaimResponse::Reserved { before: Some(1) });
     }
 
     #[test]
@@ -234,21 +234,21 @@ mod tests {
         let now = Instant::now();
         let mut table = table(now);
         table.begin(2, now + EXPIRY);
-        assert_eq!(ask(&mut table, 2, now), ClaimAnswer::Early);
+        assert_eq!(request(&mut table, 2, now), ClaimResponse::Early);
         assert_eq!(table.renew(APP, who(1), 7, "1", now), Renewal::Held { evicted: None });
-        assert_eq!(ask(&mut table, 2, now), taken(1));
+        assert_eq!(request(&mut table, 2, now), taken(1));
         // The first one had been stalled.
         assert_eq!(table.renew(APP, who(2), 9, "2", now), Renewal::Held { evicted: Some(1) });
         assert_eq!(table.renew(APP, who(1), 7, "1", now), Renewal::Lost);
         assert!(table.allows(2, 9) && !table.allows(2, 7));
 
         table.begin(3, now + EXPIRY);
-        assert_eq!(ask(&mut table, 2, now + EXPIRY), ClaimAnswer::Reserved { before: None });
+        assert_eq!(request(&mut table, 2, now + EXPIRY), ClaimResponse::Reserved { before: None });
         assert_eq!(table.renew(APP, who(1), 9, "1", now + EXPIRY), Renewal::Lost);
     }
 
     proptest! {
-        /// Whatever comes in whatever order, a number is void for good as soon as a later one was given.
+        /// In any order of events, a number is permanently void once a later one is granted.
         #[test]
         fn one_may_write_at_a_time(steps in proptest::collection::vec((0u8..4, 1u64..4, 0u64..4), 1..80)) {
             let mut now = Instant::now();
@@ -257,12 +257,12 @@ mod tests {
             for (step, node, seconds) in steps {
                 now += Duration::from_secs(seconds);
                 match step {
-                    0 => if let ClaimAnswer::Reserved { .. } = ask(&mut table, node, now) {
+                    0 => if let ClaimResponse::Reserved { .. } = request(&mut table, node, now) {
                         last += 1;
-                        prop_assert!(table.take(APP, who(node), last, now));
+                        prop_assert!(table.grant(APP, who(node), last, now));
                         numbers[node as usize] = last;
                     },
-                    1 => table.give_up(APP, who(node)),
+                    1 => table.release(APP, who(node)),
                     _ => {
                         let number = numbers[node as usize];
                         let renewal = table.renew(APP, who(node), number, "", now);

@@ -27,9 +27,9 @@
 //!   8  u64  database id
 //! ```
 //!
-//! A database's id is the index of the entry that created it. The 48 bytes of a transaction or part take the
-//! place of the 48 in the gate's message, so that no page is copied between socket and log. [`crate::run`]
-//! decides which parts count.
+//! A database's id is the index of the entry that created it. The 48 bytes of a transaction or part overwrite the
+//! 48 in the gate's message, so that no page is copied between socket and log. [`crate::run`] decides which parts
+//! count.
 //!
 //! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions write 0
 //! there, and don't read it.
@@ -102,7 +102,7 @@ pub enum Command {
         /// The encoded part, with its pages.
         body: Bytes,
     },
-    /// A large transaction has ended without a commit: its app is gone, or has given up.
+    /// A large transaction has ended without a commit: its app has exited or rolled back.
     Void {
         /// The database that it was writing to.
         database: DbId,
@@ -111,7 +111,7 @@ pub enum Command {
     },
     /// Creates a database, unless one has that name.
     CreateDatabase {
-        /// Its name, valid by [`quire_node_util::name`].
+        /// Its name, which must pass [`quire_node_util::name`].
         name: String,
         /// Its page size.
         page_size: PageSize,
@@ -142,7 +142,7 @@ pub enum Command {
 impl TransactionHead {
     /// Makes a gate's Commit or Part message into an entry, in place.
     pub fn write_over(&self, message: &mut BytesMut) {
-        // The transaction itself says whether it is a part.
+        // A flag in the transaction's own header marks a part.
         let kind = if message.get(TRANSACTION_PREFIX + 1) == Some(&1) { 5 } else { 1 };
         self.write_as(kind, message);
     }
@@ -240,7 +240,7 @@ impl Command {
                 let name_len = usize::from(u16::from_le_bytes([head[2], head[3]]));
                 let size = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
                 let page_size =
-                    PageSize::new(size).ok_or_else(|| err(4, format!("{size} is no page size")))?;
+                    PageSize::new(size).ok_or_else(|| err(4, format!("{size} is not a valid page size")))?;
                 exactly(8 + name_len)?;
                 let name =
                     std::str::from_utf8(&bytes[8..]).map_err(|_| err(8, "name is not UTF-8".into()))?;
@@ -308,7 +308,7 @@ pub fn describe(head: &[u8]) -> Option<String> {
     let id = |at: usize| {
         head.get(at..).and_then(|b| b.first_chunk::<16>()).map(|b| TxnId(*b)).map(|id| id.to_string())
     };
-    // The transaction's own layout begins behind the fixed part.
+    // The transaction's own layout begins after the fixed part.
     const AT: usize = TRANSACTION_PREFIX;
     match *head.first()? {
         kind @ (1 | 5) => {
@@ -380,14 +380,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn round_trip_and_cuts(command in command(), cut in any::<proptest::sample::Index>()) {
+        fn commands_round_trip_and_truncated_ones_fail(command in command(), cut in any::<proptest::sample::Index>()) {
             let bytes = command.encode();
             prop_assert_eq!(Command::decode(&bytes).unwrap(), command);
             prop_assert!(Command::decode(&bytes.slice(..cut.index(bytes.len()))).is_err());
         }
 
         #[test]
-        fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..9) {
+        fn arbitrary_bytes_cause_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), kind in 0u8..9) {
             let mut bytes = bytes;
             bytes.splice(0..0, [kind, 1]);
             let _ = Command::decode(&Bytes::from(bytes));
@@ -416,8 +416,8 @@ mod tests {
         let head = TransactionHead { database: DbId(4), base: 9, lease_term: 1, checksum, origin: 1 };
         let part = Command::Part { head, body: body(Piece::Part { sequence: 3 }) }.encode();
         let id = TxnId([7; 16]);
-        let said = describe(&part[..128]).unwrap();
-        assert_eq!(said, format!("part 3 of transaction {id}: 2 pages, database 4 on 9"));
+        let description = describe(&part[..128]).unwrap();
+        assert_eq!(description, format!("part 3 of transaction {id}: 2 pages, database 4 on 9"));
         let void = Command::Void { database: DbId(4), transaction: id }.encode();
         assert_eq!(describe(&void).unwrap(), format!("void transaction {id}, database 4"));
         assert_eq!(describe(&part[..60]), None);

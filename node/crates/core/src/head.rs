@@ -24,7 +24,7 @@ pub enum Decision {
     Accepted,
     /// It has no effect, on any node.
     Rejected(Rejection),
-    /// This node can't tell, as it had no reliable head at that entry. Its replica skips the entry.
+    /// This node can't decide, as it had no reliable head at that entry. Its replica skips the entry.
     Unknown,
 }
 
@@ -47,13 +47,13 @@ pub enum Rejection {
 pub(crate) enum HeadSource {
     /// This node's replica. It backs no lease, fresh read or repair.
     Replica,
-    /// The members' replicas, which were compared while nobody wrote.
+    /// The members' replicas, which were compared while there were no writes.
     Quorum,
     /// The log.
     Log,
 }
 
-/// A database, as the log has it.
+/// The state of a database according to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The last entry that changed it: at first, the one that created it.
@@ -84,8 +84,8 @@ impl Head {
         self.source != HeadSource::Replica
     }
 
-    /// Decides the next entry: a transaction that leads to `checksum`, or the `last` part of one. `is_own`
-    /// says that this node appended it, so that it says nothing about the other members' heads.
+    /// Decides the next entry: a transaction that leads to `checksum`, or the `last` part of one. If this node
+    /// appended it (`is_own`), it proves nothing about the other members' heads.
     pub(crate) fn transaction(
         &mut self,
         entry: &Candidate,
@@ -121,7 +121,7 @@ impl Head {
         }
     }
 
-    /// Takes the state that the members' replicas agree on.
+    /// Adopts the state that the members' replicas agree on.
     pub(crate) fn agree(&mut self, last: u64, checksum: DbChecksum) {
         if last != self.last || self.checksum.is_some_and(|known| known != checksum) {
             self.overrule(last);
@@ -162,7 +162,7 @@ impl Head {
 
 /// Why a database with an unverified head serves no fresh read, grants no lease, and isn't repaired.
 pub const UNVERIFIED: &str =
-    "is being compared with the other nodes' replicas after an upgrade; a majority of them has to answer";
+    "is being compared with the other nodes' replicas after an upgrade; a majority of them has to respond";
 
 #[cfg(test)]
 mod tests {

@@ -86,7 +86,7 @@ impl HeadTable {
         }
     }
 
-    /// Reads a table that takes all of `bytes`. `None`: it is malformed.
+    /// Decodes a table that fills `bytes` exactly. `None`: it is malformed.
     pub fn decode(mut bytes: &[u8]) -> Option<HeadTable> {
         let bytes = &mut bytes;
         let (term, decided, since) = (word(bytes)?, word(bytes)?, word(bytes)?);

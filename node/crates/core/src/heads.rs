@@ -61,8 +61,8 @@ struct Recent {
 }
 
 impl Recent {
-    fn truncate(&mut self, most: usize) {
-        while self.decided.len() > most
+    fn truncate(&mut self, limit: usize) {
+        while self.decided.len() > limit
             && let Some(oldest) = self.decided.pop_front()
         {
             self.since = Some(oldest.index + 1);
@@ -104,12 +104,12 @@ impl Heads {
     }
 
     /// Whether the table was made from another log than the one with this entry. That happens if `quire
-    /// recover` gives up entries that a snapshot's table has decided.
+    /// recover` discards entries that a snapshot's table has decided.
     pub fn is_contradicted_by(&self, at: LogPosition) -> bool {
         at.index <= self.restored && at.term > self.table.term
     }
 
-    /// Notes that the log has come to an entry.
+    /// Records that the log has reached an entry.
     pub fn advance(&mut self, at: LogPosition) {
         self.dispatched = self.dispatched.max(at.index);
         if at.index > self.table.decided {
@@ -126,7 +126,7 @@ impl Heads {
         }
     }
 
-    /// Takes the entry that creates a database with this checksum.
+    /// Applies the entry that creates a database with this checksum.
     pub fn create(&mut self, at: LogPosition, checksum: DbChecksum) {
         self.advance(at);
         if at.index > self.restored {
@@ -135,7 +135,7 @@ impl Heads {
         }
     }
 
-    /// Takes an entry that drops a database.
+    /// Applies an entry that drops a database.
     pub fn remove(&mut self, id: DbId) {
         self.table.heads.remove(&id);
         self.recent.remove(&id);
@@ -182,7 +182,7 @@ impl Heads {
         decision
     }
 
-    /// Takes an entry that ends a large transaction without a commit.
+    /// Applies an entry that ends a large transaction without a commit.
     pub fn void(&mut self, at: LogPosition, database: DbId, id: TxnId) {
         self.advance(at);
         if let Some(head) = self.table.heads.get_mut(&database).filter(|_| at.index > self.restored) {
@@ -202,12 +202,12 @@ impl Heads {
             .map(|head| HeadAt { head, index: self.dispatched })
     }
 
-    /// Whether a database had this checksum after the commit at `index`, as far as that is remembered.
+    /// Whether a database had this checksum after the commit at `index`, as far as the recent transactions show.
     pub fn had_state(&self, id: DbId, index: u64, checksum: DbChecksum) -> bool {
-        let is_it =
+        let is_match =
             |it: &Decided| (it.index, it.checksum, it.decision) == (index, checksum, Decision::Accepted);
         self.get(id).is_some_and(|head| (head.last, head.checksum) == (index, Some(checksum)))
-            || self.recent.get(&id).is_some_and(|recent| recent.decided.iter().rev().any(is_it))
+            || self.recent.get(&id).is_some_and(|recent| recent.decided.iter().rev().any(is_match))
     }
 
     /// The large transactions that are neither committed nor void.
@@ -226,7 +226,7 @@ impl Heads {
     }
 
     /// Verifies a head by the state that the members' replicas had from the entry `since` on. False: an entry
-    /// after that may have changed the database, or the log hasn't come to that state yet.
+    /// after that may have changed the database, or the log hasn't reached that state yet.
     pub fn agree(&mut self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
         let is_written = self.is_written_after(id, since);
         let Some((head, recent)) = self.table.heads.get_mut(&id).zip(self.recent.get_mut(&id)) else {
@@ -248,15 +248,15 @@ impl Heads {
         self.table.exceptions = self.table.exceptions.split_off(&(self.table.since + 1));
     }
 
-    /// Forgets all but the newest `most` transactions of a database.
-    pub fn shrink(&mut self, id: DbId, most: usize) {
+    /// Forgets all but the newest `limit` transactions of a database.
+    pub fn shrink(&mut self, id: DbId, limit: usize) {
         if let Some(recent) = self.recent.get_mut(&id) {
-            recent.truncate(most);
+            recent.truncate(limit);
             recent.decided.shrink_to_fit();
         }
     }
 
-    /// Whether a committed transaction on the entry `base` would be remembered.
+    /// Whether the recent transactions reach back far enough to include any commit on the entry `base`.
     pub fn reaches(&self, id: DbId, base: u64) -> bool {
         // An earlier base belongs to a dropped database of the same name.
         base >= id.0

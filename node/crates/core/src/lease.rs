@@ -8,18 +8,19 @@
 //! - The table grants only while it is *open*: this node leads, and no proposal of the database is in flight.
 //!   A lease names its *head*, the database's last entry at that time. Its writer begins once its node has
 //!   that entry.
-//! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader
-//!   asks the holder's node whether it does ([`LeaseTable::suspect`]). It loses the lease after a while
-//!   without a successful liveness probe, as when its app is stopped; sooner if its node is dead. Where a limit is set
+//! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader sends
+//!   liveness probes to the holder's node ([`LeaseTable::suspect`]). It loses the lease after a while without a
+//!   successful liveness probe, as when its app is stopped; sooner if its node is dead. Where a limit is set
 //!   ([`LeaseTimeouts::progress`]), only progress counts. If it still sends its transaction, the token is refused.
-//! - SQLite asks in short attempts with pauses. A writer whose attempt has ended has a *reservation*: if it
-//!   returns soon, it gets its old place in the queue.
-//! - A writer that waited has an old snapshot, if others have written meanwhile. It returns the lease unused,
-//!   pauses, and tries again, and the same could happen again. So it *lingers*: nobody else gets the lease
-//!   until it is back. SQLite's pauses grow with each attempt, and so does the time that the table waits.
-//! - The table can grant a writer its next lease before it asks, if no other writer has the lease or waits.
-//! - Messages may be lost, duplicated or reordered. A session has at most one place, and a new *ticket* for each attempt.
-//!   The same ticket again gets the same lease again; another ticket from the holder says that its lease has ended.
+//! - SQLite requests the lock in short attempts, with backoff between them. A writer whose attempt has ended has a
+//!   *reservation*: if it returns soon, it gets its old position in the queue.
+//! - A writer that waited has an old snapshot, if others have written meanwhile. It returns the lease unused, backs
+//!   off, and retries, and the same could happen again. So it *lingers*: no other writer gets the lease until it is
+//!   back. SQLite's backoff grows with each attempt, and so does the time that the table waits.
+//! - The table can grant a writer its next lease before it requests one, if no other writer has the lease or waits.
+//! - Messages may be lost, duplicated or reordered. A session is queued at most once, and has a new *ticket* for
+//!   each attempt. The same ticket again gets the same lease again; another ticket from the holder means that its
+//!   lease has ended.
 
 use quire_vfs::format::transaction::TxnId;
 use std::collections::VecDeque;
@@ -28,8 +29,8 @@ use std::time::{Duration, Instant};
 /// A connection to a gate; unique on its node across restarts.
 pub type SessionId = u64;
 
-/// How long the table waits for a writer whose snapshot was old, by the number of failed attempts: SQLite's
-/// pauses (`sqliteDefaultBusyCallback`), and some time to return.
+/// How long the table waits for a writer whose snapshot was old, by the number of failed attempts: SQLite's backoff
+/// (`sqliteDefaultBusyCallback`), plus a margin.
 const LINGER_MS: [u64; 13] = [10, 12, 15, 20, 25, 30, 35, 35, 35, 60, 60, 110, 150];
 
 fn linger(attempts: u32) -> Duration {
@@ -37,7 +38,7 @@ fn linger(attempts: u32) -> Duration {
     Duration::from_millis(ms.copied().unwrap_or_default())
 }
 
-/// How long a writer that gets BUSY keeps its reservation: longer than the pauses of SQLite's busy handler, also on
+/// How long a writer that gets BUSY keeps its reservation: longer than the backoff of SQLite's busy handler, also on
 /// a busy machine. Otherwise the writers that were just served would always return first.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of writers of one node that may wait, and that may have a reservation.
@@ -47,7 +48,7 @@ pub(crate) const MAX_WAITING: usize = 4096;
 /// Maximum number of transactions that are barred under one lease; one more ends the lease.
 const MAX_BARRED: usize = 64;
 
-/// The leader doesn't ask about a holder that has made progress within this time.
+/// The leader doesn't probe a holder that has made progress within this time.
 pub const SLOW_WRITER_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How long a writer may keep others waiting.
@@ -86,7 +87,7 @@ pub struct Who {
 /// The right to write, as granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Its fence.
+    /// Its fencing token.
     pub token: u64,
     /// The term of the leader that granted it.
     pub term: u64,
@@ -126,10 +127,10 @@ pub enum Action {
         /// The new lease.
         lease: Lease,
     },
-    /// Its attempt is over.
+    /// Its attempt has timed out.
     Expire(Who),
-    /// It has lost the lease: it is stopped, cut off, or was too slow.
-    GaveWay(Who),
+    /// It has lost the lease: it is stopped, unreachable, or was too slow.
+    Revoked(Who),
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -137,8 +138,8 @@ struct Waiter {
     who: Who,
     ticket: u64,
     deadline: Instant,
-    /// Its place in the queue.
-    place: u64,
+    /// Its position in the queue.
+    position: u64,
     attempts: u32,
 }
 
@@ -147,35 +148,35 @@ struct Holder {
     who: Who,
     ticket: u64,
     lease: Lease,
-    place: u64,
+    position: u64,
     attempts: u32,
     /// When it got the lease.
     since: Instant,
     /// When its transaction last made progress.
     progress: Instant,
-    /// When its node last confirmed that it is alive, or was first asked; `None` if it was never asked.
+    /// When its node last confirmed that it is alive, or was first probed; `None` if it was never probed.
     alive_at: Option<Instant>,
 }
 
-/// A place that is kept for a writer.
+/// A queue position that is kept for a writer.
 #[derive(Clone, Copy, Debug)]
 struct Reservation {
     who: Who,
-    place: u64,
+    position: u64,
     attempts: u32,
     until: Instant,
 }
 
-/// The queue before one database.
+/// The lease of one database, and the queue of writers that wait for it.
 #[derive(Debug, Default)]
 pub struct LeaseTable {
     next_token: u64,
-    next_place: u64,
+    next_position: u64,
     timeouts: LeaseTimeouts,
     holder: Option<Holder>,
     /// Transactions that the holder may not send any more.
     barred: Vec<TxnId>,
-    /// By their places.
+    /// Sorted by position.
     waiters: VecDeque<Waiter>,
     reservations: VecDeque<Reservation>,
     /// The lingering writer that others wait for.
@@ -198,7 +199,7 @@ impl LeaseTable {
         self.holder.map(|holder| holder.since)
     }
 
-    /// The holder and its token, if its node has to be asked whether it is alive, as others wait.
+    /// The holder and its token, if a liveness probe is due: it is slow while others wait, or was probed before.
     pub fn suspect(&mut self, now: Instant) -> Option<(Who, u64)> {
         let is_waited_for = !self.waiters.is_empty();
         let holder = self.holder.as_mut().filter(|holder| {
@@ -259,20 +260,20 @@ impl LeaseTable {
             .linger
             .filter(|reservation| reservation.who == who)
             .or(reservation.filter(|reservation| reservation.until > now));
-        let (place, attempts) = match reservation {
-            Some(reservation) => (reservation.place, reservation.attempts.max(attempts)),
+        let (position, attempts) = match reservation {
+            Some(reservation) => (reservation.position, reservation.attempts.max(attempts)),
             None => {
-                self.next_place += 1;
-                (self.next_place, attempts)
+                self.next_position += 1;
+                (self.next_position, attempts)
             }
         };
-        let at = self.waiters.partition_point(|waiter| waiter.place < place);
-        self.waiters.insert(at, Waiter { who, ticket, deadline, place, attempts });
+        let at = self.waiters.partition_point(|waiter| waiter.position < position);
+        self.waiters.insert(at, Waiter { who, ticket, deadline, position, attempts });
         Ok(None)
     }
 
     /// Keeps the reservation of a writer whose attempt has failed.
-    fn keep(&mut self, reservation: Reservation) {
+    fn keep_reservation(&mut self, reservation: Reservation) {
         if self.reservations.len() == MAX_WAITING {
             self.reservations.pop_front();
         }
@@ -283,19 +284,18 @@ impl LeaseTable {
     /// current lease.
     pub fn release(&mut self, token: u64, lingers: bool, now: Instant) -> bool {
         match self.holder {
-            Some(Holder { who, lease, place, attempts, .. }) if lease.token == token => {
+            Some(Holder { who, lease, position, attempts, .. }) if lease.token == token => {
                 self.holder = None;
                 let until = now + linger(attempts);
-                self.linger = lingers.then_some(Reservation { who, place, attempts: attempts + 1, until });
+                self.linger = lingers.then_some(Reservation { who, position, attempts: attempts + 1, until });
                 true
             }
             _ => false,
         }
     }
 
-    /// Bars a transaction: its app is about to be told that it isn't in the log, so it must not get there
-    /// later. A transaction is sent under one lease only, which was granted before anybody could ask for its
-    /// id.
+    /// Bars a transaction: its app is about to be notified that it isn't in the log, so it must not get there
+    /// later. A transaction is sent under one lease only, which was granted before its outcome could be queried.
     pub fn bar(&mut self, id: TxnId) {
         if self.barred.contains(&id) {
             return;
@@ -324,7 +324,7 @@ impl LeaseTable {
         }
     }
 
-    /// Forgets all writers for whom this is true, with their leases and places. Returns those that were
+    /// Removes all writers for which `gone` is true, with their leases and reservations. Returns those that were
     /// waiting.
     pub fn forget(&mut self, gone: impl Fn(Who) -> bool) -> Vec<Who> {
         self.holder = self.holder.filter(|holder| !gone(holder.who));
@@ -341,8 +341,8 @@ impl LeaseTable {
         self.forget(|_| true)
     }
 
-    /// Returns the messages that are due. `open` says whether the table may grant; `alive`, whether the node
-    /// of a holder that was last active at that time is up.
+    /// Returns the messages that are due. The table grants only if `open` is set. `alive` gets the holder's node
+    /// and the time of its last progress, and returns whether that node is up.
     pub fn poll(
         &mut self,
         now: Instant,
@@ -353,22 +353,27 @@ impl LeaseTable {
         if let Some(reservation) = self.linger.take_if(|reservation| reservation.until <= now) {
             // A lingering writer that is late, or that waits again already.
             if self.waiters.iter().all(|waiter| waiter.who != reservation.who) {
-                self.keep(Reservation { until: now + RESERVATION_TIMEOUT, ..reservation });
+                self.keep_reservation(Reservation { until: now + RESERVATION_TIMEOUT, ..reservation });
             }
         }
-        // First the grant: on a busy machine, a writer's time may be over before the table is asked at all.
-        let mut actions = open.map_or_else(Vec::new, |open| self.pass_on(now, open, alive));
+        // Grant first: on a busy machine, a writer's deadline may pass before the table is polled at all.
+        let mut actions = open.map_or_else(Vec::new, |open| self.grant_next(now, open, alive));
         let over: Vec<_> = self.waiters.iter().filter(|waiter| waiter.deadline <= now).copied().collect();
-        for Waiter { who, place, attempts, .. } in over {
+        for Waiter { who, position, attempts, .. } in over {
             actions.push(Action::Expire(who));
-            self.keep(Reservation { who, place, attempts: attempts + 1, until: now + RESERVATION_TIMEOUT });
+            self.keep_reservation(Reservation {
+                who,
+                position,
+                attempts: attempts + 1,
+                until: now + RESERVATION_TIMEOUT,
+            });
         }
         self.waiters.retain(|waiter| waiter.deadline > now);
         actions
     }
 
-    /// Grants the lease to the next writer, if it is free or its holder has to give way.
-    fn pass_on(
+    /// Grants the lease to the next writer, if it is free or can be revoked.
+    fn grant_next(
         &mut self,
         now: Instant,
         open: GrantCondition,
@@ -382,7 +387,7 @@ impl LeaseTable {
             && (self.is_overdue(&holder, now) || !alive(holder.who.node, holder.progress))
         {
             self.holder = None;
-            actions.push(Action::GaveWay(holder.who));
+            actions.push(Action::Revoked(holder.who));
         }
         if self.holder.is_some() {
             return actions;
@@ -405,26 +410,34 @@ impl LeaseTable {
 
     /// Whether a holder has kept others waiting for too long.
     fn is_overdue(&self, holder: &Holder, now: Instant) -> bool {
-        let (since, most) = match (self.timeouts.progress, holder.alive_at) {
-            (Some(most), _) => (holder.progress, most),
+        let (since, timeout) = match (self.timeouts.progress, holder.alive_at) {
+            (Some(timeout), _) => (holder.progress, timeout),
             (None, Some(alive_at)) => (alive_at.max(holder.progress), self.timeouts.silence),
             (None, None) => return false,
         };
-        now.saturating_duration_since(since) >= most
+        now.saturating_duration_since(since) >= timeout
     }
 
     fn grant(&mut self, waiter: Waiter, open: GrantCondition, now: Instant) -> Lease {
-        let Waiter { who, ticket, place, attempts, .. } = waiter;
+        let Waiter { who, ticket, position, attempts, .. } = waiter;
         self.next_token += 1;
         self.linger = None;
         self.barred.clear();
         let lease = Lease { token: self.next_token, term: open.term, head: open.head };
-        self.holder =
-            Some(Holder { who, ticket, lease, place, attempts, since: now, progress: now, alive_at: None });
+        self.holder = Some(Holder {
+            who,
+            ticket,
+            lease,
+            position,
+            attempts,
+            since: now,
+            progress: now,
+            alive_at: None,
+        });
         lease
     }
 
-    /// Grants the lease to a writer that will ask for it soon, unless another writer has it or waits.
+    /// Grants the lease to a writer that will request it soon, unless another writer has it or waits.
     pub fn grant_ahead(
         &mut self,
         who: Who,
@@ -434,9 +447,9 @@ impl LeaseTable {
     ) -> Option<Lease> {
         let is_free = self.holder.is_none() && self.waiters.is_empty() && self.linger.is_none();
         is_free.then(|| {
-            self.next_place += 1;
-            let (deadline, place, attempts) = (now, self.next_place, 0);
-            self.grant(Waiter { who, ticket, deadline, place, attempts }, open, now)
+            self.next_position += 1;
+            let (deadline, position, attempts) = (now, self.next_position, 0);
+            self.grant(Waiter { who, ticket, deadline, position, attempts }, open, now)
         })
     }
 }
@@ -496,9 +509,9 @@ mod tests {
         assert_eq!(t.holder(), None);
     }
 
-    /// The node did not run for as long as a writer would wait. The writer got BUSY, although the lease was free.
+    /// Regression: after the node stalled beyond a writer's deadline, the writer got BUSY although the lease was free.
     #[test]
-    fn a_free_lease_is_granted_however_late_the_table_is_asked() {
+    fn a_free_lease_is_granted_however_late_the_table_is_polled() {
         let (mut t, now) = table();
         for session in [1, 2] {
             assert_eq!(t.request(who(1, session), (0, 0), 7, now + 20 * MS, now), Ok(None));
@@ -509,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_that_was_said_not_to_be_in_the_log_is_not_sent_later() {
+    fn a_transaction_reported_as_absent_is_barred() {
         let (mut t, now) = table();
         let id = |n: usize| TxnId([n as u8; 16]);
         t.bar(id(1));
@@ -520,7 +533,7 @@ mod tests {
         t.bar(id(1));
         assert!(t.is_barred(id(1)) && !t.is_barred(id(2)), "its holder may send any other");
         assert_eq!(t.holder(), Some((who(1, 1), lease)));
-        // It is not forgotten before its lease ends, however many are asked for.
+        // It is not forgotten before its lease ends, however many others are barred.
         (2..=MAX_BARRED).for_each(|n| t.bar(id(n)));
         assert_eq!(t.holder(), Some((who(1, 1), lease)));
         t.bar(id(MAX_BARRED + 1));
@@ -531,12 +544,12 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_granted_ahead_where_nobody_else_wants_it() {
+    fn a_lease_is_granted_ahead_only_without_contention() {
         let (mut t, now) = table();
         let open = open(1, 3).unwrap();
         let lease = t.grant_ahead(who(2, 1), 5, open, now).unwrap();
         assert_eq!(t.holder(), Some((who(2, 1), lease)));
-        // Its request, if it was sent before the lease had come, is answered by it.
+        // A request that crossed the grant gets the same lease.
         assert_eq!(t.request(who(2, 1), (5, 0), 3, now + MS, now), Ok(Some(lease)));
         assert_eq!(t.grant_ahead(who(3, 1), 1, open, now), None, "it has a holder");
         t.release(lease.token, true, now);
@@ -561,10 +574,10 @@ mod tests {
         assert_eq!(granted(&t.poll(now + linger(1), open(1, 0), up)).unwrap().0, who(2, 2));
     }
 
-    /// Two that write without a pause, and one that was busy so often that SQLite makes it pause for 100 ms: it always
-    /// comes back to an old snapshot, until it is waited for.
+    /// Two writers write continuously. A third has reached SQLite's backoff of 100 ms, so its snapshot is stale at
+    /// each retry until the table waits long enough for it.
     #[test]
-    fn who_pauses_long_is_waited_for_in_the_end() {
+    fn a_writer_with_a_long_backoff_does_not_starve() {
         let (mut t, mut now) = table();
         let (mut head, mut ticket) = (1, 0);
         let slow = who(3, 1);
@@ -612,13 +625,13 @@ mod tests {
         let (mut t, now) = table();
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
-        assert!(t.poll(now + 10 * TIMEOUT, open(1, 0), up).is_empty(), "nobody waits");
+        assert!(t.poll(now + 10 * TIMEOUT, open(1, 0), up).is_empty(), "no writer waits");
         t.request(who(2, 1), (1, 0), 0, now + 100 * TIMEOUT, now).unwrap();
         t.progress(lease.token, now + 10 * TIMEOUT);
-        assert!(t.poll(now + 10 * TIMEOUT + MS, open(1, 0), up).is_empty(), "it goes on");
+        assert!(t.poll(now + 10 * TIMEOUT + MS, open(1, 0), up).is_empty(), "it makes progress");
         assert!(t.poll(now + 20 * TIMEOUT, None, up).is_empty(), "its commit is in flight");
         let actions = t.poll(now + 20 * TIMEOUT, open(1, 0), up);
-        assert_eq!(actions[0], Action::GaveWay(who(1, 1)));
+        assert_eq!(actions[0], Action::Revoked(who(1, 1)));
         let (next, second) = granted(&actions).unwrap();
         assert!(next == who(2, 1) && second.token != lease.token);
         assert!(!t.release(lease.token, false, now), "the old token means nothing any more");
@@ -636,23 +649,23 @@ mod tests {
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
         now += 100 * silence;
-        assert_eq!(t.suspect(now), None, "nobody waits");
+        assert_eq!(t.suspect(now), None, "no writer waits");
         t.request(who(2, 1), (1, 0), 0, now + 100 * silence, now).unwrap();
-        assert!(t.poll(now, open(1, 0), up).is_empty(), "nobody has asked after it");
+        assert!(t.poll(now, open(1, 0), up).is_empty(), "it was never probed");
         for _ in 0..30 {
             assert_eq!(t.suspect(now), Some((who(1, 1), lease.token)));
             now += silence - MS;
-            assert!(t.poll(now, open(1, 0), up).is_empty(), "it lives");
+            assert!(t.poll(now, open(1, 0), up).is_empty(), "it is alive");
             t.record_alive(lease.token, now);
             t.record_alive(lease.token + 1, now + 100 * silence);
         }
-        // Now it is stopped. That others pause doesn't matter.
+        // Now it is stopped. Probing continues while the other writers back off.
         t.forget(|who| who.node == 2);
-        assert_eq!(t.suspect(now + silence), Some((who(1, 1), lease.token)), "it is still asked after");
-        assert!(t.poll(now + silence, open(1, 0), up).is_empty(), "nobody waits");
+        assert_eq!(t.suspect(now + silence), Some((who(1, 1), lease.token)), "it is still probed");
+        assert!(t.poll(now + silence, open(1, 0), up).is_empty(), "no writer waits");
         t.request(who(2, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
         let actions = t.poll(now + silence, open(1, 0), up);
-        assert_eq!(actions[0], Action::GaveWay(who(1, 1)));
+        assert_eq!(actions[0], Action::Revoked(who(1, 1)));
         assert_eq!(granted(&actions).unwrap().0, who(2, 1));
         // The next one has just begun.
         t.request(who(1, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
@@ -666,11 +679,11 @@ mod tests {
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
         t.request(who(2, 1), (1, 0), 0, now + 100 * TIMEOUT, now).unwrap();
         t.record_alive(lease.token, now + TIMEOUT);
-        assert_eq!(t.poll(now + TIMEOUT, open(1, 0), up)[0], Action::GaveWay(who(1, 1)));
+        assert_eq!(t.poll(now + TIMEOUT, open(1, 0), up)[0], Action::Revoked(who(1, 1)));
     }
 
     #[test]
-    fn who_comes_back_soon_stands_where_it_stood() {
+    fn a_writer_that_retries_soon_keeps_its_position() {
         let (mut t, now) = table();
         for n in 1..=3 {
             t.request(who(n, 1), (1, 0), 0, now + 10 * MS * n as u32, now).unwrap();
@@ -684,14 +697,14 @@ mod tests {
     }
 
     #[test]
-    fn doubled_and_overtaken_messages() {
+    fn messages_may_be_duplicated_or_reordered() {
         let (mut t, now) = table();
         t.request(who(1, 1), (1, 0), 5, now + 100 * MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 5), up)).unwrap();
         assert_eq!(
             t.request(who(1, 1), (1, 0), 5, now + 100 * MS, now),
             Ok(Some(lease)),
-            "the answer was lost"
+            "the response was lost"
         );
         t.request(who(2, 1), (1, 0), 5, now + 100 * MS, now).unwrap();
         // The next attempt comes before the release of the last.
@@ -708,17 +721,17 @@ mod tests {
             t.request(who(1, session), (1, 0), 0, now + MS, now).unwrap();
         }
         assert!(t.request(who(1, 1 << 40), (1, 0), 0, now + MS, now).is_err());
-        assert_eq!(t.request(who(1, 5), (2, 0), 0, now + MS, now), Ok(None), "has its place already");
+        assert_eq!(t.request(who(1, 5), (2, 0), 0, now + MS, now), Ok(None), "is queued already");
         assert_eq!(t.request(who(2, 1), (1, 0), 0, now + MS, now), Ok(None));
         t.poll(now + MS, None, up);
         assert!(t.reservations.len() <= MAX_WAITING && t.waiting() == 0);
     }
 
     proptest! {
-        /// Whatever comes in whatever order: one holder, no token twice, nobody forgotten, and a holder loses its
-        /// lease only by what it did itself, by death, or by time.
+        /// In any order of events: there is one holder, tokens are unique, every waiter gets a response, and a
+        /// lease ends only by its holder's action, its node's failure, or a timeout.
         #[test]
-        fn one_holder_no_token_twice_nobody_forgotten(
+        fn invariants_hold_in_any_order_of_events(
             events in proptest::collection::vec((0u8..8, 1u64..4, 1u64..4, any::<bool>()), 0..300),
             limited in any::<bool>(),
         ) {
@@ -764,7 +777,7 @@ mod tests {
                                     moved = now;
                                 }
                                 Action::Expire(who) => prop_assert!(waiting.remove(&who).is_some()),
-                                Action::GaveWay(who) => {
+                                Action::Revoked(who) => {
                                     let dead = who.node == 3 && session == 3;
                                     prop_assert!(others > 0 && (dead || now - moved >= 30 * MS));
                                     prop_assert_eq!(before.take().map(|(holder, _)| holder), Some(who));
@@ -774,8 +787,8 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(t.waiting(), waiting.len());
-                let places: Vec<_> = t.waiters.iter().map(|waiter| waiter.place).collect();
-                prop_assert!(places.is_sorted());
+                let positions: Vec<_> = t.waiters.iter().map(|waiter| waiter.position).collect();
+                prop_assert!(positions.is_sorted());
             }
             for action in t.poll(now + Duration::from_secs(1), None, up) {
                 let Action::Expire(who) = action else { panic!("granted while closed") };

@@ -1,15 +1,15 @@
 //! The node's decisions, as sans-io state machines: they take events and the time, and return actions.
 //!
-//! | module | the question it answers |
+//! | module | what it decides |
 //! |---|---|
 //! | [`lease`] | who may write a database next |
-//! | [`claim`] | which node runs an app that runs on one at a time |
+//! | [`claim`] | which node runs a single-instance app |
 //! | [`apps`] | where apps run, and whether they are healthy |
-//! | [`head`] | what the log says of a database, and what the next entry does to it |
+//! | [`head`] | a database's state according to the log, and what the next entry does to it |
 //! | [`heads`], [`head_table`] | the same for all databases, decided once; as manifests store it |
 //! | [`rule`] | which committed entries change a database (the commit rule) |
 //! | [`run`] | which runs of entries make a large transaction |
-//! | [`recovery`] | what a restarted node makes of the files that it finds |
+//! | [`recovery`] | whether a restarted node keeps or rebuilds a database's WAL |
 //! | [`command`], [`settings`] | what log entries contain; the cluster's settings and epochs |
 //! | [`cursor`] | which commits a reader that lags behind the log has to process |
 

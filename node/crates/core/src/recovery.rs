@@ -9,7 +9,7 @@
 //! in doubt, and the index's own header settles it.
 //!
 //! Dropping the WAL outdates these records. So they are first made *void*: they still name committed entries,
-//! which somebody may have read, but not the WAL's content. Otherwise, if the node ended again before it had
+//! which an app may have read, but not the WAL's content. Otherwise, if the node ended again before it had
 //! read its log, the next start would trust them, and consider entries published that no file contains.
 
 use quire_vfs::format::FrameNo;
@@ -53,8 +53,8 @@ pub enum WalPlan {
     },
 }
 
-/// Decides. `attached` says whether another process has the database open, in the same boot. `header` is the index's, if valid,
-/// and `publications` are the recorded ones, in ascending order.
+/// Decides whether to keep the WAL. `attached` is true if another process has the database open, in the same boot.
+/// `header` is the index's, if valid, and `publications` are the recorded ones, in ascending order.
 pub fn plan(
     attached: bool,
     header: Option<&IndexHeader>,
@@ -72,8 +72,8 @@ pub fn plan(
 }
 
 /// Whether the kept files, which contain everything up to `published`, include the state of entry `index`,
-/// which another node has sent. `is_on_record` says whether its publication is recorded. After `ring` later
-/// ones it isn't any more.
+/// which another node has sent. `is_on_record` is true if its publication is still recorded; the side file keeps
+/// only the last `ring` of them.
 pub fn has_state(
     published: u64,
     index: u64,
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_attached_or_no_index_means_rebuild() {
+    fn no_attached_process_or_no_index_means_rebuild() {
         let seen = [publication(5, 1, 3, true)];
         assert_eq!(plan(false, Some(&header(1, 3)), 2, &seen), WalPlan::Rebuild);
         assert_eq!(plan(true, None, 2, &seen), WalPlan::Rebuild);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn void_records_say_nothing_of_the_wal() {
+    fn void_records_do_not_describe_the_wal() {
         let void = [publication(5, 1, 3, true).void(), publication(6, 1, 7, true).void()];
         assert!(void[0].is_void() && !publication(5, 1, 3, true).is_void());
         let resume = |published| WalPlan::Resume { published };
@@ -145,11 +145,11 @@ mod tests {
     }
 
     #[test]
-    fn a_state_of_another_node_is_there_also_when_its_record_is_not() {
+    fn a_received_state_is_found_after_its_record_is_overwritten() {
         let after: Vec<_> = (6..10).map(|index| publication(index, 1, index as u32, true)).collect();
         assert!(has_state(9, 5, false, &after, 4), "its record was overwritten");
-        assert!(!has_state(9, 5, false, &after[1..], 4), "there is room for it, so it never was");
-        assert!(!has_state(9, 7, false, &after, 4), "nor here");
+        assert!(!has_state(9, 5, false, &after[1..], 4), "the ring isn't full, so it was never recorded");
+        assert!(!has_state(9, 7, false, &after, 4), "earlier records remain, so it was never recorded");
         assert!(has_state(9, 7, true, &after, 4));
         assert!(!has_state(6, 7, true, &after, 4), "begun, not published");
     }

@@ -28,7 +28,7 @@ impl Candidate {
     }
 }
 
-/// The rule's answer.
+/// The result of applying the rule to an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It changes the database.

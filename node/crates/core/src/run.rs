@@ -1,12 +1,12 @@
 //! Runs: large transactions that take several entries. Parts with the sequences 0, 1, 2 … are closed by a
-//! last part, an ordinary transaction's entry that says which parts must have come before it. Only that entry
+//! last part, an ordinary transaction's entry that names the parts that must precede it. Only that entry
 //! changes the database.
 //!
 //! A database has at most one run open. It counts only if it is unbroken:
 //!
 //! - every part has the run's id, base, lease term and database size, and the sequence that is next;
 //! - every part was appended in the term of its lease, while its base was the database's last entry (the commit rule,
-//!   [`super::rule`], asked for each part as for a transaction);
+//!   [`super::rule`], applied to each part as for a transaction);
 //! - pages ascend from part to part, so that each occurs once.
 //!
 //! An open run is *void* as soon as one of its own parts breaks that, another transaction is applied, another run
@@ -36,7 +36,7 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// The same for an entry with these pages; `None` if it isn't a part.
+    /// Extracts the fields from an entry; `None` if it isn't a part.
     pub(crate) fn of(txn: &Transaction<'_>) -> Option<Part> {
         let Piece::Part { sequence } = txn.piece() else { return None };
         let (first, last) = txn.bounds();
@@ -58,7 +58,7 @@ pub struct LastPart {
 }
 
 impl LastPart {
-    /// The same for a transaction; `None` if it has only one piece.
+    /// Extracts the fields from a transaction; `None` if it has only one piece.
     pub fn of(txn: &Transaction<'_>) -> Option<LastPart> {
         let Piece::Last(before) = txn.piece() else { return None };
         Some(LastPart { id: txn.id(), before, db_size: txn.db_size(), first: txn.bounds().0 })
@@ -106,7 +106,7 @@ impl Runs {
         self.open.as_ref()
     }
 
-    /// Takes the next part in log order, which the commit rule has accepted. True if it begins a run or
+    /// Adds the next part in log order, which the commit rule has accepted. True if it begins a run or
     /// continues the open one.
     pub(crate) fn part(&mut self, entry: &Candidate, part: &Part) -> bool {
         let &Part { id, sequence, db_size, pages, fills, first, last } = part;
@@ -163,12 +163,12 @@ mod tests {
     enum Entry {
         Part { part: Part, base: u64, lease_term: u64 },
         Last { last: LastPart, base: u64, lease_term: u64 },
-        Whole { base: u64, lease_term: u64 },
+        Single { base: u64, lease_term: u64 },
         Void(TxnId),
         Other,
     }
 
-    /// A database as it takes entries.
+    /// A model of a database that applies entries.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     struct Db {
         last: u64,
@@ -205,7 +205,7 @@ mod tests {
                         self.large = Some((index, last.id));
                     }
                 }
-                Entry::Whole { base, lease_term } => {
+                Entry::Single { base, lease_term } => {
                     let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
                     if validate(self.last, &candidate) == Verdict::Apply {
                         self.last = index;
@@ -222,8 +222,8 @@ mod tests {
         TxnId([n; 16])
     }
 
-    /// A log as writers make it, with accidents: what (0 to 9), whose, and how wrong. Most entries continue what
-    /// the log's own state suggests, so that runs do get long and complete.
+    /// Generates a log with faults. Each step selects the kind of entry (0 to 9), its writer, and a fault. Most
+    /// entries continue what the log's own state suggests, so that runs do get long and complete.
     fn log(steps: &[(u8, u8, u8)]) -> (Vec<(u64, Entry)>, Vec<Db>) {
         let mut db = Db::new(0);
         let (mut entries, mut states, mut term) = (vec![], vec![db], 1);
@@ -247,7 +247,7 @@ mod tests {
                     Entry::Part { part, base, lease_term }
                 }
                 5 | 6 => Entry::Last { last: LastPart { id, before, db_size, first }, base, lease_term },
-                7 => Entry::Whole { base, lease_term },
+                7 => Entry::Single { base, lease_term },
                 8 => Entry::Void(id),
                 _ => {
                     term += 1;
@@ -264,9 +264,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
-        /// A node that starts from the database as it was at any time, and reads the log again from any place
-        /// up to there that is not behind the first part of a run that was open, ends where one that never
-        /// stopped ends.
+        /// A node that starts from the database as it was at any time, and reads the log again from any entry up to
+        /// there that is not after the first part of a run that was open, ends where one that never stopped ends.
         #[test]
         fn replay_from_anywhere_ends_in_the_same_state(
             steps in proptest::collection::vec((0u8..10, 0u8..3, 0u8..24), 0..60),
@@ -287,8 +286,8 @@ mod tests {
             prop_assert_eq!(&again, never_stopped);
         }
 
-        /// What is applied is whole: exactly the parts that its last part names, in order, of one lease, on one
-        /// base, with nothing applied and no new term in between.
+        /// An applied transaction is complete: exactly the parts that its last part names, in order, of one lease,
+        /// on one base, with nothing applied and no new term in between.
         #[test]
         fn only_unbroken_runs_are_applied(
             steps in proptest::collection::vec((0u8..10, 0u8..3, 0u8..40), 0..60),
@@ -305,7 +304,7 @@ mod tests {
                     if wanted == 0 { break; }
                     prop_assert!(back as u64 >= *base, "reaches back beyond its base");
                     let Entry::Part { part, base: its_base, lease_term: its_term } = entry else { continue };
-                    // A part that the commit rule skipped is nothing, whatever it says.
+                    // A part that the commit rule skipped doesn't count, whatever it contains.
                     if part.id != last.id || its_base != base || term != its_term { continue; }
                     if part.sequence + 1 != wanted { continue; }
                     prop_assert!(part.last < next);
@@ -340,7 +339,7 @@ mod tests {
         assert!(!runs.part(&entry, &part(id(1), 1, 5)));
         assert!(runs.part(&entry, &part(id(1), 0, 5)));
         assert!(runs.part(&entry, &part(id(1), 1, 10)));
-        // What belongs to nobody harms nobody.
+        // Entries of another transaction don't affect the open run.
         assert!(!runs.part(&entry, &part(id(2), 4, 50)));
         runs.void(id(2));
         runs.new_term(3);
@@ -386,7 +385,7 @@ mod tests {
             assert!(!runs.part(&broken.0, &broken.1), "{broken:?}");
             assert_eq!(runs.open(), None, "{broken:?}");
         }
-        assert!(runs.part(&entry, &part(id(2), 0, 1)), "another takes its place");
+        assert!(runs.part(&entry, &part(id(2), 0, 1)), "a new run replaces it");
         assert!(!runs.is_complete(&entry, &last));
     }
 }

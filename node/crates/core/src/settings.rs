@@ -99,7 +99,7 @@ impl ClusterSettings {
         self.epochs.last().is_none_or(|last| last.first < recovered)
     }
 
-    /// Why a position that was read in this epoch is not one of this history, if it isn't.
+    /// Why a position that was read in `epoch` may not belong to this history; `None` if it does.
     pub fn foreign(&self, epoch: &str, index: u64) -> Option<String> {
         let Some(at) = self.epochs.iter().position(|known| known.id == epoch) else {
             return Some(format!("entry {index} is of another history, as this cluster never had its epoch"));

@@ -1,6 +1,6 @@
 //! Finds the rows that differ between two states of a database, from its pages, without SQL and without I/O.
 //!
-//! A page doesn't say which table it belongs to, and a change of some rows moves others from page to page. So:
+//! A page doesn't record which table it belongs to, and a change of some rows moves others from page to page. So:
 //!
 //! 1. [`Parents`] leads from each changed page up to the root of its table. Unchanged tables are skipped.
 //! 2. `tree` reads both b-trees of a changed table side by side, and skips what they have in common.
@@ -59,7 +59,7 @@ pub trait Pages {
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
     /// The page with this number is not valid, or doesn't exist.
-    #[error("page {0} is damaged")]
+    #[error("page {0} is corrupt")]
     Corrupt(u32),
     /// SQLite rejects the definition of a table.
     #[error("the schema can't be read: {0}")]
@@ -100,7 +100,7 @@ pub struct Comparison<'s> {
 }
 
 impl<'s> Comparison<'s> {
-    /// Compares two states that can only differ in these pages. `parents` knows the old one.
+    /// Compares two states that can only differ in these pages. `parents` must describe the old one.
     pub fn new(
         old: TablesAt<'s>,
         new: &'s Side<'s>,
@@ -141,8 +141,8 @@ impl<'s> Comparison<'s> {
         }
     }
 
-    /// Calls `take` with the rows of a table whose records differ, in the order of storage. A row that has
-    /// moved comes twice. The rows of a dropped table are left out. `parents` learns the new state.
+    /// Calls `take` with the rows of a table whose records differ, in the order of storage. A row that has moved is
+    /// delivered twice. The rows of a dropped table are left out. `parents` is updated to the new state.
     pub fn stored(
         &self,
         pair: &Pair,
@@ -152,7 +152,7 @@ impl<'s> Comparison<'s> {
         self.located(pair, parents, |change, _| take(change))
     }
 
-    /// The same, with the address of each old row.
+    /// Like [`Self::stored`], with the address of each old row.
     fn located(
         &self,
         pair: &Pair,

@@ -1,4 +1,5 @@
-//! B-tree pages, rows and values, as <https://sqlite.org/fileformat2.html> has them. `None` says that the bytes are corrupt.
+//! B-tree pages, rows and values, as <https://sqlite.org/fileformat2.html> specifies them. `None` means that the
+//! bytes are corrupt.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -34,7 +35,7 @@ pub(super) struct PageCell {
     /// 0 in a table without rowids.
     pub(super) rowid: i64,
     pub(super) local: Bytes,
-    /// Bytes of the whole record.
+    /// Size of the record in bytes, including its overflow pages.
     pub(super) size: usize,
     /// The first overflow page, or 0.
     pub(super) overflow: u32,
@@ -136,7 +137,7 @@ pub enum Value {
     Null,
     /// A signed integer.
     Integer(i64),
-    /// The bits of a number.
+    /// A floating-point number, as the bits of an `f64`.
     Real(u64),
     /// A text in UTF-8, which may contain invalid bytes that an app has stored.
     Text(Vec<u8>),

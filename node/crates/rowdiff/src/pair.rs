@@ -129,7 +129,7 @@ impl Comparison<'_> {
         let mut pair = Pair::new(old.clone(), new.clone());
         let Some((old, new)) = old.zip(new) else { return Ok(pair) };
         let (old_order, new_order) = (old.declared(), new.declared());
-        // What RENAME COLUMN and ADD COLUMN alone can lead to.
+        // The matches that RENAME COLUMN and ADD COLUMN alone can explain.
         let mut by_position = vec![None; new.columns.len()];
         new_order.iter().zip(&old_order).for_each(|(at, source)| by_position[*at] = Some(*source));
         let has_all = old.columns.len() <= new.columns.len();
@@ -140,7 +140,7 @@ impl Comparison<'_> {
         let mismatches = |at: usize, source: Option<usize>| {
             sample.iter().filter(|(before, after)| differs(&new, at, source, (before, after))).count()
         };
-        let is_in_place = |at: usize, source: usize| {
+        let is_same_position = |at: usize, source: usize| {
             let (is, was) = (&new.columns[at], &old.columns[source]);
             by_position[at] == Some(source)
                 && (&is.declared_type, is.is_generated) == (&was.declared_type, was.is_generated)
@@ -154,12 +154,13 @@ impl Comparison<'_> {
             let if_added = mismatches(at, None);
             // A column in another position or of another type needs most of its values as evidence.
             let candidate = |source: &usize| {
-                let (count, is_in_place) = (mismatches(at, Some(*source)), is_in_place(at, *source));
-                let is_likely = match is_in_place {
+                let (count, is_same_position) =
+                    (mismatches(at, Some(*source)), is_same_position(at, *source));
+                let is_likely = match is_same_position {
                     true => count <= if_added,
                     false => count < if_added && 2 * count <= sample.len(),
                 };
-                is_likely.then_some((count, !is_in_place, *source))
+                is_likely.then_some((count, !is_same_position, *source))
             };
             if let Some((.., source)) = unmatched.iter().filter_map(candidate).min() {
                 pair.sources[at] = Some(source);
@@ -171,7 +172,7 @@ impl Comparison<'_> {
             sources.iter().enumerate().map(|(at, source)| mismatches(at, *source)).sum()
         };
         if has_all
-            && new_order.iter().zip(&old_order).all(|(at, source)| is_in_place(*at, *source))
+            && new_order.iter().zip(&old_order).all(|(at, source)| is_same_position(*at, *source))
             && total(&by_position) < total(&pair.sources)
         {
             pair.sources = by_position;
@@ -179,7 +180,7 @@ impl Comparison<'_> {
         Ok(pair)
     }
 
-    /// Those of the first rows that have the same key in both states.
+    /// Samples the table's first rows that have the same key in both states.
     fn sample(&self, old: &Table, new: &Table) -> Result<Vec<(Row, Row)>, RowsError> {
         let first_rows = |side: &Side<'_>, table: &Table| {
             let (mut rows, mut size) = (BTreeMap::new(), 0);

@@ -3,8 +3,8 @@
 //! [`Parents`] knows the page above each page of a table: the one in the b-tree that points to it, or for an
 //! overflow page the one before it. It is built from the interior pages alone, about one in a hundred, which
 //! don't show the row of an overflow page. SQLite writes an overflow page without its row's own page only if
-//! it overwrites a value by another one of the same length. So a changed page that could be such a one is
-//! searched for: among the free pages, in the rows on changed pages, and only then in all tables, once.
+//! it overwrites a value by another one of the same length. So the owner of a changed page that may be an overflow
+//! page is searched for: among the free pages, in the rows on changed pages, and only then in all tables, once.
 //!
 //! It may also have pages that no table uses any more. They only make [`DirtyPages`] larger than necessary.
 
@@ -135,7 +135,7 @@ impl Parents {
         Ok(())
     }
 
-    /// The changed pages and all above them in the old state, of which these are the tables.
+    /// The changed pages and their ancestors in the old state, which has these tables.
     pub(super) fn dirty_pages(
         &mut self,
         old: &Side<'_>,

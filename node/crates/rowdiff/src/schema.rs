@@ -13,7 +13,7 @@ impl From<rusqlite::Error> for RowsError {
     }
 }
 
-/// A value from SQLite.
+/// Converts a value from SQLite.
 pub fn value(value: ValueRef<'_>) -> Value {
     match value {
         ValueRef::Null => Value::Null,
@@ -24,7 +24,7 @@ pub fn value(value: ValueRef<'_>) -> Value {
     }
 }
 
-/// The same value for SQLite.
+/// Converts a value for SQLite.
 pub fn value_ref(value: &Value) -> ValueRef<'_> {
     match value {
         Value::Null => ValueRef::Null,
@@ -112,7 +112,7 @@ fn table(db: &Connection, object: &Object) -> Result<Table> {
     let is_strict = || pragma(db, "table_list", name, |row| row.get("strict")).map(|all| all.contains(&true));
     let mut stored = 0;
     let found = pragma(db, "table_xinfo", name, |row| {
-        let (place, key, hidden): (u32, u32, u32) = (row.get("cid")?, row.get("pk")?, row.get("hidden")?);
+        let (position, key, hidden): (u32, u32, u32) = (row.get("cid")?, row.get("pk")?, row.get("hidden")?);
         // A generated column that isn't stored.
         if hidden == 2 {
             return Ok(None);
@@ -120,24 +120,24 @@ fn table(db: &Connection, object: &Object) -> Result<Table> {
         let declared_type: String = row.get("type")?;
         let default = match row.get::<_, Option<String>>("dflt_value")? {
             // No row is older than the first column, or the key.
-            Some(default) if key == 0 && place > 0 && hidden == 0 => {
+            Some(default) if key == 0 && position > 0 && hidden == 0 => {
                 let has_no_affinity = declared_type.eq_ignore_ascii_case("ANY") && is_strict()?;
                 default_value(object.encoding, if has_no_affinity { "" } else { &declared_type }, &default)?
             }
             _ => Value::Null,
         };
         let field = match &layout {
-            Some(layout) => layout.iter().position(|(cid, _)| *cid == i64::from(place)),
+            Some(layout) => layout.iter().position(|(cid, _)| *cid == i64::from(position)),
             None => Some(stored),
         };
         stored += 1;
         let column = Column {
             name: row.get("name")?,
-            field: field.ok_or(rusqlite::Error::InvalidColumnIndex(place as usize))?,
+            field: field.ok_or(rusqlite::Error::InvalidColumnIndex(position as usize))?,
             is_real: is_real(&declared_type),
             declared_type,
             is_generated: hidden != 0,
-            place,
+            position,
             default,
         };
         Ok(Some((column, key)))
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn tables_are_understood_without_what_only_their_app_has() {
+    fn tables_are_parsed_without_the_apps_functions_and_collations() {
         let (table, found) = columns(
             "CREATE TABLE \"a \"\"b\"(a TEXT COLLATE own PRIMARY KEY, b REAL DEFAULT 7, c AS (own(a)) STORED, v AS (own(b)), \
              d DEFAULT abc, e DEFAULT (-5), f DEFAULT x'00ff', CHECK (own(b)), UNIQUE (b))",
@@ -212,7 +212,7 @@ mod tests {
         assert_eq!((table.key, table.alias), (vec![0, 1], None));
     }
 
-    /// A space after `WITHOUT ROWID` stopped the database's feed, history and undo.
+    /// Regression: a space after `WITHOUT ROWID` stopped the database's feed, history and undo.
     #[test]
     fn what_follows_the_columns_does_not_matter() {
         for end in ["WITHOUT ROWID ", "WITHOUT/* ) */ROWID -- (", "WITHOUT ROWID\n,\tSTRICT /**/"] {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_table_is_named() {
+    fn an_invalid_table_is_named_in_the_error() {
         let (kind, name, sql) = ("table".into(), "t".into(), Some("CREATE TABLE t(a, a)".into()));
         let why = tables(&[Object { kind, name, root: 2, sql, is_index: false, encoding: "UTF-8" }])
             .unwrap_err()

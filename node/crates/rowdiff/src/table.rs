@@ -31,12 +31,12 @@ pub struct Column {
     pub declared_type: String,
     /// Its position in the record. A key may store a column twice, with different collations.
     pub(crate) field: usize,
-    /// SQLite stores whole numbers as integers there, and reads them as reals.
+    /// Whether it has REAL affinity: SQLite stores integral values as integers, and reads them as reals.
     pub(crate) is_real: bool,
     /// Whether it is a stored generated column.
     pub is_generated: bool,
     /// Its position in the table. In a table without rowids, the record has another order.
-    pub(crate) place: u32,
+    pub(crate) position: u32,
     /// The value for rows that are older than the column.
     pub default: Value,
 }
@@ -132,7 +132,7 @@ impl Table {
     /// A row's columns in the order of their declaration, as indexes into [`Row::values`].
     pub fn declared(&self) -> Vec<usize> {
         let mut columns: Vec<usize> = (0..self.columns.len()).collect();
-        columns.sort_by_key(|column| self.columns[*column].place);
+        columns.sort_by_key(|column| self.columns[*column].position);
         columns
     }
 }

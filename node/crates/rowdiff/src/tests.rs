@@ -1,5 +1,5 @@
-//! Random transactions of stock SQLite, and after each one all rows of all tables, read by SQL: what differs there is what the
-//! pages must say, no more and no less. Also between states that lie further apart, and on damaged pages without harm.
+//! Runs random transactions on stock SQLite, and reads all tables by SQL after each one. The changes derived from
+//! the pages must match exactly, also between states several transactions apart. Corrupt pages must not cause a panic.
 //!
 //! `QUIRE_ROWS=long` runs 200 databases with 300 transactions each; `SEED=N` one of them.
 
@@ -12,7 +12,7 @@ use std::path::Path;
 
 /// Every added column has this default.
 const DEFAULT: &str = "added";
-/// So many transactions lie between states that are compared beside that.
+/// The distance, in transactions, between the states of the additional comparisons.
 const APART: usize = 7;
 
 /// An SQL expression.
@@ -54,10 +54,10 @@ struct Watched {
 }
 
 impl Watched {
-    /// What has been committed since the last call: the pages that differ. A node leaves out those that were written and are as they
-    /// were; they are named if `all`.
+    /// The pages that have changed since the last call. With `all`, includes those that were rewritten unchanged,
+    /// which a node omits.
     fn commit(&mut self, all: bool) -> Option<Vec<u32>> {
-        // It is there as soon as something is written.
+        // The WAL exists only after the first write.
         let wal = std::fs::read(&self.wal).ok().filter(|wal| wal.len() > 32)?;
         let number = |at: usize| u32::from_be_bytes(wal[at..at + 4].try_into().unwrap());
         let (size, mut changed, mut written) = (24 + self.page_size, Vec::new(), BTreeMap::new());
@@ -73,11 +73,11 @@ impl Watched {
                 self.frames = frame + 1;
                 self.image.0.resize(pages, Bytes::new());
                 for (page, bytes) in std::mem::take(&mut written) {
-                    let Some(place) = self.image.0.get_mut(page as usize - 1) else { continue };
-                    if all || *place != bytes {
+                    let Some(stored) = self.image.0.get_mut(page as usize - 1) else { continue };
+                    if all || *stored != bytes {
                         changed.push(page);
                     }
-                    *place = bytes;
+                    *stored = bytes;
                 }
             }
         }
@@ -146,7 +146,7 @@ fn expected(old: &Tables, new: &Tables) -> Differences {
     all
 }
 
-/// What the pages say.
+/// The changes as derived from the pages.
 fn found(
     comparison: &Comparison<'_>,
     pairs: &[Pair],
@@ -310,7 +310,7 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
             run("BEGIN");
             run(&alteration);
             for _ in 0..=random.below(4) {
-                // Columns that were added have no place in some statements: those fail, as an app's may.
+                // Some statements don't account for added columns. They fail, as an app's may.
                 let _ = watched.db.execute_batch(&statement(&mut random));
             }
             run(if random.below(15) == 0 { "ROLLBACK" } else { "COMMIT" });
@@ -381,9 +381,9 @@ fn apart(old: &(Tables, Image), new: &(Tables, Image), context: &str) {
     }
 }
 
-/// SQLite counts them, and an owner may put one file in the place of another.
+/// SQLite counts schema changes, but a file may be replaced by another one with the same count.
 #[test]
-fn schemas_that_have_changed_as_often_are_told_from_each_other() {
+fn schemas_with_the_same_cookie_are_distinguished() {
     let directory = tempfile::tempdir().unwrap();
     let [one, same, other] = [("one", "a"), ("same", "a"), ("other", "b")].map(|(name, table)| {
         let path = directory.path().join(name);
@@ -395,7 +395,8 @@ fn schemas_that_have_changed_as_often_are_told_from_each_other() {
     assert!(!one.has_schema_of(&Side::new(&other).unwrap()).unwrap());
 }
 
-/// Beyond the memory limit, updates came as deletions and insertions, and their undo revived deleted rows.
+/// Regression: beyond the memory limit, updates were delivered as deletions and insertions, and their undo revived
+/// deleted rows.
 #[test]
 fn rows_are_paired_beyond_the_memory_limit() {
     let directory = tempfile::tempdir().unwrap();
@@ -423,9 +424,9 @@ fn rows_are_paired_beyond_the_memory_limit() {
     }
 }
 
-/// As a disk or an archive may give them.
+/// A disk or an archive may return corrupt pages.
 #[test]
-fn damaged_pages_are_an_error_at_worst() {
+fn corrupt_pages_are_an_error_at_worst() {
     let directory = tempfile::tempdir().unwrap();
     let mut random = Rng::new(12);
     let mut watched = create(&mut random, &directory.path().join("a.db"));
@@ -462,7 +463,7 @@ fn damaged_pages_are_an_error_at_worst() {
 }
 
 #[test]
-fn pages_say_which_rows_a_transaction_has_changed() {
+fn pages_show_which_rows_a_transaction_has_changed() {
     let long = |name| std::env::var(name).is_ok_and(|value| !matches!(value.as_str(), "" | "0"));
     let seeds = match std::env::var("SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],

@@ -11,7 +11,7 @@ use super::table::{Change, Row, Table};
 use super::{RowsError, ScanControl};
 use std::cmp::Ordering;
 
-/// SQLite has no deeper trees.
+/// SQLite's limit on the depth of a b-tree.
 const MAX_DEPTH: usize = 20;
 
 /// A page that is being read.

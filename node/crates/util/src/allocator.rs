@@ -12,7 +12,7 @@ pub const COUNT_VARIABLE: &str = "QUIRE_COUNT_ALLOCATIONS";
 static IS_COUNTING: AtomicBool = AtomicBool::new(false);
 static COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// Allocations since the first call, if the environment asks for that count.
+/// Allocations since the first call, if [`COUNT_VARIABLE`] is set.
 pub fn allocations() -> Option<u64> {
     std::env::var_os(COUNT_VARIABLE)?;
     IS_COUNTING.store(true, Relaxed);

@@ -30,7 +30,7 @@ pub fn remove_if_there(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// A file's path with this suffix.
+/// The path of `file` with `suffix` appended.
 pub fn beside(file: &Path, suffix: &str) -> PathBuf {
     let mut path = file.as_os_str().to_owned();
     path.push(suffix);
@@ -53,15 +53,15 @@ mod tests {
     fn a_file_that_can_not_be_replaced_is_not_left_half_written() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("identity");
-        let in_the_way = dir.path().join("identity.new");
-        std::fs::create_dir(&in_the_way).unwrap();
+        let obstacle = dir.path().join("identity.new");
+        std::fs::create_dir(&obstacle).unwrap();
         assert!(replace_file(&path, b"new").is_err());
         assert!(!path.exists());
-        std::fs::remove_dir(&in_the_way).unwrap();
+        std::fs::remove_dir(&obstacle).unwrap();
         replace_file(&path, b"old").unwrap();
         replace_file(&path, b"new").unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"new");
-        assert!(!in_the_way.exists());
+        assert!(!obstacle.exists());
     }
 
     #[test]

@@ -32,13 +32,13 @@ impl Locked {
 impl Drop for Locked {
     fn drop(&mut self) {
         let mut all = lock(&LOCKED);
-        if let Some(place) = all.iter().position(|file| *file == self.0) {
-            all.swap_remove(place);
+        if let Some(index) = all.iter().position(|file| *file == self.0) {
+            all.swap_remove(index);
         }
     }
 }
 
-/// Whether a file, and not a link, begins as a SQLite database does.
+/// Whether the path is a regular file, not a link, with a SQLite header.
 pub fn has_sqlite_header(path: &Path) -> bool {
     // Devices, pipes and files in /proc aren't even opened.
     let found = path.symlink_metadata().ok().filter(|found| found.is_file() && found.len() >= MIN_PAGE_SIZE);
@@ -54,7 +54,7 @@ pub fn has_sqlite_header(path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    /// The scan for unreplicated files dropped the lock of an import.
+    /// Regression: the scan for unreplicated files dropped the lock of an import.
     #[test]
     fn a_locked_database_keeps_its_lock() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,15 +1,15 @@
-//! The header of a copy that is an ordinary SQLite file.
+//! Sets the journal mode in the header of an exported or restored SQLite file.
 
 /// Offset of the journal mode in the file header: 1 for a rollback journal, 2 for a WAL. Source: "File format
 /// version numbers", SQLite database file format §1.3.3.
 pub const VERSIONS: std::ops::Range<usize> = 18..20;
 
-/// The journal mode of a copy.
+/// The journal mode of an exported or restored file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JournalMode {
-    /// WAL, like the database: the copy is identical.
+    /// WAL, like the database: the file is identical to it.
     Wal,
-    /// A rollback journal: the copy can be opened anywhere, also where SQLite can't create files beside it.
+    /// A rollback journal: the file can be opened anywhere, also where SQLite can't create files beside it.
     Delete,
 }
 

@@ -26,7 +26,7 @@ pub fn leaves_descriptors(connection: &impl AsRawFd, divisor: u64) -> bool {
         .is_ok_and(|number| number < limit - limit.min(MAX_OPEN_FILES) / divisor)
 }
 
-/// Free bytes on a disk.
+/// The bytes available to unprivileged users on the file system of `path`.
 pub fn free(path: &Path) -> io::Result<u64> {
     let stat = statvfs(path)?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))

@@ -1,5 +1,4 @@
-//! Takes locks, also after a panic under them. Such a panic has ended the node, or only the request that
-//! caused it.
+//! Locks mutexes, ignoring poisoning. A panic under a lock ends either the node or only the request that caused it.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 

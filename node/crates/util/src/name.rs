@@ -1,4 +1,4 @@
-//! Checks database names. A name becomes a file name on every node, so only what every file system takes is allowed.
+//! Checks database names. A name becomes a file name on every node, so it must be valid on every file system.
 
 /// Longest name, in bytes.
 pub const MAX_LEN: usize = 64;
@@ -13,7 +13,7 @@ pub struct NameError {
     reason: &'static str,
 }
 
-/// Checks a name; the error says what is wrong with it.
+/// Checks a name; the error gives the reason.
 pub fn check(name: &str) -> Result<(), NameError> {
     let bad = |reason| Err(NameError { name: name.chars().take(MAX_LEN + 1).collect(), reason });
     if name.is_empty() {

@@ -23,7 +23,7 @@ pub fn probe(pid: u32) -> (bool, u64) {
 
 /// Whether a process descends from another one.
 fn is_descendant(pid: u32, from: u32) -> bool {
-    /// Most generations that are searched.
+    /// Maximum number of ancestors to check.
     const MAX_DEPTH: usize = 64;
     let parent = |pid: &u32| {
         let stat = read_to_string(format!("/proc/{pid}/stat")).ok()?;
@@ -32,7 +32,7 @@ fn is_descendant(pid: u32, from: u32) -> bool {
     pid != from && std::iter::successors(parent(&pid), parent).take(MAX_DEPTH).any(|parent| parent == from)
 }
 
-/// State and processor time. The name before them may contain anything.
+/// Parses state and processor time from `/proc/PID/stat`. The command name before them may contain any character.
 fn parse(stat: &str) -> Option<(char, u64)> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?.chars().next()?;
@@ -40,7 +40,7 @@ fn parse(stat: &str) -> Option<(char, u64)> {
     Some((state, times.next()? + times.next()?))
 }
 
-/// Whether its control group is frozen, as by `docker pause`: such a process looks asleep.
+/// Whether its control group is frozen, as by `docker pause`: the state of such a process is "sleeping".
 fn is_frozen(pid: u32) -> bool {
     let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     groups.lines().any(|line| {

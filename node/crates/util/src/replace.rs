@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// Suffixes of the files that SQLite keeps beside a database.
 const JOURNALS: [&str; 3] = ["-journal", "-wal", "-shm"];
-/// How long others may keep the old file locked.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long to wait for other processes to unlock the old file.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The path of the unfinished file.
 pub fn partial(file: &Path) -> PathBuf {
@@ -31,7 +31,7 @@ pub fn open_partial(file: &Path) -> io::Result<File> {
     loop {
         let opened = options.open(&path)?;
         match opened.try_lock() {
-            // Some file systems know no locks.
+            // Some file systems don't support locks.
             Ok(()) | Err(TryLockError::Error(_)) => {}
             Err(TryLockError::WouldBlock) => {
                 let why = format!("another command is writing {}", path.display());
@@ -46,14 +46,14 @@ pub fn open_partial(file: &Path) -> io::Result<File> {
     }
 }
 
-/// Gives `FILE.partial`, which is whole and synced, the name of the file, with the mode and the owner of the old one.
+/// Renames `FILE.partial`, which must be complete and synced, to `FILE`. It gets the mode and owner of the old file.
 pub fn replace(file: &Path, new: &File) -> io::Result<()> {
     match file.metadata() {
         Ok(old) => {
-            // Only root can give a file to somebody else.
+            // Only root can give a file to another user.
             let _ = fchown(new, Some(old.uid()), Some(old.gid()));
             new.set_permissions(old.permissions())?;
-            settle(file)?;
+            merge_journals(file)?;
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
@@ -65,19 +65,19 @@ pub fn replace(file: &Path, new: &File) -> io::Result<()> {
 }
 
 /// Lets SQLite copy a database's journals into the file. Fails if another process uses them.
-fn settle(file: &Path) -> io::Result<()> {
+fn merge_journals(file: &Path) -> io::Result<()> {
     if !JOURNALS.iter().any(|ending| beside(file, ending).exists()) {
         return Ok(());
     }
-    let settled = || {
+    let merge = || {
         let connection = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
-        connection.busy_timeout(PATIENCE)?;
+        connection.busy_timeout(BUSY_TIMEOUT)?;
         // As the only user, SQLite removes the WAL when it closes.
         connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")
     };
-    match settled() {
+    match merge() {
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
-            let why = "another program has the old file open, and would damage the new one; stop it first";
+            let why = "another program has the old file open, and would corrupt the new one; stop it first";
             Err(io::Error::new(io::ErrorKind::ResourceBusy, why))
         }
         // A file that SQLite can't open has nothing to save.
@@ -117,7 +117,7 @@ mod tests {
         partial
     }
 
-    /// The next open brought the old database back, or a mixture of both.
+    /// Regression: the next open brought the old database back, or a mixture of both.
     #[test]
     fn nothing_of_the_old_database_gets_into_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
@@ -130,20 +130,20 @@ mod tests {
         assert_eq!(tables(&file), "new");
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o640);
         assert!(!partial(&file).exists());
-        // Nor of one that is gone itself.
+        // The same holds if only the old WAL is left.
         killed(&file);
         std::fs::remove_file(&file).unwrap();
         replace(&file, &new_database(&file)).unwrap();
         assert_eq!(tables(&file), "new");
     }
 
-    /// Its journals go into it before they are removed: whoever is killed then leaves all that was committed.
+    /// The journals are merged before they are removed, so a crash at that point loses no commit.
     #[test]
-    fn the_old_database_is_whole_until_it_is_replaced() {
+    fn the_old_database_is_intact_until_it_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("app.db");
         killed(&file);
-        settle(&file).unwrap();
+        merge_journals(&file).unwrap();
         assert!(!beside(&file, "-wal").exists());
         let rows = |file: &Path| {
             Connection::open(file).unwrap().query_row("SELECT a FROM old", [], |row| row.get(0))

@@ -1,4 +1,4 @@
-//! Reads text as UTF-8, as SQLite takes it. Windows' tools begin a file with a byte-order mark, and
+//! Reads text as UTF-8, as SQLite expects. Windows' tools begin a file with a byte-order mark, and
 //! PowerShell's `>` writes UTF-16. A mark is left out, and UTF-16 with one is converted, as is any encoding
 //! that the caller names. Everything else stays unchanged, as in SQLite's shell.
 //!
@@ -39,7 +39,7 @@ pub fn read(path: &Path) -> io::Result<String> {
         let line = 1 + before.iter().filter(|byte| **byte == b'\n').count();
         io::Error::new(
             ErrorKind::InvalidData,
-            format!("line {line} is no UTF-8 text; save the file as UTF-8"),
+            format!("line {line} is not valid UTF-8; save the file in that encoding"),
         )
     })
 }
@@ -164,7 +164,7 @@ mod tests {
         std::fs::write(&path, b"\xff\xfe\xe9\0").unwrap();
         assert_eq!(read(&path).unwrap(), "é");
         std::fs::write(&path, b"a\nZo\xeb").unwrap();
-        assert!(read(&path).unwrap_err().to_string().starts_with("line 2 is no UTF-8 text"));
+        assert!(read(&path).unwrap_err().to_string().starts_with("line 2 is not valid UTF-8"));
     }
 
     #[test]

@@ -27,7 +27,7 @@ const MAX_CONCURRENT_DELETES: usize = 16;
 /// Most merges in one round, so that other databases get their turn.
 const MAX_MERGES_PER_ROUND: usize = 16;
 
-/// Reads a whole file, to check that it is complete.
+/// Reads a file to its end, to check that it is complete.
 async fn read_all(folder: &Folder, file: &File) -> Result<(), ArchiveError> {
     if file.level == JOURNAL {
         let mut journal = Journal::open(folder, file).await?;

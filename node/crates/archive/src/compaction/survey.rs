@@ -1,4 +1,4 @@
-//! Surveys a whole archive: its size, its oldest state, whether all uploaded files still exist, and which
+//! Surveys an archive: its size, its oldest state, whether all uploaded files still exist, and which
 //! ones to merge or remove.
 
 use super::retention::{Retention, needs_snapshot};

@@ -94,7 +94,7 @@ impl Changes {
         if let Some((from, to)) = find_gaps(&files, last).into_iter().find(is_between) {
             let rest = to.map_or_else(String::new, |to| format!(", or from entry {to} on"));
             return Err(ArchiveError::Gap(format!(
-                "the archive lacks transactions of {} after entry {from}: ask for the changes up to that one{rest}",
+                "the archive lacks transactions of {} after entry {from}: request the changes up to that one{rest}",
                 folder.database
             )));
         }

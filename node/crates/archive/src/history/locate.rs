@@ -17,7 +17,7 @@ const MAX_ATTEMPTS: u32 = 5;
 /// A larger entry number is probably meant as a Unix time.
 const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
 
-/// A database's files, and what the manifest says about them.
+/// A database's files, and what the manifest records about them.
 pub struct History<'a> {
     folder: &'a Folder,
     pub(crate) files: ArchiveFiles,

@@ -9,7 +9,7 @@ use std::str::FromStr;
 /// Times without a zone, which are in UTC.
 const FORMS: [&str; 3] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"];
 /// Times from which [`split_zone`] has removed the zone: ISO 8601, and the output of `date` in English locales.
-const CALENDAR_FORMS: [&str; 10] = [
+const DATE_TIME_FORMS: [&str; 10] = [
     "%Y-%m-%dT%H:%M:%S%.f",
     "%Y-%m-%dT%H:%M",
     "%Y-%m-%d %H:%M:%S%.f",
@@ -159,13 +159,13 @@ pub fn zone_offset(zone: &str) -> Option<FixedOffset> {
 }
 
 /// A date with a time of day, without a zone.
-pub fn calendar_time(text: &str) -> Option<NaiveDateTime> {
-    CALENDAR_FORMS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
+pub fn parse_date_time(text: &str) -> Option<NaiveDateTime> {
+    DATE_TIME_FORMS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
 }
 
 fn zoned_time(text: &str) -> Option<i64> {
     let (rest, zone) = split_zone(text);
-    Some(calendar_time(&rest)?.and_local_timezone(zone_offset(zone?)?).single()?.timestamp_millis())
+    Some(parse_date_time(&rest)?.and_local_timezone(zone_offset(zone?)?).single()?.timestamp_millis())
 }
 
 /// RFC 3339, or a part of it in UTC.

@@ -105,7 +105,7 @@ proptest! {
 }
 
 #[test]
-fn memory_is_bounded_and_says_how_far_it_reaches() {
+fn recent_transactions_are_bounded_and_report_their_range() {
     let mut heads = created();
     let last = MAX_RECENT as u64 + 11;
     for index in 2..=last {
@@ -154,12 +154,12 @@ fn replicas_verify_a_seed_only_if_nothing_was_written_meanwhile() {
     assert_eq!(Written::on(4, 9).decide(&mut heads), Decision::Unknown);
     assert_eq!(heads.fate(DB, id(9)), None);
     assert!(!heads.agree(DB, 8, 7, DbChecksum(7)));
-    assert!(!heads.agree(DB, 9, 10, DbChecksum(10)), "the log has yet to come to that entry");
+    assert!(!heads.agree(DB, 9, 10, DbChecksum(10)), "the log has not reached that entry");
     assert!(heads.agree(DB, 9, 7, DbChecksum(7)));
     assert_eq!((heads.unverified(), heads.reaches(DB, 5), heads.reaches(DB, 7)), (vec![], false, true));
 }
 
-/// The commit that the stale seed lacked was reported as never in the log.
+/// Regression: the commit that the stale seed lacked was reported as never in the log.
 #[test]
 fn a_part_that_corrects_a_seed_hides_no_commit() {
     let table = HeadTable {
@@ -175,7 +175,7 @@ fn a_part_that_corrects_a_seed_hides_no_commit() {
     assert_eq!((heads.reaches(DB, 5), heads.reaches(DB, 7)), (false, true));
 }
 
-/// After a restart, a commit to a dropped database was reported as never in the log.
+/// Regression: after a restart, a commit to a dropped database was reported as never in the log.
 #[test]
 fn a_database_knows_nothing_of_transactions_from_before_its_creation() {
     let mut heads = created();
