@@ -23,7 +23,7 @@ pub fn start(node: &Arc<Node>) {
     node.spawn(runs::void_abandoned(node.clone()));
 }
 
-/// After a change of leader, each database answers its waiting writers.
+/// After a change of leader, each database responds to its waiting writers.
 async fn follow_leadership(node: Arc<Node>) {
     let mut status = node.consensus().watch();
     let mut last = None;

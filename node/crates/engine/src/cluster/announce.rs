@@ -2,7 +2,7 @@
 //!
 //! A node *announces* itself to the leader as long as the membership has other addresses for it than its
 //! configuration, or lists it without the vote that it wants. It may know no leader, and the leader may not
-//! know its address. So it asks every node that it knows, which also tells them its address.
+//! know its address. So it sends the request to every node that it knows, which thereby learns its address.
 //!
 //! If the leader has moved, too, neither can reach the other. So a leader probes for silent members at its own
 //! `--join` addresses.
@@ -10,10 +10,10 @@
 //! A node also announces itself when it has heard from no leader for a while. That is how it learns that it was removed:
 //! Raft sends nothing to a former member, not even that.
 //!
-//! A member doesn't move while it answers at its old address. The node that claims so is a duplicate, such as a cloned
+//! A member doesn't move while it responds at its old address. The node that claims so is a duplicate, such as a cloned
 //! VM, and stops: two processes with one id could both be elected in a term.
 
-use super::client::{ATTEMPT_TIMEOUT, ask_address};
+use super::client::{ATTEMPT_TIMEOUT, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::serve;
 use super::{membership, parting};
@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
-/// A node that has heard from no leader for this multiple of the usual timeout asks whether it still is a
+/// A node that has heard from no leader for this multiple of the usual timeout checks whether it still is a
 /// member.
 const SILENCE_FACTOR: u32 = 2;
 /// The longest backoff between announcements.
@@ -47,7 +47,7 @@ enum Concern {
     Silence,
 }
 
-/// `known` are this node's addresses in the membership, if it is listed, and `votes` says whether it has a
+/// `known` are this node's addresses in the membership, if it is listed, and `votes` is whether it has a
 /// vote there.
 fn concern(known: Option<&Peer>, votes: bool, me: &Peer, wants_vote: bool, silent: bool) -> Option<Concern> {
     match known {
@@ -59,12 +59,12 @@ fn concern(known: Option<&Peer>, votes: bool, me: &Peer, wants_vote: bool, silen
 }
 
 /// The result of an announcement.
-enum Answer {
-    Heard,
+enum AnnounceResult {
+    Accepted,
     NotMember(String),
     /// The member with this node's id runs at this address.
     Duplicate(String),
-    Not(String),
+    Failed(String),
 }
 
 /// The member with this node's id is running elsewhere, so this node must stop.
@@ -80,7 +80,7 @@ pub struct DuplicateNode {
 
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
 pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
-    // Without a leader nobody else would notify a duplicate, and it might be elected.
+    // Without a leader no other node would notify a duplicate, and it might be elected.
     node.raft().stand_for_election(false);
     if let Some(address) = membership::original(&node, node.id(), &node.peer).await {
         return Err(stop_duplicate(&node, address));
@@ -92,13 +92,13 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
     let tick = config.election_timeout.min(Duration::from_secs(1));
     let mut heard = Instant::now();
     let mut next = Instant::now();
-    let mut pause = tick;
-    let mut complaint = None::<Instant>;
+    let mut backoff = tick;
+    let mut logged_at = None::<Instant>;
     let mut seen = (0, None);
     let mut probed_at = None::<Instant>;
     loop {
         let status = node.raft_status();
-        // A stopping node has lent its vote, and must not ask for it back now.
+        // A stopping node has lent its vote, and must not reclaim it now.
         if status.running.is_err() || node.is_stopping() {
             return Ok(());
         }
@@ -110,8 +110,8 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
             heard = heard.max(at);
         }
         let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
-        let misses_somebody = status.state == ServerState::Leader && status.peers.keys().any(misses);
-        if misses_somebody && probed_at.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
+        let misses_a_member = status.state == ServerState::Leader && status.peers.keys().any(misses);
+        if misses_a_member && probed_at.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
             // If both have moved, a member can't announce itself here. It may be at one of the `--join` addresses.
             let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
             let seeds = config.join.iter().filter(|address| !is_known(address));
@@ -127,54 +127,54 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
         if seen != (status.term, status.leader) {
             // A new leader may succeed where the last one could not.
             seen = (status.term, status.leader);
-            (next, pause) = (Instant::now(), tick);
+            (next, backoff) = (Instant::now(), tick);
         }
         let (known, votes) = (status.peers.get(&status.node_id), status.voters.contains(&status.node_id));
         if has_lent && votes {
-            parting::has_back(&node);
+            parting::clear_lent(&node);
             has_lent = false;
         }
         // The only voter will elect itself shortly, and then announce to itself.
         let will_lead = status.state != ServerState::Leader && status.voters.iter().eq([&status.node_id]);
         match concern(known, votes, &node.peer, wants_vote, silent) {
             None => {
-                (next, pause) = (Instant::now(), tick);
-                if complaint.take().is_some() {
+                (next, backoff) = (Instant::now(), tick);
+                if logged_at.take().is_some() {
                     info!("this node's membership is up to date again");
                 }
             }
             Some(_) if will_lead || Instant::now() < next => {}
             Some(concern) => {
                 match announce(&node, &status, wants_vote).await {
-                    Answer::Heard => debug!(?concern, "announced"),
-                    Answer::NotMember(by) => removed(&node, &by),
-                    Answer::Duplicate(address) => return Err(stop_duplicate(&node, address)),
-                    Answer::Not(why) if concern == Concern::Silence => {
+                    AnnounceResult::Accepted => debug!(?concern, "announced"),
+                    AnnounceResult::NotMember(by) => record_removal(&node, &by),
+                    AnnounceResult::Duplicate(address) => return Err(stop_duplicate(&node, address)),
+                    AnnounceResult::Failed(why) if concern == Concern::Silence => {
                         debug!("no member knows a leader: {why}")
                     }
-                    Answer::Not(why) => {
-                        if complaint.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-                            complaint = Some(Instant::now());
+                    AnnounceResult::Failed(why) => {
+                        if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+                            logged_at = Some(Instant::now());
                             warn!(?concern, "can't update this node's membership yet; retrying: {why}");
                         }
                     }
                 }
-                next = Instant::now() + pause;
-                pause = (2 * pause).min(MAX_BACKOFF);
+                next = Instant::now() + backoff;
+                backoff = (2 * backoff).min(MAX_BACKOFF);
             }
         }
         tokio::time::sleep(tick).await;
     }
 }
 
-/// Whether this node asks for a vote if it has none.
+/// Whether this node requests a vote if it has none.
 pub(crate) fn wants_vote(node: &Node) -> bool {
     let config = node.config();
     !config.non_voter && (parting::has_lent(node) || !config.join.is_empty())
 }
 
-/// Announces this node to the leader. Until that is found, it asks every node that may lead.
-async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Answer {
+/// Announces this node to the leader. Until that is found, it tries every node that may lead.
+async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> AnnounceResult {
     let me = &node.peer;
     let committed = node.raft().committed_position().map(|p| (p.term, p.leader, p.index));
     let request = PeerRequest::Announce {
@@ -186,51 +186,51 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Answer 
     };
     if status.state == ServerState::Leader {
         return match serve(node, request).await {
-            PeerResponse::Index(_) => Answer::Heard,
-            PeerResponse::Duplicate(member) => Answer::Duplicate(member),
-            other => Answer::Not(format!("{other:?}")),
+            PeerResponse::Index(_) => AnnounceResult::Accepted,
+            PeerResponse::Duplicate(member) => AnnounceResult::Duplicate(member),
+            other => AnnounceResult::Failed(format!("{other:?}")),
         };
     }
-    // Asks all at once, as some may not answer.
-    let mut asked = BTreeSet::from([me.raft_addr.clone()]);
+    // The requests are concurrent, as some nodes may not respond.
+    let mut contacted = BTreeSet::from([me.raft_addr.clone()]);
     let known = status.peers.values().map(|peer| &peer.raft_addr).chain(&node.config().join).cloned();
-    let known: Vec<String> = known.filter(|address| asked.insert(address.clone())).collect();
+    let known: Vec<String> = known.filter(|address| contacted.insert(address.clone())).collect();
     let request = &request;
     let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
-    let ask = |address: String| async move {
+    let send = |address: String| async move {
         if !is_known(&address) {
             meet(node, &address).await;
         }
-        let answer = ask_address(node, &address, request, ATTEMPT_TIMEOUT).await;
-        (address, answer.map_err(|error| error.to_string()))
+        let response = call_address(node, &address, request, ATTEMPT_TIMEOUT).await;
+        (address, response.map_err(|error| error.to_string()))
     };
-    let mut answers: FuturesUnordered<_> = known.into_iter().map(ask).collect();
+    let mut responses: FuturesUnordered<_> = known.into_iter().map(send).collect();
     let mut why = "no other member is known".to_owned();
-    while let Some((address, answer)) = answers.next().await {
-        match answer {
-            Ok(PeerResponse::Index(_)) => return Answer::Heard,
-            Ok(PeerResponse::NotMember) => return Answer::NotMember(address),
-            Ok(PeerResponse::Duplicate(member)) => return Answer::Duplicate(member),
+    while let Some((address, response)) = responses.next().await {
+        match response {
+            Ok(PeerResponse::Index(_)) => return AnnounceResult::Accepted,
+            Ok(PeerResponse::NotMember) => return AnnounceResult::NotMember(address),
+            Ok(PeerResponse::Duplicate(member)) => return AnnounceResult::Duplicate(member),
             Ok(PeerResponse::NotLeader(leader)) => {
                 why = format!("{address} does not lead");
-                answers.extend(leader.filter(|leader| asked.insert(leader.clone())).map(ask));
+                responses.extend(leader.filter(|leader| contacted.insert(leader.clone())).map(send));
             }
             Ok(PeerResponse::Refused(reason) | PeerResponse::Unavailable(reason)) => {
                 why = format!("{address}: {reason}");
             }
             Ok(PeerResponse::Hello { .. } | PeerResponse::Report(_) | PeerResponse::Claim { .. }) => {
-                why = format!("{address}: malformed answer");
+                why = format!("{address}: malformed response");
             }
             Err(reason) => why = reason,
         }
     }
-    Answer::Not(why)
+    AnnounceResult::Failed(why)
 }
 
-/// Asks the node at an address for its id. Connections to a member that has moved use that address from now
+/// Requests the id of the node at an address. Connections to a member that has moved use that address from now
 /// on.
 async fn meet(node: &Arc<Node>, address: &str) {
-    let hello = ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await;
+    let hello = call_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await;
     if let Ok(PeerResponse::Hello { node_id, raft_addr, .. }) = hello {
         node.raft().peer_moved(node_id, &raft_addr);
     }
@@ -244,7 +244,7 @@ fn stop_duplicate(node: &Node, address: String) -> DuplicateNode {
     error
 }
 
-fn removed(node: &Arc<Node>, by: &str) {
+fn record_removal(node: &Arc<Node>, by: &str) {
     if node.leadership().removed().is_some() {
         return;
     }
@@ -264,7 +264,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_is_concerned_about() {
+    fn an_announcement_is_due_for_a_new_address_a_vote_or_silence() {
         let peer = |n: u64| Peer { raft_addr: format!("h:{n}"), http_addr: format!("h:1{n}") };
         let known = peer(2);
         let of = |votes, me: u64, wants, silent| concern(Some(&known), votes, &peer(me), wants, silent);

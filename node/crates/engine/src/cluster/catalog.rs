@@ -1,7 +1,7 @@
-//! Creates, drops and verifies databases of the whole cluster, by log entries that the leader appends. This node then
+//! Creates, drops and verifies the cluster's databases, by log entries that the leader appends. This node then
 //! opens its replica.
 
-use crate::cluster::{LeaderError, PeerRequest, ask_leader, read_index};
+use crate::cluster::{LeaderError, PeerRequest, call_leader, read_index};
 use crate::db::apply::applied::Applied;
 use crate::db::database::Database;
 use crate::db::repair::fence::Fence;
@@ -44,7 +44,7 @@ pub async fn open(
 }
 
 /// As [`open`], once `displaced` has no objection to the files: an app opens the file by its name, so the node's own
-/// must be at that place.
+/// file must be at that path.
 pub(crate) async fn open_unless(
     node: &Arc<Node>,
     name: &str,
@@ -61,7 +61,7 @@ pub(crate) async fn open_unless(
     open_when(node, name, create, page_size, &displaced).await
 }
 
-/// The id of the database that has this name in the whole cluster now.
+/// The id of the database that has this name in the cluster now.
 pub async fn find(node: &Arc<Node>, name: &str) -> Result<Option<DbId>, OpenError> {
     Box::pin(catch_up(node, name)).await?;
     Ok(node.registry().id_of(name))
@@ -74,7 +74,8 @@ async fn catch_up(node: &Arc<Node>, name: &str) -> Result<(), OpenError> {
         node.wait_dispatched(newest.index).await;
         Ok(())
     });
-    let caught_up = caught_up.await.unwrap_or_else(|_| Err("this node hasn't all of the log yet".to_owned()));
+    let caught_up =
+        caught_up.await.unwrap_or_else(|_| Err("this node has not caught up with the log yet".to_owned()));
     caught_up.map_err(|why| {
         OpenError::Unavailable(format!("can't tell whether there is a database {name}: {why}"))
     })
@@ -91,7 +92,7 @@ async fn open_when(
     let late = |what: &str| OpenError::Unavailable(format!("{what} took too long; try again"));
     let mut deadline = Instant::now() + OPEN_TIMEOUT;
     let ready = timeout_at(deadline, node.wait_ready()).await;
-    ready.map_err(|_| late("reading the log again after the start"))?;
+    ready.map_err(|_| late("replaying the log after the start"))?;
     let id = match node.registry().id_of(name) {
         Some(id) => id,
         None if !create => return Err(OpenError::NotFound(name.to_owned())),
@@ -129,7 +130,7 @@ async fn open_when(
         drop(database);
         sleep(REPAIR_POLL_INTERVAL).await;
     };
-    has_pages(name, database.page_size, page_size)?;
+    check_page_size(name, database.page_size, page_size)?;
     if let Some(why) = database.fenced() {
         return Err(OpenError::Unavailable(format!("{name} is fenced on this node: {why}")));
     }
@@ -150,7 +151,7 @@ pub async fn create(
     let id = create_by(node, name, page_size.unwrap_or(PageSize::DEFAULT), deadline).await?;
     let has = node.registry().page_size_of(id);
     let has = has.ok_or_else(|| OpenError::Unavailable(format!("{name} was dropped again")))?;
-    has_pages(name, has, page_size)?;
+    check_page_size(name, has, page_size)?;
     Ok((id, has))
 }
 
@@ -162,7 +163,7 @@ async fn create_by(
 ) -> Result<DbId, OpenError> {
     let request = PeerRequest::CreateDatabase { name: name.to_owned(), page_size: page_size.get() };
     let left = deadline.saturating_duration_since(Instant::now());
-    let index = ask_leader(node, request, left).await.map_err(|error| match error {
+    let index = call_leader(node, request, left).await.map_err(|error| match error {
         LeaderError::Refused(why) => OpenError::Invalid(why),
         LeaderError::Unavailable(why) => OpenError::Unavailable(format!("can't create {name}: {why}")),
     })?;
@@ -173,7 +174,7 @@ async fn create_by(
 
 /// Fails if a database has another page size than requested. Of several creations at the same time, the first
 /// in the log counts.
-fn has_pages(name: &str, has: PageSize, wanted: Option<PageSize>) -> Result<(), OpenError> {
+fn check_page_size(name: &str, has: PageSize, wanted: Option<PageSize>) -> Result<(), OpenError> {
     match wanted.filter(|wanted| *wanted != has) {
         Some(wanted) => Err(OpenError::Invalid(format!("{name} has pages of {has} bytes, not of {wanted}"))),
         None => Ok(()),
@@ -183,9 +184,11 @@ fn has_pages(name: &str, has: PageSize, wanted: Option<PageSize>) -> Result<(), 
 /// Drops a database on all nodes; on this one before this returns.
 pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
     let deadline = Instant::now() + timeout;
-    let index = ask_leader(node, PeerRequest::DropDatabase { id: id.0 }, timeout).await?;
+    let index = call_leader(node, PeerRequest::DropDatabase { id: id.0 }, timeout).await?;
     let applied = timeout_at(deadline, node.wait_dispatched(index)).await;
-    applied.map_err(|_| LeaderError::Unavailable("dropping it takes long; look again".into()))
+    applied.map_err(|_| {
+        LeaderError::Unavailable("the drop is committed, but this node has not applied it yet".into())
+    })
 }
 
 /// Has all nodes record their checksums at one entry, and returns its index.
@@ -195,5 +198,5 @@ pub async fn verify(
     scrub: bool,
     deadline: Duration,
 ) -> Result<u64, LeaderError> {
-    ask_leader(node, PeerRequest::Verify { files, scrub }, deadline).await
+    call_leader(node, PeerRequest::Verify { files, scrub }, deadline).await
 }

@@ -69,8 +69,8 @@ pub(super) async fn serve(
         }
         return Ok(claim(Some(number)));
     }
-    let answer = node.claims.table(term).ask(app, who, address, now);
-    let before = match answer {
+    let response = node.claims.table(term).ask(app, who, address, now);
+    let before = match response {
         ClaimAnswer::Held(number) => return Ok(claim(Some(number))),
         ClaimAnswer::Taken { node, address } => {
             return Ok(PeerResponse::Claim { number: None, node_id: Some(node), address });
@@ -88,9 +88,9 @@ pub(super) async fn serve(
         Err(error) => return Err(PeerResponse::Unavailable(error.to_string())),
     };
     if !node.claims.table(term).take(app, who, number, crate::runtime::clock::now()) {
-        return Err(PeerResponse::Unavailable("it was asked for twice".into()));
+        return Err(PeerResponse::Unavailable("the claim was requested twice".into()));
     }
-    info!(app, node = who.node, "runs there from now on");
+    info!(app, node = who.node, "granted the claim to run the app");
     Ok(claim(Some(number)))
 }
 
@@ -134,7 +134,7 @@ impl Claim {
         Claim { node, session, app, address, state, number: None }
     }
 
-    /// How it stands.
+    /// Subscribes to the claim's state.
     pub(crate) fn state(&self) -> watch::Receiver<ClaimState> {
         self.state.subscribe()
     }
@@ -147,13 +147,13 @@ impl Claim {
         });
     }
 
-    /// Asks for the claim until the node has it, then keeps it, and returns when it is lost.
+    /// Requests the claim until the node has it, then renews it, and returns when it is lost.
     pub(crate) async fn keep(&mut self) {
         let mut status = self.node.consensus().watch();
         let mut renewed = Instant::now();
         let mut behind = 0;
         loop {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             let leader = {
                 let status = status.borrow_and_update();
                 (status.term, status.leader)
@@ -165,18 +165,18 @@ impl Claim {
                 address: self.address.clone(),
                 number: self.number,
             };
-            // Gives the claim up in time, even without an answer.
+            // Gives the claim up in time, even without a response.
             let left = LOCAL_EXPIRY.saturating_sub(renewed.elapsed());
             let limit = if self.number.is_some() { left.min(RENEW_TIMEOUT) } else { ATTEMPT_TIMEOUT };
-            let answer = attempt(&self.node, &request, limit, limit).await;
-            let holder = match answer {
+            let response = attempt(&self.node, &request, limit, limit).await;
+            let holder = match response {
                 PeerResponse::Claim { node_id, .. } => node_id,
                 _ => None,
             };
             self.node.apps.update_claim(self.session, |report| report.holder = holder);
-            let pause = match answer {
+            let delay = match response {
                 PeerResponse::Claim { number: Some(number), .. } => {
-                    renewed = asked;
+                    renewed = sent_at;
                     if self.number.replace(number) != Some(number) {
                         self.node.claims.hold(number);
                     }
@@ -214,7 +214,7 @@ impl Claim {
             }
             // A new leader learns of the claim at once.
             let changed = status.wait_for(|now| (now.term, now.leader) != leader);
-            if let Ok(Err(_)) = timeout(pause, changed).await {
+            if let Ok(Err(_)) = timeout(delay, changed).await {
                 return self.lose("the node is stopping");
             }
         }
@@ -227,7 +227,7 @@ impl Claim {
         }
     }
 
-    /// Notes that the claim is lost. A command on standby wasn't notified that it had one, so it asks again.
+    /// Notes that the claim is lost. A command on standby wasn't notified that it had one, so it requests it again.
     fn lose(&mut self, why: &str) {
         if let Some(number) = self.number.take() {
             self.node.claims.lose(number);
@@ -237,7 +237,7 @@ impl Claim {
         }
     }
 
-    /// The leader refuses the claim for good.
+    /// The leader refuses the claim permanently.
     fn refuse(&mut self, why: &str) {
         self.lose(why);
         self.set(ClaimState::Lost(why.to_owned()));

@@ -51,9 +51,9 @@ impl Attempts {
         Some(self.deadline.saturating_duration_since(Instant::now())).filter(|left| !left.is_zero())
     }
 
-    /// The result, if an answer is definite.
-    pub(super) fn settled(&mut self, answer: PeerResponse) -> Option<Result<u64, LeaderError>> {
-        self.why = match answer {
+    /// The result, if a response is definite.
+    pub(super) fn settled(&mut self, response: PeerResponse) -> Option<Result<u64, LeaderError>> {
+        self.why = match response {
             PeerResponse::Index(index) => return Some(Ok(index)),
             PeerResponse::Refused(why) => return Some(Err(LeaderError::Refused(why))),
             PeerResponse::Unavailable(why) => why,
@@ -62,7 +62,7 @@ impl Attempts {
             | PeerResponse::NotMember
             | PeerResponse::Duplicate(_)
             | PeerResponse::Report(_)
-            | PeerResponse::Claim { .. } => "malformed answer from the leader".into(),
+            | PeerResponse::Claim { .. } => "malformed response from the leader".into(),
         };
         None
     }
@@ -74,7 +74,7 @@ impl Attempts {
 }
 
 /// Has the leader serve a request, whichever node that is, and returns the index to wait for.
-pub async fn ask_leader(
+pub async fn call_leader(
     node: &Arc<Node>,
     request: PeerRequest,
     timeout: Duration,
@@ -82,15 +82,15 @@ pub async fn ask_leader(
     let mut attempts = Attempts::within(timeout);
     while let Some(left) = attempts.next().await {
         // Boxed, as it takes several KiB, which each caller's future would contain and copy.
-        let answer = Box::pin(attempt(node, &request, left, ATTEMPT_TIMEOUT)).await;
-        if let Some(result) = attempts.settled(answer) {
+        let response = Box::pin(attempt(node, &request, left, ATTEMPT_TIMEOUT)).await;
+        if let Some(result) = attempts.settled(response) {
             return result;
         }
     }
     Err(attempts.failed())
 }
 
-/// Asks the leader once for an index that a quorum confirms as committed.
+/// Requests from the leader, in one attempt, an index that a quorum confirms as committed.
 pub fn read_index(node: Arc<Node>) -> BoxFuture<'static, Confirmation> {
     Box::pin(async move {
         let request = PeerRequest::ReadIndex { confirm: true };
@@ -99,17 +99,18 @@ pub fn read_index(node: Arc<Node>) -> BoxFuture<'static, Confirmation> {
             PeerResponse::Refused(why) => Confirmation::Refused(why),
             PeerResponse::Unavailable(why) => Confirmation::Failed(why),
             PeerResponse::NotLeader(_) => Confirmation::Failed("there is no leader at present".into()),
-            other => Confirmation::Failed(format!("malformed answer from the leader: {other:?}")),
+            other => Confirmation::Failed(format!("malformed response from the leader: {other:?}")),
         }
     })
 }
 
-/// One attempt at having the leader serve a request: within `here` if this node leads, else within `there`.
+/// One attempt at having the leader serve a request: within `local_timeout` if this node leads,
+/// else within the shorter of both timeouts.
 pub(super) async fn attempt(
     node: &Arc<Node>,
     request: &PeerRequest,
-    here: Duration,
-    there: Duration,
+    local_timeout: Duration,
+    remote_timeout: Duration,
 ) -> PeerResponse {
     if let Some(why) = node.leadership().removed() {
         return PeerResponse::Refused(why);
@@ -117,16 +118,16 @@ pub(super) async fn attempt(
     let status = node.raft_status();
     match status.leader {
         Some(leader) if leader == node.id() => {
-            let served = timeout(here, serve(node, request.clone())).await;
-            served.unwrap_or_else(|_| PeerResponse::Unavailable("no quorum answered in time".into()))
+            let served = timeout(local_timeout, serve(node, request.clone())).await;
+            served.unwrap_or_else(|_| PeerResponse::Unavailable("no quorum responded in time".into()))
         }
         Some(leader) => {
             let committed = status.committed_index.max(status.applied_index).unwrap_or(0);
             let replaced = replaced(node.consensus().watch(), status.term, leader);
             let response = tokio::select! {
                 biased;
-                response = ask(node, leader, request, there.min(here)) => response,
-                // The leader may be dead, and never answer.
+                response = call(node, leader, request, remote_timeout.min(local_timeout)) => response,
+                // The leader may be dead, and never respond.
                 Ok(_) = replaced, if request.may_be_repeated() => {
                     PeerResponse::Unavailable("another node leads by now".into())
                 }
@@ -135,7 +136,7 @@ pub(super) async fn attempt(
                 PeerResponse::Unavailable(why) => {
                     PeerResponse::Unavailable(format!("leader (node {leader}): {why}"))
                 }
-                // A new leader may not know all commits yet. If this lasts, nodes were restored from older copies,
+                // A new leader may not know all commits yet. If this lasts, nodes were restored from older backups,
                 // and this one has entries that the cluster lacks.
                 PeerResponse::Index(index)
                     if matches!(request, PeerRequest::ReadIndex { .. }) && index < committed =>
@@ -151,8 +152,8 @@ pub(super) async fn attempt(
     }
 }
 
-/// Asks another member, in one attempt.
-pub async fn ask(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: Duration) -> PeerResponse {
+/// Sends a request to another member, in one attempt.
+pub async fn call(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: Duration) -> PeerResponse {
     match node.consensus().request(id, request.message(), deadline).await {
         Ok(bytes) => PeerResponse::decode(&bytes),
         Err(older @ RequestError::Older) => PeerResponse::Refused(older.to_string()),
@@ -160,8 +161,8 @@ pub async fn ask(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: 
     }
 }
 
-/// Asks the node at an address, in one attempt.
-pub(super) async fn ask_address(
+/// Sends a request to the node at an address, in one attempt.
+pub(super) async fn call_address(
     node: &Arc<Node>,
     address: &str,
     request: &PeerRequest,

@@ -1,8 +1,8 @@
 //! Computes the time from the clocks of all voters. Transactions get the leader's time, and one wrong clock
-//! must not change it when the leader changes. So each node regularly asks the others, and corrects its time
+//! must not change it when the leader changes. So each node regularly polls the others, and corrects its time
 //! by the median.
 
-use super::client::ask;
+use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use crate::node::commit_clock::SteadyClock;
@@ -14,12 +14,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The longest interval between comparisons with other nodes. It is shorter at first, as answers are inexact while
+/// The longest interval between comparisons with other nodes. It is shorter at first, as responses are inexact while
 /// nodes start.
 const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(10);
-/// Answers that take longer are ignored, as the time in them may be wrong by half of that.
+/// Responses that take longer are ignored, as the time in them may be wrong by half of that.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How often this node checks whether somebody has set its clock.
+/// How often this node checks whether its clock was set.
 const STEP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Clocks that differ by no more than this many milliseconds aren't corrected.
 const SKEW_TOLERANCE_MS: i64 = 500;
@@ -39,15 +39,15 @@ pub async fn run(node: Weak<Node>) {
         Some(node) => last_date(&node).await,
         None => return,
     };
-    let (mut next, mut pause) = (Instant::now(), STEP_POLL_INTERVAL);
+    let (mut next, mut interval) = (Instant::now(), STEP_POLL_INTERVAL);
     while let Some(node) = node.upgrade() {
         if !node.machine().commit_clock().is_compared() {
-            (next, pause) = (Instant::now(), STEP_POLL_INTERVAL);
+            (next, interval) = (Instant::now(), STEP_POLL_INTERVAL);
         }
         if Instant::now() >= next {
             compare(&node, stored).await;
-            next = Instant::now() + pause;
-            pause = (2 * pause).min(MAX_COMPARE_INTERVAL);
+            next = Instant::now() + interval;
+            interval = (2 * interval).min(MAX_COMPARE_INTERVAL);
         }
         drop(node);
         sleep(STEP_POLL_INTERVAL).await;
@@ -67,7 +67,8 @@ async fn last_date(node: &Node) -> Option<u64> {
     None
 }
 
-/// Compares this node's clock with those of the other voters, as their answers come. `stored` is the log's time at the start.
+/// Compares this node's clock with those of the other voters, as their responses arrive.
+/// `stored` is the log's time at the start.
 async fn compare(node: &Arc<Node>, stored: Option<u64>) {
     let commit_clock = node.machine().commit_clock();
     let own = SteadyClock::read();
@@ -77,12 +78,12 @@ async fn compare(node: &Arc<Node>, stored: Option<u64>) {
         commit_clock.correct(own, 0);
     }
     let before = commit_clock.correction(own);
-    let mut asked: FuturesUnordered<_> = others.into_iter().map(|id| difference(node, id, own)).collect();
+    let mut pending: FuturesUnordered<_> = others.into_iter().map(|id| difference(node, id, own)).collect();
     let mut found = Vec::new();
-    while let Some(answer) = asked.next().await {
-        found.extend(answer);
-        // The log overrules an earlier correction only if no further answer can.
-        let log = commit_clock.of_log().max(stored).filter(|_| before.is_none() || asked.is_empty());
+    while let Some(response) = pending.next().await {
+        found.extend(response);
+        // The log overrules an earlier correction only if no further response can.
+        let log = commit_clock.of_log().max(stored).filter(|_| before.is_none() || pending.is_empty());
         if let Some(correction) = correction(&found, before, log.map(|time| own.until(time))) {
             commit_clock.correct(own, correction);
         }
@@ -107,22 +108,22 @@ fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> O
     }
 }
 
-/// Asks another node for its time. Earlier versions don't report it.
+/// Measures the offset of another node's clock. Earlier versions don't report their time.
 async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Difference> {
-    let asked = Instant::now();
-    let answer = ask(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await;
-    let PeerResponse::Hello { time: Some(time), .. } = answer else { return None };
-    let way = asked.elapsed().as_millis() as i64 / 2;
-    // Each of the times is cut to a millisecond.
-    Some(Difference { ahead: own.until(time) + way, within: way + 3 })
+    let sent_at = Instant::now();
+    let response = call(node, id, &PeerRequest::Hello, PROBE_TIMEOUT).await;
+    let PeerResponse::Hello { time: Some(time), .. } = response else { return None };
+    let one_way = sent_at.elapsed().as_millis() as i64 / 2;
+    // Each of the times is truncated to milliseconds.
+    Some(Difference { ahead: own.until(time) + one_way, within: one_way + 3 })
 }
 
-/// The correction by which a node's clock agrees with most.
+/// The correction that sets this node's clock to the median of all clocks.
 fn median(mut clocks: Vec<Difference>) -> i64 {
     clocks.push(Difference { ahead: 0, within: 0 });
     clocks.sort_unstable_by_key(|clock| clock.ahead);
     let middle = (clocks.len() - 1) / 2;
-    // Of two in the middle, the one that changes less.
+    // With an even number of clocks, pick the median with the smaller offset.
     let found = match clocks.len() % 2 {
         0 => clocks[middle..=middle + 1].iter().min_by_key(|clock| clock.ahead.abs()),
         _ => clocks.get(middle),
@@ -163,7 +164,7 @@ mod tests {
     }
 
     /// A node started with its clock two hours behind while another was down. When it led, the log's time stood still,
-    /// and restores by time had transactions that came later.
+    /// and point-in-time restores included later transactions.
     #[test]
     fn the_log_decides_between_two_clocks() {
         const HOUR: i64 = 3_600_000;
@@ -182,7 +183,8 @@ mod tests {
         }
     }
 
-    /// Corrections were 100 ms too small, whatever had been measured, so restores by time had transactions of 100 ms later.
+    /// Corrections were 100 ms too small, whatever had been measured, so point-in-time restores included
+    /// transactions of 100 ms later.
     #[test]
     fn a_correction_is_as_exact_as_what_was_measured() {
         for within in [2, 250] {

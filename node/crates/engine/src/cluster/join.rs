@@ -1,6 +1,6 @@
 //! Joins the configured cluster, or bootstraps a new one with other nodes.
 
-use super::client::{ATTEMPT_TIMEOUT, RETRY_DELAY, ask_address};
+use super::client::{ATTEMPT_TIMEOUT, RETRY_DELAY, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use futures_util::StreamExt;
@@ -82,22 +82,22 @@ pub enum EnterError {
 
 /// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
 ///
-/// The cluster has accepted it as soon as a leader sends it anything. From then on it must not ask to join:
+/// The cluster has accepted it as soon as a leader sends it anything. From then on it must not request to join:
 /// it may have been removed meanwhile, and would return by itself. `announce.rs` does the rest.
 ///
-/// A leader sends to it only after it has been admitted. It asks for that first: its id may be that of a voter, whose
+/// A leader sends to it only after it has been admitted. It requests admission first: its id may be that of a voter, whose
 /// disk was lost.
 pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), EnterError> {
     let me = node.peer.clone();
     if !node.raft().is_admitted() {
         let (raft_addr, http_addr) = (me.raft_addr.clone(), me.http_addr.clone());
         let request = PeerRequest::MayJoin { node_id: node.id(), raft_addr, http_addr };
-        ask_to_join(node, addresses, &request, ATTEMPT_TIMEOUT).await?;
+        request_join(node, addresses, &request, ATTEMPT_TIMEOUT).await?;
         admit(node).await?;
     }
     let request =
         PeerRequest::Join { node_id: node.id(), raft_addr: me.raft_addr, http_addr: me.http_addr, voter };
-    ask_to_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
+    request_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
 }
 
 /// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the
@@ -111,11 +111,11 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Ent
     if !is_alone || others.is_empty() || others.len() < addresses.len() {
         return Ok(());
     }
-    let ask = |address| async move {
-        (address, ask_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await)
+    let greet = |address| async move {
+        (address, call_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await)
     };
-    for (address, answer) in join_all(others.iter().map(|address| ask(*address))).await {
-        match answer {
+    for (address, response) in join_all(others.iter().map(|address| greet(*address))).await {
+        match response {
             Err(why) if is_of_another_key(&why) => {
                 return Err(EnterError::OtherCluster(address.to_string()));
             }
@@ -140,20 +140,20 @@ pub async fn admit(node: &Arc<Node>) -> Result<(), EnterError> {
     Ok(())
 }
 
-/// Asks the leader for one of the two steps of joining, until it gets a definite answer.
+/// Sends the leader one of the two requests of joining, until it gets a definite response.
 ///
 /// Each address has a task of its own, so that a slow node, or one without a cluster, doesn't delay the
 /// others.
-async fn ask_to_join(
+async fn request_join(
     node: &Arc<Node>,
     addresses: &[String],
     request: &PeerRequest,
     timeout: Duration,
 ) -> Result<(), EnterError> {
     let addresses: BTreeSet<&String> = addresses.iter().collect();
-    let mut asked: FuturesUnordered<_> =
-        addresses.into_iter().map(|address| ask_one_to_join(node, address, request, timeout)).collect();
-    asked.next().await.unwrap_or(Ok(()))
+    let mut requests: FuturesUnordered<_> =
+        addresses.into_iter().map(|address| request_join_at(node, address, request, timeout)).collect();
+    requests.next().await.unwrap_or(Ok(()))
 }
 
 /// The addresses that a name has now: a DNS name may stand for all nodes, this one included. One that has a single address, or
@@ -165,49 +165,49 @@ async fn resolve(name: &str) -> Vec<String> {
     if all.len() > 1 { all.iter().map(SocketAddr::to_string).collect() } else { vec![name.to_owned()] }
 }
 
-/// Asks the node at an address, and the leader that it names. If it is a name with several addresses, they take turns.
-async fn ask_one_to_join(
+/// Sends the request to the node at an address, and follows a redirect to the leader. A name's addresses take turns.
+async fn request_join_at(
     node: &Arc<Node>,
     address: &str,
     request: &PeerRequest,
     timeout: Duration,
 ) -> Result<(), EnterError> {
-    let mut complaint = Instant::now();
+    let mut logged_at = Instant::now();
     let mut round = 0;
     while !node.raft().is_initialized() {
         let mut all = resolve(address).await;
         let mut address = all.swap_remove(round % all.len());
         round += 1;
-        let mut answer = ask_address(node, &address, request, timeout).await;
-        if let Ok(PeerResponse::NotLeader(Some(leader))) = answer {
-            answer = ask_address(node, &leader, request, timeout).await;
+        let mut response = call_address(node, &address, request, timeout).await;
+        if let Ok(PeerResponse::NotLeader(Some(leader))) = response {
+            response = call_address(node, &leader, request, timeout).await;
             address = leader;
         }
-        match answer {
+        match response {
             Ok(PeerResponse::Index(_)) => return Ok(()),
-            // A cluster of an earlier version takes nodes in without that question.
+            // A cluster of an earlier version admits nodes without `MayJoin`.
             Err(RequestError::Older) => {
                 warn!(address, "runs a version of Quire that doesn't check who joins");
                 return Ok(());
             }
             Ok(PeerResponse::Refused(why)) => return Err(EnterError::Refused { address, why }),
-            // Not now: added, perhaps, but not caught up yet, or without a quorum. It is asked again.
+            // This node may be added but not caught up yet, or the cluster has no quorum. Retry.
             Ok(PeerResponse::Unavailable(why)) => info!(address, "not joined yet: {why}"),
             Ok(_) => {}
-            Err(why) if complaint.elapsed() > LOG_INTERVAL => {
+            Err(why) if logged_at.elapsed() > LOG_INTERVAL => {
                 let hint = if is_of_another_key(&why) {
                     OTHER_KEY
                 } else {
                     "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
                 };
                 warn!(address, "can't join yet: {why}{hint}");
-                complaint = Instant::now();
+                logged_at = Instant::now();
             }
             Err(_) => {}
         }
         tokio::time::sleep(2 * RETRY_DELAY).await;
     }
-    info!("taken in by the cluster");
+    info!("accepted by the cluster");
     Ok(())
 }
 
@@ -215,9 +215,9 @@ async fn ask_one_to_join(
 /// none belongs to a cluster. The node with the lowest id starts the cluster. If one belongs to a cluster,
 /// this node joins that. `start` starts it, with these voters and the archive that any of them has.
 ///
-/// Voters of a first membership have votes and empty logs. So each is admitted before there is one, and only when none
-/// of the others has a cluster: a node whose disk was lost finds one that has, and is on its way to join then. And who
-/// starts the cluster waits until all are admitted, as it names nobody whose directory could still be a lost disk's.
+/// The voters of the first membership vote with empty logs. So each is admitted before that membership exists, and only
+/// if none of the others has a cluster: a node that has lost its disk finds one that has, and joins instead. The node
+/// that starts the cluster waits until all are admitted, so that no first voter is a former member with a lost disk.
 pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     node: &Arc<Node>,
     addresses: &[String],
@@ -225,7 +225,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     voter: bool,
     start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), E>,
 ) -> Result<(), EnterError> {
-    let mut complaint = Instant::now();
+    let mut logged_at = Instant::now();
     loop {
         let mut met = BTreeMap::from([(node.id(), node.peer.clone())]);
         let mut archives = BTreeSet::from_iter(node.archive().url());
@@ -237,7 +237,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
             return Err(EnterError::TooManyAddresses { found: all.len(), expect });
         }
         for address in &all {
-            match ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
+            match call_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
                 Ok(PeerResponse::Hello {
                     node_id,
                     initialized,
@@ -261,7 +261,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
                     let (address, response) = (address.clone(), Box::new(other));
                     return Err(EnterError::UnexpectedResponse { address, response });
                 }
-                Err(why) if is_of_another_key(&why) && complaint.elapsed() > LOG_INTERVAL => {
+                Err(why) if is_of_another_key(&why) && logged_at.elapsed() > LOG_INTERVAL => {
                     warn!(address, "not met yet: {why}{OTHER_KEY}");
                 }
                 Err(why) => debug!(address, "not met yet: {why}"),
@@ -282,7 +282,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
                 return Ok(());
             }
             info!("joining the cluster that another node has; that takes a majority of its voters");
-            // A cluster without a quorum takes nobody in, and its last nodes may lose their disks, too.
+            // A cluster without a quorum admits no node, and its last nodes may lose their disks, too.
             match timeout(JOIN_ROUND_TIMEOUT, join_cluster(node, addresses, voter)).await {
                 Ok(joined) => return joined,
                 Err(_) => continue,
@@ -299,10 +299,10 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
             }
             return start(met, archives.pop_first()).await.map_err(|error| EnterError::Start(error.into()));
         }
-        if complaint.elapsed() > LOG_INTERVAL {
+        if logged_at.elapsed() > LOG_INTERVAL {
             let met: Vec<_> = met.keys().collect();
             info!(?met, expect, "waiting for the nodes that are to start the cluster");
-            complaint = Instant::now();
+            logged_at = Instant::now();
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -1,7 +1,7 @@
-//! Asks the leader for what this node's writers need: leases, proposals, and the outcome of a proposal; over Raft's
-//! request streams. The database's lessor answers (`db/write/`). The bytes: `message.rs`.
+//! Requests to the leader for this node's writers, over Raft's request streams: leases, proposals, and the outcome of a
+//! proposal. The database's lessor responds (`db/write/`). `message.rs` defines the wire format.
 //!
-//! - **Acquire** is answered when the lease is granted, or the wait is over. The node repeats it, over elections, for
+//! - **Acquire** gets its response when the lease is granted, or the wait is over. The node repeats it, over elections, for
 //!   as long as the session waits, and returns a lease that comes too late.
 //! - **Propose** is sent once, to the node that granted the lease, and never again: the lease ends with its
 //!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown,
@@ -9,13 +9,13 @@
 //!   barrier: what isn't in the log before the barrier never will be.
 //! - **Release** may be lost: the lease then ends with the session's next attempt, or by time. After a commit there is
 //!   none, as the lessor sees the commit itself.
-//! - The next lease may come with the answer to a Propose (`db/write/prefetch.rs`). If that answer is lost, the
+//! - The next lease may come with the response to a Propose (`db/write/prefetch.rs`). If that response is lost, the
 //!   lease ends as if its Release was.
-//! - **Probe** goes the other way: the leader asks the node of a lease's holder whether the holder is alive
+//! - **Probe** goes the other way: the leader checks with the node of a lease's holder whether the holder is alive
 //!   (`db/write/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
 //!
-//! No answer carries the outcome itself: this node learns it from its own log. So the leader tells the members that ask
-//! for leases at once what was committed (`Raft::notify_eagerly`).
+//! No response carries the outcome itself: this node learns it from its own log. So the leader notifies the members that
+//! request leases of each commit at once (`Raft::notify_eagerly`).
 
 pub(crate) mod message;
 
@@ -29,8 +29,8 @@ use crate::node::Node;
 use crate::runtime::clock;
 use crate::runtime::consensus::replaced;
 use bytes::Bytes;
-pub use message::is_one;
-use message::{LeaseAnswer, LeaseRequest};
+pub use message::is_lease_request;
+use message::{LeaseRequest, LeaseResponse};
 use quire_node_core::command::{Command, DbId, date};
 use quire_node_core::lease::{Lease, ProbeReply, SessionId, Who};
 use quire_raft::{Message, NodeId, ProposeError, RequestError};
@@ -43,11 +43,11 @@ use tracing::{debug, warn};
 
 /// The longest wait for a lease in one request.
 const MAX_WAIT: Duration = Duration::from_secs(10);
-/// How much longer than that the answer may take. A lease that comes then is returned.
+/// How much longer than that the response may take. A lease that comes then is returned.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
-/// Timeout for the answer to a proposal; longer than Raft's own.
+/// Timeout for the response to a proposal; longer than Raft's own.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// The remaining timeout once another node leads, as the old leader may still answer.
+/// The remaining timeout once another node leads, as the old leader may still respond.
 const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the leader to open a database's files.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,35 +61,35 @@ const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
 /// A token that no lease has.
 const NO_TOKEN: u64 = 0;
 
-/// The answer of a node that hasn't opened its databases yet.
+/// The response of a node that hasn't opened its databases yet.
 pub fn starting() -> Bytes {
-    LeaseAnswer::refused("the node is starting").encode()
+    LeaseResponse::refused("the node is starting").encode()
 }
 
 /// Serves a request of another node.
 pub async fn serve(node: &Arc<Node>, from: NodeId, bytes: Bytes) -> Bytes {
     let Some(request) = LeaseRequest::decode(&bytes) else {
-        return LeaseAnswer::refused(message::why_not(&bytes)).encode();
+        return LeaseResponse::refused(message::decode_error(&bytes)).encode();
     };
     // A proposal is dated in place if this is the only reference to its bytes.
     drop(bytes);
-    answer(node, from, request).await.encode()
+    handle(node, from, request).await.encode()
 }
 
-async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseAnswer {
+async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseResponse {
     let status = node.raft_status();
     let is_probe = matches!(request, LeaseRequest::Probe { .. });
     if status.leader != Some(node.id()) && !is_probe {
-        return LeaseAnswer::NotLeader;
+        return LeaseResponse::NotLeader;
     }
     if !status.peers.contains_key(&from) {
-        return LeaseAnswer::refused(format!("node {from} is not a member of this cluster"));
+        return LeaseResponse::refused(format!("node {from} is not a member of this cluster"));
     }
     let database = match timeout(OPEN_TIMEOUT, node.registry().open(request.database())).await {
         Ok(Ok(Some(database))) => database,
-        Ok(Ok(None)) => return LeaseAnswer::refused("the leader does not know the database yet"),
-        Ok(Err(why)) => return LeaseAnswer::refused(format!("on the leader, {why}")),
-        Err(_) => return LeaseAnswer::refused("the leader has not opened the database in time"),
+        Ok(Ok(None)) => return LeaseResponse::refused("the leader does not know the database yet"),
+        Ok(Err(why)) => return LeaseResponse::refused(format!("on the leader, {why}")),
+        Err(_) => return LeaseResponse::refused("the leader has not opened the database in time"),
     };
     match request {
         LeaseRequest::Acquire { session, ticket, incarnation, wait_ms, attempts, claim, .. } => {
@@ -97,32 +97,34 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
             if let Some((fault, why)) = full.or_else(|| Some(("stalled", node.disk_stalled()?))) {
                 // This leader hands over if another node can lead, which the app's next attempt finds.
                 let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
-                return LeaseAnswer::Refused(Refusal::new(RefusalCode::Unavailable, why));
+                return LeaseResponse::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
             node.consensus().notify_eagerly(from);
             let deadline = clock::now() + Duration::from_millis(wait_ms.into()).min(MAX_WAIT);
             let mut lease = database.write_path(|path| {
                 path.acquire_remote(Who { node: from, session }, (ticket, attempts), incarnation, deadline)
             });
-            let answer = loop {
+            let response = loop {
                 match tokio::time::timeout_at(deadline.into(), &mut lease).await {
                     // Checked only now, as the request may have waited for long.
                     Ok(Ok(Ok(lease))) if !claims::allows(node, claim) => {
                         database.write_path(|path| path.release_remote(from, lease.token, false));
-                        break LeaseAnswer::refused(claims::NOT_HERE);
+                        break LeaseResponse::refused(claims::NOT_HERE);
                     }
-                    Ok(Ok(Ok(lease))) => break LeaseAnswer::Leased(lease),
-                    // Its node finds the leader itself.
+                    Ok(Ok(Ok(lease))) => break LeaseResponse::Leased(lease),
+                    // The requesting node finds the leader itself.
                     Ok(Ok(Err(refusal))) if refusal.code == RefusalCode::NotLeader => {
-                        break LeaseAnswer::NotLeader;
+                        break LeaseResponse::NotLeader;
                     }
-                    Ok(Ok(Err(refusal))) => break LeaseAnswer::Refused(refusal),
-                    Ok(Err(_)) => break LeaseAnswer::refused("the session has asked anew"),
+                    Ok(Ok(Err(refusal))) => break LeaseResponse::Refused(refusal),
+                    Ok(Err(_)) => {
+                        break LeaseResponse::refused("a newer request of the session has replaced this one");
+                    }
                     Err(_) => database.poll_writers(),
                 }
             };
             node.consensus().notify_eagerly(from);
-            answer
+            response
         }
         LeaseRequest::Propose { token, ahead, command, .. } => {
             node.consensus().notify_eagerly(from);
@@ -130,7 +132,7 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
                 database.write_path(|path| path.accept_proposal(from, token, header)).map(|()| header.id)
             });
             match accepted {
-                Err(error) => LeaseAnswer::refused(error.to_string()),
+                Err(error) => LeaseResponse::refused(error.to_string()),
                 Ok(id) => {
                     // In a task of its own, as it must not be cancelled halfway.
                     let (ours, known) = (node.clone(), database.clone());
@@ -144,22 +146,22 @@ async fn answer(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseA
                                     path.grant_prefetch(Who { node: from, session }, ticket)
                                 })
                             });
-                            lease.map_or(LeaseAnswer::Done(0), LeaseAnswer::Leased)
+                            lease.map_or(LeaseResponse::Done(0), LeaseResponse::Leased)
                         }
-                        Ok(ProposalFate::NotProposed(why)) => LeaseAnswer::refused(why),
-                        Ok(ProposalFate::Unknown(why)) => LeaseAnswer::Unknown(why),
-                        Err(error) => LeaseAnswer::Unknown(error.to_string()),
+                        Ok(ProposalFate::NotProposed(why)) => LeaseResponse::refused(why),
+                        Ok(ProposalFate::Unknown(why)) => LeaseResponse::Unknown(why),
+                        Err(error) => LeaseResponse::Unknown(error.to_string()),
                     }
                 }
             }
         }
         LeaseRequest::Release { token, linger, .. } => {
             database.write_path(|path| path.release_remote(from, token, linger));
-            LeaseAnswer::Done(0)
+            LeaseResponse::Done(0)
         }
         LeaseRequest::Probe { token, session, .. } => match database.probe_writer(session, token) {
-            Some(reply) => LeaseAnswer::Probed(reply),
-            None => LeaseAnswer::refused("it has no such lease"),
+            Some(reply) => LeaseResponse::Probed(reply),
+            None => LeaseResponse::refused("it has no such lease"),
         },
         LeaseRequest::Settle { token, incarnation, id, .. } => {
             settle_here(node, &database, (from, incarnation, token), id).await
@@ -211,31 +213,33 @@ async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
     // A later term ends the wait as well.
     while database.write_path(|path| path.is_in_flight(proposal)) {
         match barrier(&node).await {
-            LeaseAnswer::Done(index) => {
+            LeaseResponse::Done(index) => {
                 node.wait_dispatched(index).await;
                 return database.write_path(|path| path.end_proposal(proposal));
             }
-            answer => debug!(database = database.name, "a proposal's fate is still open: {answer:?}"),
+            response => {
+                debug!(database = database.name, "a proposal's outcome is still unknown: {response:?}")
+            }
         }
         tokio::time::sleep(SETTLE_RETRY_DELAY).await;
     }
 }
 
 /// Appends an entry after everything that Raft has.
-async fn barrier(node: &Node) -> LeaseAnswer {
+async fn barrier(node: &Node) -> LeaseResponse {
     match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()))
         .await
     {
-        Ok(Ok(position)) => LeaseAnswer::Done(position.index),
-        Ok(Err(ProposeError::NotLeader { .. })) => LeaseAnswer::NotLeader,
-        Ok(Err(error)) => LeaseAnswer::refused(error.to_string()),
-        Err(_) => LeaseAnswer::refused("no quorum answered in time"),
+        Ok(Ok(position)) => LeaseResponse::Done(position.index),
+        Ok(Err(ProposeError::NotLeader { .. })) => LeaseResponse::NotLeader,
+        Ok(Err(error)) => LeaseResponse::refused(error.to_string()),
+        Err(_) => LeaseResponse::refused("no quorum responded in time"),
     }
 }
 
 /// Proposes an entry for an app of this node, through its lessor. `writer` is the session, and how long after
-/// its last commit it asked for the lease. If it writes one transaction after the other, a lessor on another
-/// node sends the next lease with its answer.
+/// its last commit it requested the lease. If it writes one transaction after the other, a lessor on another
+/// node sends the next lease with its response.
 pub(crate) async fn propose(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -248,7 +252,7 @@ pub(crate) async fn propose(
         return propose_here(node, database, id, command).await;
     }
     let ttl = prefetch::ttl(node.is_far(|id| id == route.lessor));
-    let writer = writer.filter(|(_, pause)| *pause < ttl);
+    let writer = writer.filter(|(_, idle_time)| *idle_time < ttl);
     let ahead =
         writer.map(|(session, _)| (session, database.write_path(|path| path.begin_prefetch(session, ttl))));
     let (fate, lease) = propose_there(node, database, route, ahead, command).await;
@@ -280,7 +284,7 @@ async fn propose_there(
         match send(ahead).await {
             // An older node doesn't grant leases ahead.
             Err(RequestError::Older) => send(None).await,
-            answer => answer,
+            response => response,
         }
     };
     let status = node.consensus().watch();
@@ -289,24 +293,24 @@ async fn propose_there(
         let _ = replaced(status, term, route.lessor).await;
         tokio::time::sleep(OLD_LEADER_TIMEOUT).await;
     };
-    let answer = tokio::select! {
+    let response = tokio::select! {
         biased;
-        answer = sent => answer,
+        response = sent => response,
         // The lessor may be dead; the log shows the fate.
         () = replaced => return (ProposalFate::Unknown(format!("node {} no longer leads", route.lessor)), None),
     };
-    let fate = match answer {
-        Ok(bytes) => match LeaseAnswer::decode(&bytes) {
-            Some(LeaseAnswer::Done(_)) => ProposalFate::Decided,
-            Some(LeaseAnswer::Leased(lease)) if ahead.is_some() => {
+    let fate = match response {
+        Ok(bytes) => match LeaseResponse::decode(&bytes) {
+            Some(LeaseResponse::Done(_)) => ProposalFate::Decided,
+            Some(LeaseResponse::Leased(lease)) if ahead.is_some() => {
                 return (ProposalFate::Decided, Some(lease));
             }
-            Some(LeaseAnswer::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
-            Some(LeaseAnswer::NotLeader) => {
+            Some(LeaseResponse::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
+            Some(LeaseResponse::NotLeader) => {
                 ProposalFate::NotProposed("the leader has changed since it began".into())
             }
-            Some(LeaseAnswer::Unknown(why)) => ProposalFate::Unknown(why),
-            answer => ProposalFate::Unknown(format!("malformed answer from the leader: {answer:?}")),
+            Some(LeaseResponse::Unknown(why)) => ProposalFate::Unknown(why),
+            response => ProposalFate::Unknown(format!("malformed response from the leader: {response:?}")),
         },
         Err(error @ (RequestError::TooLarge { .. } | RequestError::Unreachable(_) | RequestError::Older)) => {
             ProposalFate::NotProposed(format!("the leader (node {}): {error}", route.lessor))
@@ -349,15 +353,15 @@ impl Leases for Node {
     }
 }
 
-/// Asks the node of a lease's holder whether the holder is alive. `None`: that node doesn't answer, or knows no such
+/// Checks with the node of a lease's holder whether it is alive. `None`: that node doesn't respond, or knows no such
 /// lease.
 pub(crate) async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> Option<ProbeReply> {
     let request = LeaseRequest::Probe { database, token, session: who.session };
-    let answered = node.consensus().request(who.node, request.message(), REQUEST_TIMEOUT).await;
-    match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
-        Ok(Some(LeaseAnswer::Probed(reply))) => Some(reply),
-        answer => {
-            debug!(%database, node = who.node, "no sign of its writer: {answer:?}");
+    let response = node.consensus().request(who.node, request.message(), REQUEST_TIMEOUT).await;
+    match response.map(|bytes| LeaseResponse::decode(&bytes)) {
+        Ok(Some(LeaseResponse::Probed(reply))) => Some(reply),
+        response => {
+            debug!(%database, node = who.node, "the writer's liveness probe failed: {response:?}");
             None
         }
     }
@@ -371,12 +375,12 @@ async fn acquire(
     (ticket, attempts): (u64, u32),
     deadline: Instant,
 ) {
-    let places = async {
+    let permits = async {
         let one = database.lease_requests.acquire().await.ok()?;
         Some((one, node.lease_permits.acquire().await.ok()?))
     };
     // If no permit is free in time, the session is notified by `Database::poll_writers`.
-    let Ok(Some(_places)) = tokio::time::timeout_at(deadline.into(), places).await else { return };
+    let Ok(Some(_permits)) = tokio::time::timeout_at(deadline.into(), permits).await else { return };
     let mut status = node.consensus().watch();
     let incarnation = node.incarnation;
     while clock::now() < deadline {
@@ -411,18 +415,18 @@ async fn acquire(
             claim,
         };
         database.write_path(|path| path.record_request(session, ticket));
-        let asked = node.consensus().request(leader, request.message(), wait + RESPONSE_MARGIN);
+        let pending = node.consensus().request(leader, request.message(), wait + RESPONSE_MARGIN);
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
         let why = tokio::select! {
             biased;
-            answered = asked => match answered.map(|bytes| LeaseAnswer::decode(&bytes)) {
-                Ok(Some(LeaseAnswer::Leased(lease))) => return database.write_path(|path| path.receive_lease(session, ticket, lease, leader)),
-                Ok(Some(LeaseAnswer::Refused(refusal))) => refusal,
-                Ok(Some(LeaseAnswer::NotLeader)) => no_leader("the leader is changing; try again"),
-                Ok(answer) => no_leader(&format!("malformed answer from the leader: {answer:?}")),
+            response = pending => match response.map(|bytes| LeaseResponse::decode(&bytes)) {
+                Ok(Some(LeaseResponse::Leased(lease))) => return database.write_path(|path| path.receive_lease(session, ticket, lease, leader)),
+                Ok(Some(LeaseResponse::Refused(refusal))) => refusal,
+                Ok(Some(LeaseResponse::NotLeader)) => no_leader("the leader is changing; try again"),
+                Ok(response) => no_leader(&format!("malformed response from the leader: {response:?}")),
                 Err(error) => no_leader(&format!("leader (node {leader}): {error}")),
             },
-            // The old leader's answers are void.
+            // The old leader's responses are void.
             _ = deposed => no_leader("the leader is changing; try again"),
         };
         debug!(database = database.name, session, leader, "no lease yet: {why}");
@@ -441,11 +445,11 @@ async fn settle_here(
     database: &Arc<Database>,
     (from, incarnation, token): (NodeId, u64, u64),
     id: TxnId,
-) -> LeaseAnswer {
+) -> LeaseResponse {
     if let Some(sent) = database.write_path(|path| path.bar(from, incarnation, token, id))
         && timeout(SETTLE_TIMEOUT, sent).await.is_err()
     {
-        return LeaseAnswer::refused("the proposal is not with Raft yet");
+        return LeaseResponse::refused("the proposal is not with Raft yet");
     }
     barrier(node).await
 }
@@ -470,7 +474,8 @@ pub(crate) enum SettleError {
     Malformed,
 }
 
-/// Asks the leader once to settle a transaction, and to end its lease, if known. Returns an entry that makes the
+/// Has the leader settle a transaction, and end its lease, if known, in one attempt.
+/// Returns an entry that makes the
 /// transaction's fate certain: it is in the log before this entry, or never will be.
 pub(crate) async fn settle(
     node: &Arc<Node>,
@@ -480,23 +485,23 @@ pub(crate) async fn settle(
 ) -> Result<u64, SettleError> {
     let token = token.unwrap_or(NO_TOKEN);
     let incarnation = node.incarnation;
-    let answer = match node.raft_status().leader {
+    let response = match node.raft_status().leader {
         None => return Err(SettleError::NoLeader),
         Some(leader) if leader == node.id() => {
             settle_here(node, database, (leader, incarnation, token), id).await
         }
         Some(leader) => {
             let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
-            let answered =
+            let response =
                 node.consensus().request(leader, request, 2 * SETTLE_TIMEOUT + RESPONSE_MARGIN).await;
-            let bytes = answered.map_err(|error| SettleError::Request { leader, error })?;
-            LeaseAnswer::decode(&bytes).ok_or(SettleError::Malformed)?
+            let bytes = response.map_err(|error| SettleError::Request { leader, error })?;
+            LeaseResponse::decode(&bytes).ok_or(SettleError::Malformed)?
         }
     };
-    match answer {
-        LeaseAnswer::Done(index) => Ok(index),
-        LeaseAnswer::Refused(refusal) => Err(SettleError::Refused(refusal.message)),
-        LeaseAnswer::NotLeader => Err(SettleError::LeaderChanging),
+    match response {
+        LeaseResponse::Done(index) => Ok(index),
+        LeaseResponse::Refused(refusal) => Err(SettleError::Refused(refusal.message)),
+        LeaseResponse::NotLeader => Err(SettleError::LeaderChanging),
         _ => Err(SettleError::Malformed),
     }
 }
@@ -504,7 +509,7 @@ pub(crate) async fn settle(
 /// Finds out the fate of an app's transaction: waits until the database has been handed every entry that
 /// could contain it, and ends the app's wait if none did. Its lease, if known, ends with that.
 pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
-    let mut complained = None::<Instant>;
+    let mut logged_at = None::<Instant>;
     // Ends early if the log shows the fate.
     while database.write_path(|path| path.is_pending(id)) {
         match settle(node, database, token, id).await {
@@ -515,8 +520,8 @@ pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: Txn
             }
             // This continues even if the app is gone, as the database grants no lease while the transaction is
             // pending.
-            Err(why) if complained.is_none_or(|at| clock::since(at) > Duration::from_secs(5)) => {
-                complained = Some(clock::now());
+            Err(why) if logged_at.is_none_or(|at| clock::since(at) > Duration::from_secs(5)) => {
+                logged_at = Some(clock::now());
                 warn!(database = database.name, transaction = %id, "can't be resolved yet: {why}");
             }
             Err(_) => {}

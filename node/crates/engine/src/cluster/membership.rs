@@ -1,6 +1,6 @@
-//! Changes the membership on the leader: nodes join, move and are removed, and another node takes the lead.
+//! Changes the membership on the leader: nodes join, move and are removed, and leadership is transferred.
 
-use super::client::{Attempts, LeaderError, ask_address, attempt};
+use super::client::{Attempts, LeaderError, attempt, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
 use super::{replacement, settings};
@@ -21,7 +21,7 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// On the leader: adds a node, at first without a vote, and gives it one when it has the log. After an error
-/// the node asks again, and this continues.
+/// the node retries, and this continues where it stopped.
 pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) -> Result<(), RaftError> {
     let raft = node.raft();
     check_newcomer(node, id, &peer).await?;
@@ -41,7 +41,7 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
 /// vote, as its promises were lost with its disk.
 pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), RaftError> {
     let raft = node.raft();
-    // A node that knows of a vote can refuse without asking the leader: the id still has it, or was removed
+    // A node that knows of a vote can refuse without the leader: the id still has it, or was removed
     // since.
     check_lost(&raft.status(), id, &peer)?;
     raft.confirm_member(id).await?;
@@ -49,8 +49,8 @@ pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result
     check_newcomer(node, id, &peer).await
 }
 
-/// A node at another address seems to use another member's id by mistake. The member stays.
-fn check_place(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+/// Fails if a member has this id at another address. The new node probably uses the id by mistake.
+fn check_address(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
     match status.peers.get(&id) {
         Some(known) if known != peer => Err(RaftError::Refused(format!(
             "node id {id} belongs to the member at {}; give the new node an id of its own",
@@ -61,7 +61,7 @@ fn check_place(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftE
 }
 
 fn check_lost(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
-    check_place(status, id, peer)?;
+    check_address(status, id, peer)?;
     let what = if status.voters.contains(&id) {
         "is a voter of this cluster"
     } else if status.replication.get(&id).is_some_and(|&has| has > 0) {
@@ -96,10 +96,10 @@ async fn check_newcomer(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(),
              --node-id that was never used, and an empty data directory"
         )));
     }
-    check_place(&status, id, peer)
+    check_address(&status, id, peer)
 }
 
-/// Takes a member's addresses, and its wish for a vote.
+/// On the leader: updates a member's addresses, and promotes it if it wants a vote.
 pub(crate) async fn announced(
     node: &Arc<Node>,
     id: NodeId,
@@ -114,8 +114,8 @@ pub(crate) async fn announced(
         warn!(
             node = id,
             member = address,
-            copy = peer.raft_addr,
-            "refused a copy of a member that still runs"
+            duplicate = peer.raft_addr,
+            "refused a duplicate of a running member"
         );
         return Ok(PeerResponse::Duplicate(address));
     }
@@ -143,16 +143,16 @@ pub(crate) async fn announced(
     Ok(PeerResponse::Index(0))
 }
 
-/// The address of a member that seems to have moved, if another process with its id still answers there.
+/// The address of a member that seems to have moved, if another process with its id still responds there.
 pub(super) async fn original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
     let mut status = node.raft_status();
     let known = status.peers.remove(&id)?.raft_addr;
-    // The copy of a lone node is a cluster of its own.
+    // The clone of a lone node is a cluster of its own.
     if known == moved.raft_addr || status.peers.is_empty() {
         return None;
     }
-    match ask_address(node, &known, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
-        // A node that only advertises another name answers at both.
+    match call_address(node, &known, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
+        // A node that only advertises another name responds at both.
         PeerResponse::Hello { node_id, raft_addr, .. } if node_id == id && raft_addr != moved.raft_addr => {
             Some(known)
         }
@@ -196,7 +196,7 @@ pub(crate) async fn remove_other(node: &Node, id: NodeId) -> Result<(), RaftErro
 }
 
 /// On the leader: fails unless the other voters have a quorum without this one. They prove it by storing a new entry,
-/// as one with a full or stalled disk may still answer.
+/// as one with a full or stalled disk may still respond.
 async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
     let barrier = node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()).await;
     let index = barrier.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
@@ -237,9 +237,9 @@ pub async fn remove(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(
     let mut attempts = Attempts::within(timeout);
     let mut tried = false;
     while let Some(left) = attempts.next().await {
-        let answer = attempt(node, &PeerRequest::Remove { node_id: id }, left, left).await;
-        match &answer {
-            // An earlier attempt may have removed it, though its answer was lost.
+        let response = attempt(node, &PeerRequest::Remove { node_id: id }, left, left).await;
+        match &response {
+            // An earlier attempt may have removed it, though its response was lost.
             PeerResponse::NotMember if tried => return Ok(()),
             PeerResponse::NotMember => {
                 let why = format!("node {id} is not a member; `quire status` lists them");
@@ -252,14 +252,14 @@ pub async fn remove(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(
             PeerResponse::NotLeader(_) => tried |= id == node.id(),
             _ => {}
         }
-        if let Some(result) = attempts.settled(answer) {
+        if let Some(result) = attempts.settled(response) {
             return result.map(drop);
         }
     }
     Err(attempts.failed())
 }
 
-/// Asks the leader to hand over, to `to` or to the voter that can best take the lead. With `wait`, returns
+/// Transfers leadership to `to`, or else to the best candidate among the voters. With `wait`, returns
 /// when this node knows the new leader, else when the old leader does.
 pub async fn step_down(
     node: &Arc<Node>,
@@ -284,7 +284,7 @@ pub async fn step_down(
         }
         let leader = node.raft_status().leader;
         if to.is_none() && from.is_some() && has_changed(leader, from) {
-            // An earlier attempt has handed over, though its answer was lost.
+            // An earlier attempt has handed over, though its response was lost.
             done = true;
             continue;
         }
@@ -292,8 +292,8 @@ pub async fn step_down(
             continue;
         }
         from = from.or(leader);
-        let answer = attempt(node, &PeerRequest::StepDown { to }, left, left).await;
-        match attempts.settled(answer) {
+        let response = attempt(node, &PeerRequest::StepDown { to }, left, left).await;
+        match attempts.settled(response) {
             Some(Ok(_)) if is_over(from) => return Ok(()),
             Some(Ok(_)) => done = true,
             Some(Err(why)) => return Err(why),

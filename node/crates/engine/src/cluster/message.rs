@@ -1,4 +1,4 @@
-//! Requests between nodes, and their answers, in JSON that older versions can read.
+//! Requests between nodes, and their responses, in JSON that older versions can read.
 
 use super::rotation::RotationStep;
 use bytes::Bytes;
@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum PeerRequest {
-    /// Asks a node who it is. Answered by [`PeerResponse::Hello`].
+    /// Requests a node's identity. Returns [`PeerResponse::Hello`].
     Hello,
-    /// Asks to join. For the leader.
+    /// Adds the sender to the cluster. For the leader.
     Join {
         /// The sender's id.
         node_id: NodeId,
@@ -24,7 +24,7 @@ pub enum PeerRequest {
         /// Whether it wants a vote.
         voter: bool,
     },
-    /// Asks whether a node with an empty directory may join under this id. For the leader, but any node may
+    /// Checks whether a node with an empty directory may join under this id. For the leader, but any node may
     /// refuse. Sent before [`PeerRequest::Join`], and before the sender takes part in Raft.
     MayJoin {
         /// The sender's id.
@@ -34,27 +34,27 @@ pub enum PeerRequest {
         /// Its HTTP address.
         http_addr: String,
     },
-    /// Create a database unless it exists. For the leader; answered by the index to wait for.
+    /// Create a database unless it exists. For the leader; returns the index to wait for.
     CreateDatabase {
         /// The database's name.
         name: String,
         /// Its page size, in bytes.
         page_size: u32,
     },
-    /// Drop a database. For the leader; answered by the index to wait for.
+    /// Drop a database. For the leader; returns the index to wait for.
     DropDatabase {
         /// The database's id.
         id: u64,
     },
-    /// Append an entry that does nothing. For the leader; answered by its index.
+    /// Append an entry that does nothing. For the leader; returns its index.
     Barrier,
-    /// Asks which entry a node must have applied to read what the leader would. For the leader; answered by
+    /// Requests the entry that a node must have applied to read what the leader would. For the leader; returns
     /// that index.
     ReadIndex {
         /// Whether a quorum must confirm the leader.
         confirm: bool,
     },
-    /// Appends that a large transaction has ended without a commit. For the leader; answered by the entry's
+    /// Appends that a large transaction has ended without a commit. For the leader; returns the entry's
     /// index.
     Void {
         /// The database's id.
@@ -62,7 +62,7 @@ pub enum PeerRequest {
         /// The transaction's id.
         transaction: [u8; 16],
     },
-    /// Appends a verification. For the leader; answered by the entry's index.
+    /// Appends a verification. For the leader; returns the entry's index.
     Verify {
         /// Whether to hash the files, too.
         files: bool,
@@ -94,13 +94,13 @@ pub enum PeerRequest {
         /// The sender's id.
         node_id: NodeId,
     },
-    /// Asks the leader to hand over to this voter, or to the one that can best take the lead.
+    /// Transfers leadership to this voter, or else to the best candidate. For the leader.
     StepDown {
         /// The new leader, if the caller chooses one.
         to: Option<NodeId>,
     },
     /// Claims the right to run an app that runs on one node at a time, or renews the claim
-    /// ([`quire_node_core::claim`]). For the leader; answered by [`PeerResponse::Claim`].
+    /// ([`quire_node_core::claim`]). For the leader; returns [`PeerResponse::Claim`].
     Claim {
         /// The sender's id.
         node_id: NodeId,
@@ -113,7 +113,7 @@ pub enum PeerRequest {
         /// The number of the claim to renew; `None` requests a new claim.
         number: Option<u64>,
     },
-    /// Gives up such a claim. For the leader; answered by an index without meaning.
+    /// Gives up such a claim. For the leader; returns an index without meaning.
     GiveUp {
         /// The sender's id.
         node_id: NodeId,
@@ -122,32 +122,32 @@ pub enum PeerRequest {
         /// The app's name.
         app: String,
     },
-    /// Appends a change of the cluster's settings. For the leader; answered by the entry's index.
+    /// Appends a change of the cluster's settings. For the leader; returns the entry's index.
     Configure(SettingChange),
-    /// Asks whether a node can read such entries. For any node; answered by an index without meaning.
+    /// Checks whether a node can read such entries. For any node; returns an index without meaning.
     KnowsSettings,
-    /// Asks for the latest generation of the cluster key that a node trusts. For any node; answered as an index.
+    /// Requests the latest generation of the cluster key that a node trusts. For any node; returns it as an index.
     KeyGeneration,
-    /// A phase of the key's rotation. For any node; answered by an index without meaning.
+    /// A phase of the key's rotation. For any node; returns an index without meaning.
     RotateKey(RotationStep),
-    /// Asks whether the disks have free space and aren't stalled. For any node; answered by an index without meaning.
+    /// Checks whether the disks have free space and aren't stalled. For any node; returns an index without meaning.
     HasRoom,
-    /// Waits until the archive has everything up to this entry. For the leader; answered by the entry.
+    /// Waits until the archive has everything up to this entry. For the leader; returns the entry.
     AwaitArchive {
         /// A log index.
         index: u64,
     },
-    /// Asks for the state of uploads to the archive. For the leader; answered by [`PeerResponse::Report`].
+    /// Requests the state of uploads to the archive. For the leader; returns [`PeerResponse::Report`].
     Archive,
-    /// Asks a follower whether it could take over the uploads at the entry `from`. Answered by the milliseconds since it
+    /// Checks whether a follower could take over the uploads at the entry `from`. Returns the milliseconds since it
     /// has read the archive's record; all 1s if it can't read it now.
     ReadsArchive {
         /// The first log index to upload.
         from: u64,
     },
-    /// Asks for the state of a node's databases. For any node; answered by [`PeerResponse::Report`].
+    /// Requests the state of a node's databases. For any node; returns [`PeerResponse::Report`].
     Report {
-        /// Asks for the results of this verification, too.
+        /// Requests the results of this verification, too.
         verification: Option<u64>,
     },
 }
@@ -194,11 +194,11 @@ pub enum PeerResponse {
     NotMember,
     /// To [`PeerRequest::Announce`]: another process with the sender's id runs at this address.
     Duplicate(String),
-    /// The answer to [`PeerRequest::Report`] and [`PeerRequest::Archive`], as HTTP clients get it.
+    /// The response to [`PeerRequest::Report`] and [`PeerRequest::Archive`], as HTTP clients get it.
     Report(serde_json::Value),
     /// To [`PeerRequest::Claim`].
     Claim {
-        /// The claim's number, if the asking node has it.
+        /// The claim's number, if the requesting node has it.
         number: Option<u64>,
         /// The node that has it, if that is another one.
         node_id: Option<NodeId>,
@@ -221,7 +221,7 @@ impl PeerRequest {
         }
     }
 
-    /// Whether only members may ask for it.
+    /// Whether only members may send it.
     pub(crate) fn is_for_members(&self) -> bool {
         !matches!(
             self,
@@ -232,7 +232,7 @@ impl PeerRequest {
         )
     }
 
-    /// Whether the next leader may be asked while the last one may still serve the request.
+    /// Whether it may be sent to the next leader while the last one may still serve the request.
     pub(super) fn may_be_repeated(&self) -> bool {
         !matches!(self, PeerRequest::Remove { .. } | PeerRequest::StepDown { .. })
     }
@@ -259,8 +259,9 @@ impl PeerRequest {
 
 impl PeerResponse {
     pub(super) fn decode(bytes: &[u8]) -> PeerResponse {
-        serde_json::from_slice(bytes)
-            .unwrap_or_else(|error| PeerResponse::Refused(format!("malformed answer from the node: {error}")))
+        serde_json::from_slice(bytes).unwrap_or_else(|error| {
+            PeerResponse::Refused(format!("malformed response from the node: {error}"))
+        })
     }
 
     /// Encodes the response as JSON.

@@ -1,25 +1,25 @@
-//! What the nodes of a cluster ask of each other, apart from Raft itself: requests that only the leader can serve, and the
+//! Requests between the nodes of a cluster, apart from Raft itself: those that only the leader can serve, and the
 //! first contact of nodes that start or join a cluster. JSON, over Raft's mutually authenticated connections.
 //!
 //! | module | what it is |
 //! |---|---|
-//! | `message` | the requests and answers |
-//! | `client` | asks the leader, or another node |
-//! | [`serve`] | answers on this node |
+//! | `message` | the requests and responses |
+//! | `client` | sends requests to the leader, or to another node |
+//! | [`serve`] | handles requests on this node |
 //! | [`join`] | a node enters a cluster, or starts one with others |
-//! | [`membership`] | on the leader: members join, move and are removed; the lead is handed over |
-//! | [`catalog`] | databases of the whole cluster: created, opened, dropped, verified |
+//! | [`membership`] | on the leader: members join, move and are removed; leadership is transferred |
+//! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
 //! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
 //! | [`leases`] | leases and proposals, for the writers of this node |
 //! | `replacement` | on the leader: a node with a new disk replaces its old member |
 //! | `rotation` | all members get a new cluster key |
-//! | `names` | what the members are called |
-//! | `clocks` | what time it is by the clocks of all voters |
-//! | `report` | how far a node's databases are, for those who describe the whole cluster |
+//! | `names` | the members' names |
+//! | `clocks` | the median time of all voters' clocks |
+//! | `report` | the progress of a node's databases, for the status of the cluster |
 //! | `outcome` | finds the outcome of a transaction |
 //! | `parting` | one of two voters stops, and the other continues |
-//! | [`announce`] | a member keeps its own entry in the membership right |
+//! | [`announce`] | a member keeps its own entry in the membership up to date |
 
 pub mod announce;
 pub mod catalog;
@@ -40,5 +40,5 @@ pub mod serve;
 pub mod settings;
 
 pub use client::LeaderError;
-pub use client::{ask, ask_leader, read_index};
+pub use client::{call, call_leader, read_index};
 pub use message::{PeerRequest, PeerResponse};

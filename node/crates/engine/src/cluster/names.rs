@@ -1,6 +1,6 @@
-//! Learns the other members' names by asking them. Names are not in the log, so earlier versions need not know them.
+//! Learns the other members' names by polling them. Names are not in the log, so earlier versions need not know them.
 
-use super::client::ask;
+use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use futures_util::future::join_all;
@@ -12,25 +12,25 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
 
-/// How often a member is asked until it has answered.
+/// How often a member is polled until it has responded.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Polls after which all members are asked again, as a restart may rename one.
+/// Polls after which all members are polled again, as a restart may rename one.
 const REFRESH_POLLS: u64 = 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the names up to date, for as long as the node runs.
 pub async fn learn(node: Arc<Node>) {
-    let (mut answered, mut stored) = (BTreeSet::new(), node.names.of(|_| true));
+    let (mut responded, mut stored) = (BTreeSet::new(), node.names.of(|_| true));
     for poll in 0_u64.. {
         if poll.is_multiple_of(REFRESH_POLLS) {
-            answered.clear();
+            responded.clear();
         }
         let members = node.raft_status().peers;
-        let due = members.keys().copied().filter(|id| *id != node.id() && !answered.contains(id));
-        let hello = async |id| (id, ask(&node, id, &PeerRequest::Hello, REQUEST_TIMEOUT).await);
-        for (id, answer) in join_all(due.map(hello)).await {
-            let PeerResponse::Hello { name, .. } = answer else { continue };
-            answered.insert(id);
+        let due = members.keys().copied().filter(|id| *id != node.id() && !responded.contains(id));
+        let hello = async |id| (id, call(&node, id, &PeerRequest::Hello, REQUEST_TIMEOUT).await);
+        for (id, response) in join_all(due.map(hello)).await {
+            let PeerResponse::Hello { name, .. } = response else { continue };
+            responded.insert(id);
             if let Some(name) = name {
                 node.names.set(id, &name);
             }

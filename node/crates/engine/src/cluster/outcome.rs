@@ -1,5 +1,5 @@
-//! Finds the outcome of a transaction by its id in the log. Before it answers "not there", it waits for
-//! everything that was proposed before the question.
+//! Finds the outcome of a transaction by its id in the log. Before it reports one as absent, it waits for
+//! everything that was proposed before the request.
 
 use crate::cluster::leases::{self, SettleError};
 use crate::node::Node;
@@ -52,23 +52,23 @@ pub struct Absent {
 pub async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<u64>) -> TxnOutcome {
     let search = || {
         let seen = node.registry().fates(id, base, only).into_iter();
-        look_up(seen.map(|(db, fate, reaches)| Evidence { db, fate, reaches }))
+        combine(seen.map(|(db, fate, reaches)| Evidence { db, fate, reaches }))
     };
     if let found @ TxnOutcome::Logged { .. } = search() {
         return found;
     }
     let doubt = match only {
-        Some(database) => match timeout(SETTLE_TIMEOUT, certainty(node, database, id)).await {
+        Some(database) => match timeout(SETTLE_TIMEOUT, await_settled(node, database, id)).await {
             Ok(Ok(())) => None,
             Ok(Err(why)) => Some(why.to_string()),
-            Err(_) => Some("the cluster did not answer in time".into()),
+            Err(_) => Some("the cluster did not respond in time".into()),
         },
         None if node.registry().ids().is_empty() => None,
         None => Some("it is not in this node's log so far; name its database (db) for certainty".into()),
     };
     match search() {
         TxnOutcome::Absent(absent) => {
-            // Looked at after it was looked for in there.
+            // Checked after the search, so that a drop during the search is noticed.
             let is_gone = only.is_some_and(|database| !node.registry().contains(database));
             let doubt = doubt.or(is_gone.then(|| DROPPED.to_owned())).or(absent.doubt);
             TxnOutcome::Absent(Absent { doubt, ..absent })
@@ -89,7 +89,7 @@ pub struct Evidence {
 }
 
 /// Combines what the log shows in each database.
-pub fn look_up(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
+pub fn combine(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
     let mut absent = Absent::default();
     let mut doubt = None;
     for Evidence { db, fate, reaches } in seen {
@@ -115,7 +115,7 @@ pub fn look_up(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
 }
 
 /// Waits until this node's log has everything that was proposed before now.
-async fn certainty(node: &Arc<Node>, database: DbId, id: TxnId) -> Result<(), SettleError> {
+async fn await_settled(node: &Arc<Node>, database: DbId, id: TxnId) -> Result<(), SettleError> {
     let database =
         node.registry().open(database).await.map_err(SettleError::Open)?.ok_or(SettleError::Dropped)?;
     let index = leases::settle(node, &database, None, id).await?;

@@ -2,7 +2,7 @@
 //! takes it back when it returns (`announce.rs`). Until they have met again, only the other one has everything that was
 //! committed.
 
-use super::client::ask_leader;
+use super::client::call_leader;
 use super::message::PeerRequest;
 use crate::node::Node;
 use quire_raft::{NodeId, RaftError, RaftStatus, ServerState};
@@ -18,7 +18,7 @@ const LEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a node takes to end after that, in a test.
 const TEST_EXIT_DELAY: Duration = Duration::from_millis(1500);
 
-/// The file that makes this node ask for its vote back, whatever its flags are.
+/// The file that makes this node reclaim its vote, whatever its flags are.
 fn path(node: &Node) -> PathBuf {
     node.config().data_dir.join("vote-lent")
 }
@@ -28,8 +28,8 @@ pub(super) fn has_lent(node: &Node) -> bool {
     path(node).exists()
 }
 
-/// Notes that it has its vote back.
-pub(super) fn has_back(node: &Node) {
+/// Records that this node has its vote back.
+pub(super) fn clear_lent(node: &Node) {
     if let Err(error) = std::fs::remove_file(path(node)) {
         warn!("{}: {error}", path(node).display());
     }
@@ -41,7 +41,7 @@ fn other(status: &RaftStatus) -> Option<NodeId> {
     status.voters.iter().copied().find(|id| is_one_of_two && *id != status.node_id)
 }
 
-/// Lends this node's vote, if the other voter answers.
+/// Lends this node's vote, if the other voter responds.
 pub async fn lend_vote(node: &Arc<Node>) {
     let Some(other) = other(&node.raft_status()) else { return };
     let lend = async {
@@ -49,13 +49,13 @@ pub async fn lend_vote(node: &Arc<Node>) {
             node.raft().transfer_leader(other).await.map_err(|error| error.to_string())?;
         }
         std::fs::write(path(node), "").map_err(|error| format!("{}: {error}", path(node).display()))?;
-        let lent = ask_leader(node, PeerRequest::LendVote { node_id: node.id() }, LEND_TIMEOUT).await;
+        let lent = call_leader(node, PeerRequest::LendVote { node_id: node.id() }, LEND_TIMEOUT).await;
         lent.map_err(|error| error.to_string())
     };
     match timeout(LEND_TIMEOUT, lend).await {
         Ok(Ok(_)) => info!(to = other, "lent its vote until it is back: the other node can write alone"),
         Ok(Err(why)) => info!("keeps its vote: {why}"),
-        Err(_) => info!("keeps its vote: node {other} did not answer in time"),
+        Err(_) => info!("keeps its vote: node {other} did not respond in time"),
     }
     if fault::delays_shutdown() {
         tokio::time::sleep(TEST_EXIT_DELAY).await;

@@ -1,10 +1,10 @@
 //! On the leader: a node that has lost its disk joins under a new id, and replaces the member that it was.
 //!
-//! That member is the one at the same Raft address, or else the only one with the same name. It must not answer, and
-//! the other voters must be a quorum without it. So a wrong guess loses no commit: the member is told that it was
+//! That member is the one at the same Raft address, or else the only one with the same name. It must not respond, and
+//! the other voters must be a quorum without it. So a wrong guess loses no commit: the member learns that it was
 //! removed when it returns.
 
-use super::client::{ask, ask_address};
+use super::client::{call, call_address};
 use super::membership::{PROBE_TIMEOUT, remove_other};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
@@ -12,7 +12,7 @@ use quire_raft::{NodeId, Peer, RaftError};
 use std::sync::Arc;
 use tracing::warn;
 
-/// Removes the member that a joining node replaces, if there is one. After an error the node asks again.
+/// Removes the member that a joining node replaces, if there is one. After an error the node retries.
 pub(super) async fn remove_predecessor(
     node: &Arc<Node>,
     id: NodeId,
@@ -23,10 +23,13 @@ pub(super) async fn remove_predecessor(
     if status.leader != Some(node.id()) || status.peers.contains_key(&id) {
         return Ok(());
     }
-    let name = match ask_address(node, &peer.raft_addr, &PeerRequest::Hello, PROBE_TIMEOUT).await {
+    let name = match call_address(node, &peer.raft_addr, &PeerRequest::Hello, PROBE_TIMEOUT).await {
         Ok(PeerResponse::Hello { node_id, name, .. }) if node_id == id => name,
         other => {
-            return Err(RaftError::TimedOut(format!("asking node {id} at {}: {other:?}", peer.raft_addr)));
+            return Err(RaftError::TimedOut(format!(
+                "contacting node {id} at {}: {other:?}",
+                peer.raft_addr
+            )));
         }
     };
     if let Some(name) = &name {
@@ -39,12 +42,12 @@ pub(super) async fn remove_predecessor(
     let Some(old) = at_address.or(only_named) else { return Ok(()) };
     if old == node.id()
         || !votes && status.voters.contains(&old)
-        || matches!(ask(node, old, &PeerRequest::Hello, PROBE_TIMEOUT).await, PeerResponse::Hello { .. })
+        || matches!(call(node, old, &PeerRequest::Hello, PROBE_TIMEOUT).await, PeerResponse::Hello { .. })
     {
         return Ok(());
     }
     let retry = |why| RaftError::NoQuorum(format!("node {old} can't be replaced yet: {why}"));
     remove_other(node, old).await.map_err(retry)?;
-    warn!(node = old, by = id, name, "replaced a member that doesn't answer");
+    warn!(node = old, by = id, name, "replaced an unresponsive member");
     Ok(())
 }

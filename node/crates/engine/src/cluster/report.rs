@@ -1,7 +1,7 @@
-//! Reports the state of a node's databases to the others, so that each of them can describe the whole cluster to its
-//! HTTP clients: a browser may ask only the node that its page came from.
+//! Reports the state of a node's databases to the others, so that each of them can describe the cluster to its
+//! HTTP clients: a browser may query only the node that its page came from.
 
-use super::client::ask;
+use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
 use crate::db::database::DatabaseStatus;
 use crate::db::repair::verification::{Hashed, Scrubbed};
@@ -134,7 +134,7 @@ pub async fn of(
     if id == node.id() {
         return Ok(index.map_or_else(|| progress(node), |index| verification(node, index)));
     }
-    match ask(node, id, &PeerRequest::Report { verification: index }, timeout).await {
+    match call(node, id, &PeerRequest::Report { verification: index }, timeout).await {
         PeerResponse::Report(report) => Ok(report),
         PeerResponse::Refused(why) | PeerResponse::Unavailable(why) => Err(ReportError::Unavailable(why)),
         other => Err(ReportError::Malformed(Box::new(other))),

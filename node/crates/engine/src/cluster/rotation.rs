@@ -4,7 +4,7 @@
 //! up: one that missed it would be locked out. An interrupted rotation leaves a working cluster that may still trust the
 //! old key, and the next rotation cleans up after it.
 
-use super::client::{ATTEMPT_TIMEOUT, Attempts, LeaderError, ask, ask_leader};
+use super::client::{ATTEMPT_TIMEOUT, Attempts, LeaderError, call, call_leader};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve;
 use crate::node::Node;
@@ -38,7 +38,7 @@ impl std::fmt::Debug for RotationStep {
 /// Returns the new generation, once no member trusts an earlier one.
 pub async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
     let members = current_members(node).await?;
-    let latest = ask_all(node, &members, &PeerRequest::KeyGeneration).await?;
+    let latest = call_all(node, &members, &PeerRequest::KeyGeneration).await?;
     let generation = latest.into_iter().max().unwrap_or_default().saturating_add(1);
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
@@ -47,34 +47,34 @@ pub async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
         if current_members(node).await? != members {
             return Err(LeaderError::Unavailable("the members have changed: rotate the key again".into()));
         }
-        ask_all(node, &members, &PeerRequest::RotateKey(RotationStep { phase, generation, bytes })).await?;
+        call_all(node, &members, &PeerRequest::RotateKey(RotationStep { phase, generation, bytes })).await?;
     }
     Ok(generation)
 }
 
 /// The members, as a quorum confirms them.
 async fn current_members(node: &Arc<Node>) -> Result<BTreeSet<NodeId>, LeaderError> {
-    let index = ask_leader(node, PeerRequest::ReadIndex { confirm: true }, PHASE_TIMEOUT).await?;
-    let behind = |_| LeaderError::Unavailable("this node is behind: ask another one".into());
+    let index = call_leader(node, PeerRequest::ReadIndex { confirm: true }, PHASE_TIMEOUT).await?;
+    let behind = |_| LeaderError::Unavailable("this node is behind: try another one".into());
     tokio::time::timeout(PHASE_TIMEOUT, node.wait_dispatched(index)).await.map_err(behind)?;
     Ok(node.raft_status().peers.into_keys().collect())
 }
 
-/// Retries, as the last phase closes the connection that its request came by.
-async fn ask_all(
+/// Sends a request to all members. Retries, as the last phase closes the connection that its request came by.
+async fn call_all(
     node: &Arc<Node>,
     members: &BTreeSet<NodeId>,
     request: &PeerRequest,
 ) -> Result<Vec<u64>, LeaderError> {
-    let ask_one = async |id: NodeId| {
+    let call_one = async |id: NodeId| {
         let mut attempts = Attempts::within(PHASE_TIMEOUT);
         let failed = loop {
             let Some(left) = attempts.next().await else { break attempts.failed() };
-            let answer = match id == node.id() {
+            let response = match id == node.id() {
                 true => serve::serve(node, request.clone()).await,
-                false => ask(node, id, request, left.min(ATTEMPT_TIMEOUT)).await,
+                false => call(node, id, request, left.min(ATTEMPT_TIMEOUT)).await,
             };
-            match attempts.settled(answer) {
+            match attempts.settled(response) {
                 Some(Ok(number)) => return Ok(number),
                 Some(Err(error)) => break error,
                 None => {}
@@ -85,7 +85,7 @@ async fn ask_all(
              members are up and run this version"
         )))
     };
-    try_join_all(members.iter().copied().map(ask_one)).await
+    try_join_all(members.iter().copied().map(call_one)).await
 }
 
 /// Takes a step on this node.

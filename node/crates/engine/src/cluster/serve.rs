@@ -1,4 +1,4 @@
-//! Answers requests of other nodes, and those of this node to itself while it leads.
+//! Handles requests of other nodes, and those of this node to itself while it leads.
 
 use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
@@ -19,8 +19,8 @@ use quire_vfs::format::transaction::TxnId;
 use serde_json::json;
 use std::sync::Arc;
 
-/// Answers a peer's request, if the peer is permitted to send it.
-pub async fn answer(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> PeerResponse {
+/// Handles a peer's request, if the peer is permitted to send it.
+pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> PeerResponse {
     if let Some(other) = request.speaks_for().filter(|&id| id != from) {
         return PeerResponse::Refused(format!("node {from} can't speak for node {other}"));
     }
@@ -31,7 +31,7 @@ pub async fn answer(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> Pee
         return PeerResponse::Refused(format!("node {from} is not a member of this cluster"));
     }
     if matches!(request, PeerRequest::ReadIndex { .. } | PeerRequest::Barrier) {
-        // A reader there waits for the entry that the answer names.
+        // A reader there waits for the entry that the response names.
         node.consensus().notify_eagerly(from);
     }
     serve(node, request).await
@@ -124,7 +124,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             }));
         }
         PeerRequest::CreateDatabase { name, page_size } => {
-            let no_size = || PeerResponse::Refused(format!("{page_size} is no page size"));
+            let no_size = || PeerResponse::Refused(format!("{page_size} is not a valid page size"));
             let page_size = PageSize::new(page_size).ok_or_else(no_size)?;
             quire_node_util::name::check(&name).map_err(|why| PeerResponse::Refused(why.to_string()))?;
             Command::CreateDatabase { name, page_size }
@@ -133,7 +133,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::Barrier => Command::Barrier { nonce: nonce() },
         PeerRequest::ReadIndex { confirm: false } => {
             node.leadership().leading()?;
-            // Another node may have told an app of entries that this node hasn't applied yet.
+            // Another node may have notified an app of entries that this node hasn't applied yet.
             return Ok(PeerResponse::Index(node.raft().announced_commit()));
         }
         PeerRequest::ReadIndex { confirm: true } => {

@@ -1,10 +1,10 @@
 //! Changes the cluster's settings ([`quire_node_core::settings`]): on request, and for this node's flags.
 //!
 //! A node of an earlier version stops at such an entry. So the first one is proposed only when every member has
-//! answered that it can read them, and from then on no earlier version may join. Until then, each node goes by its
+//! confirmed that it can read them, and from then on no earlier version may join. Until then, each node goes by its
 //! own flags.
 
-use super::client::{ATTEMPT_TIMEOUT, LeaderError, ask, ask_address, ask_leader, read_index};
+use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
 use crate::config::ConfigError;
 use crate::config::shared::{SharedSettings, check_key};
@@ -29,7 +29,7 @@ const RETRY_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Has the leader append a change, and waits until it is in effect on this node.
 pub async fn change(node: &Arc<Node>, change: SettingChange) -> Result<(), LeaderError> {
-    let index = ask_leader(node, PeerRequest::Configure(change), CHANGE_TIMEOUT).await?;
+    let index = call_leader(node, PeerRequest::Configure(change), CHANGE_TIMEOUT).await?;
     let late =
         |_| LeaderError::Unavailable("the change is committed, but this node has not applied it yet".into());
     timeout(CHANGE_TIMEOUT, node.wait_dispatched(index)).await.map_err(late)?;
@@ -65,12 +65,13 @@ pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<Pee
 /// Fails unless all members can read entries with settings.
 async fn check_members(node: &Arc<Node>) -> Result<(), PeerResponse> {
     let others = node.raft_status().peers.into_keys().filter(|id| *id != node.id());
-    let probes = others.map(async |id| (id, ask(node, id, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await));
-    for (id, answer) in join_all(probes).await {
-        let why = match answer {
+    let probes =
+        others.map(async |id| (id, call(node, id, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await));
+    for (id, response) in join_all(probes).await {
+        let why = match response {
             PeerResponse::Index(_) => continue,
             PeerResponse::Refused(_) => "runs an earlier version of Quire: upgrade it",
-            _ => "doesn't answer: start it, or remove it",
+            _ => "doesn't respond: start it, or remove it",
         };
         return Err(PeerResponse::Refused(format!(
             "the first cluster setting needs all members, and node {id} {why}"
@@ -84,13 +85,13 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
     if node.settings().cluster().borrow().index == 0 {
         return Ok(());
     }
-    match ask_address(node, &peer.raft_addr, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await {
+    match call_address(node, &peer.raft_addr, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await {
         Err(RequestError::Older) => Err(RaftError::Refused(
             "this cluster keeps its settings in the log, which earlier versions of Quire can't read: upgrade the new node"
                 .into(),
         )),
-        // The node asks again.
-        Err(error) => Err(RaftError::TimedOut(format!("asking {} for its version: {error}", peer.raft_addr))),
+        // The node retries.
+        Err(error) => Err(RaftError::TimedOut(format!("requesting the version of {}: {error}", peer.raft_addr))),
         Ok(_) => Ok(()),
     }
 }

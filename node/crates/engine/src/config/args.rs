@@ -37,7 +37,7 @@ pub struct NodeArgs {
     /// 1, or a random number if it joins].
     #[arg(long, env = "QUIRE_NODE_ID", value_name = "N")]
     pub node_id: Option<u64>,
-    /// The node's name. A new node replaces the member of its name, if that doesn't answer [default: the host's].
+    /// The node's name. A new node replaces the member of its name, if that doesn't respond [default: the host's].
     #[arg(long, env = "QUIRE_NODE_NAME", value_name = "NAME")]
     pub node_name: Option<String>,
     /// Listen for HTTP here [default: 127.0.0.1:4001].
@@ -107,7 +107,7 @@ pub struct NodeArgs {
     /// Checkpoint a database when its WAL has this size [default: 16].
     #[arg(long, env = "QUIRE_CHECKPOINT_MIB", value_name = "MIB")]
     pub checkpoint_mib: Option<u64>,
-    /// Checkpoint a database that nobody has written to for this many seconds, and one that has doubled in size,
+    /// Checkpoint a database that has had no write for this many seconds, and one that has doubled in size,
     /// so that its file is current; 0 turns both off [default: 5].
     #[arg(long, env = "QUIRE_CHECKPOINT_IDLE_S", value_name = "S")]
     pub checkpoint_idle_s: Option<u64>,
@@ -117,16 +117,16 @@ pub struct NodeArgs {
     /// Keep at most this many unused databases open [default: 256].
     #[arg(long, env = "QUIRE_MAX_OPEN_DATABASES", value_name = "N")]
     pub max_open_databases: Option<usize>,
-    /// Close a database that nobody has used for this long; the next use opens it again [default: 300000].
+    /// Close a database that has been unused for this long; the next use opens it again [default: 300000].
     #[arg(long, env = "QUIRE_IDLE_TIMEOUT_MS", value_name = "MS")]
     pub idle_timeout_ms: Option<u64>,
     /// When purging the Raft log, keep at least this much for members that lag [default: 64].
     #[arg(long, env = "QUIRE_LOG_RETAIN_MIB", value_name = "MIB")]
     pub log_retain_mib: Option<u64>,
-    /// Scrub: search all pages for damage at this rate, in MiB per second; 0: never [default: 4].
+    /// Scrub: check all pages for corruption at this rate, in MiB per second; 0: never [default: 4].
     #[arg(long, env = "QUIRE_SCRUB_RATE_MIB", value_name = "MIB")]
     pub scrub_rate_mib: Option<u64>,
-    /// Pause between two scrubs of a database, in seconds [default: 3600].
+    /// Interval between two scrubs of a database, in seconds [default: 3600].
     #[arg(long, env = "QUIRE_SCRUB_PAUSE_S", value_name = "S")]
     pub scrub_pause_s: Option<u32>,
     /// Threads for HTTP [default: one for each processor]; at most 32 are started.

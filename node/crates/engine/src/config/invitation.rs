@@ -9,7 +9,7 @@
 //!     37  text             Raft addresses of the cluster's nodes, with a comma between two
 //! ```
 //!
-//! Version 2 is for a key that was rotated. In place of the 32 bytes, it has a u16 length and the key's file.
+//! Version 2 is for a key that was rotated. Instead of the 32 bytes, it has a u16 length and the key's file.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -36,7 +36,7 @@ pub enum InvitationError {
     #[error("the invitation has version {0}, and this build of Quire reads {supported}", supported = VERSION)]
     Version(u8),
     /// It is truncated, or fails its checksum.
-    #[error("the invitation is damaged or cut off; copy all of what `quire invite` printed")]
+    #[error("the invitation is corrupt or truncated; copy all of what `quire invite` printed")]
     Corrupt,
     /// Several invitations were given, with different keys.
     #[error("the invitations are of different clusters")]
@@ -74,7 +74,7 @@ impl Invitation {
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
-    /// Reads a word; the error says what is wrong with it. `None`: it isn't an invitation, but may be an
+    /// Decodes a word. `None`: it isn't an invitation, but may be an
     /// address.
     pub fn decode(word: &str) -> Option<Result<Invitation, InvitationError>> {
         let text = word.strip_prefix(PREFIX).filter(|text| !text.contains(':'))?;
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_is_refused_and_an_address_is_none() {
+    fn a_corrupt_invitation_is_refused_and_an_address_is_not_an_invitation() {
         for address in ["10.0.0.1:4002", "quire-1:4002", "quire"] {
             assert_eq!(Invitation::decode(address), None, "{address}");
         }

@@ -71,7 +71,7 @@ pub struct Config {
     /// Bytes that are scrubbed per second; 0: none.
     pub scrub_bytes_per_second: u64,
     /// Interval from the end of a database's scrub to the start of its next one.
-    pub scrub_pause: Duration,
+    pub scrub_interval: Duration,
     /// The configured number of threads for HTTP.
     pub http_threads: usize,
     /// The file with the users of HTTP; `None` disables authentication.
@@ -82,7 +82,7 @@ pub struct Config {
     pub http_allow_origin: Vec<String>,
     /// Whether SQL over HTTP enforces foreign keys.
     pub foreign_keys: bool,
-    /// The flags for settings of the whole cluster.
+    /// The flags for cluster-wide settings.
     pub shared: SettingValues,
     /// The URL of an archive that a new cluster is restored from, and never writes to.
     pub restore_from: Option<String>,
@@ -219,8 +219,8 @@ impl Config {
         let http_allow_origin: Vec<String> = http_allow_origin.map(str::to_ascii_lowercase).collect();
         for site in &http_allow_origin {
             let reason = format!(
-                "{site:?} is no site; name each by its scheme and host, such as https://app.example. With *, any page \
-                 that somebody opens could write"
+                "{site:?} is not a valid origin; name each by its scheme and host, such as https://app.example. With *, any page \
+                 that a user opens could write"
             );
             ensure(is_origin(site), "--http-allow-origin", reason)?;
         }
@@ -263,7 +263,7 @@ impl Config {
             keep: Keep { most, idle: Duration::from_millis(idle) },
             log_retain_bytes: mib("--log-retain-mib", 0..=1 << 20, args.log_retain_mib, 64)?,
             scrub_bytes_per_second: mib("--scrub-rate-mib", 0..=4096, args.scrub_rate_mib, 4)?,
-            scrub_pause: Duration::from_secs(args.scrub_pause_s.unwrap_or(3600).into()),
+            scrub_interval: Duration::from_secs(args.scrub_pause_s.unwrap_or(3600).into()),
             http_threads: within(1..=1024, "--http-threads", args.http_threads.unwrap_or(processors))?,
             auth: args.auth,
             https: args.http_cert.zip(args.http_key),
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_gets_something_once_an_hour_at_least() {
+    fn the_archive_interval_is_at_most_an_hour() {
         for (seconds, is_refused) in [(0, true), (1, false), (3600, false), (3601, true)] {
             let why = refusal(|args| args.archive_interval = Some(seconds));
             assert_eq!(why.is_some(), is_refused, "{seconds}: {why:?}");
@@ -394,7 +394,7 @@ mod tests {
         assert_eq!(args.http_addr, Some(SocketAddr::from(([127, 0, 0, 1], 4001))));
     }
 
-    /// A node asked an address without a port over and over, and never joined.
+    /// A node retried an address without a port forever, and never joined.
     #[test]
     fn what_can_never_be_joined_is_refused() {
         for (address, is_refused) in
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn who_starts_a_cluster() {
+    fn bootstrap_expect_must_match_the_join_addresses() {
         let join = |addresses: &[&str]| addresses.iter().map(|&a| a.to_owned()).collect::<Vec<_>>();
         let expect = |n, addresses: &[&str]| {
             let join = join(addresses);

@@ -1,4 +1,4 @@
-//! Serves an app that reads a past state of a database (`at=` in its URI).
+//! Serves an app that reads a historical view of a database (`at=` in its URI).
 
 use super::session::{Session, SessionError};
 use crate::node::Node;
@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 /// The longest search for a state.
 const MAX_WAIT: Duration = Duration::from_secs(60);
-/// Most connections to past states. Each takes up to 16 MiB for pages, and 24 bytes for each page of the
+/// Maximum number of connections to historical views. Each takes up to 16 MiB for pages, and 24 bytes for each page of the
 /// database.
 const MAX_CONNECTIONS: usize = 32;
 static PERMITS: Semaphore = Semaphore::const_new(MAX_CONNECTIONS);
@@ -34,36 +34,36 @@ pub trait ViewSource: Send + Sync {
 
 impl Session {
     /// Finds the state, and sends its pages until the app closes the connection.
-    pub(super) async fn past(
+    pub(super) async fn serve_historical(
         &mut self,
         views: &dyn ViewSource,
         name: &str,
         at: &str,
         wait: Duration,
     ) -> Result<(), SessionError> {
-        let Ok(_place) = PERMITS.try_acquire() else {
+        let Ok(_permit) = PERMITS.try_acquire() else {
             let why =
-                format!("{MAX_CONNECTIONS} connections to past states are open on this node; close one");
+                format!("{MAX_CONNECTIONS} connections to historical views are open on this node; close one");
             return self.send(&Response::Refused(Refusal::new(RefusalCode::Busy, why))).await;
         };
-        let past = match self.find_past(views, name, at, wait.min(MAX_WAIT)).await {
-            Ok(past) => past,
+        let view = match self.find_view(views, name, at, wait.min(MAX_WAIT)).await {
+            Ok(view) => view,
             Err(refusal) => return self.send(&Response::Refused(refusal)).await,
         };
-        let (page_size, pages) = (past.page_size(), past.pages());
-        let state = HistoricalState { page_size, pages, index: past.index, time: past.time };
+        let (page_size, pages) = (view.page_size(), view.pages());
+        let state = HistoricalState { page_size, pages, index: view.index, time: view.time };
         self.send(&Response::Historical(state)).await?;
         while let Some(message) = self.inbox.next().await? {
             let Request::Page { page } = Request::decode(&message)? else {
-                return Err(SessionError::Order("a past state can only be read"));
+                return Err(SessionError::Order("a historical view is read-only"));
             };
-            let answer = read(past.clone(), page).await;
-            self.send(&answer.unwrap_or_else(Response::Refused)).await?;
+            let response = read(view.clone(), page).await;
+            self.send(&response.unwrap_or_else(Response::Refused)).await?;
         }
         Ok(())
     }
 
-    async fn find_past(
+    async fn find_view(
         &self,
         views: &dyn ViewSource,
         name: &str,
@@ -80,12 +80,12 @@ impl Session {
     }
 }
 
-async fn read(past: Arc<HistoricalView>, page: PageNo) -> Result<Response, Refusal> {
-    if page.0 == 0 || page.0 > past.pages() {
+async fn read(view: Arc<HistoricalView>, page: PageNo) -> Result<Response, Refusal> {
+    if page.0 == 0 || page.0 > view.pages() {
         return Err(Refusal::new(RefusalCode::Invalid, format!("the database had no page {page} then")));
     }
     let failed = |why: String| Refusal::new(RefusalCode::Unavailable, why);
-    let image = spawn_blocking(move || past.image(page)).await;
+    let image = spawn_blocking(move || view.image(page)).await;
     let image = image.map_err(|error| failed(error.to_string()))?;
     Ok(Response::Page(image.map_err(|error| failed(error.to_string()))?.into()))
 }

@@ -6,10 +6,10 @@
 //! | [`own`] | the node's own writers, which need no socket |
 //! | `parts` | large transactions in a session |
 //! | [`historical`] | read-only connections to a database as of an earlier time |
-//! | `reads` | reads that are to find what is committed elsewhere |
+//! | `reads` | reads that wait for commits made through other nodes |
 //! | `report` | what `quire run` reports of its app |
 //! | `session` | one connection, from Hello to its end |
-//! | `takeover` | what was done to a database file while no node ran becomes a transaction |
+//! | `takeover` | turns offline changes of a database file into a transaction |
 //! | `wire` | the socket of one connection |
 
 pub mod historical;

@@ -48,7 +48,7 @@ impl WriteTarget {
     pub fn connect(&self) -> Result<(Connection, GateLog), DbError> {
         let WriteTarget { node, database, last_commit } = self;
         let (path, runtime) = (database.path(), node.context().runtime.clone());
-        // SQLite opens the file by its name, so a file that was replaced must be renewed first.
+        // SQLite opens the file by its name, so a file that was replaced must be rebuilt first.
         let opened = catalog::open_unless(node, &database.name, false, None, Database::displaced);
         let database = runtime.block_on(opened).map_err(io::Error::other);
         let database = database.map_err(DbError::io(path, "opening it"))?;
@@ -82,11 +82,13 @@ fn body(message: Vec<u8>) -> BytesMut {
     body
 }
 
-/// The refusal in an answer other than the expected one.
-fn refusal(answer: Result<Response, SessionError>) -> Refusal {
-    match answer {
+/// The refusal in a response other than the expected one.
+fn refusal(response: Result<Response, SessionError>) -> Refusal {
+    match response {
         Ok(Response::Refused(refusal)) => refusal,
-        Ok(other) => Refusal::new(RefusalCode::Invalid, format!("unexpected answer of the gate: {other:?}")),
+        Ok(other) => {
+            Refusal::new(RefusalCode::Invalid, format!("unexpected response from the gate: {other:?}"))
+        }
         Err(error) => Refusal::new(RefusalCode::Invalid, error.to_string()),
     }
 }

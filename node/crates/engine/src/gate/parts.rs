@@ -1,4 +1,4 @@
-//! Handles large transactions in a session: it proposes each part, and answers once the database has taken it
+//! Handles large transactions in a session: it proposes each part, and responds once the database has taken it
 //! from the log. So at most one part of a session is in memory, and a slow cluster slows its app.
 //!
 //! A transaction takes effect only by its Commit. So a failed part is a definite refusal, even if it may be
@@ -72,13 +72,13 @@ impl Session {
     }
 
     /// Called when the app has given back its lease or is gone. If it leaves an unfinished large transaction,
-    /// all nodes are told to remove its parts. If that fails, the leader does it a little later.
+    /// it is voided, and all nodes remove its parts. If that fails, the leader does it a little later.
     pub(super) fn forget_unfinished(&mut self, database: &Arc<Database>) {
         let Some(Unfinished { id: transaction, .. }) = self.unfinished.take() else { return };
         let (node, database) = (self.node.clone(), database.clone());
         self.node.spawn(async move {
             let request = PeerRequest::Void { database: database.id.0, transaction: transaction.0 };
-            if let Err(error) = cluster::ask_leader(&node, request, VOID_TIMEOUT).await {
+            if let Err(error) = cluster::call_leader(&node, request, VOID_TIMEOUT).await {
                 debug!(database = database.name, %transaction, "its end was not logged: {error}");
             }
         });

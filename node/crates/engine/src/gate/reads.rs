@@ -1,4 +1,4 @@
-//! Answers apps that want fresh reads (`node/confirmed.rs`), or the node's status.
+//! Serves apps that want fresh reads (`node/confirmed.rs`), or the node's status.
 
 use super::session::{MAX_WAIT, Session, SessionError};
 use crate::cluster::read_index;
@@ -44,22 +44,24 @@ async fn reach(
     goal: ReadGoal,
     wait: Duration,
 ) -> Result<Response, Refusal> {
-    let asked = Instant::now();
-    let deadline = asked + wait;
+    let requested_at = Instant::now();
+    let deadline = requested_at + wait;
     let late = |what: String| {
         Refusal::new(RefusalCode::Unavailable, format!("{what} within {} ms", wait.as_millis()))
     };
     let since = match goal {
         // A node that hasn't run for that long has no such old confirmation.
-        ReadGoal::Age(ms) => asked.checked_sub(Duration::from_millis(ms.into())).unwrap_or(asked),
-        ReadGoal::Index(_) | ReadGoal::Newest => asked,
+        ReadGoal::Age(ms) => {
+            requested_at.checked_sub(Duration::from_millis(ms.into())).unwrap_or(requested_at)
+        }
+        ReadGoal::Index(_) | ReadGoal::Newest => requested_at,
     };
     let confirmed = match goal {
         ReadGoal::Index(index) => match node.settings().cluster().borrow().lost(index) {
             Some(why) => {
                 return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; drop this session token")));
             }
-            None => Confirmed { at: asked, index },
+            None => Confirmed { at: requested_at, index },
         },
         ReadGoal::Age(_) | ReadGoal::Newest => {
             // On the heap, as this future is large, and would be part of every session.
@@ -89,8 +91,8 @@ async fn reach(
         return Err(Refusal::new(RefusalCode::Fenced, text));
     }
     if is_late {
-        let (name, taken) = (&database.name, node.dispatched_index());
-        return Err(late(if taken < index {
+        let (name, dispatched) = (&database.name, node.dispatched_index());
+        return Err(late(if dispatched < index {
             format!("the log has not come here up to entry {index}, only up to {taken},")
         } else if database.is_unverified() {
             format!("{name} {UNVERIFIED}, and has not")

@@ -7,7 +7,7 @@ use quire_node_core::apps::NodeSummary;
 use quire_vfs::gate::proto::{MAX_REPORT, Request, Response};
 
 impl Session {
-    /// Answers each report until the connection ends.
+    /// Responds to each report until the connection ends.
     pub(super) async fn serve_reports(&mut self, mut json: String) -> Result<(), SessionError> {
         self.inbox.max = MAX_REPORT;
         loop {

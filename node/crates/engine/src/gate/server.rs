@@ -36,7 +36,7 @@ pub enum SocketError {
 /// other node runs.
 pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
     let io = |error: io::Error| SocketError::Io { path: path.to_owned(), error };
-    // Bound under another name first, so that nobody can connect before it has the right mode.
+    // Bound under another name first, so that no process can connect before it has the right mode.
     let hidden = path.with_extension("sock-new");
     let _ = std::fs::remove_file(&hidden);
     let listener = UnixListener::bind(SocketPath::new(&hidden).map_err(io)?.as_path()).map_err(io)?;
@@ -47,7 +47,7 @@ pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
 
 /// Serves connections until the node stops.
 pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewSource>) {
-    let places = Arc::new(Semaphore::new(MAX_SESSIONS));
+    let permits = Arc::new(Semaphore::new(MAX_SESSIONS));
     let mut is_short = false;
     loop {
         let stream = match listener.accept().await {
@@ -67,7 +67,7 @@ pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewS
             }
             continue;
         }
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             warn!("more than {MAX_SESSIONS} connections to the gate; one refused");
             continue;
         };
@@ -84,7 +84,7 @@ pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewS
             if let Err(error) = result {
                 debug!(session = id, "{error}");
             }
-            drop(place);
+            drop(permit);
         });
     }
 }

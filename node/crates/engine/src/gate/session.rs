@@ -1,4 +1,4 @@
-//! One app connection: a strict dialogue of one message at a time, as [`quire_vfs::gate::proto`] describes
+//! One app connection: strictly one request at a time, as [`quire_vfs::gate::proto`] describes
 //! it. A violation of the protocol ends only this connection.
 
 use super::historical::ViewSource;
@@ -34,9 +34,9 @@ use tracing::{debug, trace, warn};
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A message that has begun must be complete within this time.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A session that asks for the lease again within this time is retrying the same transaction.
+/// A session that requests the lease again within this time is retrying the same transaction.
 const RETRY_WINDOW: Duration = Duration::from_secs(1);
-/// How often a session whose time is over checks for a late answer of the leader.
+/// How often a session whose wait has timed out checks for a late response of the leader.
 const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes that are allocated for the next message; enough for most transactions.
 const BUFFER_CAPACITY: usize = 9 << 10;
@@ -106,8 +106,8 @@ pub(super) struct Session {
     committed: Option<(u64, Instant)>,
     /// The time between that commit and its next request for the lease; `None` if another app has written in
     /// between, or if this one runs on one node at a time.
-    pause: Option<Duration>,
-    /// Whether it has reserved its turn before it read. Then the pause lasts until that request.
+    idle_time: Option<Duration>,
+    /// Whether it has reserved its turn before it read. Then `idle_time` ends at that request.
     has_reserved: bool,
     pub(super) unfinished: Option<Unfinished>,
 }
@@ -129,7 +129,7 @@ impl Session {
             out: Box::new(out),
             attempts,
             committed: None,
-            pause: None,
+            idle_time: None,
             has_reserved: false,
             unfinished: None,
         }
@@ -196,7 +196,9 @@ pub(crate) async fn run(
             return result;
         }
         Ok(Request::Historical { wait_ms, name, at }) => {
-            return session.past(&*views, &name, &at, Duration::from_millis(wait_ms.into())).await;
+            return session
+                .serve_historical(&*views, &name, &at, Duration::from_millis(wait_ms.into()))
+                .await;
         }
         Ok(_) => return Err(SessionError::Order("the first message was not Hello")),
         Err(error) => {
@@ -278,7 +280,7 @@ impl Session {
                 | Request::Report(_)
                 | Request::Historical { .. }
                 | Request::Page { .. } => {
-                    return Err(SessionError::Order("what only a new connection may ask for"));
+                    return Err(SessionError::Order("a request that is valid only on a new connection"));
                 }
                 Request::UseClaim { claim } => {
                     self.node.claims.bind(self.id, claim);
@@ -343,25 +345,25 @@ impl Session {
             let why = "this app is to run on another node, or nowhere, by now (quire run --single); it can't write here";
             return Ok(Response::Refused(Refusal::new(RefusalCode::Invalid, why)));
         }
-        // An app under a claim has to ask each time whether the claim still counts.
+        // An app under a claim gets no prefetched lease, as the claim is checked for each.
         let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
-        // A writer that gets BUSY, or finds its snapshot old, tries again after a pause. After a longer one
+        // A writer that gets BUSY, or finds its snapshot old, tries again after a delay. After a longer one
         // it counts as new.
         let before = if self.attempts.1.elapsed() < RETRY_WINDOW { self.attempts.0 } else { 0 };
-        let mut answer = database
+        let mut response = database
             .write_path(|path| path.acquire(self.id, wait, if reserves { 0 } else { before }, reserves));
         let mut deadline = Instant::now() + wait;
         let granted = loop {
             tokio::select! {
                 biased;
-                granted = &mut answer => break granted,
+                granted = &mut response => break granted,
                 () = tokio::time::sleep_until(deadline) => {
                     database.poll_writers();
-                    // If the session still waits after this, the leader's answer is on its way.
+                    // If the session still waits after this, the leader's response is on its way.
                     deadline = Instant::now() + RESPONSE_POLL_INTERVAL;
                 }
                 message = self.inbox.next() => {
-                    // The app must not send anything now. If the connection ends, its place in the queue is
+                    // The app must not send anything now. If the connection ends, its slot in the queue is
                     // free at once.
                     return match message? {
                         None => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
@@ -374,8 +376,8 @@ impl Session {
             self.attempts = (before.saturating_add(1), Instant::now());
         }
         if !std::mem::replace(&mut self.has_reserved, reserves && matches!(granted, Ok(Ok(_)))) {
-            self.pause = match (&granted, last) {
-                (Ok(Ok(grant)), Some((index, pause))) if grant.base == index => Some(pause),
+            self.idle_time = match (&granted, last) {
+                (Ok(Ok(grant)), Some((index, idle_time))) if grant.base == index => Some(idle_time),
                 _ => None,
             };
         }
@@ -420,7 +422,7 @@ impl Session {
             Err(error) => return Ok(Outcome::Refused(error.to_string())),
         };
         leave_out(&mut message, &begun.known)?;
-        let writer = self.pause.map(|pause| (self.id, pause));
+        let writer = self.idle_time.map(|idle_time| (self.id, idle_time));
         let began = Instant::now();
         let outcome = self.propose(database, id, begun, message, writer).await;
         self.node.commit_latencies.record(began.elapsed());
@@ -474,7 +476,7 @@ impl Session {
         let result = loop {
             tokio::select! {
                 biased;
-                // First, as it mostly ends with the outcome, and then needs no task.
+                // Poll the proposal first: it usually completes with the outcome, which saves spawning a task.
                 () = &mut work, if working => working = false,
                 result = &mut outcome => break result.ok(),
                 () = tokio::time::sleep_until(deadline) => {

@@ -36,7 +36,7 @@ enum Attempt {
     Done,
     /// Why the changes can't be taken over.
     Impossible(String),
-    /// Not now.
+    /// Why the attempt failed; a retry may succeed.
     Later(String),
 }
 
@@ -80,7 +80,7 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
         Ok(Err(error)) => return database.reject_offline_change(&format!("it can't be checked: {error}")),
         Err(_) => return,
     }
-    let mut said = String::new();
+    let mut logged = String::new();
     while database.has_offline_change() && !database.is_dropped() {
         let why = match attempt(node, database).await {
             Ok(Attempt::Done) => break,
@@ -88,9 +88,9 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
             Ok(Attempt::Later(why)) => why,
             Err(error) => error.to_string(),
         };
-        if why != said {
+        if why != logged {
             warn!(database = database.name, "what was changed in its file is not taken over yet: {why}");
-            said = why;
+            logged = why;
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -102,7 +102,7 @@ async fn set_aside(database: &Arc<Database>, why: &str) {
     let ours = database.clone();
     let outcome = match database.context.on_thread(move || ours.keep_offline_change()).await {
         Ok(Ok(Some(path))) => KeptFile::new(&path).to_string(),
-        Ok(Ok(None)) => "SQLite finds it damaged".to_owned(),
+        Ok(Ok(None)) => "SQLite reports it as corrupt".to_owned(),
         Ok(Err(error)) => format!("it can't be kept: {error}"),
         Err(_) => return,
     };
@@ -123,7 +123,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
     let token = match session.queue_up(database, LEASE_TIMEOUT, false).await? {
         Response::Granted { token, .. } => token,
         Response::Refused(refusal) => return Ok(Attempt::Later(refusal.to_string())),
-        _ => return Err(SessionError::Order("no answer to Acquire")),
+        _ => return Err(SessionError::Order("an unexpected response to Acquire")),
     };
     // Under the lease, this replica has everything that was committed.
     let (pages, db_size) = match database.with_applied(Applied::decide_offline_change) {
@@ -169,7 +169,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
             match session.part(database, token, message).await? {
                 Response::PartAccepted { .. } => continue,
                 Response::Outcome(Outcome::Refused(why)) => return Ok(Attempt::Later(why)),
-                _ => return Err(SessionError::Order("no answer to Part")),
+                _ => return Err(SessionError::Order("an unexpected response to Part")),
             }
         }
         // No WAL has these salts, so the applier publishes the transaction.

@@ -1,6 +1,6 @@
 //! The node's end of an app's connection, registered with epoll for reading only.
 //!
-//! When the app reads a message, the kernel wakes everybody who is registered for writing. So a node would be
+//! When the app reads a message, the kernel wakes every waiter that is registered for writing. So a node would be
 //! woken for nothing after each message that it sends, in the middle of a commit. It registers for writing
 //! only when the socket is full, by a second registration.
 
@@ -27,17 +27,17 @@ pub(super) struct ReadHalf {
 pub(super) struct WriteHalf {
     fd: Arc<AsyncFd<OwnedFd>>,
     /// The registration for writing, made when the socket was first full.
-    room: Option<AsyncFd<OwnedFd>>,
+    writable: Option<AsyncFd<OwnedFd>>,
 }
 
 /// The two directions of a connection.
 pub(super) fn split(stream: UnixStream) -> io::Result<(ReadHalf, WriteHalf)> {
     let fd = Arc::new(register(stream.into_std()?.into(), Interest::READABLE)?);
-    Ok((ReadHalf { fd: fd.clone() }, WriteHalf { fd, room: None }))
+    Ok((ReadHalf { fd: fd.clone() }, WriteHalf { fd, writable: None }))
 }
 
 fn register(fd: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` is open, and one and the same, for as long as it lives, and the result has it to itself.
+    // SAFETY: an `OwnedFd` stays open and keeps its number until it is dropped, and the result owns it.
     Ok(unsafe { AsyncFd::register_with_interest(fd, interest) }?)
 }
 
@@ -45,14 +45,14 @@ impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut ready = ready!(self.fd.poll_read_ready(cx))?;
-            let room = buf.initialize_unfilled_to(buf.remaining().min(MAX_READ_BYTES));
-            match recv(self.fd.as_raw_fd(), room, MsgFlags::empty()) {
+            let spare = buf.initialize_unfilled_to(buf.remaining().min(MAX_READ_BYTES));
+            match recv(self.fd.as_raw_fd(), spare, MsgFlags::empty()) {
                 Err(Errno::EAGAIN) => ready.clear_ready(),
                 Err(Errno::EINTR) => {}
                 Err(errno) => return Poll::Ready(Err(errno.into())),
                 Ok(n) => {
                     // A short read means that the stream is empty, which saves another call.
-                    if n > 0 && n < room.len() {
+                    if n > 0 && n < spare.len() {
                         ready.clear_ready();
                     }
                     buf.advance(n);
@@ -71,12 +71,12 @@ impl AsyncWrite for WriteHalf {
                 Err(Errno::EINTR) => {}
                 Err(Errno::EAGAIN) => {
                     let fd = self.fd.clone();
-                    let room = match &mut self.room {
-                        Some(room) => room,
+                    let writable = match &mut self.writable {
+                        Some(writable) => writable,
                         none => none.insert(register(fd.get_ref().try_clone()?, Interest::WRITABLE)?),
                     };
                     // The socket's buffer was full. If it has drained since, the next attempt succeeds.
-                    ready!(room.poll_write_ready(cx))?.clear_ready();
+                    ready!(writable.poll_write_ready(cx))?.clear_ready();
                 }
                 Err(errno) => return Poll::Ready(Err(errno.into())),
             }

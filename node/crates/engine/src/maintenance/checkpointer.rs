@@ -21,7 +21,7 @@ use tracing::{error, info, warn};
 
 /// Databases that changed are checkpointed this often even if their WAL is short.
 const CHECKPOINT_ALL_INTERVAL: Duration = Duration::from_secs(60);
-/// How often the node checks the size of its log, and looks for readers that prevent checkpoints.
+/// How often the node checks the size of its log, and checks for readers that prevent checkpoints.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of idle databases that are checkpointed at each of these checks, which bounds their share of the disk.
 const MAX_IDLE: usize = 8;
@@ -47,7 +47,7 @@ pub enum CheckpointError {
     #[error("the checkpoint of {0} failed: {1}")]
     Failed(String, Box<DbError>),
     /// The checkpoint's task panicked or was cancelled.
-    #[error("the checkpoint failed; the node's log says why")]
+    #[error("the checkpoint failed; see the node's log")]
     Aborted,
     /// The log can't be purged.
     #[error("{0}")]
@@ -62,17 +62,17 @@ pub fn checkpoint(database: &Arc<Database>) -> Result<bool, DbError> {
 /// The databases that need a checkpoint.
 #[derive(Debug)]
 struct Due {
-    asked: mpsc::UnboundedReceiver<DbId>,
+    requests: mpsc::UnboundedReceiver<DbId>,
     /// Databases whose last checkpoint was prevented or has failed.
-    again: BTreeMap<DbId, Pause>,
+    retries: BTreeMap<DbId, Retry>,
 }
 
 /// When to try such a checkpoint again.
 #[derive(Debug)]
-struct Pause {
+struct Retry {
     until: Instant,
     /// Whether to ignore requests until then.
-    at_any_rate: bool,
+    ignores_requests: bool,
 }
 
 impl Due {
@@ -80,46 +80,46 @@ impl Due {
     async fn next(&mut self) -> Option<BTreeSet<DbId>> {
         let mut ids = Vec::new();
         loop {
-            let first = self.again.values().map(|pause| pause.until).min();
-            let pause = async {
+            let first = self.retries.values().map(|retry| retry.until).min();
+            let timer = async {
                 match first {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
-                count = self.asked.recv_many(&mut ids, usize::MAX) => if count == 0 {
+                count = self.requests.recv_many(&mut ids, usize::MAX) => if count == 0 {
                     return None;
                 },
-                () = pause => {}
+                () = timer => {}
             }
-            let rests = |id: &DbId| self.again.get(id).is_some_and(|pause| pause.at_any_rate);
-            let mut due: BTreeSet<_> = ids.drain(..).filter(|id| !rests(id)).collect();
+            let is_backing_off = |id: &DbId| self.retries.get(id).is_some_and(|retry| retry.ignores_requests);
+            let mut due: BTreeSet<_> = ids.drain(..).filter(|id| !is_backing_off(id)).collect();
             let now = Instant::now();
-            due.extend(self.again.iter().filter(|(_, pause)| pause.until <= now).map(|(id, _)| *id));
-            self.again.retain(|id, _| !due.contains(id));
+            due.extend(self.retries.iter().filter(|(_, retry)| retry.until <= now).map(|(id, _)| *id));
+            self.retries.retain(|id, _| !due.contains(id));
             if !due.is_empty() {
                 return Some(due);
             }
         }
     }
 
-    fn tried(&mut self, id: DbId, result: &Result<bool, DbError>) {
-        let (pause, at_any_rate) = match result {
+    fn record_attempt(&mut self, id: DbId, result: &Result<bool, DbError>) {
+        let (delay, ignores_requests) = match result {
             Ok(true) => {
-                self.again.remove(&id);
+                self.retries.remove(&id);
                 return;
             }
             Ok(false) => (BLOCKED_RETRY_DELAY, false),
             Err(_) => (FAILED_RETRY_DELAY, true),
         };
-        self.again.insert(id, Pause { until: Instant::now() + pause, at_any_rate });
+        self.retries.insert(id, Retry { until: Instant::now() + delay, ignores_requests });
     }
 }
 
 /// Checkpoints databases for as long as the node runs.
-pub async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
-    let mut due = Due { asked, again: BTreeMap::new() };
+pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
+    let mut due = Due { requests, retries: BTreeMap::new() };
     let mut all = tokio::time::interval(CHECKPOINT_ALL_INTERVAL);
     let mut poll = tokio::time::interval(POLL_INTERVAL);
     loop {
@@ -154,7 +154,7 @@ pub async fn run(node: Arc<Node>, asked: mpsc::UnboundedReceiver<DbId>) {
             tried
         });
         match work.await {
-            Ok(tried) => tried.iter().for_each(|(id, result)| due.tried(*id, result)),
+            Ok(tried) => tried.iter().for_each(|(id, result)| due.record_attempt(*id, result)),
             Err(error) => error!("the checkpointer failed: {error}"),
         }
         purge_log(&node).await;
@@ -171,7 +171,7 @@ pub fn store_manifest(node: &Node) {
 /// Purges the log entries that neither a restart nor a lagging member needs.
 pub async fn purge_log(node: &Node) {
     let Some(durable) = node.machine().durable() else { return };
-    let last = durable.index.min(read(node));
+    let last = durable.index.min(consumed_index(node));
     let Some(upto) = node.raft().purge_point(last, node.config().log_retain_bytes) else { return };
     match node.raft().purge(upto).await {
         Ok(()) => info!(upto, log_bytes = node.raft().log_bytes(), "log purged"),
@@ -180,7 +180,7 @@ pub async fn purge_log(node: &Node) {
 }
 
 /// The last entry that neither the archive nor the change feed needs any more.
-fn read(node: &Node) -> u64 {
+fn consumed_index(node: &Node) -> u64 {
     let up_to = |reader, index, most| {
         if node.raft().bytes_after(index) <= most {
             return index;
@@ -220,7 +220,7 @@ pub async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, Checkpoin
     let done = spawn_blocking(move || checkpoint_all(&ours, deadline)).await;
     done.map_err(|_| CheckpointError::Aborted)??;
     let durable = node.machine().durable().map_or(0, |position| position.index);
-    let upto = node.raft().purgeable(durable.min(read(node))).saturating_sub(trailing);
+    let upto = node.raft().purgeable(durable.min(consumed_index(node))).saturating_sub(trailing);
     if upto <= node.raft_status().purged_index.unwrap_or(0) {
         return Ok(false);
     }
@@ -240,40 +240,40 @@ mod tests {
     /// How often a database is tried within 100 s, if each try ends like this.
     async fn tries(
         due: &mut Due,
-        ask: Option<&mpsc::UnboundedSender<DbId>>,
+        sender: Option<&mpsc::UnboundedSender<DbId>>,
         result: &Result<bool, DbError>,
     ) -> usize {
         let mut tries = 0;
         for _ in 0..100 {
-            // As many as there are who ask: its worker, an installed state, what leaves.
-            ask.iter().for_each(|ask| (0..3).for_each(|_| ask.send(DbId(7)).unwrap()));
+            // Several parts of a node request checkpoints independently.
+            sender.iter().for_each(|sender| (0..3).for_each(|_| sender.send(DbId(7)).unwrap()));
             let second = Instant::now() + Duration::from_secs(1);
             while let Ok(ids) = tokio::time::timeout_at(second, due.next()).await {
                 assert_eq!(ids, Some(BTreeSet::from([DbId(7)])));
                 tries += 1;
-                due.tried(DbId(7), result);
+                due.record_attempt(DbId(7), result);
             }
         }
         tries
     }
 
-    /// Each try that failed had asked for one more, whoever had asked for it: on a full disk there were ever more, until
-    /// they took a whole core.
+    /// Each failed attempt used to schedule a retry of its own, so on a full disk the retries multiplied until they
+    /// kept a core busy.
     #[tokio::test(start_paused = true)]
-    async fn a_checkpoint_that_fails_is_tried_once_per_pause() {
-        let (ask, asked) = mpsc::unbounded_channel();
-        let mut due = Due { asked, again: BTreeMap::new() };
-        let on_a_full_disk = tries(&mut due, Some(&ask), &failed()).await;
+    async fn a_failed_checkpoint_is_retried_once_per_delay() {
+        let (sender, requests) = mpsc::unbounded_channel();
+        let mut due = Due { requests, retries: BTreeMap::new() };
+        let on_a_full_disk = tries(&mut due, Some(&sender), &failed()).await;
         assert!((9..=11).contains(&on_a_full_disk), "{on_a_full_disk}");
-        // With a reader in the way, whoever asks is heard, and it is tried again without that.
-        let held_up = tries(&mut due, Some(&ask), &Ok(false)).await;
+        // A checkpoint that a reader blocks is retried on request, and also without one.
+        let held_up = tries(&mut due, Some(&sender), &Ok(false)).await;
         assert!((90..=201).contains(&held_up), "{held_up}");
         let held_up = tries(&mut due, None, &Ok(false)).await;
         assert!((99..=101).contains(&held_up), "{held_up}");
-        // One that comes about is over, and nothing is tried that nobody asks for.
+        // After a success, only a request starts another attempt.
         assert!(tries(&mut due, None, &Ok(true)).await <= 1);
-        assert_eq!(tries(&mut due, Some(&ask), &Ok(true)).await, 100);
-        drop(ask);
+        assert_eq!(tries(&mut due, Some(&sender), &Ok(true)).await, 100);
+        drop(sender);
         assert_eq!(due.next().await, None);
     }
 }

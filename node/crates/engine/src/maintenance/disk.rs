@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between probes of the databases' disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for a voter to answer whether it has free space.
+/// Timeout for a voter to report whether it has free space.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Free bytes below which the databases' disk counts as full.
 const MIN_FREE_BYTES: u64 = 1 << 20;
@@ -90,24 +90,24 @@ async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
 }
 
 async fn hand_over_on_faults(node: &Arc<Node>) {
-    let mut said = false;
+    let mut logged = false;
     loop {
         sleep(CHECK_INTERVAL).await;
         let leads = node.raft_status().state == ServerState::Leader;
         // Small transactions may still fit in, when larger ones are refused.
         let Some(why) = node.disk_fault().filter(|_| leads) else {
-            said = false;
+            logged = false;
             continue;
         };
         match with_free_space(node).await {
             Some(to) => {
-                warn!(to, "handing the lead over: this node's {why}");
+                warn!(to, "transferring leadership: this node's {why}");
                 if let Err(error) = node.raft().hand_over(Some(to)).await {
                     warn!(to, "not handed over: {error}");
                 }
             }
-            None if !said => {
-                said = true;
+            None if !logged => {
+                logged = true;
                 warn!("no other voter can lead, so writes are refused: this node's {why}");
             }
             None => {}
@@ -115,14 +115,14 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
     }
 }
 
-/// The voter with the longest log of those that answer and whose disks work.
+/// The voter with the longest log of those that respond and whose disks work.
 async fn with_free_space(node: &Arc<Node>) -> Option<NodeId> {
     let status = node.raft_status();
     let mut voters: Vec<_> = status.voters.iter().filter(|id| **id != node.id()).copied().collect();
     voters.retain(|id| node.raft().is_responsive(*id));
     voters.sort_by_key(|id| std::cmp::Reverse(status.replication.get(id).copied()));
     for id in voters {
-        match cluster::ask(node, id, &PeerRequest::HasRoom, REQUEST_TIMEOUT).await {
+        match cluster::call(node, id, &PeerRequest::HasRoom, REQUEST_TIMEOUT).await {
             PeerResponse::Index(_) => return Some(id),
             other => debug!(peer = id, ?other, "can't lead"),
         }

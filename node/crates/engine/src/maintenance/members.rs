@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// With fewer, no voter may fail either way, and a dead one might still come back. And a learner may be one of two
-/// voters that has lent its vote.
+/// The voters that must remain after a removal. A smaller cluster tolerates no failure, so a removal gains nothing, and
+/// the dead member might still return. Its learner may also be a voter that has lent its vote.
 const MIN_VOTERS: usize = 3;
 
 /// Samples the log's progress, for as long as the node runs.

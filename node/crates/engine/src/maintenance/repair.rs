@@ -1,9 +1,9 @@
-//! Repairs databases, and scrubs them to find corruption in pages that nobody reads. A database that was fenced on this
+//! Repairs databases, and scrubs them to find corruption in pages that no app reads. A database that was fenced on this
 //! node gets its state from another one. A database whose files were deleted or replaced gets new ones
 //! (`db/repair/rebuild.rs`).
 //!
-//! A repair reads the whole database as it is here, asks the leader (or else any other member) for the pages
-//! that differ, and installs them as one transaction. Entries that arrive meanwhile wait, up to a bound.
+//! A repair reads all of the local replica, requests the pages that differ from the leader (or else any other
+//! member), and installs them as one transaction. Entries that arrive meanwhile wait, up to a bound.
 
 use crate::db::DbError;
 use crate::db::database::Database;
@@ -66,7 +66,7 @@ enum Obstacle {
 }
 
 impl RepairError {
-    /// The reason with its remedy. `was_disk_full` says that the database needs a repair because of a full
+    /// The reason with its remedy. With `was_disk_full`, the database needs a repair because of a full
     /// disk. The text only recommends a backup when no node has the pages, as it replaces the database on all
     /// nodes.
     fn remedy(&self, name: &str, directory: &Path, was_disk_full: bool) -> String {
@@ -74,20 +74,22 @@ impl RepairError {
         let disk = directory.display();
         match self {
             RepairError::Files(error) if error.is_disk_full() => {
-                format!("{self}; make room on the disk of {disk}: the node goes on by itself")
+                format!("{self}; free space on the disk of {disk}: the node retries automatically")
             }
             RepairError::Files(DbError::Io { error, .. }) if error.kind() == ErrorKind::ResourceBusy => {
-                format!("{self}; end long reads of {name} on this node: the node goes on by itself")
+                format!("{self}; end long reads of {name} on this node: the node retries automatically")
             }
-            RepairError::Files(_) => format!("{self}; see to the disk of {disk}: the node goes on by itself"),
+            RepairError::Files(_) => {
+                format!("{self}; check the disk of {disk}: the node retries automatically")
+            }
             _ if was_disk_full => format!(
-                "{self}. Nothing is lost: make room on the disk of {disk}, and restart the node, whose log has the rest"
+                "{self}. Nothing is lost: free space on the disk of {disk}, and restart the node, whose log has the rest"
             ),
             RepairError::Alone => format!("{self}; {backup}"),
             RepairError::Failed(_, Obstacle::Time) => format!("{self}; the node tries again"),
             RepairError::Failed(_, Obstacle::Network) => {
                 format!(
-                    "{self}; start the others: the node goes on by itself. If they are lost for good, {backup}"
+                    "{self}; start the others: the node retries automatically. If they are lost permanently, {backup}"
                 )
             }
             RepairError::Failed(_, Obstacle::Refused) => format!("{self}; if none has them, {backup}"),
@@ -106,17 +108,17 @@ impl Obstacle {
 }
 
 /// Repairs databases as they are fenced, and gives new files to those that have lost theirs, until the node stops.
-pub async fn repair(node: Arc<Node>, mut asked: mpsc::UnboundedReceiver<DbId>) {
+pub async fn repair(node: Arc<Node>, mut requests: mpsc::UnboundedReceiver<DbId>) {
     let under_repair: Arc<Mutex<BTreeSet<DbId>>> = Arc::default();
-    let lead = Arc::new(Lead::default());
-    while let Some(id) = asked.recv().await {
+    let handover = Arc::new(Handover::default());
+    while let Some(id) = requests.recv().await {
         // Fenced databases are always open.
         if node.registry().get(id).is_none() || !lock(&under_repair).insert(id) {
             continue;
         }
-        let (node, under_repair, lead) = (node.clone(), under_repair.clone(), lead.clone());
+        let (node, under_repair, handover) = (node.clone(), under_repair.clone(), handover.clone());
         node.clone().spawn(async move {
-            repair_one(&node, id, &lead).await;
+            repair_one(&node, id, &handover).await;
             lock(&under_repair).remove(&id);
             // It was fenced again just now, before its message was read.
             if let Some(database) = node.registry().get(id).filter(needs_repair) {
@@ -131,9 +133,9 @@ fn needs_repair(database: &Arc<Database>) -> bool {
 }
 
 /// Repairs a database, in as many attempts as necessary.
-async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
-    let mut pause = MIN_BACKOFF;
-    let mut said = String::new();
+async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
+    let mut backoff = MIN_BACKOFF;
+    let mut logged = String::new();
     while let Some(database) = node.registry().get(id) {
         let ours = database.clone();
         if !matches!(node.context().on_thread(move || ours.displaced()).await, Ok(None))
@@ -141,8 +143,8 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
         {
             drop(database);
             let registry = node.registry().clone();
-            let renewed = node.context().on_thread(move || registry.rebuild(id));
-            if let Err(error) = lead.unless_soon(node, None, renewed).await {
+            let rebuilt = node.context().on_thread(move || registry.rebuild(id));
+            if let Err(error) = handover.transfer_if_slow(node, None, rebuilt).await {
                 error!(%id, "new files: {error}");
             }
             // The program that removed the files may still be running.
@@ -158,16 +160,16 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
                 sleep(MIN_BACKOFF).await;
             }
         };
-        lead.unless_soon(node, None, has_let_go).await;
-        match attempt(node, &database, lead).await {
+        handover.transfer_if_slow(node, None, has_let_go).await;
+        match attempt(node, &database, handover).await {
             Ok(peer) => {
                 info!(database = database.name, peer, "repaired");
             }
             Err(error) => {
                 let why = error.to_string();
-                if said != why {
+                if logged != why {
                     warn!(database = database.name, "not repaired yet: {why}");
-                    said = why;
+                    logged = why;
                 }
                 let remedy = error.remedy(
                     &database.name,
@@ -179,35 +181,35 @@ async fn repair_one(node: &Arc<Node>, id: DbId, lead: &Lead) {
                 match error {
                     // The repair may wait for a member that needs a snapshot, which this node can't send.
                     RepairError::Failed(_, Obstacle::Time) => {
-                        lead.unless_soon(node, None, sleep(pause)).await
+                        handover.transfer_if_slow(node, None, sleep(backoff)).await
                     }
-                    _ => sleep(pause).await,
+                    _ => sleep(backoff).await,
                 }
-                pause = (pause * 2).min(MAX_BACKOFF);
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
         }
     }
 }
 
-/// When this node last handed over the lead for a database. HTTP writes go through the leader's replica, so
+/// When this node last transferred leadership because of a database. HTTP writes go through the leader's replica, so
 /// another node leads while that is repaired, if the repair takes longer than an election. It doesn't happen
-/// again soon, as the lead would move forever if all replicas were corrupt.
+/// again soon, as leadership would move forever if all replicas were corrupt.
 #[derive(Debug, Default)]
-struct Lead {
-    given: Mutex<Option<Instant>>,
+struct Handover {
+    last_at: Mutex<Option<Instant>>,
 }
 
-impl Lead {
-    fn may_give(&self) -> bool {
-        let mut given = lock(&self.given);
-        let may = given.is_none_or(|at| at.elapsed() >= MIN_HANDOVER_INTERVAL);
-        *given = if may { Some(Instant::now()) } else { *given };
+impl Handover {
+    fn try_begin(&self) -> bool {
+        let mut last_at = lock(&self.last_at);
+        let may = last_at.is_none_or(|at| at.elapsed() >= MIN_HANDOVER_INTERVAL);
+        *last_at = if may { Some(Instant::now()) } else { *last_at };
         may
     }
 
-    /// Waits for a repair of this node's replica. If that takes long, `to` gets the lead, or else the voter with
-    /// the longest log of those that answer.
-    async fn unless_soon<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
+    /// Waits for a repair of this node's replica. If that takes long, leadership goes to `to`, or else to the
+    /// responsive voter with the longest log.
+    async fn transfer_if_slow<T>(&self, node: &Node, to: Option<u64>, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         if let Ok(done) = timeout(HANDOVER_DELAY, &mut work).await {
             return done;
@@ -225,9 +227,9 @@ impl Lead {
                 .min_by_key(|id| Reverse(status.replication.get(id))),
         };
         if status.state == ServerState::Leader
-            && let Some(to) = to.filter(|_| self.may_give())
+            && let Some(to) = to.filter(|_| self.try_begin())
         {
-            warn!(to, "handing the lead over: a database of this node can't be used");
+            warn!(to, "transferring leadership: a database of this node can't be used");
             if let Err(error) = node.consensus().hand_over(Some(to)).await {
                 warn!(to, "not handed over: {error}");
             }
@@ -237,14 +239,18 @@ impl Lead {
 }
 
 /// Makes one attempt, at each other member in turn. Returns the member that sent the state.
-async fn attempt(node: &Arc<Node>, database: &Arc<Database>, lead: &Lead) -> Result<u64, RepairError> {
+async fn attempt(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    handover: &Handover,
+) -> Result<u64, RepairError> {
     let status = node.raft_status();
     let mut peers: Vec<u64> = status.peers.keys().copied().filter(|id| *id != node.id()).collect();
     peers.sort_by_key(|id| Some(*id) != status.leader);
     let (mut failed, mut obstacle) = (Vec::new(), Obstacle::Refused);
     for peer in peers {
         let got = transfer::get(node.consensus(), database, peer, node.dispatched_index(), Purpose::Repair);
-        match lead.unless_soon(node, Some(peer), got).await {
+        match handover.transfer_if_slow(node, Some(peer), got).await {
             Ok(_) => return Ok(peer),
             Err(TransferError::Db(error) | TransferError::Install(InstallError::Db(error))) => {
                 return Err(RepairError::Files(error));
@@ -272,12 +278,12 @@ pub async fn watch(node: Arc<Node>) {
     loop {
         poll.tick().await;
         let registry = node.registry().clone();
-        let looked = node.context().on_thread(move || {
+        let checked = node.context().on_thread(move || {
             registry.open_databases().iter().for_each(|database| database.watch_files());
             registry.check_closed();
         });
-        if let Err(error) = looked.await {
-            error!("looking at the databases' files: {error}");
+        if let Err(error) = checked.await {
+            error!("checking the databases' files: {error}");
         }
     }
 }
@@ -290,7 +296,7 @@ pub async fn scrub(node: Arc<Node>) {
         return;
     }
     let pace = Duration::from_secs_f64(PIECE_BYTES as f64 / rate as f64);
-    let pause = node.config().scrub_pause;
+    let period = node.config().scrub_interval;
     // Databases whose scrub was prevented, until the next attempt.
     let mut later: BTreeMap<DbId, Instant> = BTreeMap::new();
     loop {
@@ -298,9 +304,9 @@ pub async fn scrub(node: Arc<Node>) {
         let mut all = node.registry().scrubbable();
         let closed = all.iter().filter(|it| it.is_closed).count();
         all.retain(|it| !later.contains_key(&it.id));
-        for Scrubbable { id, is_closed, .. } in due(all, now(), pause) {
+        for Scrubbable { id, is_closed, .. } in due(all, now(), period) {
             if is_closed {
-                sleep(between(pause, closed)).await;
+                sleep(open_delay(period, closed)).await;
             }
             let database = match node.registry().open_for_scrub(id).await {
                 Ok(Some(database)) => database,
@@ -311,11 +317,11 @@ pub async fn scrub(node: Arc<Node>) {
                     continue;
                 }
             };
-            match scrub_one(&database, pace, pause).await {
+            match scrub_one(&database, pace, period).await {
                 Ok(true) => {}
                 Ok(false) => _ = later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL),
                 Err(why) => {
-                    warn!(database = database.name, "scrub: {why}; it goes on there later");
+                    warn!(database = database.name, "scrub: {why}; it resumes there later");
                     later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
                 }
             }
@@ -324,7 +330,7 @@ pub async fn scrub(node: Arc<Node>) {
                 warn!(%id, "scrub: {error}");
             }
         }
-        sleep(pause.clamp(Duration::from_secs(1), SCRUB_POLL_INTERVAL)).await;
+        sleep(period.clamp(Duration::from_secs(1), SCRUB_POLL_INTERVAL)).await;
     }
 }
 
@@ -334,17 +340,17 @@ fn now() -> u64 {
 }
 
 /// Databases that are due, in order: first interrupted scrubs, then the longest ago.
-fn due(mut all: Vec<Scrubbable>, now: u64, pause: Duration) -> Vec<Scrubbable> {
-    all.retain(|it| begins(it.mark, now, pause).is_some());
+fn due(mut all: Vec<Scrubbable>, now: u64, period: Duration) -> Vec<Scrubbable> {
+    all.retain(|it| begins(it.mark, now, period).is_some());
     all.sort_by_key(|it| (it.mark.next.is_none(), it.mark.ended, it.id));
     all
 }
 
 /// The delay before a closed database is opened for its scrub. All of them together take half of the time
 /// between two scrubs, or a second each.
-fn between(pause: Duration, closed: usize) -> Duration {
+fn open_delay(period: Duration, closed: usize) -> Duration {
     const MAX_DELAY: Duration = Duration::from_secs(1);
-    (pause / 2 / u32::try_from(closed.max(1)).unwrap_or(u32::MAX)).min(MAX_DELAY)
+    (period / 2 / u32::try_from(closed.max(1)).unwrap_or(u32::MAX)).min(MAX_DELAY)
 }
 
 /// A scrub was interrupted by an error other than corruption.
@@ -358,9 +364,9 @@ enum ScrubError {
 
 /// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart.
 /// False: it continues later, after a repair.
-async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) -> Result<bool, ScrubError> {
+async fn scrub_one(database: &Arc<Database>, pace: Duration, period: Duration) -> Result<bool, ScrubError> {
     let mark = database.with_health(Health::scrub_mark);
-    let Some(mut from) = begins(mark, now(), pause) else { return Ok(true) };
+    let Some(mut from) = begins(mark, now(), period) else { return Ok(true) };
     if database.has_offline_change() || database.is_unproven() {
         return Ok(false);
     }
@@ -392,9 +398,9 @@ async fn scrub_one(database: &Arc<Database>, pace: Duration, pause: Duration) ->
 }
 
 /// Where a scrub begins now, if it is time for one.
-fn begins(mark: ScrubMark, now: u64, pause: Duration) -> Option<PageNo> {
+fn begins(mark: ScrubMark, now: u64, period: Duration) -> Option<PageNo> {
     // If the clock was set back, the scrub is due now.
-    let is_due = mark.ended > now || now - mark.ended >= pause.as_secs();
+    let is_due = mark.ended > now || now - mark.ended >= period.as_secs();
     mark.next.or(is_due.then_some(PageNo(1)))
 }
 
@@ -414,30 +420,30 @@ mod tests {
             |error: &RepairError, was_disk_full| error.remedy("app", Path::new("/db"), was_disk_full);
         for (error, was_disk_full, advice) in [
             (RepairError::Alone, false, "no other node to get its pages from; restore a backup"),
-            (RepairError::Alone, true, "make room on the disk of /db, and restart the node"),
-            (failed(Obstacle::Refused), true, "make room on the disk of /db, and restart the node"),
-            (files(full), true, "make room on the disk of /db: the node goes on by itself"),
-            (files(full), false, "make room on the disk of /db"),
-            (files(ErrorKind::PermissionDenied), false, "see to the disk of /db"),
+            (RepairError::Alone, true, "free space on the disk of /db, and restart the node"),
+            (failed(Obstacle::Refused), true, "free space on the disk of /db, and restart the node"),
+            (files(full), true, "free space on the disk of /db: the node retries automatically"),
+            (files(full), false, "free space on the disk of /db"),
+            (files(ErrorKind::PermissionDenied), false, "check the disk of /db"),
             (files(ErrorKind::ResourceBusy), false, "end long reads of app"),
             (failed(Obstacle::Refused), false, "if none has them, restore a backup"),
             (failed(Obstacle::Network), false, "start the others"),
             (failed(Obstacle::Time), false, "the node tries again"),
         ] {
-            let said = remedy(&error, was_disk_full);
-            assert!(said.contains(advice), "{said}");
-            assert!(!was_disk_full || !said.contains("restore"), "{said}");
+            let text = remedy(&error, was_disk_full);
+            assert!(text.contains(advice), "{text}");
+            assert!(!was_disk_full || !text.contains("restore"), "{text}");
         }
     }
 
     #[test]
     fn a_scrub_resumes_and_begins_when_due() {
-        let pause = 3600;
-        let at = |next, ended, now| begins(ScrubMark { next, ended }, now, Duration::from_secs(pause));
+        let period = 3600;
+        let at = |next, ended, now| begins(ScrubMark { next, ended }, now, Duration::from_secs(period));
         assert_eq!(at(None, 0, 1 << 40), Some(PageNo(1)), "never before");
         assert_eq!(at(Some(PageNo(77)), 1000, 1001), Some(PageNo(77)), "cut short");
-        assert_eq!(at(None, 1000, 1000 + pause - 1), None, "just now");
-        assert_eq!(at(None, 1000, 1000 + pause), Some(PageNo(1)), "long ago");
+        assert_eq!(at(None, 1000, 1000 + period - 1), None, "just now");
+        assert_eq!(at(None, 1000, 1000 + period), Some(PageNo(1)), "long ago");
         assert_eq!(at(None, 1000, 999), Some(PageNo(1)), "by another clock");
     }
 
@@ -456,8 +462,8 @@ mod tests {
     #[test]
     fn closed_databases_are_not_opened_all_at_once() {
         let hour = Duration::from_secs(3600);
-        assert_eq!(between(hour, 3), Duration::from_secs(1));
-        assert_eq!(between(hour, 18_000), Duration::from_millis(100));
-        assert_eq!(between(Duration::ZERO, 0), Duration::ZERO);
+        assert_eq!(open_delay(hour, 3), Duration::from_secs(1));
+        assert_eq!(open_delay(hour, 18_000), Duration::from_millis(100));
+        assert_eq!(open_delay(Duration::ZERO, 0), Duration::ZERO);
     }
 }

@@ -1,13 +1,13 @@
 //! Verifies heads that were seeded from this node's replicas at an upgrade ([`quire_node_core::head`]).
 //!
 //! Earlier versions could leave a replica without a commit, and not notice. The next commit under another node's
-//! lease settles that. But a database may be idle, or this node may lead. So the node asks all members for the
+//! lease settles that. But a database may be idle, or this node may lead. So the node polls all members for the
 //! state of their replicas, which every version reports at the start of a transfer. The state with the most votes
-//! wins; of two with as many, the later one, as a stale replica lacks a commit. It takes votes from a majority of
+//! wins; a tie goes to the later one, as a stale replica lacks a commit. It takes votes from a majority of
 //! the voters, so that one stale replica never decides.
 //!
 //! A leader of an earlier version doesn't notice that it is outvoted, and its next commits would overrule all other
-//! replicas. So it is asked to hand over first.
+//! replicas. So it gets a request to step down first.
 
 use crate::cluster::{self, PeerRequest};
 use crate::node::Node;
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 /// Databases that are verified before the list of all is read again.
 const BATCH: usize = 64;
-/// For a replica to catch up, and for a member to answer.
+/// Timeout for a replica to catch up, and for a member to respond.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Members that refuse to vote for this long have no usable replica, so the others decide without a majority.
 const ABSTENTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +49,7 @@ pub(crate) async fn verify(node: Arc<Node>) {
             sleep(POLL_INTERVAL).await;
             continue;
         }
-        // Open databases come first, as somebody may wait for them.
+        // Open databases come first, as an app may wait for them.
         let (now, open) = (clock::now(), node.registry().in_use());
         let retry_at = |id: &DbId| attempts.get(id).map(|(_, at)| *at);
         let mut due = unverified;
@@ -93,28 +93,28 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
     }
     let others = status.peers.keys().copied().filter(|peer| *peer != node.id());
     let probe = |peer| timeout(VOTE_TIMEOUT, transfer::probe(node.consensus(), id, peer, since));
-    let ask = |peer| probe(peer).map(move |answer| (peer, answer));
-    let mut answers: FuturesUnordered<_> = others.map(ask).collect();
-    let (mut until, mut all_answered) = (since, true);
+    let request_vote = |peer| probe(peer).map(move |response| (peer, response));
+    let mut responses: FuturesUnordered<_> = others.map(request_vote).collect();
+    let (mut until, mut all_responded) = (since, true);
     let leader = status.leader.filter(|leader| *leader != node.id());
     let mut awaited = leader;
     while (awaited.is_some() || winner(&votes).is_none_or(|(_, count)| 2 * count <= status.peers.len()))
-        && let Some((peer, answer)) = answers.next().await
+        && let Some((peer, response)) = responses.next().await
     {
         awaited.take_if(|leader| *leader == peer);
-        match answer {
+        match response {
             Ok(Ok(offer)) => {
                 votes.insert(peer, (offer.position.index, offer.checksum));
                 until = until.max(offer.as_of);
             }
             Ok(Err(TransferError::Refused { .. })) => {}
-            _ => all_answered = false,
+            _ => all_responded = false,
         }
     }
-    drop(answers);
+    drop(responses);
     let voters: Vec<_> = votes.iter().filter(|(member, _)| status.voters.contains(member)).collect();
     let has_majority = 2 * voters.len() > status.voters.len();
-    let (state, _) = winner(&votes).filter(|_| has_majority || all_answered && accepts_abstentions)?;
+    let (state, _) = winner(&votes).filter(|_| has_majority || all_responded && accepts_abstentions)?;
     // The votes are comparable if the log has no entry of this database between them.
     timeout(VOTE_TIMEOUT, node.wait_dispatched(until)).await.ok()?;
     if let Some(leader) = leader.filter(|leader| votes.get(leader).is_some_and(|vote| *vote != state))
@@ -125,7 +125,7 @@ async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<(
             database = node.registry().name_of(id),
             leader, to, "the leader's replica is outvoted; it has to hand over"
         );
-        cluster::ask(node, leader, &PeerRequest::StepDown { to }, VOTE_TIMEOUT).await;
+        cluster::call(node, leader, &PeerRequest::StepDown { to }, VOTE_TIMEOUT).await;
         return None;
     }
     let (last, checksum) = state;

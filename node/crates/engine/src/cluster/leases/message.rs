@@ -1,7 +1,7 @@
-//! The bytes of what a node asks of the leader for its writers, and of the answers. Little-endian.
+//! The wire format of lease requests and their responses. Little-endian.
 //!
 //! ```text
-//! request                                             answer
+//! request                                             response
 //!   0 u8 kind, u8 version 1, u8 flags, 5 × 0            0 u8 kind, u8 code, 6 × 0
 //!   8 u64 database                                      1 Leased   8 u64 token · 16 u64 term · 24 u64 head
 //!   1 Acquire  16 u64 session · 24 u64 ticket           2 Refused  code of the refusal · 8 message, UTF-8
@@ -18,7 +18,7 @@
 //! A *session* is one app's connection; its number is unique on its node, across restarts. A *ticket* numbers the session's
 //! attempts. An *incarnation* is the node's start time in microseconds, which all its session numbers exceed.
 //!
-//! | request | answers |
+//! | request | responses |
 //! |---|---|
 //! | Acquire | Leased, Refused, NotLeader |
 //! | Propose | Done: the entry is in the log. Refused: it isn't and never will be. Unknown |
@@ -26,9 +26,9 @@
 //! | Settle | Done: the transaction is in the log before this index, or never will be. Refused: not now. NotLeader |
 //! | Probe | Probed. Refused: the session has no lease with this token |
 //!
-//! [`LeaseRequest::since`] says since which version of the protocol nodes know a kind.
+//! [`LeaseRequest::since`] is the protocol version that introduced a kind.
 //!
-//! The first byte tells the requests between nodes apart: these kinds are below 0x10, forwarded SQL has 0x10 to 0x12
+//! The first byte distinguishes the requests between nodes: these kinds are below 0x10, forwarded SQL has 0x10 to 0x12
 //! (`quire_node_server::sql::forward`), and everything else is JSON (`cluster/message.rs`).
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -39,7 +39,7 @@ use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 
 const VERSION: u8 = 1;
-/// Bytes of a request before what is of its kind.
+/// Length of the header that all kinds of request share.
 const HEADER_LEN: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,13 +51,13 @@ pub(crate) enum LeaseRequest {
         incarnation: u64,
         wait_ms: u32,
         attempts: u32,
-        /// That of an app that runs on one node at a time ([`quire_node_core::claim`]).
+        /// The claim of an app that runs on one node at a time ([`quire_node_core::claim`]).
         claim: Option<u64>,
     },
     Propose {
         database: DbId,
         token: u64,
-        /// The session that wants the next lease with the answer, and the ticket of that attempt.
+        /// The session that wants the next lease with the response, and the ticket of that attempt.
         ahead: Option<(SessionId, u64)>,
         command: Bytes,
     },
@@ -72,7 +72,7 @@ pub(crate) enum LeaseRequest {
         incarnation: u64,
         id: TxnId,
     },
-    /// Does this writer of yours live?
+    /// Checks whether the holder of a lease is alive.
     Probe {
         database: DbId,
         token: u64,
@@ -81,7 +81,7 @@ pub(crate) enum LeaseRequest {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum LeaseAnswer {
+pub(crate) enum LeaseResponse {
     Leased(Lease),
     Refused(Refusal),
     Done(u64),
@@ -95,7 +95,7 @@ fn word(bytes: &[u8], at: usize) -> Option<u64> {
 }
 
 impl LeaseRequest {
-    /// Since which version of the protocol between nodes it is known.
+    /// The version of the protocol between nodes that introduced this request.
     pub(super) fn since(&self) -> u8 {
         match self {
             LeaseRequest::Probe { .. } => 3,
@@ -104,12 +104,12 @@ impl LeaseRequest {
         }
     }
 
-    /// As other nodes get it.
+    /// The request as a message for Raft's transport.
     pub(super) fn message(&self) -> Message {
         Message { since: self.since(), body: vec![self.encode()] }
     }
 
-    /// The bytes; of a Propose, those before its entry.
+    /// Encodes the request. A Propose is encoded without its entry, which the caller appends.
     pub(crate) fn encode(&self) -> Bytes {
         let (kind, flags, database, words) = match self {
             LeaseRequest::Acquire { database, session, ticket, incarnation, wait_ms, attempts, claim } => {
@@ -140,7 +140,7 @@ impl LeaseRequest {
         out.freeze()
     }
 
-    /// Reads one; the entry of a Propose stays where it is.
+    /// Decodes a request. The entry of a Propose shares the buffer of `bytes`.
     pub(crate) fn decode(bytes: &Bytes) -> Option<LeaseRequest> {
         let [kind, VERSION, flags @ (0 | 1), 0, 0, 0, 0, 0] = *bytes.first_chunk::<8>()? else { return None };
         let database = DbId(word(bytes, 8)?);
@@ -192,33 +192,33 @@ impl LeaseRequest {
     }
 }
 
-impl LeaseAnswer {
-    pub(crate) fn refused(why: impl Into<String>) -> LeaseAnswer {
-        LeaseAnswer::Refused(Refusal::new(RefusalCode::Unavailable, why))
+impl LeaseResponse {
+    pub(crate) fn refused(why: impl Into<String>) -> LeaseResponse {
+        LeaseResponse::Refused(Refusal::new(RefusalCode::Unavailable, why))
     }
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64);
         let mut head = |kind: u8, code: u8| out.put_slice(&[kind, code, 0, 0, 0, 0, 0, 0]);
         match self {
-            LeaseAnswer::Leased(lease) => {
+            LeaseResponse::Leased(lease) => {
                 head(1, 0);
                 [lease.token, lease.term, lease.head].into_iter().for_each(|word| out.put_u64_le(word));
             }
-            LeaseAnswer::Refused(refusal) => {
+            LeaseResponse::Refused(refusal) => {
                 head(2, refusal.code as u8);
                 out.put_slice(refusal.message.as_bytes());
             }
-            LeaseAnswer::Done(index) => {
+            LeaseResponse::Done(index) => {
                 head(3, 0);
                 out.put_u64_le(*index);
             }
-            LeaseAnswer::Unknown(why) => {
+            LeaseResponse::Unknown(why) => {
                 head(4, 0);
                 out.put_slice(why.as_bytes());
             }
-            LeaseAnswer::NotLeader => head(5, 0),
-            LeaseAnswer::Probed(ProbeReply { pid, is_alive }) => {
+            LeaseResponse::NotLeader => head(5, 0),
+            LeaseResponse::Probed(ProbeReply { pid, is_alive }) => {
                 head(6, u8::from(*is_alive));
                 out.put_u64_le((*pid).into());
             }
@@ -226,34 +226,35 @@ impl LeaseAnswer {
         out.freeze()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Option<LeaseAnswer> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<LeaseResponse> {
         let [kind, code, 0, 0, 0, 0, 0, 0] = *bytes.first_chunk::<8>()? else { return None };
         let text = || String::from_utf8_lossy(bytes.get(8..).unwrap_or_default()).into_owned();
         Some(match kind {
-            1 => LeaseAnswer::Leased(Lease {
+            1 => LeaseResponse::Leased(Lease {
                 token: word(bytes, 8)?,
                 term: word(bytes, 16)?,
                 head: word(bytes, 24)?,
             }),
-            2 => LeaseAnswer::Refused(Refusal::new(RefusalCode::from_byte(code)?, text())),
-            3 => LeaseAnswer::Done(word(bytes, 8)?),
-            4 => LeaseAnswer::Unknown(text()),
-            5 => LeaseAnswer::NotLeader,
-            6 => {
-                LeaseAnswer::Probed(ProbeReply { pid: word(bytes, 8)?.try_into().ok()?, is_alive: code == 1 })
-            }
+            2 => LeaseResponse::Refused(Refusal::new(RefusalCode::from_byte(code)?, text())),
+            3 => LeaseResponse::Done(word(bytes, 8)?),
+            4 => LeaseResponse::Unknown(text()),
+            5 => LeaseResponse::NotLeader,
+            6 => LeaseResponse::Probed(ProbeReply {
+                pid: word(bytes, 8)?.try_into().ok()?,
+                is_alive: code == 1,
+            }),
             _ => return None,
         })
     }
 }
 
-/// Whether a request of another node is one of these.
-pub fn is_one(bytes: &[u8]) -> bool {
+/// Whether a request of another node is a lease request.
+pub fn is_lease_request(bytes: &[u8]) -> bool {
     bytes.first().is_some_and(|kind| *kind < 0x10)
 }
 
-/// Why bytes are no request: for the node that sent them.
-pub(crate) fn why_not(bytes: &[u8]) -> String {
+/// The error message for the sender of a request that can't be decoded.
+pub(crate) fn decode_error(bytes: &[u8]) -> String {
     match bytes.get(1) {
         Some(&found) if found != VERSION => format!(
             "version {found} of the writers' protocol is not spoken by this node, but version {VERSION}; run the same \
@@ -295,21 +296,21 @@ mod tests {
         ]
     }
 
-    fn answer() -> impl Strategy<Value = LeaseAnswer> {
+    fn response() -> impl Strategy<Value = LeaseResponse> {
         prop_oneof![
-            any::<(u64, u64, u64)>().prop_map(|(token, term, head)| LeaseAnswer::Leased(Lease {
+            any::<(u64, u64, u64)>().prop_map(|(token, term, head)| LeaseResponse::Leased(Lease {
                 token,
                 term,
                 head
             })),
             (0u8..7, "\\PC{0,40}").prop_map(|(code, why)| {
-                LeaseAnswer::Refused(Refusal::new(RefusalCode::from_byte(code).unwrap(), why))
+                LeaseResponse::Refused(Refusal::new(RefusalCode::from_byte(code).unwrap(), why))
             }),
-            any::<u64>().prop_map(LeaseAnswer::Done),
-            "\\PC{0,40}".prop_map(LeaseAnswer::Unknown),
-            Just(LeaseAnswer::NotLeader),
+            any::<u64>().prop_map(LeaseResponse::Done),
+            "\\PC{0,40}".prop_map(LeaseResponse::Unknown),
+            Just(LeaseResponse::NotLeader),
             any::<(u32, bool)>()
-                .prop_map(|(pid, is_alive)| LeaseAnswer::Probed(ProbeReply { pid, is_alive })),
+                .prop_map(|(pid, is_alive)| LeaseResponse::Probed(ProbeReply { pid, is_alive })),
         ]
     }
 
@@ -320,7 +321,7 @@ mod tests {
             if let LeaseRequest::Propose { command, .. } = &request {
                 bytes.extend_from_slice(command);
             }
-            prop_assert!(is_one(&bytes));
+            prop_assert!(is_lease_request(&bytes));
             let bytes = Bytes::from(bytes);
             prop_assert_eq!(LeaseRequest::decode(&bytes), Some(request.clone()));
             if !matches!(request, LeaseRequest::Propose { .. }) {
@@ -329,16 +330,16 @@ mod tests {
         }
 
         #[test]
-        fn answers_round_trip(answer in answer()) {
-            prop_assert_eq!(LeaseAnswer::decode(&answer.encode()), Some(answer));
+        fn responses_round_trip(response in response()) {
+            prop_assert_eq!(LeaseResponse::decode(&response.encode()), Some(response));
         }
 
         #[test]
-        fn any_bytes_are_taken(bytes in proptest::collection::vec(any::<u8>(), 0..80), kind in 0u8..9) {
-            let _ = LeaseAnswer::decode(&bytes);
+        fn decoding_any_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..80), kind in 0u8..9) {
+            let _ = LeaseResponse::decode(&bytes);
             let mut bytes = bytes;
             bytes.splice(0..0, [kind, 1, 0, 0, 0, 0, 0, 0]);
-            let _ = LeaseAnswer::decode(&bytes);
+            let _ = LeaseResponse::decode(&bytes);
             let _ = LeaseRequest::decode(&bytes.into());
         }
     }
@@ -348,15 +349,15 @@ mod tests {
         let mut bytes = LeaseRequest::Release { database: DbId(1), token: 2, linger: true }.encode().to_vec();
         bytes[1] = 2;
         assert_eq!(LeaseRequest::decode(&bytes.clone().into()), None);
-        let why = why_not(&bytes);
+        let why = decode_error(&bytes);
         assert!(why.contains("version 2 ") && why.contains("but version 1;"), "{why}");
-        assert!(!why_not(&[9, VERSION]).contains("version") && !why_not(&[1]).contains("version"));
+        assert!(!decode_error(&[9, VERSION]).contains("version") && !decode_error(&[1]).contains("version"));
     }
 
     #[test]
-    fn requests_in_json_are_none_of_these() {
+    fn json_requests_are_not_lease_requests() {
         for json in ["\"Hello\"", "{\"Remove\":{}}", " {}"] {
-            assert!(!is_one(json.as_bytes()), "{json}");
+            assert!(!is_lease_request(json.as_bytes()), "{json}");
         }
     }
 }
