@@ -102,7 +102,7 @@ pub enum Command {
         /// The encoded part, with its pages.
         body: Bytes,
     },
-    /// A large transaction has ended without a commit: its app has exited or rolled back.
+    /// A large transaction has ended without a commit: its app is gone, or has abandoned it.
     Void {
         /// The database that it was writing to.
         database: DbId,
@@ -111,7 +111,7 @@ pub enum Command {
     },
     /// Creates a database, unless one has that name.
     CreateDatabase {
-        /// Its name, which must pass [`quire_node_util::name`].
+        /// Its name, which must pass [`quire_node_util::name::check`].
         name: String,
         /// Its page size.
         page_size: PageSize,
