@@ -3,7 +3,7 @@
 //! ([`super::run`]) are applied. A node's files are a cache of it, and never affect a decision.
 //!
 //! Manifests before version 4 have no heads. A node that starts from one seeds each head from its own replica,
-//! which may be stale. [`HeadSource`] tracks how far such a head can be trusted:
+//! which may be stale. `HeadSource` tracks how far such a head can be trusted:
 //!
 //! ```text
 //!            the members' replicas agree              a transaction commits
@@ -24,17 +24,20 @@ pub enum Decision {
     Accepted,
     /// It has no effect, on any node.
     Rejected(Rejection),
-    /// This node can't tell, as it had no reliable head at that entry. Its replica skips the entry.
+    /// This node can't decide, as it had no reliable head at that entry. Its replica skips the entry.
     Unknown,
 }
 
 /// Why an entry has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
+    /// Its base is no longer the database's last entry.
     #[error("another transaction came first")]
     Conflict,
+    /// It was appended in another term than that of its lease.
     #[error("the leader changed after it was written")]
     LateTerm,
+    /// It is a part of a large transaction that doesn't continue the open run.
     #[error("the parts before it are void, or it does not continue them")]
     BrokenRun,
 }
@@ -44,19 +47,20 @@ pub enum Rejection {
 pub(crate) enum HeadSource {
     /// This node's replica. It backs no lease, fresh read or repair.
     Replica,
-    /// The members' replicas, which were compared while nobody wrote.
+    /// The members' replicas, which were compared while there were no writes.
     Quorum,
     /// The log.
     Log,
 }
 
-/// A database, as the log has it.
+/// The state of a database according to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     /// The last entry that changed it: at first, the one that created it.
     pub last: u64,
     /// Its checksum at `last`. Only a head that comes from a replica lacks it.
     pub checksum: Option<DbChecksum>,
+    /// The large transaction in progress, if there is one.
     pub runs: Runs,
     pub(crate) source: HeadSource,
     /// The last entry of a state that other members have overruled. A replica in that state may have commits
@@ -75,12 +79,13 @@ impl Head {
         Head { last, checksum: None, runs: Runs::default(), source: HeadSource::Replica, overruled: None }
     }
 
+    /// Whether the log or a quorum of replicas has confirmed this head.
     pub fn is_verified(&self) -> bool {
         self.source != HeadSource::Replica
     }
 
-    /// Decides the next entry: a transaction that leads to `checksum`, or the `last` part of one. `is_own`
-    /// says that this node appended it, so that it says nothing about the other members' heads.
+    /// Decides the next entry: a transaction that leads to `checksum`, or the `last` part of one. If this node
+    /// appended it (`is_own`), it proves nothing about the other members' heads.
     pub(crate) fn transaction(
         &mut self,
         entry: &Candidate,
@@ -116,7 +121,7 @@ impl Head {
         }
     }
 
-    /// Takes the state that the members' replicas agree on.
+    /// Adopts the state that the members' replicas agree on.
     pub(crate) fn agree(&mut self, last: u64, checksum: DbChecksum) {
         if last != self.last || self.checksum.is_some_and(|known| known != checksum) {
             self.overrule(last);
@@ -157,7 +162,7 @@ impl Head {
 
 /// Why a database with an unverified head serves no fresh read, grants no lease, and isn't repaired.
 pub const UNVERIFIED: &str =
-    "is being compared with the other nodes' replicas after an upgrade; a majority of them has to answer";
+    "is being compared with the other nodes' replicas after an upgrade; a majority of them has to respond";
 
 #[cfg(test)]
 mod tests {

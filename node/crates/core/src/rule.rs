@@ -12,6 +12,7 @@ use quire_raft::LogPosition;
 /// The fields of an entry that the rule needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
+    /// Its log index.
     pub index: u64,
     /// The term in which it was appended.
     pub term: u64,
@@ -27,7 +28,7 @@ impl Candidate {
     }
 }
 
-/// The rule's answer.
+/// The result of applying the rule to an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// It changes the database.

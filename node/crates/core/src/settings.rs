@@ -53,17 +53,23 @@ pub struct ClusterSettings {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettingChange {
+    /// Sets or unsets a value.
     Set {
+        /// The setting's name.
         key: String,
+        /// Its new value; `None` unsets it.
         value: Option<String>,
     },
     /// Sets a value unless the setting was ever set or unset.
     Default {
+        /// The setting's name.
         key: String,
+        /// Its initial value.
         value: String,
     },
     /// Begins an epoch, if [`ClusterSettings::needs_epoch`].
     Epoch {
+        /// The new epoch's random id.
         id: String,
         /// The entry of the last recovery; 0: none.
         recovered: u64,
@@ -93,7 +99,7 @@ impl ClusterSettings {
         self.epochs.last().is_none_or(|last| last.first < recovered)
     }
 
-    /// Why a position that was read in this epoch is not one of this history, if it isn't.
+    /// Why a position that was read in `epoch` may not belong to this history; `None` if it does.
     pub fn foreign(&self, epoch: &str, index: u64) -> Option<String> {
         let Some(at) = self.epochs.iter().position(|known| known.id == epoch) else {
             return Some(format!("entry {index} is of another history, as this cluster never had its epoch"));

@@ -1,6 +1,6 @@
 //! Finds the rows that differ between two states of a database, from its pages, without SQL and without I/O.
 //!
-//! A page doesn't say which table it belongs to, and a change of some rows moves others from page to page. So:
+//! A page doesn't record which table it belongs to, and a change of some rows moves others from page to page. So:
 //!
 //! 1. [`Parents`] leads from each changed page up to the root of its table. Unchanged tables are skipped.
 //! 2. `tree` reads both b-trees of a changed table side by side, and skips what they have in common.
@@ -47,7 +47,9 @@ use tree::RowAddress;
 /// Memory for pairing the changed rows of a table.
 const MAX_PAIRING_BYTES: usize = 64 << 20;
 
+/// The pages of one state of a database.
 pub trait Pages {
+    /// The size of the database, in pages.
     fn count(&self) -> u32;
     /// The bytes of a page; the first has the number 1.
     fn read(&self, page: u32) -> Result<Bytes, RowsError>;
@@ -56,10 +58,13 @@ pub trait Pages {
 /// Rows can't be compared.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
-    #[error("page {0} is damaged")]
+    /// The page with this number is not valid, or doesn't exist.
+    #[error("page {0} is corrupt")]
     Corrupt(u32),
+    /// SQLite rejects the definition of a table.
     #[error("the schema can't be read: {0}")]
     Schema(String),
+    /// A page can't be read, for the reason that [`Pages::read`] gave.
     #[error("{0}")]
     Read(String),
     /// The receiver of the rows has failed.
@@ -70,13 +75,16 @@ pub enum RowsError {
 /// Whether the receiver of the rows wants more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanControl {
+    /// Deliver the next row.
     Continue,
+    /// End the scan.
     Stop,
 }
 
 /// A state with its tables.
 #[derive(Clone, Copy)]
 pub struct TablesAt<'s> {
+    /// The state's pages.
     pub side: &'s Side<'s>,
     /// The tables whose rows are compared.
     pub tables: &'s [Arc<Table>],
@@ -92,7 +100,7 @@ pub struct Comparison<'s> {
 }
 
 impl<'s> Comparison<'s> {
-    /// Compares two states that can only differ in these pages. `parents` knows the old one.
+    /// Compares two states that can only differ in these pages. `parents` must describe the old one.
     pub fn new(
         old: TablesAt<'s>,
         new: &'s Side<'s>,
@@ -133,8 +141,8 @@ impl<'s> Comparison<'s> {
         }
     }
 
-    /// Calls `take` with the rows of a table whose records differ, in the order of storage. A row that has
-    /// moved comes twice. The rows of a dropped table are left out. `parents` learns the new state.
+    /// Calls `take` with the rows of a table whose records differ, in the order of storage. A row that has moved is
+    /// delivered twice. The rows of a dropped table are left out. `parents` is updated to the new state.
     pub fn stored(
         &self,
         pair: &Pair,
@@ -144,7 +152,7 @@ impl<'s> Comparison<'s> {
         self.located(pair, parents, |change, _| take(change))
     }
 
-    /// The same, with the address of each old row.
+    /// Like [`Self::stored`], with the address of each old row.
     fn located(
         &self,
         pair: &Pair,

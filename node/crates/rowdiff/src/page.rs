@@ -1,4 +1,5 @@
-//! B-tree pages, rows and values, as <https://sqlite.org/fileformat2.html> has them. `None` says that the bytes are corrupt.
+//! B-tree pages, rows and values, as <https://sqlite.org/fileformat2.html> specifies them. `None` means that the
+//! bytes are corrupt.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
@@ -34,7 +35,7 @@ pub(super) struct PageCell {
     /// 0 in a table without rowids.
     pub(super) rowid: i64,
     pub(super) local: Bytes,
-    /// Bytes of the whole record.
+    /// Size of the record in bytes, including its overflow pages.
     pub(super) size: usize,
     /// The first overflow page, or 0.
     pub(super) overflow: u32,
@@ -129,18 +130,23 @@ impl Page {
     }
 }
 
+/// A value in one of SQLite's storage classes. The derived order is not SQLite's.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Value {
+    /// NULL.
     Null,
+    /// A signed integer.
     Integer(i64),
-    /// The bits of a number.
+    /// A floating-point number, as the bits of an `f64`.
     Real(u64),
     /// A text in UTF-8, which may contain invalid bytes that an app has stored.
     Text(Vec<u8>),
+    /// A blob.
     Blob(Vec<u8>),
 }
 
 impl Value {
+    /// A floating-point value. Negative zero becomes zero.
     pub fn real(number: f64) -> Value {
         Value::Real((number + 0.0).to_bits()) // -0.0 becomes 0.0, as in SQLite
     }

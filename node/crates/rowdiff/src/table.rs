@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 /// A table, as its SQL defines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
+    /// Its name.
     pub name: String,
     /// Its first page.
     pub(crate) root: u32,
@@ -21,18 +22,21 @@ pub struct Table {
     pub order: Option<Vec<SortOrder>>,
 }
 
+/// A stored column of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Column {
+    /// Its name.
     pub name: String,
     /// Empty if it has none.
     pub declared_type: String,
     /// Its position in the record. A key may store a column twice, with different collations.
     pub(crate) field: usize,
-    /// SQLite stores whole numbers as integers there, and reads them as reals.
+    /// Whether it has REAL affinity: SQLite stores integral values as integers, and reads them as reals.
     pub(crate) is_real: bool,
+    /// Whether it is a stored generated column.
     pub is_generated: bool,
     /// Its position in the table. In a table without rowids, the record has another order.
-    pub(crate) place: u32,
+    pub(crate) position: u32,
     /// The value for rows that are older than the column.
     pub default: Value,
 }
@@ -45,6 +49,7 @@ pub struct SortOrder {
     pub(crate) is_descending: bool,
 }
 
+/// A row of a table.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Row {
     /// 0 in a table without rowids.
@@ -56,7 +61,9 @@ pub struct Row {
 /// A row that was changed, inserted or deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Change {
+    /// The old row; `None` if it was inserted.
     pub before: Option<Row>,
+    /// The new row; `None` if it was deleted.
     pub after: Option<Row>,
 }
 
@@ -125,7 +132,7 @@ impl Table {
     /// A row's columns in the order of their declaration, as indexes into [`Row::values`].
     pub fn declared(&self) -> Vec<usize> {
         let mut columns: Vec<usize> = (0..self.columns.len()).collect();
-        columns.sort_by_key(|column| self.columns[*column].place);
+        columns.sort_by_key(|column| self.columns[*column].position);
         columns
     }
 }

@@ -1,8 +1,8 @@
-//! Takes locks, also after a panic under them. Such a panic has ended the node, or only the request that
-//! caused it.
+//! Locks mutexes, ignoring poisoning. A panic under a lock ends either the node or only the request that caused it.
 
 use std::sync::{Mutex, MutexGuard, PoisonError, TryLockError};
 
+/// Locks a mutex, even if it is poisoned.
 pub fn lock<T: ?Sized>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }

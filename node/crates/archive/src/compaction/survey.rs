@@ -1,4 +1,4 @@
-//! Surveys a whole archive: its size, its oldest state, whether all uploaded files still exist, and which
+//! Surveys an archive: its size, its oldest state, whether all uploaded files still exist, and which
 //! ones to merge or remove.
 
 use super::retention::{Retention, needs_snapshot};
@@ -9,8 +9,10 @@ use crate::store::Archive;
 use crate::{ArchiveError, compaction};
 use std::collections::{BTreeMap, VecDeque};
 
+/// The result of surveying an archive.
 #[derive(Debug, Default)]
 pub struct Survey {
+    /// Size of all files, in bytes.
     pub size: u64,
     /// The oldest restorable time, in milliseconds since 1970.
     pub oldest: Option<u64>,

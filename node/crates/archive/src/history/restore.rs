@@ -39,6 +39,7 @@ pub struct Restored {
     pub index: u64,
     /// When that was committed, in milliseconds since 1970.
     pub time: u64,
+    /// The database's page size.
     pub page_size: PageSize,
     pages: u32,
     /// The checksum of the whole database, which the file was checked against.
@@ -46,6 +47,7 @@ pub struct Restored {
 }
 
 impl Restored {
+    /// The size of the restored file, in bytes.
     pub fn bytes(&self) -> u64 {
         u64::from(self.pages) * u64::from(self.page_size.get())
     }
@@ -201,7 +203,7 @@ pub async fn restore(
 ) -> Result<Restored, ArchiveError> {
     let file =
         &std::path::absolute(file).map_err(|error| ArchiveError::Io { path: file.to_owned(), error })?;
-    let point = point.resolve(now()).map_err(ArchiveError::Missing)?;
+    let point = point.resolve(now()).map_err(|error| ArchiveError::Missing(error.to_string()))?;
     let (mut history, mut chain) = History::look_up(folder, point, false).await?;
     let (mut attempts, mut before) = (0, None);
     loop {

@@ -1,14 +1,15 @@
 //! Joins the configured cluster, or bootstraps a new one with other nodes.
 
-use super::client::{ATTEMPT_TIMEOUT, RETRY_DELAY, ask_address};
+use super::client::{ATTEMPT_TIMEOUT, RETRY_DELAY, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use quire_raft::{NodeId, Peer, RequestError};
+use quire_raft::{NodeId, Peer, RequestError, StartError};
 use quire_vfs::fault;
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,47 +26,98 @@ const OTHER_KEY: &str =
 /// Minimum interval between log lines about the same fact.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A node can neither join a cluster nor start one.
+#[derive(Debug, thiserror::Error)]
+pub enum EnterError {
+    /// The node has a cluster, and `--join` names this address in another one.
+    #[error(
+        "--join {0}: this node already has a cluster, and that is a node of another one. To join it, start \
+         with an empty --data-dir; `quire backup --all DIR` saves the databases before. To stay, leave --join out"
+    )]
+    OtherCluster(String),
+    /// The node's admission can't be stored.
+    #[error("{0}")]
+    Admission(StartError),
+    /// The cluster has rejected the node.
+    #[error("{address} refused: {why}")]
+    Refused {
+        /// The Raft address of the member that responded.
+        address: String,
+        /// Its reason.
+        why: String,
+    },
+    /// `--join` resolves to more nodes than are to start the cluster.
+    #[error(
+        "--join names {found} addresses, and --bootstrap-expect is {expect}: name only the nodes that start the cluster"
+    )]
+    TooManyAddresses {
+        /// The number of addresses.
+        found: usize,
+        /// The value of `--bootstrap-expect`.
+        expect: usize,
+    },
+    /// Two of the nodes that are to start the cluster have the same id.
+    #[error("another node, at {raft_addr}, has the node id {node_id}, too")]
+    DuplicateId {
+        /// The id.
+        node_id: NodeId,
+        /// The other node's Raft address.
+        raft_addr: String,
+    },
+    /// A node didn't respond to [`PeerRequest::Hello`] with its identity.
+    #[error("unexpected response from {address}: {response:?}")]
+    UnexpectedResponse {
+        /// Its Raft address.
+        address: String,
+        /// Its response.
+        response: Box<PeerResponse>,
+    },
+    /// The nodes that are to start the cluster are configured with these archives.
+    #[error("the nodes have different archives, {0:?}: give them the same --archive")]
+    DifferentArchives(BTreeSet<String>),
+    /// The `start` function of [`bootstrap`] failed.
+    #[error("{0}")]
+    Start(Box<dyn Error + Send + Sync>),
+}
+
 /// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
 ///
-/// The cluster has accepted it as soon as a leader sends it anything. From then on it must not ask to join:
+/// The cluster has accepted it as soon as a leader sends it anything. From then on it must not request to join:
 /// it may have been removed meanwhile, and would return by itself. `announce.rs` does the rest.
 ///
-/// A leader sends to it only after it has been admitted. It asks for that first: its id may be that of a voter, whose
+/// A leader sends to it only after it has been admitted. It requests admission first: its id may be that of a voter, whose
 /// disk was lost.
-pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), String> {
+pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), EnterError> {
     let me = node.peer.clone();
     if !node.raft().is_admitted() {
         let (raft_addr, http_addr) = (me.raft_addr.clone(), me.http_addr.clone());
         let request = PeerRequest::MayJoin { node_id: node.id(), raft_addr, http_addr };
-        ask_to_join(node, addresses, &request, ATTEMPT_TIMEOUT).await?;
+        request_join(node, addresses, &request, ATTEMPT_TIMEOUT).await?;
         admit(node).await?;
     }
     let request =
         PeerRequest::Join { node_id: node.id(), raft_addr: me.raft_addr, http_addr: me.http_addr, voter };
-    ask_to_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
+    request_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
 }
 
 /// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the
 /// flag stays in the configuration. But a node that has started a cluster of its own would run alone, while
 /// its owner thinks that it is a member of the other one. Only a node with another key certainly belongs to
 /// another cluster.
-pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), String> {
+pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), EnterError> {
     let own = &node.peer.raft_addr;
     let is_alone = node.raft_status().voters == [node.id()].into();
     let others: Vec<_> = addresses.iter().filter(|address| *address != own).collect();
     if !is_alone || others.is_empty() || others.len() < addresses.len() {
         return Ok(());
     }
-    let ask = |address| async move {
-        (address, ask_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await)
+    let greet = |address| async move {
+        (address, call_address(node, address, &PeerRequest::Hello, HELLO_TIMEOUT).await)
     };
-    for (address, answer) in join_all(others.iter().map(|address| ask(*address))).await {
-        match answer {
+    for (address, response) in join_all(others.iter().map(|address| greet(*address))).await {
+        match response {
             Err(why) if is_of_another_key(&why) => {
-                return Err(format!(
-                    "--join {address}: this node already has a cluster, and that is a node of another one. To join it, start \
-                     with an empty --data-dir; `quire backup --all DIR` saves the databases before. To stay, leave --join out"
-                ));
+                return Err(EnterError::OtherCluster(address.to_string()));
             }
             Ok(PeerResponse::Hello { node_id, .. }) if node.raft_status().peers.contains_key(&node_id) => {}
             _ => warn!(
@@ -82,26 +134,26 @@ fn is_of_another_key(error: &RequestError) -> bool {
 }
 
 /// Lets the node take part in Raft.
-pub async fn admit(node: &Arc<Node>) -> Result<(), String> {
-    node.raft().admit().await.map_err(|error| error.to_string())?;
+pub async fn admit(node: &Arc<Node>) -> Result<(), EnterError> {
+    node.raft().admit().await.map_err(EnterError::Admission)?;
     fault::point("admission.stored");
     Ok(())
 }
 
-/// Asks the leader for one of the two steps of joining, until it gets a definite answer.
+/// Sends the leader one of the two requests of joining, until it gets a definite response.
 ///
 /// Each address has a task of its own, so that a slow node, or one without a cluster, doesn't delay the
 /// others.
-async fn ask_to_join(
+async fn request_join(
     node: &Arc<Node>,
     addresses: &[String],
     request: &PeerRequest,
     timeout: Duration,
-) -> Result<(), String> {
+) -> Result<(), EnterError> {
     let addresses: BTreeSet<&String> = addresses.iter().collect();
-    let mut asked: FuturesUnordered<_> =
-        addresses.into_iter().map(|address| ask_one_to_join(node, address, request, timeout)).collect();
-    asked.next().await.unwrap_or(Ok(()))
+    let mut requests: FuturesUnordered<_> =
+        addresses.into_iter().map(|address| request_join_at(node, address, request, timeout)).collect();
+    requests.next().await.unwrap_or(Ok(()))
 }
 
 /// The addresses that a name has now: a DNS name may stand for all nodes, this one included. One that has a single address, or
@@ -113,49 +165,49 @@ async fn resolve(name: &str) -> Vec<String> {
     if all.len() > 1 { all.iter().map(SocketAddr::to_string).collect() } else { vec![name.to_owned()] }
 }
 
-/// Asks the node at an address, and the leader that it names. If it is a name with several addresses, they take turns.
-async fn ask_one_to_join(
+/// Sends the request to the node at an address, and follows a redirect to the leader. A name's addresses take turns.
+async fn request_join_at(
     node: &Arc<Node>,
     address: &str,
     request: &PeerRequest,
     timeout: Duration,
-) -> Result<(), String> {
-    let mut complaint = Instant::now();
+) -> Result<(), EnterError> {
+    let mut logged_at = Instant::now();
     let mut round = 0;
     while !node.raft().is_initialized() {
         let mut all = resolve(address).await;
         let mut address = all.swap_remove(round % all.len());
         round += 1;
-        let mut answer = ask_address(node, &address, request, timeout).await;
-        if let Ok(PeerResponse::NotLeader(Some(leader))) = answer {
-            answer = ask_address(node, &leader, request, timeout).await;
+        let mut response = call_address(node, &address, request, timeout).await;
+        if let Ok(PeerResponse::NotLeader(Some(leader))) = response {
+            response = call_address(node, &leader, request, timeout).await;
             address = leader;
         }
-        match answer {
+        match response {
             Ok(PeerResponse::Index(_)) => return Ok(()),
-            // A cluster of an earlier version takes nodes in without that question.
+            // A cluster of an earlier version admits nodes without `MayJoin`.
             Err(RequestError::Older) => {
                 warn!(address, "runs a version of Quire that doesn't check who joins");
                 return Ok(());
             }
-            Ok(PeerResponse::Refused(why)) => return Err(format!("{address} refused: {why}")),
-            // Not now: added, perhaps, but not caught up yet, or without a quorum. It is asked again.
+            Ok(PeerResponse::Refused(why)) => return Err(EnterError::Refused { address, why }),
+            // This node may be added but not caught up yet, or the cluster has no quorum. Retry.
             Ok(PeerResponse::Unavailable(why)) => info!(address, "not joined yet: {why}"),
             Ok(_) => {}
-            Err(why) if complaint.elapsed() > LOG_INTERVAL => {
+            Err(why) if logged_at.elapsed() > LOG_INTERVAL => {
                 let hint = if is_of_another_key(&why) {
                     OTHER_KEY
                 } else {
                     "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
                 };
                 warn!(address, "can't join yet: {why}{hint}");
-                complaint = Instant::now();
+                logged_at = Instant::now();
             }
             Err(_) => {}
         }
         tokio::time::sleep(2 * RETRY_DELAY).await;
     }
-    info!("taken in by the cluster");
+    info!("accepted by the cluster");
     Ok(())
 }
 
@@ -163,17 +215,17 @@ async fn ask_one_to_join(
 /// none belongs to a cluster. The node with the lowest id starts the cluster. If one belongs to a cluster,
 /// this node joins that. `start` starts it, with these voters and the archive that any of them has.
 ///
-/// Voters of a first membership have votes and empty logs. So each is admitted before there is one, and only when none
-/// of the others has a cluster: a node whose disk was lost finds one that has, and is on its way to join then. And who
-/// starts the cluster waits until all are admitted, as it names nobody whose directory could still be a lost disk's.
-pub async fn bootstrap(
+/// The voters of the first membership vote with empty logs. So each is admitted before that membership exists, and only
+/// if none of the others has a cluster: a node that has lost its disk finds one that has, and joins instead. The node
+/// that starts the cluster waits until all are admitted, so that no first voter is a former member with a lost disk.
+pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     node: &Arc<Node>,
     addresses: &[String],
     expect: usize,
     voter: bool,
-    start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), String>,
-) -> Result<(), String> {
-    let mut complaint = Instant::now();
+    start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), E>,
+) -> Result<(), EnterError> {
+    let mut logged_at = Instant::now();
     loop {
         let mut met = BTreeMap::from([(node.id(), node.peer.clone())]);
         let mut archives = BTreeSet::from_iter(node.archive().url());
@@ -182,13 +234,10 @@ pub async fn bootstrap(
         let all: BTreeSet<_> = all.into_iter().flatten().collect();
         if all.len() > expect {
             // With fewer, two groups of them could each start a cluster.
-            return Err(format!(
-                "--join names {} addresses, and --bootstrap-expect is {expect}: name only the nodes that start the cluster",
-                all.len()
-            ));
+            return Err(EnterError::TooManyAddresses { found: all.len(), expect });
         }
         for address in &all {
-            match ask_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
+            match call_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
                 Ok(PeerResponse::Hello {
                     node_id,
                     initialized,
@@ -199,7 +248,7 @@ pub async fn bootstrap(
                     ..
                 }) => {
                     if node_id == node.id() && raft_addr != node.peer.raft_addr {
-                        return Err(format!("another node, at {raft_addr}, has the node id {node_id}, too"));
+                        return Err(EnterError::DuplicateId { node_id, raft_addr });
                     }
                     exists |= initialized && node_id != node.id();
                     all_admitted &= admitted.unwrap_or(true);
@@ -208,8 +257,11 @@ pub async fn bootstrap(
                 }
                 // A node that is starting gives this response; retry shortly.
                 Ok(PeerResponse::Unavailable(why)) => debug!(address, "not met yet: {why}"),
-                Ok(other) => return Err(format!("{address} answered {other:?}")),
-                Err(why) if is_of_another_key(&why) && complaint.elapsed() > LOG_INTERVAL => {
+                Ok(other) => {
+                    let (address, response) = (address.clone(), Box::new(other));
+                    return Err(EnterError::UnexpectedResponse { address, response });
+                }
+                Err(why) if is_of_another_key(&why) && logged_at.elapsed() > LOG_INTERVAL => {
                     warn!(address, "not met yet: {why}{OTHER_KEY}");
                 }
                 Err(why) => debug!(address, "not met yet: {why}"),
@@ -230,7 +282,7 @@ pub async fn bootstrap(
                 return Ok(());
             }
             info!("joining the cluster that another node has; that takes a majority of its voters");
-            // A cluster without a quorum takes nobody in, and its last nodes may lose their disks, too.
+            // A cluster without a quorum admits no node, and its last nodes may lose their disks, too.
             match timeout(JOIN_ROUND_TIMEOUT, join_cluster(node, addresses, voter)).await {
                 Ok(joined) => return joined,
                 Err(_) => continue,
@@ -243,16 +295,14 @@ pub async fn bootstrap(
         if met.len() >= expect && all_admitted && met.keys().next() == Some(&node.id()) {
             info!(nodes = ?met.keys().collect::<Vec<_>>(), "starting a cluster");
             if archives.len() > 1 {
-                return Err(format!(
-                    "the nodes have different archives, {archives:?}: give them the same --archive"
-                ));
+                return Err(EnterError::DifferentArchives(archives));
             }
-            return start(met, archives.pop_first()).await;
+            return start(met, archives.pop_first()).await.map_err(|error| EnterError::Start(error.into()));
         }
-        if complaint.elapsed() > LOG_INTERVAL {
+        if logged_at.elapsed() > LOG_INTERVAL {
             let met: Vec<_> = met.keys().collect();
             info!(?met, expect, "waiting for the nodes that are to start the cluster");
-            complaint = Instant::now();
+            logged_at = Instant::now();
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }

@@ -1,6 +1,6 @@
-//! Learns the other members' names by asking them. Names are not in the log, so earlier versions need not know them.
+//! Learns the other members' names by polling them. Names are not in the log, so earlier versions need not know them.
 
-use super::client::ask;
+use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
 use crate::node::Node;
 use futures_util::future::join_all;
@@ -12,25 +12,25 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::debug;
 
-/// How often a member is asked until it has answered.
+/// How often a member is polled until it has responded.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Polls after which all members are asked again, as a restart may rename one.
+/// Polls after which all members are polled again, as a restart may rename one.
 const REFRESH_POLLS: u64 = 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps the names up to date, for as long as the node runs.
 pub async fn learn(node: Arc<Node>) {
-    let (mut answered, mut stored) = (BTreeSet::new(), node.names.of(|_| true));
+    let (mut responded, mut stored) = (BTreeSet::new(), node.names.of(|_| true));
     for poll in 0_u64.. {
         if poll.is_multiple_of(REFRESH_POLLS) {
-            answered.clear();
+            responded.clear();
         }
         let members = node.raft_status().peers;
-        let due = members.keys().copied().filter(|id| *id != node.id() && !answered.contains(id));
-        let hello = async |id| (id, ask(&node, id, &PeerRequest::Hello, REQUEST_TIMEOUT).await);
-        for (id, answer) in join_all(due.map(hello)).await {
-            let PeerResponse::Hello { name, .. } = answer else { continue };
-            answered.insert(id);
+        let due = members.keys().copied().filter(|id| *id != node.id() && !responded.contains(id));
+        let hello = async |id| (id, call(&node, id, &PeerRequest::Hello, REQUEST_TIMEOUT).await);
+        for (id, response) in join_all(due.map(hello)).await {
+            let PeerResponse::Hello { name, .. } = response else { continue };
+            responded.insert(id);
             if let Some(name) = name {
                 node.names.set(id, &name);
             }
@@ -47,14 +47,25 @@ pub async fn learn(node: Arc<Node>) {
     }
 }
 
+/// A text doesn't identify a member.
+#[derive(Debug, thiserror::Error)]
+pub enum ResolveError {
+    /// It is neither an id nor a member's name.
+    #[error("{0:?} is no node id, nor the name of a member; `quire status` lists them")]
+    Unknown(String),
+    /// All of these members have that name.
+    #[error("the nodes {1:?} are all named {0:?}: give an id")]
+    Ambiguous(String, Vec<NodeId>),
+}
+
 /// The member that an id or a name stands for.
-pub fn resolve(node: &Node, text: &str) -> Result<NodeId, String> {
+pub fn resolve(node: &Node, text: &str) -> Result<NodeId, ResolveError> {
     if let Ok(id @ 1..) = text.parse() {
         return Ok(id);
     }
     match node.names.find(text, node.raft_status().peers.into_keys())[..] {
         [id] => Ok(id),
-        [] => Err(format!("{text:?} is no node id, nor the name of a member; `quire status` lists them")),
-        ref ids => Err(format!("the nodes {ids:?} are all named {text:?}: give an id")),
+        [] => Err(ResolveError::Unknown(text.to_owned())),
+        ref ids => Err(ResolveError::Ambiguous(text.to_owned(), ids.to_vec())),
     }
 }

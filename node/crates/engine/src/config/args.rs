@@ -5,11 +5,16 @@ use serde::{Deserialize, Deserializer};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 
-/// An address of this machine, also given by name. IPv4 is preferred, as other nodes connect by it.
-pub fn listening(text: &str) -> Result<SocketAddr, String> {
+/// A text doesn't resolve to a socket address.
+#[derive(Debug, thiserror::Error)]
+#[error("give HOST:PORT, such as 127.0.0.1:4001")]
+pub struct InvalidAddress;
+
+/// Parses an address to listen on, whose host may be a name. IPv4 is preferred, as other nodes connect by it.
+pub fn listening(text: &str) -> Result<SocketAddr, InvalidAddress> {
     let found = text.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default();
     let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
-    first.copied().ok_or_else(|| "give HOST:PORT, such as 127.0.0.1:4001".into())
+    first.copied().ok_or(InvalidAddress)
 }
 
 fn deserialize_listening<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
@@ -32,7 +37,7 @@ pub struct NodeArgs {
     /// 1, or a random number if it joins].
     #[arg(long, env = "QUIRE_NODE_ID", value_name = "N")]
     pub node_id: Option<u64>,
-    /// The node's name. A new node replaces the member of its name, if that doesn't answer [default: the host's].
+    /// The node's name. A new node replaces the member of its name, if that doesn't respond [default: the host's].
     #[arg(long, env = "QUIRE_NODE_NAME", value_name = "NAME")]
     pub node_name: Option<String>,
     /// Listen for HTTP here [default: 127.0.0.1:4001].
@@ -102,7 +107,7 @@ pub struct NodeArgs {
     /// Checkpoint a database when its WAL has this size [default: 16].
     #[arg(long, env = "QUIRE_CHECKPOINT_MIB", value_name = "MIB")]
     pub checkpoint_mib: Option<u64>,
-    /// Checkpoint a database that nobody has written to for this many seconds, and one that has doubled in size,
+    /// Checkpoint a database that has had no write for this many seconds, and one that has doubled in size,
     /// so that its file is current; 0 turns both off [default: 5].
     #[arg(long, env = "QUIRE_CHECKPOINT_IDLE_S", value_name = "S")]
     pub checkpoint_idle_s: Option<u64>,
@@ -112,16 +117,16 @@ pub struct NodeArgs {
     /// Keep at most this many unused databases open [default: 256].
     #[arg(long, env = "QUIRE_MAX_OPEN_DATABASES", value_name = "N")]
     pub max_open_databases: Option<usize>,
-    /// Close a database that nobody has used for this long; the next use opens it again [default: 300000].
+    /// Close a database that has been unused for this long; the next use opens it again [default: 300000].
     #[arg(long, env = "QUIRE_IDLE_TIMEOUT_MS", value_name = "MS")]
     pub idle_timeout_ms: Option<u64>,
     /// When purging the Raft log, keep at least this much for members that lag [default: 64].
     #[arg(long, env = "QUIRE_LOG_RETAIN_MIB", value_name = "MIB")]
     pub log_retain_mib: Option<u64>,
-    /// Scrub: search all pages for damage at this rate, in MiB per second; 0: never [default: 4].
+    /// Scrub: check all pages for corruption at this rate, in MiB per second; 0: never [default: 4].
     #[arg(long, env = "QUIRE_SCRUB_RATE_MIB", value_name = "MIB")]
     pub scrub_rate_mib: Option<u64>,
-    /// Pause between two scrubs of a database, in seconds [default: 3600].
+    /// Interval between two scrubs of a database, in seconds [default: 3600].
     #[arg(long, env = "QUIRE_SCRUB_PAUSE_S", value_name = "S")]
     pub scrub_pause_s: Option<u32>,
     /// Threads for HTTP [default: one for each processor]; at most 32 are started.

@@ -9,7 +9,7 @@
 //!     37  text             Raft addresses of the cluster's nodes, with a comma between two
 //! ```
 //!
-//! Version 2 is for a key that was rotated. In place of the 32 bytes, it has a u16 length and the key's file.
+//! Version 2 is for a key that was rotated. Instead of the 32 bytes, it has a u16 length and the key's file.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -29,7 +29,21 @@ pub struct Invitation {
     pub addresses: Vec<String>,
 }
 
-/// Of the bytes before and after the checksum.
+/// An invitation can't be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvitationError {
+    /// It has this later format version.
+    #[error("the invitation has version {0}, and this build of Quire reads {supported}", supported = VERSION)]
+    Version(u8),
+    /// It is truncated, or fails its checksum.
+    #[error("the invitation is corrupt or truncated; copy all of what `quire invite` printed")]
+    Corrupt,
+    /// Several invitations were given, with different keys.
+    #[error("the invitations are of different clusters")]
+    DifferentClusters,
+}
+
+/// The CRC-32 of the bytes before and after the checksum field.
 fn checksum(head: &[u8], addresses: &[u8]) -> [u8; 4] {
     crc32fast::hash(&[head, addresses].concat()).to_le_bytes()
 }
@@ -60,24 +74,20 @@ impl Invitation {
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
-    /// Reads a word; the error says what is wrong with it. `None`: it isn't an invitation, but may be an
+    /// Decodes a word. `None`: it isn't an invitation, but may be an
     /// address.
-    pub fn decode(word: &str) -> Option<Result<Invitation, String>> {
+    pub fn decode(word: &str) -> Option<Result<Invitation, InvitationError>> {
         let text = word.strip_prefix(PREFIX).filter(|text| !text.contains(':'))?;
         let bytes = URL_SAFE_NO_PAD.decode(text).unwrap_or_default();
         let is_later = |version: &&u8| (VERSION + 1..32).contains(*version) && bytes.len() > RAW_KEY_BYTES;
         if let Some(other) = bytes.first().filter(is_later) {
-            return Some(Err(format!(
-                "the invitation has version {other}, and this build of Quire reads {VERSION}"
-            )));
+            return Some(Err(InvitationError::Version(*other)));
         }
-        Some(read(&bytes).ok_or_else(|| {
-            "the invitation is damaged or cut off; copy all of what `quire invite` printed".to_owned()
-        }))
+        Some(read(&bytes).ok_or(InvitationError::Corrupt))
     }
 
     /// Splits the values of `--join` into addresses and the key of the invitations.
-    pub fn expand(given: Vec<String>) -> Result<(Vec<String>, Option<ClusterKey>), String> {
+    pub fn expand(given: Vec<String>) -> Result<(Vec<String>, Option<ClusterKey>), InvitationError> {
         let (mut addresses, mut key) = (Vec::new(), None);
         for word in given {
             let Some(invitation) = Invitation::decode(word.trim()) else {
@@ -86,7 +96,7 @@ impl Invitation {
             };
             let invitation = invitation?;
             if key.replace(invitation.key.clone()).is_some_and(|other| other != invitation.key) {
-                return Err("the invitations are of different clusters".into());
+                return Err(InvitationError::DifferentClusters);
             }
             addresses.extend(invitation.addresses);
         }
@@ -125,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_is_refused_and_an_address_is_none() {
+    fn a_corrupt_invitation_is_refused_and_an_address_is_not_an_invitation() {
         for address in ["10.0.0.1:4002", "quire-1:4002", "quire"] {
             assert_eq!(Invitation::decode(address), None, "{address}");
         }
@@ -139,6 +149,11 @@ mod tests {
             assert!(Invitation::decode(&word).unwrap().is_err(), "{at}");
         }
         let other = Invitation { key: ClusterKey::from_bytes([7; 32]), ..invitation() };
-        assert!(Invitation::expand(vec![word, other.encode()]).unwrap_err().contains("different clusters"));
+        assert!(
+            Invitation::expand(vec![word, other.encode()])
+                .unwrap_err()
+                .to_string()
+                .contains("different clusters")
+        );
     }
 }

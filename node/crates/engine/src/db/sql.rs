@@ -1,5 +1,5 @@
 //! Opens the node's own SQL connections. They go through the quire VFS like an app's, with the gate that the
-//! caller hands in. A connection without one is the checkpointer's, which alone may write a database file.
+//! caller provides. A connection without one is the checkpointer's, which alone may write a database file.
 
 use super::DbError;
 use super::own_writer::{GateLog, WatchedGate};
@@ -45,10 +45,12 @@ pub fn api() -> Api {
 /// Why the node can't use its SQLite.
 #[derive(Debug, thiserror::Error)]
 pub enum SqlError {
+    /// The linked SQLite, with this version number, is too old.
     #[error(
         "linked with SQLite {0}, which loses commits when a checkpoint races a WAL reset; 3.51.3 is needed"
     )]
     Version(i32),
+    /// Registering the VFS failed.
     #[error(transparent)]
     Register(#[from] RegisterError),
 }
@@ -88,19 +90,20 @@ pub fn open(database: &Path, flags: OpenFlags, gate: Box<dyn Gate>) -> Result<Co
     opened.map_err(error(database, "opening it"))
 }
 
+/// Opens a connection that may read and checkpoint the database, but writes no transactions.
 pub fn checkpointer(database: &Path) -> Result<Connection, DbError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     Connection::open_with_flags_and_vfs(database, flags, c"quire").map_err(error(database, "opening it"))
 }
 
 /// Opens a connection that writes through this gate. For threads that may block. The [`GateLog`] has the gate's
-/// answers.
+/// responses.
 pub fn writer(database: &Path, gate: Box<dyn Gate>) -> Result<(Connection, GateLog), DbError> {
     let (gate, gate_log) = WatchedGate::to(gate);
     Ok((open(database, OpenFlags::SQLITE_OPEN_READ_WRITE, Box::new(gate))?, gate_log))
 }
 
-/// Names file and attempt in an error of SQLite's.
+/// Adds the file and the operation to a SQLite error.
 pub(crate) fn error(database: &Path, what: &'static str) -> impl Fn(rusqlite::Error) -> DbError {
     move |error| DbError::Sqlite { path: database.to_owned(), what, error }
 }
@@ -113,6 +116,7 @@ pub struct ReadOnlyGate {
 }
 
 impl ReadOnlyGate {
+    /// A gate for the named database. With `is_checkpointer`, its connection may write the database file.
     pub fn new(name: String, page_size: PageSize, is_checkpointer: bool) -> ReadOnlyGate {
         let info = DatabaseInfo {
             name,

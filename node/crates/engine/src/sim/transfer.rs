@@ -1,7 +1,7 @@
 //! How a member gets what was purged: the leader offers a snapshot, which is the manifest, and the member gets each database's
 //! state by the product's own transfer, over streams that may break.
 
-use super::net::Seat;
+use super::net::RaftHandle;
 use super::raft::{Entry, Message};
 use super::world::{World, note};
 use crate::runtime::clock;
@@ -10,6 +10,7 @@ use crate::transfer::frames::TransferRequest;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use quire_raft::{NodeId, RequestError, StateMachine};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -21,7 +22,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Frames under way.
 const WINDOW: usize = 4;
 
-/// One end of a stream. Without a word of its end, it was lost.
+/// One end of a stream. If it closes without an end marker, the connection was lost.
 struct Stream {
     world: Arc<World>,
     way: (u64, u64),
@@ -74,7 +75,7 @@ impl Frames for Stream {
     }
 }
 
-impl Seat {
+impl RaftHandle {
     /// Opens a stream to another node, which serves it.
     pub(super) async fn stream(
         world: Arc<World>,
@@ -86,20 +87,27 @@ impl Seat {
         }
         let Some(live) = world.live(to) else { return Err(lost("it has just ended")) };
         let (there, input) = mpsc::channel(WINDOW);
-        let (back, answers) = mpsc::channel(WINDOW);
+        let (back, responses) = mpsc::channel(WINDOW);
         let end = |way, out, input| {
             let world = world.clone();
             Stream { world, way, out: Some(out), input, has_ended: false }
         };
-        let (ours, mut theirs) = (end((from, to), there, answers), end((to, from), back, input));
+        let (ours, mut theirs) = (end((from, to), there, responses), end((to, from), back, input));
         let node = live.node.clone();
         live.context.spawn(async move {
-            if let Ok(Some(ask)) = theirs.recv().await {
-                theirs
-                    .world
-                    .has_gap(from, TransferRequest::decode(ask.clone()).expect("a question").database);
-                crate::transfer::serve(node.registry(), node.machine().watch_dispatched(), from, ask, theirs)
-                    .await;
+            if let Ok(Some(request)) = theirs.recv().await {
+                theirs.world.record_gap(
+                    from,
+                    TransferRequest::decode(request.clone()).expect("a transfer request").database,
+                );
+                crate::transfer::serve(
+                    node.registry(),
+                    node.machine().watch_dispatched(),
+                    from,
+                    request,
+                    theirs,
+                )
+                .await;
             }
         });
         Ok(Box::new(ours))
@@ -122,7 +130,7 @@ impl World {
             if !this.is_lost(from, to).await
                 && let Err(why) = this.receive(from, to).await
             {
-                if why.contains("which dropped") {
+                if why.to_string().contains("which dropped") {
                     this.saw(super::Visit::LateSnapshot);
                 }
                 note!(this, "node {to} did not get a snapshot of node {from}: {why}");
@@ -132,15 +140,15 @@ impl World {
         });
     }
 
-    async fn receive(&self, from: u64, to: u64) -> Result<(), String> {
-        let gone = || "it is gone".to_owned();
+    async fn receive(&self, from: u64, to: u64) -> io::Result<()> {
+        let gone = || io::Error::other("the node is down");
         let source = self.live(from).ok_or_else(gone)?.machine.clone();
-        let (state, snapshot) = source.snapshot().map_err(|error| error.to_string())?;
+        let (state, snapshot) = source.snapshot()?;
         drop(source);
-        let at = state.position.ok_or("of nothing")?;
+        let at = state.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
         let machine = self.live(to).ok_or_else(gone)?.machine.clone();
         note!(self, "node {to} receives a snapshot of node {from}, as of {at}");
-        machine.clone().fetch(from, snapshot.clone()).await.map_err(|error| error.to_string())?;
+        machine.clone().fetch(from, snapshot.clone()).await?;
         // The log and the state machine are Raft's, which does one thing at a time.
         while self
             .inner()
@@ -169,12 +177,12 @@ impl World {
         machine: &Arc<crate::node::machine::Machine>,
         state: quire_raft::AppliedState,
         snapshot: Bytes,
-    ) -> Result<u64, String> {
-        let at = state.position.ok_or("of nothing")?;
+    ) -> io::Result<u64> {
+        let at = state.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
         let count = at.index + 1;
         {
             let mut inner = self.inner();
-            let member = inner.members.get_mut(&id).ok_or("no member")?;
+            let member = inner.members.get_mut(&id).ok_or_else(|| io::Error::other("no such member"))?;
             if member.replica.commit >= count {
                 return Ok(member.replica.commit);
             }
@@ -184,19 +192,18 @@ impl World {
                 let committed = member.replica.commit;
                 member.replica.log.truncate(committed as usize);
                 member.replica.synced = member.replica.synced.min(committed);
-                log.truncate(committed).map_err(|error| error.to_string())?;
+                log.truncate(committed)?;
             }
         }
-        let installed = machine.clone().install(state, snapshot).await;
-        installed.map_err(|error| error.to_string())?;
+        machine.clone().install(state, snapshot).await?;
         let all = self.first(count);
         let mut inner = self.inner();
-        let member = inner.members.get_mut(&id).ok_or("no member")?;
+        let member = inner.members.get_mut(&id).ok_or_else(|| io::Error::other("no such member"))?;
         member.ahead = count;
         member.durable = member.durable.max(count);
         member.replica.install(all);
         if let Some(log) = &mut member.log {
-            log.skip(at).map_err(|error| error.to_string())?;
+            log.skip(at)?;
         }
         drop(inner);
         self.saw(super::Visit::Snapshot);

@@ -3,21 +3,21 @@
 //! ```text
 //! app ──acquire──► lease, grant ──► app writes its WAL ──commit──► pending ──propose──► Raft
 //!                                                                          │
-//! Raft ──entries, in order──► queue ──► worker: verify ────────┬─ pending: tell the app; it publishes
+//! Raft ──entries, in order──► queue ──► worker: verify ────────┬─ pending: notify the app; it publishes
 //!                                                              └─ else: the applier publishes
 //! ```
 //!
 //! One lock, held only briefly, protects the state; the worker and checkpoints do their file work outside it. The parts
-//! ([`super::write`], [`super::apply`], [`super::repair`], [`super::storage`]) know nothing of this module.
+//! ([`super::write`], `super::apply`, [`super::repair`], [`super::storage`]) know nothing of this module.
 //!
 //! | to | modules |
 //! |---|---|
 //! | write | `writing` runs the write path |
-//! | apply the log | `dispatch` takes entries for the `worker`, which does `publish` and `merge`; [`backlog`] and `lag` bound what waits |
+//! | apply the log | `dispatch` takes entries for the `worker`, which does `publish` and `merge`; `backlog` and `lag` bound what waits |
 //! | keep the files current | `checkpoint`; [`view`] reads the database at one entry |
-//! | find faults | `head`, [`scrub`], `verify`, `external`, `offline`, `unproven`, `recovering` |
+//! | find faults | `head`, `scrub`, `verify`, `external`, `offline`, `unproven`, `recovering` |
 //! | repair them | `fencing`, `install` |
-//! | begin and end | `open`, [`lifecycle`]; [`status`] describes it |
+//! | begin and end | `open`, `lifecycle`; `status` describes it |
 
 pub(crate) mod backlog;
 mod checkpoint;
@@ -65,10 +65,10 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
-/// Most requests for a lease that one database sends at a time, so that a busy one leaves capacity for others.
+/// The maximum number of concurrent lease requests of one database, so that a busy one leaves capacity for others.
 const MAX_LEASE_REQUESTS: usize = 24;
 
-/// The state of all parts, under one lock. Each keeps its fields to itself.
+/// The state of all parts, under one lock. The fields of each part are private to it.
 #[derive(Debug)]
 struct State {
     write: WritePath,
@@ -94,15 +94,20 @@ impl State {
     }
 }
 
+/// An open database: this node's replica, its writers, and its queue of committed entries.
 #[derive(Debug)]
 pub struct Database {
+    /// The database's id in the cluster.
     pub id: DbId,
+    /// The name by which apps and clients open it.
     pub name: String,
+    /// The size of its pages.
     pub page_size: PageSize,
     pub(crate) context: Arc<Context>,
+    /// Its files and their locks.
     pub storage: Storage,
     state: Mutex<State>,
-    /// Notified when an app asks for its outcome, for a worker that waits for the gate lock.
+    /// Notified when an app requests its transaction's outcome, for a worker that waits for the gate lock.
     app_returned: Condvar,
     /// The last processed entry, for callers that wait for it.
     progress: watch::Sender<u64>,
@@ -114,6 +119,7 @@ pub struct Database {
 }
 
 impl Database {
+    /// The path of the database file.
     pub fn path(&self) -> &Path {
         self.storage.path()
     }
@@ -132,6 +138,7 @@ impl Database {
         read(&self.state().health)
     }
 
+    /// Whether the database has been dropped.
     pub fn is_dropped(&self) -> bool {
         self.storage.is_dropped()
     }
@@ -141,6 +148,7 @@ impl Database {
         self.state().applied.durable()
     }
 
+    /// The size in pages after the last applied entry.
     pub fn pages(&self) -> u32 {
         self.state().applied.pages()
     }
@@ -150,9 +158,9 @@ impl Database {
     pub(crate) fn durable(&self) -> (LogPosition, bool) {
         let state = self.state();
         // A fenced database gets the rest from another node, not from the log.
-        let is_given_up =
+        let is_left_behind =
             state.health.is_fenced() && state.apply.behind().is_some_and(|behind| behind.is_recorded);
-        (state.applied.durable().position, !is_given_up && !state.is_durable())
+        (state.applied.durable().position, !is_left_behind && !state.is_durable())
     }
 
     /// Whether its file has all entries that were handed to it.
