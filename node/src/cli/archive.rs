@@ -53,10 +53,10 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let archive = Archive::open(url, false)?;
     let point = match time::resolve_optional("--at", args.at.as_deref())? {
-        Some(text) => text.parse().map_err(anyhow::Error::msg).context("--at")?,
+        Some(text) => text.parse::<PointInTime>().context("--at")?,
         None => PointInTime::Newest,
     };
-    let point = point.resolve(now()).map_err(anyhow::Error::msg).context("--at")?;
+    let point = point.resolve(now()).context("--at")?;
     let source = ArchiveSource { runtime, archive, point };
     let all = || source.runtime.block_on(source.archive.expected());
     if args.list {

@@ -81,7 +81,7 @@ impl History<'_> {
     fn list(&self, mut to: String) -> anyhow::Result<()> {
         let args = self.args;
         let from = self.from.as_deref().map(|from| from.parse::<PointInTime>()?.resolve(now()));
-        let from = from.transpose().map_err(anyhow::Error::msg).context("--from")?;
+        let from = from.transpose().context("--from")?;
         let (mut found, mut tables, mut older) = (Vec::new(), BTreeSet::new(), None);
         let bar = progress::spinner(&self.name, "searching the archive");
         'search: for _ in 0..MAX_PAGES {

@@ -4,7 +4,7 @@
 use anyhow::{Context as _, anyhow, bail};
 use chrono::{DateTime, Days, FixedOffset, Local, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone, Utc};
 use nix::libc;
-use quire_node_archive::history::point_in_time::{PointInTime, calendar_time, split_zone, zone_offset};
+use quire_node_archive::history::point_in_time::{PointInTime, parse_date_time, split_zone, zone_offset};
 use std::ffi::CStr;
 
 /// Converts the value of a flag to a form that nodes of all versions accept. Prints to standard error how a
@@ -70,7 +70,7 @@ fn wall_time(text: &str, now: NaiveDateTime) -> Option<NaiveDateTime> {
     };
     match ["%H:%M:%S%.f", "%H:%M"].iter().find_map(|form| NaiveTime::parse_from_str(clock, form).ok()) {
         Some(clock) => Some(now.date().checked_sub_days(Days::new(days))?.and_time(clock)),
-        None => calendar_time(text),
+        None => parse_date_time(text),
     }
 }
 

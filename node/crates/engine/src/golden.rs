@@ -232,18 +232,18 @@ fn golden_requests_of_writers() {
     }
     let refusal = Refusal::new(RefusalCode::Full, "no room");
     let responses = [
-        writers::LeaseAnswer::Leased(Lease { token: 7, term: 3, head: 76 }),
-        writers::LeaseAnswer::Refused(refusal),
-        writers::LeaseAnswer::Done(78),
-        writers::LeaseAnswer::Unknown("who knows".into()),
-        writers::LeaseAnswer::NotLeader,
-        writers::LeaseAnswer::Probed(ProbeReply { pid: 4711, is_alive: true }),
+        writers::LeaseResponse::Leased(Lease { token: 7, term: 3, head: 76 }),
+        writers::LeaseResponse::Refused(refusal),
+        writers::LeaseResponse::Done(78),
+        writers::LeaseResponse::Unknown("who knows".into()),
+        writers::LeaseResponse::NotLeader,
+        writers::LeaseResponse::Probed(ProbeReply { pid: 4711, is_alive: true }),
     ];
     for (name, response) in
         ["leased", "refused", "done", "unknown", "not-leader", "sign"].iter().zip(responses)
     {
         let kept = golden(&format!("writers-1-{name}"), &response.encode());
-        assert_eq!(writers::LeaseAnswer::decode(&kept), Some(response));
+        assert_eq!(writers::LeaseResponse::decode(&kept), Some(response));
     }
 }
 
@@ -265,7 +265,7 @@ fn golden_transfer() {
     golden("transfer-1-refused", &encode_refusal("no such database"));
     let mut newer = request.encode().to_vec();
     newer[1] = 2;
-    let why = TransferRequest::decode(newer.into()).unwrap_err();
+    let why = TransferRequest::decode(newer.into()).unwrap_err().to_string();
     assert!(why.contains("version 2"), "{why}");
 }
 

@@ -50,7 +50,7 @@ impl RequestHandler for PeerHandler {
                 // A node that is starting has no open requests of an earlier run.
                 return sql.map_or_else(Bytes::new, |sql| sql.consent(from, &request));
             }
-            if leases::is_one(&request) {
+            if leases::is_lease_request(&request) {
                 return match node {
                     Some(node) => leases::serve(&node, from, request).await,
                     None => leases::starting(),
@@ -61,7 +61,7 @@ impl RequestHandler for PeerHandler {
                 (Some(_), Err(error)) => PeerResponse::Refused(format!(
                     "node {from} sent a request that this version doesn't know; do all nodes run the same version? ({error})"
                 )),
-                (Some(node), Ok(request)) => serve::answer(&node, from, request).await,
+                (Some(node), Ok(request)) => serve::handle(&node, from, request).await,
             };
             response.encode()
         })

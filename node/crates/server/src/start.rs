@@ -258,8 +258,8 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     let (context, requests) = Context::new(config.node_id, config.databases);
     let context = Arc::new(context);
     let keep = config.keep.within(descriptors);
-    if keep.most < config.keep.most {
-        let most = keep.most;
+    if keep.max_open < config.keep.max_open {
+        let most = keep.max_open;
         warn!(
             descriptors,
             "keeping {most} databases open: raise the file descriptor limit (LimitNOFILE) to keep more"
@@ -360,7 +360,9 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
         entered?;
     }
     let ours = node.clone();
-    tokio::spawn(async move { ours.fatal.send_replace(announce::keep(ours.clone()).await.err()) });
+    tokio::spawn(async move {
+        ours.fatal.send_replace(announce::keep(ours.clone()).await.err().map(|error| error.to_string()))
+    });
     tokio::spawn(names::learn(node.clone()));
     tokio::spawn(membership::end_interrupted_changes(node.clone()));
     tokio::spawn(settings::propose_own(node.clone()));
@@ -444,7 +446,7 @@ pub async fn stop(node: &Arc<Node>) {
 
 /// Closes databases that are not in use.
 async fn close_idle(node: Arc<Node>) {
-    let mut tick = interval(IDLE_CHECK_INTERVAL.min(node.config().keep.idle));
+    let mut tick = interval(IDLE_CHECK_INTERVAL.min(node.config().keep.idle_timeout));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -520,7 +522,7 @@ fn identity(path: &Path, expected: Identity) -> Result<(), NodeError> {
         }
         Err(error) => return Err(io(error)),
     };
-    let found = Identity::decode(&found).map_err(bad)?;
+    let found = Identity::decode(&found).map_err(|error| bad(error.to_string()))?;
     if found.cluster != expected.cluster {
         return Err(bad("this data directory belongs to another cluster (or the cluster key is wrong); \
                         use that cluster's key, or an empty directory"

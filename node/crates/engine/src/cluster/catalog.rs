@@ -70,7 +70,8 @@ pub async fn find(node: &Arc<Node>, name: &str) -> Result<Option<DbId>, OpenErro
 /// Waits until this node knows all databases that exist now.
 async fn catch_up(node: &Arc<Node>, name: &str) -> Result<(), OpenError> {
     let caught_up = timeout_at(Instant::now() + OPEN_TIMEOUT, async {
-        let newest = confirmed::get(node, read_index, Instant::now()).await?;
+        let newest =
+            confirmed::get(node, read_index, Instant::now()).await.map_err(|error| error.to_string())?;
         node.wait_dispatched(newest.index).await;
         Ok(())
     });

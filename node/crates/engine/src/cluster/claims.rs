@@ -5,7 +5,7 @@ use super::client::{ATTEMPT_TIMEOUT, attempt};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::nonce;
 use crate::node::Node;
-use quire_node_core::claim::{ClaimAnswer, EXPIRY, Renewal};
+use quire_node_core::claim::{ClaimResponse, EXPIRY, Renewal};
 use quire_node_core::command::Command;
 use quire_node_core::lease::{SessionId, Who};
 use quire_raft::NodeId;
@@ -69,14 +69,14 @@ pub(super) async fn serve(
         }
         return Ok(claim(Some(number)));
     }
-    let response = node.claims.table(term).ask(app, who, address, now);
+    let response = node.claims.table(term).request(app, who, address, now);
     let before = match response {
-        ClaimAnswer::Held(number) => return Ok(claim(Some(number))),
-        ClaimAnswer::Taken { node, address } => {
+        ClaimResponse::Held(number) => return Ok(claim(Some(number))),
+        ClaimResponse::Taken { node, address } => {
             return Ok(PeerResponse::Claim { number: None, node_id: Some(node), address });
         }
-        ClaimAnswer::Early => return Ok(claim(None)),
-        ClaimAnswer::Reserved { before } => before,
+        ClaimResponse::Early => return Ok(claim(None)),
+        ClaimResponse::Reserved { before } => before,
     };
     if let Some(before) = before {
         end_leases(node, before).await;
@@ -87,7 +87,7 @@ pub(super) async fn serve(
         Ok(_) => return Err(PeerResponse::Unavailable("the leader has changed meanwhile".into())),
         Err(error) => return Err(PeerResponse::Unavailable(error.to_string())),
     };
-    if !node.claims.table(term).take(app, who, number, crate::runtime::clock::now()) {
+    if !node.claims.table(term).grant(app, who, number, crate::runtime::clock::now()) {
         return Err(PeerResponse::Unavailable("the claim was requested twice".into()));
     }
     info!(app, node = who.node, "granted the claim to run the app");

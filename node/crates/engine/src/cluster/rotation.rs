@@ -94,7 +94,7 @@ pub(super) async fn serve(node: &Arc<Node>, step: RotationStep) -> PeerResponse 
     let (node, secret) = (node.clone(), KeySecret { generation: step.generation, bytes: step.bytes });
     match spawn_blocking(move || node.rotate_key(secret, phase)).await {
         Ok(Ok(())) => PeerResponse::Index(0),
-        Ok(Err(why)) => PeerResponse::Refused(why),
+        Ok(Err(why)) => PeerResponse::Refused(why.to_string()),
         Err(error) => PeerResponse::Unavailable(error.to_string()),
     }
 }

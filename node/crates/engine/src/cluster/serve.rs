@@ -103,7 +103,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         }
         PeerRequest::GiveUp { node_id, session, app } => {
             let term = node.leadership().leading()?;
-            node.claims.table(term).give_up(&app, Who { node: node_id, session });
+            node.claims.table(term).release(&app, Who { node: node_id, session });
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::Archive => {

@@ -7,7 +7,7 @@ pub mod shared;
 use crate::config::args::NodeArgs;
 use crate::config::shared::{KEYS, SettingValues, SharedSettings, check_url};
 use crate::db::context::Settings;
-use crate::db::registry::Keep;
+use crate::db::registry::OpenLimits;
 use quire_node_archive::url::archive_url;
 use quire_node_core::lease::LeaseTimeouts;
 use quire_raft::ClusterKey;
@@ -65,7 +65,7 @@ pub struct Config {
     /// Settings that apply to each database.
     pub databases: Settings,
     /// How many unused databases stay open, and for how long.
-    pub keep: Keep,
+    pub keep: OpenLimits,
     /// Bytes of log that a purge keeps.
     pub log_retain_bytes: u64,
     /// Bytes that are scrubbed per second; 0: none.
@@ -260,7 +260,7 @@ impl Config {
                 queue_bytes: args.queue_mib.unwrap_or(64).clamp(1, 4096) << 20,
                 lease_timeout,
             },
-            keep: Keep { most, idle: Duration::from_millis(idle) },
+            keep: OpenLimits { max_open: most, idle_timeout: Duration::from_millis(idle) },
             log_retain_bytes: mib("--log-retain-mib", 0..=1 << 20, args.log_retain_mib, 64)?,
             scrub_bytes_per_second: mib("--scrub-rate-mib", 0..=4096, args.scrub_rate_mib, 4)?,
             scrub_interval: Duration::from_secs(args.scrub_pause_s.unwrap_or(3600).into()),

@@ -72,7 +72,7 @@ impl Session {
     ) -> Result<Arc<HistoricalView>, Refusal> {
         let invalid = |why: String| Refusal::new(RefusalCode::Invalid, why);
         quire_node_util::name::check(name).map_err(|why| invalid(why.to_string()))?;
-        let point = at.parse().map_err(invalid)?;
+        let point = at.parse::<PointInTime>().map_err(|why| invalid(why.to_string()))?;
         views.view(&self.node, name, point, wait).await.map_err(|error| {
             let code = if error.is_absent() { RefusalCode::NotFound } else { RefusalCode::Unavailable };
             Refusal::new(code, error.to_string())

@@ -67,7 +67,9 @@ async fn reach(
             // On the heap, as this future is large, and would be part of every session.
             let got = Box::pin(confirmed::get(&node, read_index, since));
             match timeout_at(deadline, got).await {
-                Ok(confirmed) => confirmed.map_err(|why| Refusal::new(RefusalCode::Unavailable, why))?,
+                Ok(confirmed) => {
+                    confirmed.map_err(|why| Refusal::new(RefusalCode::Unavailable, why.to_string()))?
+                }
                 Err(_) => return Err(late(node.confirmations.late())),
             }
         }

@@ -213,7 +213,7 @@ impl Machine {
 
     /// Records the term of the next entry.
     fn begin_term(&self, term: u64) {
-        if self.context.leadership.saw_term(term) {
+        if self.context.leadership.record_term(term) {
             self.context.heads().new_term(term);
             self.registry.begin_term(term);
         }
@@ -432,7 +432,7 @@ impl StateMachine for Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::registry::Keep;
+    use crate::db::registry::OpenLimits;
     use quire_node_core::command::TransactionHead;
     use quire_vfs::format::checksum::PageHashes;
     use quire_vfs::format::transaction::{TxnId, encode_head};
@@ -442,7 +442,7 @@ mod tests {
     pub(super) fn machine(dir: &Path) -> Machine {
         crate::db::sql::register().unwrap();
         let context = Arc::new(Context::alone());
-        let keep = Keep { most: 16, idle: Duration::from_secs(60) };
+        let keep = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(&dir.join("db"), context.clone(), keep).unwrap());
         Machine::open(dir, registry, context).unwrap()
     }
@@ -499,7 +499,7 @@ mod tests {
     async fn entries_do_not_wait_for_another_database_to_be_opened_for_a_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let machine = Arc::new(machine(dir.path()));
-        machine.registry.arrives(DbId(2), "y", true);
+        machine.registry.insert_arriving(DbId(2), "y", true);
         assert_eq!(apply(&machine, &[(1, create())]), Some(1));
         assert_eq!(machine.registry.arriving(), [("y".to_owned(), None)]);
         // An entry of the same database does wait, or two threads would access its files.
@@ -508,7 +508,7 @@ mod tests {
         let created = tokio::task::spawn_blocking(move || apply(&ours, &[(2, other)]));
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(!created.is_finished());
-        machine.registry.arrives(DbId(2), "y", false);
+        machine.registry.insert_arriving(DbId(2), "y", false);
         created.await.unwrap();
         assert_eq!(machine.registry.id_of("y"), Some(DbId(2)));
     }
@@ -562,7 +562,7 @@ mod tests {
         crate::db::sql::register().unwrap();
         let context = Context { flushed: OnceLock::from(watch::channel(1000).1), ..Context::alone() };
         let context = Arc::new(context);
-        let keep = Keep { most: 16, idle: Duration::from_secs(60) };
+        let keep = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
         let open = || {
             let registry = Arc::new(Registry::new(&dir.path().join("db"), context.clone(), keep).unwrap());
             Machine::open(dir.path(), registry, context.clone()).unwrap()

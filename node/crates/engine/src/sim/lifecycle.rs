@@ -7,7 +7,7 @@ use super::{Hooks, Visit, check, disk, feed, times, uploader};
 use crate::config::Config;
 use crate::config::args::NodeArgs;
 use crate::db::context::Context;
-use crate::db::registry::{Keep, Registry};
+use crate::db::registry::{OpenLimits, Registry};
 use crate::db::storage::feed_watermark::FeedWatermark;
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::SideFile;
@@ -39,7 +39,7 @@ use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, watch};
 
 /// All but one may be closed when it is not in use.
-const KEEP: Keep = Keep { most: 4, idle: Duration::ZERO };
+const KEEP: OpenLimits = OpenLimits { max_open: 4, idle_timeout: Duration::ZERO };
 const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl World {

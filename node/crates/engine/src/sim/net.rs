@@ -4,7 +4,7 @@
 use super::check;
 use super::raft::{Entry, Message, Output};
 use super::world::{World, note};
-use crate::cluster::leases::message::{LeaseAnswer, why_not};
+use crate::cluster::leases::message::{LeaseResponse, decode_error};
 use crate::cluster::{leases, serve};
 use crate::runtime::clock;
 use crate::runtime::consensus::{Consensus, Frames};
@@ -467,11 +467,11 @@ impl World {
         let is_unknown = to == 1 && matches!(request.first(), Some(6 | 7));
         live.context.spawn(async move {
             let response = match is_unknown {
-                true => LeaseAnswer::refused(why_not(&request)).encode(),
-                false if leases::is_one(&request) => leases::serve(&node, from, request).await,
+                true => LeaseResponse::refused(decode_error(&request)).encode(),
+                false if leases::is_lease_request(&request) => leases::serve(&node, from, request).await,
                 false => {
                     let request = serde_json::from_slice(&request).expect("a request");
-                    serve::answer(&node, from, request).await.encode()
+                    serve::handle(&node, from, request).await.encode()
                 }
             };
             let _ = served.send(response);

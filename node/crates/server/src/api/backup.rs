@@ -223,7 +223,7 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
     let node = &api.node;
     if !skip_catch_up {
         let up_to_date = Box::pin(async {
-            let index = cluster::ask_leader(node, PeerRequest::Barrier, CATCH_UP_TIMEOUT).await.ok()?;
+            let index = cluster::call_leader(node, PeerRequest::Barrier, CATCH_UP_TIMEOUT).await.ok()?;
             node.wait_dispatched(index).await;
             node.registry().find(name).await.ok()??.fresh().await;
             Some(())

@@ -31,6 +31,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use quire_node_archive::history::changes::{At, ChangeFilter, Changes, ChangesError, Event};
+use quire_node_archive::history::diff::Cancelled;
 use quire_node_archive::history::point_in_time::PointInTime;
 use serde_json::json;
 use std::io::{self, Write as _};
@@ -113,8 +114,8 @@ fn send(
 ) -> io::Result<()> {
     let (stop, is_gone) = (Stop::after(sink::MAX_DURATION), sink.is_gone());
     let check_cancelled = || match stop.reason() {
-        Some(why) => Err(why.to_owned()),
-        None if is_gone() => Err("the client is gone".into()),
+        Some(why) => Err(Cancelled::new(why)),
+        None if is_gone() => Err(Cancelled::new("the client is gone")),
         None => Ok(()),
     };
     let tally = output.counts.then(Tally::default);

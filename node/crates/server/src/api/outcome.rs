@@ -50,7 +50,7 @@ fn json(id: TxnId, outcome: TxnOutcome) -> Value {
 mod tests {
     use super::*;
     use quire_node_core::heads::Fate;
-    use quire_node_engine::cluster::outcome::{Evidence, look_up};
+    use quire_node_engine::cluster::outcome::{Evidence, combine};
 
     fn response(fate: Option<Fate>) -> Value {
         response_with(None, fate)
@@ -59,7 +59,7 @@ mod tests {
     fn response_with(reaches: Option<bool>, fate: Option<Fate>) -> Value {
         let other = Evidence { db: "other".into(), fate: Some(Fate::Absent(Some(3))), reaches: Some(true) };
         let seen = [other, Evidence { db: "a".into(), fate, reaches }];
-        json(TxnId::default(), look_up(seen.into_iter()))
+        json(TxnId::default(), combine(seen.into_iter()))
     }
 
     #[test]

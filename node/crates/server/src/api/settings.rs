@@ -35,7 +35,7 @@ pub(super) async fn set(State(api): ApiState, params: Params, request: Bytes) ->
     let Request { key, value } = serde_json::from_slice(&request)
         .map_err(|why| format!("the body must be {{\"key\":\"KEY\",\"value\":\"VALUE\"}}: {why}"))?;
     let value = value.map(|value| if key == "archive" { without_credentials(&value) } else { value });
-    settings::check(&key, value.as_deref())?;
+    settings::check(&key, value.as_deref()).map_err(|error| error.to_string())?;
     settings::change(&api.node, SettingChange::Set { key: key.clone(), value: value.clone() }).await?;
     info!(key, value, "a cluster setting was changed");
     Ok(body(&describe(&api.node), params.flag("pretty")))

@@ -284,7 +284,7 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
         if params.flag("details") && entry["reachable"] == true {
             match report::of(node, *id, None, timeout).await {
                 Ok(details) => entry["details"] = details,
-                Err(why) => entry["details_error"] = Value::String(why),
+                Err(why) => entry["details_error"] = Value::String(why.to_string()),
             }
         }
         entry
@@ -356,7 +356,7 @@ async fn check_reachable(
         return Err(ProbeError::OwnAddress { address: peer.http_addr.clone(), id });
     }
     let responds = async {
-        match cluster::ask(node, id, &PeerRequest::Hello, timeout).await {
+        match cluster::call(node, id, &PeerRequest::Hello, timeout).await {
             PeerResponse::Hello { .. } => Ok(()),
             PeerResponse::Unavailable(why) | PeerResponse::Refused(why) => Err(ProbeError::Unavailable(why)),
             other => Err(ProbeError::Malformed(Box::new(other))),

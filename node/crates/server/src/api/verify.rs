@@ -30,7 +30,7 @@ pub(super) async fn result(State(api): ApiState, params: Params) -> HttpResult {
     let members = api.node.raft_status().peers.into_keys();
     let found = members.map(async |id| match report::of(&api.node, id, Some(index), PROBE_TIMEOUT).await {
         Ok(found) => found,
-        Err(why) => json!({ "node_id": id, "index": index, "complete": false, "error": why }),
+        Err(why) => json!({ "node_id": id, "index": index, "complete": false, "error": why.to_string() }),
     });
     let found = futures_util::future::join_all(found).await;
     Ok(body(&json!({ "index": index, "nodes": found }), params.flag("pretty")))

@@ -17,7 +17,7 @@ use crate::backup::script::{self, ScriptError};
 use crate::backup::stop::Stop;
 use flate2::read::MultiGzDecoder;
 use quire_node_engine::db::DbError;
-use quire_node_engine::db::own_writer::{Answers, GateLog};
+use quire_node_engine::db::own_writer::{GateLog, GateResponses};
 use quire_node_engine::gate::own::WriteTarget;
 use quire_node_util::journal_mode::{JournalMode, VERSIONS, set_journal};
 pub(crate) use quire_node_util::limits::free;
@@ -474,7 +474,7 @@ pub(crate) fn add(staged: &Staged, at: &WriteTarget, stop: &Stop) -> Result<Scri
 }
 
 /// The outcome of a transaction that has failed with this error.
-pub(super) fn write_failure(error: &rusqlite::Error, responses: Answers) -> LoadError {
+pub(super) fn write_failure(error: &rusqlite::Error, responses: GateResponses) -> LoadError {
     match (responses.outcome, responses.refusal) {
         (Some(Outcome::Unknown(why)), _) => LoadError::Unknown(why),
         (Some(Outcome::Committed(index)), _) => LoadError::Unknown(format!(
@@ -627,8 +627,9 @@ mod tests {
     #[test]
     fn an_unknown_outcome_is_not_a_refusal() {
         let error = || rusqlite::Error::InvalidQuery;
-        let failure =
-            |outcome| write_failure(&error(), Answers { outcome: Some(outcome), ..Answers::default() });
+        let failure = |outcome| {
+            write_failure(&error(), GateResponses { outcome: Some(outcome), ..GateResponses::default() })
+        };
         for outcome in [Outcome::Unknown("the leader is gone".into()), Outcome::Committed(7)] {
             let why = failure(outcome);
             assert!(matches!(why, LoadError::Unknown(_)), "{why}");
@@ -637,7 +638,7 @@ mod tests {
         // The word "unknown" in a refusal doesn't make it an unknown outcome.
         let why = failure(Outcome::Refused("an unknown database".into()));
         assert!(matches!(why, LoadError::Refused(_)), "{why}");
-        let why = write_failure(&error(), Answers::default());
+        let why = write_failure(&error(), GateResponses::default());
         assert!(matches!(why, LoadError::Refused(_)), "{why}");
     }
 }

@@ -161,7 +161,7 @@ impl Reader {
                 sleep(delay).await;
             };
             tokio::select! {
-                () = watermark.asked() => is_sync_requested = true,
+                () = watermark.sync_requested() => is_sync_requested = true,
                 () = new_entries => {}
                 () = sleep_until(sync_at) => {}
             }
@@ -329,7 +329,7 @@ impl Reader {
         self.feeds.lost().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
         self.for_each_producer(|producer| producer.writer.sync());
         fault::point("feed.synced");
-        self.node.context().fed.get().into_iter().for_each(|watermark| watermark.moved_to(self.next - 1));
+        self.node.context().fed.get().into_iter().for_each(|watermark| watermark.advance_to(self.next - 1));
         self.synced = Instant::now();
         self.producers.retain(|id, producer| match registry.stored(*id) {
             Some((stored, is_open)) => !producer.evict_durable(stored.position.index) || is_open,

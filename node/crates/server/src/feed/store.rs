@@ -336,7 +336,7 @@ mod tests {
     use super::*;
     use crate::feed::segment::FeedRecord;
     use quire_node_engine::db::context::Context;
-    use quire_node_engine::db::registry::Keep;
+    use quire_node_engine::db::registry::OpenLimits;
     use quire_node_engine::db::storage::side_file::Stamp;
     use quire_raft::LogPosition;
     use quire_vfs::format::PageSize;
@@ -482,7 +482,7 @@ mod tests {
     async fn a_gap_stays_counted_while_the_database_is_idle() {
         let dir = tempfile::tempdir().unwrap();
         quire_node_engine::db::sql::register().unwrap();
-        let keep = Keep { most: 1, idle: Duration::from_secs(60) };
+        let keep = OpenLimits { max_open: 1, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(Context::alone()), keep).unwrap());
         assert!(registry.create(stored(ID.0).position, "app", PageSize::DEFAULT).unwrap());
         let feeds = Feeds::new(dir.path(), 64 << 20);

@@ -1,6 +1,6 @@
 //! Classifies the outcome of SQL that runs in autocommit mode, where each statement commits separately.
 
-use super::connect::Answers;
+use super::connect::GateResponses;
 use super::run::Failure;
 use super::writer::WriteError;
 use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode};
@@ -21,8 +21,12 @@ pub(super) enum AutocommitResult {
 
 /// Combines SQLite's result with the gate's responses. After the first commit, the SQL must not be retried,
 /// and the result must not claim that nothing changed.
-pub(super) fn classify(result: Result<(), Failure>, responses: Answers, is_single: bool) -> AutocommitResult {
-    let Answers { refusal, outcome, committed } = responses;
+pub(super) fn classify(
+    result: Result<(), Failure>,
+    responses: GateResponses,
+    is_single: bool,
+) -> AutocommitResult {
+    let GateResponses { refusal, outcome, committed } = responses;
     if let Some(Outcome::Unknown(why)) = outcome {
         return AutocommitResult::Failed(WriteError::Unknown(why));
     }
@@ -80,7 +84,7 @@ mod tests {
     #[test]
     fn partially_committed_sql_is_neither_retried_nor_reported_as_unchanged() {
         let refused = || Some(Outcome::Refused("the leader has changed".into()));
-        let partial = |responses: Answers, why: &str| {
+        let partial = |responses: GateResponses, why: &str| {
             let AutocommitResult::Partial(7, message) =
                 classify(busy("database is locked"), responses, false)
             else {
@@ -89,37 +93,40 @@ mod tests {
             assert!(message.contains(why) && message.contains("is committed, up to index 7"), "{message}");
         };
         let committed = Some(7);
-        partial(Answers { refusal: None, outcome: refused(), committed }, "the leader has changed");
+        partial(GateResponses { refusal: None, outcome: refused(), committed }, "the leader has changed");
         let outcome = || Some(Outcome::Committed(7));
-        partial(Answers { refusal: not_leader(), outcome: outcome(), committed }, "does not lead");
-        partial(Answers { refusal: None, outcome: outcome(), committed }, "database is locked");
+        partial(GateResponses { refusal: not_leader(), outcome: outcome(), committed }, "does not lead");
+        partial(GateResponses { refusal: None, outcome: outcome(), committed }, "database is locked");
         // A single statement that committed, but could not be published.
-        let responses = Answers { refusal: None, outcome: outcome(), committed };
+        let responses = GateResponses { refusal: None, outcome: outcome(), committed };
         assert!(matches!(
             classify(busy("x"), responses, true),
             AutocommitResult::Failed(WriteError::Unknown(_))
         ));
         let outcome = Some(Outcome::Unknown("gone".into()));
-        let responses = Answers { refusal: None, outcome, committed };
+        let responses = GateResponses { refusal: None, outcome, committed };
         assert_eq!(
             classify(busy("x"), responses, false),
             AutocommitResult::Failed(WriteError::Unknown("gone".into()))
         );
         // Nothing committed: retry, on this node or another.
-        let responses = Answers { refusal: None, outcome: refused(), committed: None };
+        let responses = GateResponses { refusal: None, outcome: refused(), committed: None };
         assert_eq!(
             classify(busy("x"), responses, false),
             AutocommitResult::NoEffect("the leader has changed".into())
         );
-        let responses = Answers { refusal: not_leader(), outcome: None, committed: None };
+        let responses = GateResponses { refusal: not_leader(), outcome: None, committed: None };
         let expected = AutocommitResult::Failed(WriteError::NotLeader("node 1 does not lead".into()));
         assert_eq!(classify(busy("x"), responses, false), expected);
-        assert_eq!(classify(busy("x"), Answers::default(), true), AutocommitResult::NoEffect("x".into()));
         assert_eq!(
-            classify(Err(Failure::new("its own")), Answers::default(), true),
+            classify(busy("x"), GateResponses::default(), true),
+            AutocommitResult::NoEffect("x".into())
+        );
+        assert_eq!(
+            classify(Err(Failure::new("its own")), GateResponses::default(), true),
             AutocommitResult::Done(None)
         );
-        let responses = Answers { refusal: None, outcome: Some(Outcome::Committed(7)), committed };
+        let responses = GateResponses { refusal: None, outcome: Some(Outcome::Committed(7)), committed };
         assert_eq!(classify(Ok(()), responses, false), AutocommitResult::Done(committed));
     }
 }

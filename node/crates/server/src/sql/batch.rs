@@ -446,7 +446,7 @@ impl<'a> ConsentHook<'a> {
             return hook;
         }
         let (abandoned, settings) = (hook.abandoned.clone(), writer.settings.clone());
-        open.gate_log.ask_first(Some(Box::new(move |id| {
+        open.gate_log.set_before_proposal(Some(Box::new(move |id| {
             let node = settings.node.upgrade().ok_or("the node is stopping")?;
             let missing =
                 consent::request_consent(&node, (&settings.runtime, &settings.pending), id, &requests);
@@ -467,7 +467,7 @@ impl<'a> ConsentHook<'a> {
 
 impl Drop for ConsentHook<'_> {
     fn drop(&mut self) {
-        self.open.gate_log.ask_first(None);
+        self.open.gate_log.set_before_proposal(None);
     }
 }
 

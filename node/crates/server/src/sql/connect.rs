@@ -2,7 +2,7 @@
 //! nothing.
 
 use quire_node_engine::db::database::Database;
-pub(crate) use quire_node_engine::db::own_writer::{Answers, GateLog};
+pub(crate) use quire_node_engine::db::own_writer::{GateLog, GateResponses};
 use quire_node_engine::db::sql::ReadOnlyGate;
 use quire_node_engine::db::{DbError, sql};
 use quire_node_engine::gate::own::WriteTarget;

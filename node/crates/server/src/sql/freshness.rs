@@ -5,7 +5,7 @@ use super::run;
 use super::service::{LEADER_TIMEOUT, NO_LEADER, Reply, RequestContext};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_engine::cluster::catalog::{self, OpenError};
-use quire_node_engine::cluster::{LeaderError, PeerRequest, ask_leader, read_index};
+use quire_node_engine::cluster::{LeaderError, PeerRequest, call_leader, read_index};
 use quire_node_engine::db::database::Database;
 use quire_node_engine::node::Node;
 use quire_node_engine::node::confirmed::{self, ConfirmError};
@@ -149,7 +149,7 @@ async fn wait_applied(
 }
 
 async fn request_index(node: &Arc<Node>, request: PeerRequest, limit: Duration) -> Result<u64, IndexError> {
-    ask_leader(node, request, limit).await.map_err(IndexError::Leader)
+    call_leader(node, request, limit).await.map_err(IndexError::Leader)
 }
 
 /// Fails a read at level `none` if this node has not heard from the leader within `freshness`.

@@ -486,10 +486,10 @@ mod tests {
     async fn a_fast_read_that_turns_slow_still_completes() {
         use quire_node_core::command::DbId;
         use quire_node_engine::db::context::Context;
-        use quire_node_engine::db::registry::{Keep, Registry};
+        use quire_node_engine::db::registry::{OpenLimits, Registry};
         quire_node_engine::db::sql::register().unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let keep = Keep { most: 4, idle: Duration::from_secs(60) };
+        let keep = OpenLimits { max_open: 4, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(Context::alone()), keep).unwrap());
         let position = quire_raft::LogPosition { term: 1, leader: 1, index: 1 };
         registry.create(position, "app", quire_vfs::format::PageSize::DEFAULT).unwrap();

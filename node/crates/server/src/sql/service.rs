@@ -235,7 +235,7 @@ impl Service {
             pending: Arc::new(PendingRequests::new()?),
             runtime: runtime.clone(),
         };
-        let idle = node.config().keep.idle.min(IDLE_TIMEOUT);
+        let idle = node.config().keep.idle_timeout.min(IDLE_TIMEOUT);
         let service = Arc::new(Service {
             settings,
             idle,
@@ -312,7 +312,7 @@ impl Service {
         }
         // Remove databases that were dropped meanwhile.
         databases.retain(|id, _| node.registry().contains(*id));
-        self.evict_idle(&mut databases, node.config().keep.most);
+        self.evict_idle(&mut databases, node.config().keep.max_open);
         let source = Source::Database(database.clone());
         let entry = Entry {
             used: Instant::now(),

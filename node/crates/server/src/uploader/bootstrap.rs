@@ -184,7 +184,11 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
     let mut epochs = if takes_over { old.epochs.clone() } else { Vec::new() };
     // An attempt that has appended nothing leaves no epoch.
     epochs.retain(|epoch| epoch.first < first);
-    epochs.push(Epoch { id: epoch_id().map_err(ArchiveError::Node)?, branch: old.index, first });
+    epochs.push(Epoch {
+        id: epoch_id().map_err(|error| ArchiveError::Node(error.to_string()))?,
+        branch: old.index,
+        first,
+    });
     let position = LogPosition { term: 0, leader: node.id(), index: first };
     if !takes_over {
         let databases = restore_all(node, &archive, &old, position).await?;

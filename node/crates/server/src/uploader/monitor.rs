@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTERVAL};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
-use quire_node_engine::cluster::{PeerRequest, PeerResponse, ask};
+use quire_node_engine::cluster::{PeerRequest, PeerResponse, call};
 use quire_node_engine::node::Node;
 use quire_node_engine::node::archived::Ending;
 use quire_raft::{NodeId, ServerState};
@@ -156,7 +156,7 @@ async fn transfer(node: &Node, to: NodeId, why: &str) -> bool {
 async fn readers(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
     let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
     let responses = others.map(async |id| {
-        match ask(node, id, &PeerRequest::ReadsArchive { from }, MANIFEST_INTERVAL).await {
+        match call(node, id, &PeerRequest::ReadsArchive { from }, MANIFEST_INTERVAL).await {
             PeerResponse::Index(age) => Some((id, (age < u64::MAX).then(|| Duration::from_millis(age)))),
             _ => None,
         }

@@ -11,7 +11,7 @@ use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_archive::store::{Archive, Folder};
 use quire_node_core::settings::EPOCH_SPAN;
-use quire_node_engine::cluster::{PeerRequest, ask_leader, read_index};
+use quire_node_engine::cluster::{PeerRequest, call_leader, read_index};
 use quire_node_engine::gate::historical::ViewSource;
 use quire_node_engine::node::{Node, confirmed};
 use quire_node_util::lock::lock;
@@ -184,7 +184,7 @@ fn resolve(node: &Node, point: PointInTime) -> Result<PointInTime, ArchiveError>
         // The clocks of clients and nodes may differ a little.
         PointInTime::Time(time) if now.abs_diff(time) <= NOW_TOLERANCE_MS => Ok(PointInTime::Newest),
         PointInTime::Ago(millis) if millis <= NOW_TOLERANCE_MS => Ok(PointInTime::Newest),
-        other => other.resolve(now).map_err(ArchiveError::Missing),
+        other => other.resolve(now).map_err(|error| ArchiveError::Missing(error.to_string())),
     }
 }
 
@@ -251,7 +251,7 @@ async fn find(
 async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> Result<(), ArchiveError> {
     let max_wait = deadline.saturating_duration_since(Instant::now());
     let confirmed_by_leader = async {
-        match ask_leader(node, PeerRequest::AwaitArchive { index }, max_wait).await {
+        match call_leader(node, PeerRequest::AwaitArchive { index }, max_wait).await {
             Ok(_) => true,
             // An earlier version doesn't know this request, and uploads continuously.
             Err(_) => std::future::pending().await,

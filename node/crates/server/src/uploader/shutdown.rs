@@ -63,7 +63,7 @@ async fn has_successor(node: &Arc<Node>) -> bool {
 }
 
 async fn keeps_running(node: &Arc<Node>, id: NodeId) -> bool {
-    let response = cluster::ask(node, id, &PeerRequest::Hello, PEER_TIMEOUT).await;
+    let response = cluster::call(node, id, &PeerRequest::Hello, PEER_TIMEOUT).await;
     matches!(response, PeerResponse::Hello { stopping, .. } if stopping != Some(true))
 }
 
@@ -92,7 +92,7 @@ impl LastNode<'_> {
         // Cancels uploads that still run, so that they can be aborted.
         archive.end(Ending::Over(Err(why.clone())));
         let status = archive.status().unwrap_or_default();
-        let why = status.error.unwrap_or(why);
+        let why = status.error.unwrap_or_else(|| why.to_string());
         warn!(
             committed = self.node.dispatched_index(),
             archived = status.index,

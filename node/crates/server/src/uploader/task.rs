@@ -7,7 +7,7 @@ use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
 use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};
 use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::{Ending, LeaderReport};
+use quire_node_engine::node::archived::{Ending, FinalUploadError, LeaderReport};
 use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -114,7 +114,7 @@ async fn maintain(node: Arc<Node>, url: String) {
         warn!("the archive: {why}");
         record_failure(&node, &why);
         if ending == Ending::Now && !is_changed {
-            return node.archive().end(Ending::Over(Err(why)));
+            return node.archive().end(Ending::Over(Err(FinalUploadError::Failed(why))));
         }
         if began.elapsed() > MAX_BACKOFF || is_changed {
             backoff = MIN_BACKOFF;
@@ -221,7 +221,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
 /// The leader's report on its uploads, if it responds. Earlier versions refuse the request.
 async fn leader_report(node: &Arc<Node>) -> Option<(NodeId, LeaderReport)> {
     let leader = node.raft_status().leader.filter(|leader| *leader != node.id())?;
-    match cluster::ask(node, leader, &PeerRequest::Archive, MANIFEST_INTERVAL).await {
+    match cluster::call(node, leader, &PeerRequest::Archive, MANIFEST_INTERVAL).await {
         PeerResponse::Report(report) => Some((leader, serde_json::from_value(report).ok()?)),
         PeerResponse::Refused(_) => Some((leader, LeaderReport::default())),
         _ => None,

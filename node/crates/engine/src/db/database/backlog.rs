@@ -85,7 +85,7 @@ mod tests {
     use super::*;
     use crate::db::apply::entry::{Entry, Logged};
     use crate::db::database::regressions::admit;
-    use crate::db::registry::{Keep, Registry};
+    use crate::db::registry::{OpenLimits, Registry};
     use bytes::Bytes;
     use quire_node_core::command::TransactionHead;
     use quire_raft::LogPosition;
@@ -111,7 +111,7 @@ mod tests {
     async fn create_two(dir: &Path) -> (Arc<Registry>, Arc<Context>, Arc<Database>, Arc<Database>) {
         crate::db::sql::register().unwrap();
         let context = Arc::new(Context::alone());
-        let keep = Keep { most: 16, idle: Duration::from_secs(60) };
+        let keep = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir, context.clone(), keep).unwrap());
         assert!(
             registry.create(at(1), "busy", SIZE).unwrap() && registry.create(at(2), "other", SIZE).unwrap()

@@ -340,7 +340,7 @@ impl<'a> Checkpoint<'a> {
         let mut state = self.database.state();
         let Some(incoming) = state.applied.take_installed(index) else { return Ok(()) };
         if state.apply.behind().is_none() {
-            behind::forget(self.database.path());
+            behind::clear(self.database.path());
         }
         drop(state);
         incoming.remove()

@@ -81,7 +81,7 @@ impl Database {
             // The manifest no longer has to wait for this database.
             let _ = self.context.checkpoints.send(self.id);
         } else {
-            behind::forget(self.path());
+            behind::clear(self.path());
         }
         Ok(())
     }

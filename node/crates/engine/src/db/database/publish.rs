@@ -215,8 +215,12 @@ impl Worker {
                     "this node's replica lags: a paused app holds the gate lock"
                 );
             }
-            state =
-                blocking::pause(&self.database.state, &self.database.app_returned, state, GATE_POLL_INTERVAL);
+            state = blocking::wait_timeout(
+                &self.database.state,
+                &self.database.app_returned,
+                state,
+                GATE_POLL_INTERVAL,
+            );
         }
     }
 

@@ -6,7 +6,7 @@ use crate::db::apply::applied::Applied;
 use crate::db::apply::entry::{Entry, Logged};
 use crate::db::apply::queue::Work;
 use crate::db::context::Context;
-use crate::db::registry::{Keep, Registry};
+use crate::db::registry::{OpenLimits, Registry};
 use crate::db::repair::install::{InstallError, Received};
 use crate::db::storage::behind::behind_path;
 use crate::db::storage::feed_watermark::{FeedWatermark, SHORT_FEED_TIMEOUT};
@@ -61,7 +61,7 @@ pub(super) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
 
 /// A registry with a database that was created by entry 1.
 pub(super) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
-    let keep = Keep { most: 16, idle: Duration::from_secs(60) };
+    let keep = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
     let registry = Arc::new(Registry::new(dir, context(), keep).unwrap());
     assert!(registry.create(at(1), "x", SIZE).unwrap());
     let database = registry.open(DbId(1)).await.unwrap().unwrap();
@@ -638,7 +638,7 @@ async fn a_checkpoint_waits_for_the_change_feed() {
     let (before, size) = (database.stored(), database.path().metadata().unwrap().len());
     assert!(!checkpoint().await, "the feed has read nothing");
     assert_eq!((database.stored(), database.path().metadata().unwrap().len()), (before, size));
-    context.fed.get().unwrap().moved_to(10);
+    context.fed.get().unwrap().advance_to(10);
     assert!(checkpoint().await);
     assert_eq!(database.stored().position.index, 10);
 }

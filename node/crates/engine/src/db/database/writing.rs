@@ -238,7 +238,7 @@ async fn probe_holder(database: Weak<Database>) {
 mod tests {
     use super::*;
     use crate::db::context::{Context, Leases};
-    use crate::db::registry::{Keep, Registry};
+    use crate::db::registry::{OpenLimits, Registry};
     use quire_node_core::command::DbId;
     use quire_node_core::lease::Who;
     use quire_raft::{LogPosition, NodeId};
@@ -270,7 +270,7 @@ mod tests {
         let (dir, context, leader) =
             (tempfile::tempdir().unwrap(), Context::alone(), Arc::new(Leader::default()));
         context.leases.set(Arc::downgrade(&(leader.clone() as Arc<dyn Leases>))).unwrap();
-        let keep = Keep { most: 4, idle: Duration::from_secs(60) };
+        let keep = OpenLimits { max_open: 4, idle_timeout: Duration::from_secs(60) };
         let registry = Arc::new(Registry::new(dir.path(), Arc::new(context), keep).unwrap());
         registry.create(LogPosition { term: 1, leader: 1, index: 1 }, "app", PageSize::DEFAULT).unwrap();
         let database = registry.open(DbId(1)).await.unwrap().unwrap();

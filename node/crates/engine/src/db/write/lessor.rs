@@ -412,7 +412,7 @@ impl Transition<'_> {
                     self.actions.push(WriteAction::SendLease(reply, Err(self.busy())));
                 }
             }
-            Action::GaveWay(who) => {
+            Action::Revoked(who) => {
                 warn!(
                     database = self.database.name,
                     node = who.node,
