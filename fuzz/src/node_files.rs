@@ -24,6 +24,8 @@ fn identity(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     match Identity::decode(text) {
         Ok(identity) => assert_eq!(identity.encode(), text),
-        Err(why) => assert!(why.contains("under a new id"), "the error names no remedy: {why}"),
+        Err(error) => {
+            assert!(error.to_string().contains("under a new id"), "the error names no remedy: {error}")
+        }
     }
 }

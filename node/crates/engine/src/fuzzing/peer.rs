@@ -1,6 +1,6 @@
 //! Messages between nodes: lease requests and the frames of a transfer.
 
-use crate::cluster::leases::message::{LeaseAnswer, LeaseRequest, is_one, why_not};
+use crate::cluster::leases::message::{LeaseRequest, LeaseResponse, decode_error, is_lease_request};
 use crate::transfer::frames::{Offer, TransferRequest, decode_pages};
 use bytes::Bytes;
 use quire_vfs::format::PageSize;
@@ -8,10 +8,10 @@ use quire_vfs::format::PageSize;
 /// A lease request encodes to the same bytes, and is recognized by its first byte.
 pub fn lease_request(bytes: Bytes) {
     let Some(request) = LeaseRequest::decode(&bytes) else {
-        assert!(!why_not(&bytes).is_empty());
+        assert!(!decode_error(&bytes).is_empty());
         return;
     };
-    assert!(is_one(&bytes));
+    assert!(is_lease_request(&bytes));
     let mut again = request.encode().to_vec();
     if let LeaseRequest::Propose { command, .. } = &request {
         again.extend_from_slice(command);
@@ -23,8 +23,8 @@ pub fn lease_request(bytes: Bytes) {
 
 /// A lease response survives a round trip.
 pub fn lease_response(bytes: Bytes) {
-    let Some(response) = LeaseAnswer::decode(&bytes) else { return };
-    assert_eq!(LeaseAnswer::decode(&response.encode()), Some(response));
+    let Some(response) = LeaseResponse::decode(&bytes) else { return };
+    assert_eq!(LeaseResponse::decode(&response.encode()), Some(response));
 }
 
 /// A transfer request encodes to the same bytes.

@@ -4,12 +4,12 @@ use crate::sql::forward::{
     ConsentRequest, Forward, ForwardResponse, decode_consent, encode_consent, is_consent_request, is_request,
 };
 use bytes::Bytes;
-use quire_node_engine::cluster::leases::is_one;
+use quire_node_engine::cluster::leases::is_lease_request;
 
 /// A request survives a round trip, and its first byte differs from that of other kinds of request.
 pub fn request(bytes: Bytes) {
     let Some(forward) = Forward::decode(&bytes) else { return };
-    assert!(!is_one(&bytes) && bytes[0] != b'{' && bytes[0] != b'"');
+    assert!(!is_lease_request(&bytes) && bytes[0] != b'{' && bytes[0] != b'"');
     assert_eq!(Forward::decode(&forward.encode()), Some(forward));
 }
 
