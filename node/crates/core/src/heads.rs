@@ -93,7 +93,6 @@ impl Heads {
         Heads { node, restored: table.decided, table, dispatched, recent }
     }
     /// The heads and decisions, as a manifest stores them.
-
     pub fn table(&self) -> &HeadTable {
         &self.table
     }
