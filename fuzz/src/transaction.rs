@@ -63,7 +63,7 @@ fn structured(input: &Input) {
     let Some(last) = numbers.last() else { return };
     let count = numbers.len() as u32;
     let piece = match input.piece % 3 {
-        0 => Piece::Whole,
+        0 => Piece::Complete,
         1 => Piece::Part { sequence: input.word },
         _ => {
             let pages = 1 + input.before.0 % 1000;

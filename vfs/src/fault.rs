@@ -4,7 +4,7 @@
 //! `QUIRE_FAULT=name` kills the first time that the point is reached, `QUIRE_FAULT=name:n` at the n-th, by SIGKILL, so
 //! that the process cleans nothing up. During a commit, an app's points are, in order: `commit.begin` `part.sent`
 //! `part.taken` (both once for each part of a large transaction) `commit.sent` `commit.decided` `commit.framed`
-//! `release.published` `release.unlocked`; and a node's are `part.hashed` `part.judged` `run.admitted` (a large
+//! `release.published` `release.unlocked`; and a node's are `part.hashed` `part.validated` `run.admitted` (a large
 //! transaction has committed, and nothing is in the WAL yet) `apply.framed` `apply.indexed` `apply.published`
 //! `gate.decided`. A node has more points
 //!
@@ -13,7 +13,7 @@
 //!   `install.published` `install.stored`;
 //! - in the admission to a cluster `admission.stored`;
 //! - when an offline change is committed, and not yet recorded as resolved `takeover.published`;
-//! - in the rebuild of deleted or replaced database files `renewal.written` `renewal.begun`.
+//! - in the rebuild of deleted or replaced database files `rebuild.written` `rebuild.begun`.
 //!
 //! The same feature enables these test switches. `QUIRE_AS_EARLIER=1` limits a node to the first version of the peer
 //! protocol. `QUIRE_PATIENT=1` disables timeouts for slow clients, since every client is slow on a busy machine.

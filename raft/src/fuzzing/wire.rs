@@ -90,7 +90,7 @@ fn packed(stream: &Bytes) {
     while let Ok(Some(frame)) = buffer.frame(MAX) {
         let size = Unpacker::size(&frame, MAX);
         match unpacker.unpack(frame, MAX) {
-            Ok(Unpacked::Whole(append)) => assert_eq!(size.unwrap(), append.len()),
+            Ok(Unpacked::Complete(append)) => assert_eq!(size.unwrap(), append.len()),
             Ok(Unpacked::Abridged(abridged)) => {
                 assert!(size.unwrap() <= MAX);
                 let full = abridged.complete(|command, max| (command.len() <= max).then(|| command.clone()));

@@ -155,7 +155,7 @@ pub(crate) struct Unpacker(Decoder<'static>);
 /// An unpacked append.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Unpacked {
-    Whole(Bytes),
+    Complete(Bytes),
     Abridged(Abridged),
 }
 
@@ -218,7 +218,7 @@ impl Unpacker {
     pub(crate) fn unpack(&mut self, mut packed: Bytes, max: usize) -> Result<Unpacked, Malformed> {
         let [form] = take(&mut packed)?;
         if form == 0 {
-            return Ok(Unpacked::Whole(packed));
+            return Ok(Unpacked::Complete(packed));
         }
         if form & !(COMPRESSED | ABRIDGED) != 0 {
             return Err(Malformed("packed append: unknown form"));
@@ -232,7 +232,7 @@ impl Unpacker {
         let Some(digest) = digest else {
             let is_whole = packed.len() == len;
             return if is_whole {
-                Ok(Unpacked::Whole(packed))
+                Ok(Unpacked::Complete(packed))
             } else {
                 Err(Malformed("packed append: length mismatch"))
             };
@@ -299,7 +299,7 @@ mod tests {
     fn unpack(unpacker: &mut Unpacker, packed: Bytes, max: usize) -> Option<Bytes> {
         assert!(Unpacker::size(&packed, max).unwrap() <= max);
         match unpacker.unpack(packed, max).unwrap() {
-            Unpacked::Whole(append) => Some(append),
+            Unpacked::Complete(append) => Some(append),
             Unpacked::Abridged(abridged) => abridged.complete(complete),
         }
     }
@@ -355,7 +355,9 @@ mod tests {
     fn wrong_or_excessive_lengths_are_refused() {
         let packed = packer(true).pack(vec![vec![8; 100_000].into()]).unwrap().concat();
         let unpack = |packed: Vec<u8>, max| Unpacker::new().unwrap().unpack(packed.into(), max);
-        assert!(matches!(unpack(packed.clone(), 100_000), Ok(Unpacked::Whole(all)) if all.len() == 100_000));
+        assert!(
+            matches!(unpack(packed.clone(), 100_000), Ok(Unpacked::Complete(all)) if all.len() == 100_000)
+        );
         assert!(unpack(packed.clone(), 99_999).is_err());
         for at in [1, 5] {
             for size in [0u32, 99_999, 100_001, u32::MAX] {

@@ -432,7 +432,7 @@ impl Server {
     /// Restores the abridged commands of an append, if it has any.
     async fn complete(&self, unpacked: Unpacked) -> Result<Bytes, FrameError> {
         let abridged = match unpacked {
-            Unpacked::Whole(append) => return Ok(append),
+            Unpacked::Complete(append) => return Ok(append),
             Unpacked::Abridged(abridged) => abridged,
         };
         let machine = self.machine.clone();

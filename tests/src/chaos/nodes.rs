@@ -355,7 +355,7 @@ impl Nodes {
     /// fault explains.
     fn check_unexpected_fences(&mut self) -> std::io::Result<()> {
         const EXPECTED_REASONS: [&str; 7] = [
-            "changed or damaged",
+            "changed or corrupt",
             "changed while the node was down",
             "has not been repaired since",
             "removed or renamed",

@@ -333,7 +333,7 @@ fn follower_killed(fixture: &mut Fixture, batch: &mut u64) {
 fn follower_points(fixture: &mut Fixture, batch: &mut u64) {
     let points = [
         "part.hashed:1",
-        "part.judged:5",
+        "part.validated:5",
         "run.admitted",
         "apply.framed",
         "apply.indexed",
@@ -370,7 +370,7 @@ fn leader_points(fixture: &mut Fixture, batch: &mut u64) {
     // leader itself has to publish it.
     for (fault, committed, app_fault) in [
         ("part.hashed:5", false, None),
-        ("part.judged:5", false, None),
+        ("part.validated:5", false, None),
         ("run.admitted", true, None),
         ("gate.decided", true, None),
         ("apply.framed", true, Some("commit.decided")),

@@ -200,7 +200,7 @@ fn external_changes_to_files_are_detected_and_repaired() {
             let is_found = || {
                 let log = test.node(node).log();
                 let matches_case = |line: &str| match how {
-                    Overwritten => line.contains(&format!("{name:?}")) && line.contains("changed or damaged"),
+                    Overwritten => line.contains(&format!("{name:?}")) && line.contains("changed or corrupt"),
                     _ => line.contains(path.to_str().unwrap()),
                 };
                 log.lines().any(matches_case)
@@ -479,7 +479,7 @@ fn a_lone_node_reports_missing_files_and_recovers_them() {
 /// Once the node that held the removed files open has died, the rebuilt files are the only copy.
 #[test]
 fn an_interrupted_file_rebuild_completes_at_the_next_start() {
-    for point in ["renewal.written", "renewal.begun"] {
+    for point in ["rebuild.written", "rebuild.begun"] {
         let mut test = TestCluster::prepare(1, &[]);
         test.start_with_fault(1, Some(point));
         test.leader();

@@ -363,7 +363,7 @@ fn invalid_part_sequences_are_refused() {
         let mut raw = Raw::greeted(directory);
         let token = if what == "a part too early" { 1 } else { raw.acquire() };
         raw.send(&match what {
-            "a whole transaction as a part" => finish_part(piece(Piece::Whole, 1), token),
+            "a whole transaction as a part" => finish_part(piece(Piece::Complete, 1), token),
             "a part as a commit" => finish_commit(piece(Piece::Part { sequence: 0 }, 1), token, &target),
             "too long a part" => [&(5u32 << 20).to_le_bytes()[..], &[6]].concat(),
             _ => part(0, 1, token),

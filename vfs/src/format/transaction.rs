@@ -39,7 +39,7 @@ pub const LAST_HEADER_SIZE: usize = HEADER_SIZE + 8;
 pub enum Piece {
     /// The entire transaction.
     #[default]
-    Whole,
+    Complete,
     /// A part, with at least one piece after it.
     Part {
         /// Number of parts before it.
@@ -63,7 +63,7 @@ pub struct Before {
 impl Piece {
     fn header_size(self) -> usize {
         match self {
-            Piece::Whole | Piece::Part { .. } => HEADER_SIZE,
+            Piece::Complete | Piece::Part { .. } => HEADER_SIZE,
             Piece::Last(_) => LAST_HEADER_SIZE,
         }
     }
@@ -114,7 +114,7 @@ impl std::fmt::Debug for Transaction<'_> {
 
 /// Encoded size in bytes of a single-piece transaction, or of a part, with `pages` pages.
 pub fn encoded_size(pages: usize, page_size: PageSize) -> usize {
-    Piece::Whole.header_size() + pages * (4 + page_size.bytes())
+    Piece::Complete.header_size() + pages * (4 + page_size.bytes())
 }
 
 /// Writes the fixed part and the page numbers of a single-piece transaction; the images must follow in the same order.
@@ -126,7 +126,7 @@ pub fn encode_head(
     numbers: &[PageNo],
     fills: u32,
 ) {
-    encode_piece(out, Piece::Whole, id, page_size, db_size, numbers, fills);
+    encode_piece(out, Piece::Complete, id, page_size, db_size, numbers, fills);
 }
 
 /// As [`encode_head`], for any piece of a transaction.
@@ -140,7 +140,7 @@ pub fn encode_piece(
     fills: u32,
 ) {
     let (flag, word) = match piece {
-        Piece::Whole => (0, 0),
+        Piece::Complete => (0, 0),
         Piece::Part { sequence } => (1, sequence),
         Piece::Last(before) => (2, before.parts),
     };
@@ -205,7 +205,7 @@ impl<'a> Transaction<'a> {
         }
         let word = le32(bytes, 20);
         let piece = match bytes[1] {
-            0 if word == 0 => Piece::Whole,
+            0 if word == 0 => Piece::Complete,
             1 => Piece::Part { sequence: word },
             2 if bytes.len() >= LAST_HEADER_SIZE => {
                 Piece::Last(Before { parts: word, pages: le32(bytes, 40), fills: le32(bytes, 44) })
@@ -268,7 +268,7 @@ impl<'a> Transaction<'a> {
     pub fn before(&self) -> Before {
         match self.piece {
             Piece::Last(before) => before,
-            Piece::Whole | Piece::Part { .. } => Before::default(),
+            Piece::Complete | Piece::Part { .. } => Before::default(),
         }
     }
 
@@ -342,7 +342,7 @@ mod tests {
     fn pieces_round_trip_and_invalid_ones_are_refused() {
         let before = Before { parts: 2, pages: 3, fills: 1 };
         for piece in
-            [Piece::Whole, Piece::Part { sequence: 0 }, Piece::Part { sequence: 9 }, Piece::Last(before)]
+            [Piece::Complete, Piece::Part { sequence: 0 }, Piece::Part { sequence: 9 }, Piece::Last(before)]
         {
             let bytes = encode_as(piece, 9, &[4, 7]);
             let txn = Transaction::decode(&bytes).unwrap();
@@ -366,7 +366,7 @@ mod tests {
         ] {
             assert!(Transaction::decode(&encode_as(Piece::Last(wrong), 9, &[4, 7])).is_err(), "{wrong:?}");
         }
-        let mut unknown = encode_as(Piece::Whole, 9, &[4]);
+        let mut unknown = encode_as(Piece::Complete, 9, &[4]);
         unknown[1] = 3;
         assert!(Transaction::decode(&unknown).is_err());
     }
@@ -400,7 +400,7 @@ mod tests {
         ) {
             let size = PageSize::new(512).unwrap();
             let numbers: Vec<_> = pages.keys().map(|&page| PageNo(page)).collect();
-            let piece = if is_last { Piece::Last(Before { parts: 1, pages: 9, fills: 2 }) } else { Piece::Whole };
+            let piece = if is_last { Piece::Last(Before { parts: 1, pages: 9, fills: 2 }) } else { Piece::Complete };
             let mut bytes = vec![];
             encode_piece(&mut bytes, piece, TxnId([3; 16]), size, 60, &numbers, 0);
             pages.values().for_each(|&fill| bytes.extend([fill; 512]));

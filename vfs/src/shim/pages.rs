@@ -81,7 +81,7 @@ impl Pages {
         let kind = if piece < parts {
             Piece::Part { sequence: piece as u32 }
         } else if parts == 0 {
-            Piece::Whole
+            Piece::Complete
         } else {
             let before = self.sources.get(..start).unwrap_or_default();
             Piece::Last(Before { parts: parts as u32, pages: start as u32, fills: fills(before) })
@@ -163,7 +163,7 @@ mod tests {
                 prop_assert!(txn.page_count() <= per_piece as usize);
                 let expected = match n {
                     _ if n < pages.parts() => Piece::Part { sequence: n as u32 },
-                    0 => Piece::Whole,
+                    0 => Piece::Complete,
                     _ => Piece::Last(before),
                 };
                 prop_assert_eq!(txn.piece(), expected);

@@ -34,7 +34,7 @@ fn piece(piece: Piece, numbers: &[u32], fills: u32) -> Vec<u8> {
 fn golden_transactions() {
     let last = Piece::Last(Before { parts: 2, pages: 4, fills: 1 });
     for (name, kind, numbers, fills) in [
-        ("transaction-1-whole", Piece::Whole, &[2, 3][..], 1),
+        ("transaction-1-whole", Piece::Complete, &[2, 3][..], 1),
         ("transaction-1-part", Piece::Part { sequence: 1 }, &[4], 0),
         ("transaction-1-last", last, &[5, 9], 0),
     ] {
@@ -45,7 +45,7 @@ fn golden_transactions() {
         assert!(txn.pages().map(|(page, _)| page.0).eq(numbers.iter().copied()));
         assert!(txn.pages().all(|(page, image)| image[7] == page.0 as u8 && image[8] == 0));
     }
-    let mut newer = piece(Piece::Whole, &[2], 0);
+    let mut newer = piece(Piece::Complete, &[2], 0);
     newer[0] = 2;
     let why = Transaction::decode(&newer).unwrap_err().to_string();
     assert!(why.contains("version 2, this build reads 1"), "{why}");
@@ -86,7 +86,7 @@ fn golden_gate_messages() {
     assert_eq!(read, requests);
 
     let mut buffer = commit_buffer(0);
-    buffer.extend(piece(Piece::Whole, &[2], 0));
+    buffer.extend(piece(Piece::Complete, &[2], 0));
     let mut both = finish_commit(buffer.clone(), 9, &target);
     buffer.truncate(4 + 48);
     buffer.extend(piece(Piece::Part { sequence: 0 }, &[2], 0));

@@ -354,7 +354,7 @@ mod tests {
                 let checksum = DbChecksum(sum);
                 let head = TransactionHead { database: DbId(db), base, lease_term, checksum, origin };
                 let before = Before { parts: 1, pages: 3, fills: 2 };
-                let body = body(if last { Piece::Last(before) } else { Piece::Whole });
+                let body = body(if last { Piece::Last(before) } else { Piece::Complete });
                 Command::Transaction { head, body }
             }),
             any::<(u64, u64, u64, u64, u32)>().prop_map(|(db, base, lease_term, origin, sequence)| {
@@ -398,7 +398,7 @@ mod tests {
     fn a_transaction_has_its_time_beside_what_earlier_versions_read() {
         let checksum = DbChecksum(5);
         let head = TransactionHead { database: DbId(4), base: 9, lease_term: 1, checksum, origin: 1 };
-        let command = Command::Transaction { head, body: body(Piece::Whole) };
+        let command = Command::Transaction { head, body: body(Piece::Complete) };
         let (bytes, time) = (command.encode(), 1_777_630_830_123);
         assert_eq!(date_of(&bytes), None);
         for others in [None, Some(bytes.clone())] {
@@ -425,7 +425,7 @@ mod tests {
 
     #[test]
     fn parts_and_transactions_are_not_interchangeable() {
-        for (piece, wrong) in [(Piece::Whole, 5), (Piece::Part { sequence: 0 }, 1)] {
+        for (piece, wrong) in [(Piece::Complete, 5), (Piece::Part { sequence: 0 }, 1)] {
             let mut bytes = BytesMut::zeroed(TRANSACTION_PREFIX);
             let checksum = DbChecksum(0);
             let head = TransactionHead { database: DbId(1), base: 2, lease_term: 3, checksum, origin: 5 };

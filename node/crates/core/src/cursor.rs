@@ -136,16 +136,16 @@ mod tests {
     #[test]
     fn a_reader_follows_the_decision_and_not_its_own_position() {
         let rejected = Decision::Rejected(Rejection::Conflict);
-        assert_eq!(take(&mut Cursor::new(5), rejected, 8, 5, Piece::Whole), Effect::Nothing);
-        assert_eq!(take(&mut Cursor::new(5), Decision::Accepted, 8, 4, Piece::Whole), Effect::Gap);
-        assert_eq!(take(&mut Cursor::new(8), Decision::Accepted, 8, 5, Piece::Whole), Effect::Nothing);
+        assert_eq!(take(&mut Cursor::new(5), rejected, 8, 5, Piece::Complete), Effect::Nothing);
+        assert_eq!(take(&mut Cursor::new(5), Decision::Accepted, 8, 4, Piece::Complete), Effect::Gap);
+        assert_eq!(take(&mut Cursor::new(8), Decision::Accepted, 8, 5, Piece::Complete), Effect::Nothing);
     }
 
     #[test]
     fn an_entry_without_a_decision_has_to_fit_the_chain() {
         let unknown = |base, piece| take(&mut Cursor::new(5), Decision::Unknown, 8, base, piece);
-        assert_eq!(unknown(5, Piece::Whole), Effect::Change(Vec::new()));
-        assert_eq!(unknown(4, Piece::Whole), Effect::Nothing);
-        assert_eq!((unknown(6, Piece::Whole), unknown(5, LAST)), (Effect::Gap, Effect::Gap));
+        assert_eq!(unknown(5, Piece::Complete), Effect::Change(Vec::new()));
+        assert_eq!(unknown(4, Piece::Complete), Effect::Nothing);
+        assert_eq!((unknown(6, Piece::Complete), unknown(5, LAST)), (Effect::Gap, Effect::Gap));
     }
 }

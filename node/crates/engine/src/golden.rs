@@ -52,7 +52,7 @@ fn golden_entries() {
     };
     let part = TransactionHead { checksum: DbChecksum(0), ..head };
     for (name, command) in [
-        ("entry-1-transaction", Command::Transaction { head, body: body(Piece::Whole) }),
+        ("entry-1-transaction", Command::Transaction { head, body: body(Piece::Complete) }),
         ("entry-1-part", Command::Part { head: part, body: body(Piece::Part { sequence: 0 }) }),
         ("entry-1-void", Command::Void { database: DB, transaction: ID }),
         ("entry-1-create", Command::CreateDatabase { name: "app".into(), page_size: small() }),
@@ -74,7 +74,7 @@ fn golden_entries() {
         assert!(why.contains("version"), "{name}: {why}");
     }
     // With the leader's time, which earlier builds of this version have as zeros.
-    let command = Command::Transaction { head, body: body(Piece::Whole) };
+    let command = Command::Transaction { head, body: body(Piece::Complete) };
     let kept = golden("entry-1-transaction-dated", &date(command.encode(), 1_777_630_830_123));
     assert_eq!((date_of(&kept), Command::decode(&kept.into())), (Some(1_777_630_830_123), Ok(command)));
 }

@@ -33,13 +33,13 @@ struct Written {
 
 impl Written {
     fn on(base: u64, index: u64) -> Written {
-        Written { at: at(1, index), id: id(index), base, lease_term: 1, piece: Piece::Whole }
+        Written { at: at(1, index), id: id(index), base, lease_term: 1, piece: Piece::Complete }
     }
 
     fn decide(self, heads: &mut Heads) -> Decision {
         let Written { at, id, base, lease_term, piece } = self;
         let page = match piece {
-            Piece::Whole => 1,
+            Piece::Complete => 1,
             Piece::Part { sequence } => sequence + 1,
             Piece::Last(before) => before.parts + 1,
         };
@@ -79,9 +79,9 @@ proptest! {
                 (0..=3, run) => Piece::Part { sequence: run.map_or(0, |run| run.before.parts) },
                 (4 | 5, Some(run)) => Piece::Last(run.before),
                 (4, None) => Piece::Last(Before { parts: 1, pages: 1, fills: 0 }),
-                _ => Piece::Whole,
+                _ => Piece::Complete,
             };
-            let id = run.filter(|_| piece != Piece::Whole).map_or(id(index), |run| run.id);
+            let id = run.filter(|_| piece != Piece::Complete).map_or(id(index), |run| run.id);
             let (base, lease_term) = (head.last - u64::from(slip == 2), term - u64::from(slip == 3));
             let written = Written { at: at(term, index), id, base, lease_term, piece };
             log.push((written, written.decide(&mut heads)));

@@ -153,7 +153,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
     while let Some(piece) = pieces.next() {
         let kind = match (pieces.peek(), before.parts) {
             (Some(_), sequence) => Piece::Part { sequence },
-            (None, 0) => Piece::Whole,
+            (None, 0) => Piece::Complete,
             (None, _) => Piece::Last(before),
         };
         let (ours, numbers) = (database.clone(), piece.to_vec());

@@ -351,7 +351,7 @@ impl App {
             sleep(self.world.rng(|rng| rng.millis(0, most))).await;
             self.step().await?;
         }
-        let piece = if before.parts == 0 { Piece::Whole } else { Piece::Last(before) };
+        let piece = if before.parts == 0 { Piece::Complete } else { Piece::Last(before) };
         let message = proto::finish_commit(encode(piece, rest), token, &target);
         let _committing = self.world.enter(self.node, self.name, State::Committing);
         let deadline = clock::now() + COMMIT_DEADLINE;

@@ -163,7 +163,7 @@ pub(super) async fn scrub(world: &Arc<World>, node: u64, id: DbId) -> bool {
         let _ = scrub::piece(&database, PageNo(1)).await;
         let Some(why) = database.fenced() else { return false };
         note!(world, "node {node}: after a scrub, {} is fenced: {why}", database.name);
-        if why.contains("changed or damaged") {
+        if why.contains("changed or corrupt") {
             world.file_faults().detected.insert((node, id));
         }
         true

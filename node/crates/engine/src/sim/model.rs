@@ -146,7 +146,7 @@ impl History {
             Piece::Last(before) => self
                 .run
                 .take_if(|run| follows(run, before.parts) && run.pages.len() == before.pages as usize)?,
-            Piece::Whole => new,
+            Piece::Complete => new,
         };
         self.run = None;
         let mut pages = self.newest().pages.clone();

@@ -34,6 +34,7 @@ use axum::body::Body;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use quire_node_archive::history::diff::Cancelled;
 use quire_node_core::command::DbId;
 use quire_node_engine::cluster::catalog;
 use quire_node_engine::node::leader;
@@ -353,7 +354,7 @@ impl Follower {
                 if matches!(sent, Ok(Ok(()))) { Ok(()) } else { Err(gone()) }
             };
             let should_continue =
-                || if chunks.is_closed() { Err("the client is gone".to_owned()) } else { Ok(()) };
+                || if chunks.is_closed() { Err(Cancelled::new("the client is gone")) } else { Ok(()) };
             older.read(lines.filter.tables.clone(), &should_continue, &mut |record| {
                 lines.take(record)?;
                 if lines.out.len() >= CHUNK_BYTES { send(&mut lines.out) } else { Ok(()) }

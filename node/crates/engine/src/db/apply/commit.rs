@@ -58,7 +58,7 @@ impl Commit {
     /// Whether it is a transaction of another node than this one, and has no parts.
     pub(crate) fn is_mergeable(&self, node: u64) -> bool {
         self.logged.head.origin != node
-            && Transaction::decode(&self.logged.body).is_ok_and(|txn| txn.piece() == Piece::Whole)
+            && Transaction::decode(&self.logged.body).is_ok_and(|txn| txn.piece() == Piece::Complete)
     }
 
     /// Verifies it against the applied state, and advances that. `known_delta` may have the hashes of its pages.

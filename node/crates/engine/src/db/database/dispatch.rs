@@ -30,7 +30,7 @@ impl Database {
                     && let Piece::Part { sequence } = txn.piece()
                 {
                     state.apply.add_part(txn.id(), sequence, pages);
-                    fault::point("part.judged");
+                    fault::point("part.validated");
                     self.step(state, |path| path.on_part(logged.position.index, txn.id(), sequence));
                 }
                 state.apply.skip(logged.position.index);
@@ -71,7 +71,7 @@ impl Database {
             Ok(txn) => txn,
             Err(error) => return self.fence(state, &DbError::Format { path: self.path().to_owned(), error }),
         };
-        let (id, is_large) = (txn.id(), txn.piece() != Piece::Whole);
+        let (id, is_large) = (txn.id(), txn.piece() != Piece::Complete);
         let before = state.apply.end_run(&txn);
         let commit = Commit::new(logged, before);
         self.step(state, |path| path.on_commit(id, base));

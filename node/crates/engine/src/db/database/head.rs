@@ -143,7 +143,7 @@ mod tests {
     fn logged(database: &Database, index: u64, piece: Piece) -> Logged {
         let all = pages(database.path(), 9);
         let (some, checksum) = match piece {
-            Piece::Whole => (&all[..], hashes(&all).checksum()),
+            Piece::Complete => (&all[..], hashes(&all).checksum()),
             Piece::Part { .. } => (&all[..1], DbChecksum(0)),
             Piece::Last(_) => (&all[1..], hashes(&all).checksum()),
         };
@@ -162,7 +162,7 @@ mod tests {
 
     async fn begin_commit(database: &Arc<Database>) -> crate::db::write::PreparedProposal {
         admit(database, 5, 7).await;
-        let body = logged(database, 2, Piece::Whole).body;
+        let body = logged(database, 2, Piece::Complete).body;
         database.begin_commit(5, 7, TARGET, &Transaction::decode(&body).unwrap()).unwrap()
     }
 
@@ -183,7 +183,7 @@ mod tests {
     async fn an_idle_replica_that_lacks_a_commit_is_fenced_without_another_write() {
         let dir = tempfile::tempdir().unwrap();
         let (registry, database) = created(dir.path()).await;
-        miss(&database, logged(&database, 2, Piece::Whole));
+        miss(&database, logged(&database, 2, Piece::Complete));
         registry.sync_head(database.id);
         database.fresh().await;
         assert!(database.fenced().is_some_and(|why| why.contains("is 1 here, but 2 in the log")));
@@ -195,7 +195,7 @@ mod tests {
         let (_registry, database) = created(dir.path()).await;
         let begun = begin_commit(&database).await;
         database.fence(&mut database.state(), "for a test");
-        decide_and_dispatch(&database, logged(&database, 2, Piece::Whole));
+        decide_and_dispatch(&database, logged(&database, 2, Piece::Complete));
         database.begin_term(2);
         let outcome = begun.outcome.await.unwrap();
         assert!(

@@ -103,7 +103,7 @@ impl Database {
         txn: &Transaction<'_>,
     ) -> Result<PreparedProposal, ProposalError> {
         // The pages are hashed before the lock is taken; those of parts were hashed when they arrived.
-        let delta = (txn.piece() == Piece::Whole).then(|| PageHashes::delta(txn.db_size(), txn.pages()));
+        let delta = (txn.piece() == Piece::Complete).then(|| PageHashes::delta(txn.db_size(), txn.pages()));
         let state = &mut *self.state();
         let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
         let Lease { head: base, term, .. } = route.lease;

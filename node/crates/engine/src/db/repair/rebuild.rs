@@ -97,7 +97,7 @@ impl Rebuild<'_> {
             wal_index::retire(region0);
         }
         sync_dir(&path).map_err(DbError::io(&path, "syncing its directory"))?;
-        fault::point("renewal.written");
+        fault::point("rebuild.written");
         complete(self.storage.path())?;
         Ok((missing, in_log))
     }
@@ -193,7 +193,7 @@ pub(in crate::db) fn complete(database: &Path) -> Result<(), DbError> {
     if new_side.exists() {
         std::fs::rename(&new_side, &side).map_err(DbError::io(&side, "replacing it"))?;
         sync_dir(&side).map_err(DbError::io(&side, "syncing its directory"))?;
-        fault::point("renewal.begun");
+        fault::point("rebuild.begun");
     }
     // From now on only the processes that have these open can see them.
     for suffix in ["-shm", "-wal", "-journal"] {
