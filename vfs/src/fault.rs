@@ -16,7 +16,7 @@
 //! - in the rebuild of deleted or replaced database files `rebuild.written` `rebuild.begun`.
 //!
 //! The same feature enables these test switches. `QUIRE_AS_EARLIER=1` limits a node to the first version of the peer
-//! protocol. `QUIRE_PATIENT=1` disables timeouts for slow clients, since every client is slow on a busy machine.
+//! protocol. `QUIRE_NO_CLIENT_TIMEOUTS=1` disables timeouts for slow clients, since every client is slow on a busy machine.
 //! `QUIRE_LINGERS=1` delays a node's shutdown after it has lent its vote. `QUIRE_OLD_KERNEL=1` limits `quire run` to
 //! the features of Linux 5.9. `QUIRE_BOOTED=MICROSECONDS` overrides the system's boot time (since 1970), to simulate a
 //! power cut.
@@ -66,7 +66,7 @@ pub fn emulates_old_protocol() -> bool {
 /// Whether timeouts for slow clients are disabled.
 pub fn disables_client_timeouts() -> bool {
     static IS_SET: OnceLock<bool> = OnceLock::new();
-    ENABLED && *IS_SET.get_or_init(|| env::var_os("QUIRE_PATIENT").is_some())
+    ENABLED && *IS_SET.get_or_init(|| env::var_os("QUIRE_NO_CLIENT_TIMEOUTS").is_some())
 }
 
 /// Whether a node delays its shutdown.

@@ -516,7 +516,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
         (&intact[..intact.len() - 512], "truncated"),
         (&intact[..700], "truncated"),
         (&intact[..10], "truncated"),
-        (&corrupted[..], "damaged"),
+        (&corrupted[..], "corrupt"),
         (&intact[100..5000], "neither"),
         (b"", "empty"),
         (b"CREATE TABLE t(a); INSERT INTO none VALUES (1);", "no such table: none"),

@@ -50,7 +50,7 @@ fn readers_of_long_values_use_bounded_memory() {
     // Restarts the node, so that memory left over from the write isn't counted.
     test.kill(1);
     // On a busy machine every client is slow, and others normally wait only briefly for a slow client.
-    test.node_mut(1).env = vec![("QUIRE_PATIENT".into(), "1".into())];
+    test.node_mut(1).env = vec![("QUIRE_NO_CLIENT_TIMEOUTS".into(), "1".into())];
     test.start_node(1);
     test.leader();
     ok(&at, "/db/query", r#"["SELECT length(x) FROM t"]"#);

@@ -210,7 +210,9 @@ fn staging_error(error: io::Error) -> LoadError {
         Ok(error) => error,
         Err(error) => match error.kind() {
             io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                LoadError::Corrupt(format!("compressed, and the gzip stream is damaged or cut off: {error}"))
+                LoadError::Corrupt(format!(
+                    "compressed, and the gzip stream is corrupt or truncated: {error}"
+                ))
             }
             _ => LoadError::Io(error),
         },
@@ -343,10 +345,10 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
     file.read_exact_at(&mut head, 0)?;
     let DatabaseHeader { page_size, pages: header_pages, .. } = match DatabaseHeader::decode(&head) {
         Ok(header) => header,
-        Err(error) => return corrupt(format!("damaged: {}", error.reason)),
+        Err(error) => return corrupt(format!("corrupt: {}", error.reason)),
     };
     if head[VERSIONS].iter().any(|version| !matches!(version, 1 | 2)) {
-        return corrupt("damaged, or of a format that is newer than this program".into());
+        return corrupt("corrupt, or of a format that is newer than this program".into());
     }
     let size = u64::from(page_size.get());
     let pages = bytes / size;
@@ -376,11 +378,11 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
             // Unreferenced pages, which lose no row.
             let hint =
                 if found.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
-            Err(LoadError::Corrupt(format!("damaged: {}{hint}", found.replace('\n', " "))))
+            Err(LoadError::Corrupt(format!("corrupt: {}{hint}", found.replace('\n', " "))))
         }
         Err(error) => match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-                Err(LoadError::Corrupt(format!("damaged: {error}")))
+                Err(LoadError::Corrupt(format!("corrupt: {error}")))
             }
             // The schema needs functions, collations or modules of the app.
             Some(ErrorCode::Unknown) => {
@@ -583,7 +585,7 @@ mod tests {
             (&valid[..valid.len() - 4096], "truncated"),
             (&valid[..valid.len() - 1], "truncated"),
             (&valid[..300], "truncated"),
-            (&corrupt[..], "damaged"),
+            (&corrupt[..], "corrupt"),
             (&no_size[..], "page size"),
         ] {
             let why = prepare(upload(&[bad]).unwrap(), None).unwrap_err().to_string();

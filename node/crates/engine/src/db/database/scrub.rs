@@ -81,7 +81,7 @@ impl Database {
         state.applied.set_durable(durable);
         if !state.health.is_fenced() {
             let why =
-                format!("page {page} is not what it was at entry {index}: it was changed or corrupt{kept}");
+                format!("page {page} is not what it was at entry {index}: it is changed or corrupt{kept}");
             self.fence(&mut state, why);
         }
     }
