@@ -171,8 +171,8 @@ fn copy(
 fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     let open = || Connection::open_with_flags(path, flags);
-    let check = |opened: rusqlite::Result<Connection>, pragma: &str| {
-        match opened.and_then(|connection| connection.query_row(pragma, [], |row| row.get::<_, String>(0))) {
+    let check = |verdict: rusqlite::Result<String>| {
+        match verdict {
             Ok(verdict) if verdict == "ok" => Ok(Some(Integrity::Intact)),
             // SQLite reports faults of b-trees first, under this heading.
             Ok(verdict) if verdict.starts_with("*** in database") => Ok(Some(Integrity::Corrupt)),
@@ -183,7 +183,8 @@ fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
             Err(error) => Err(crate::db::sql::error(path, "checking its integrity")(error)),
         }
     };
-    if let Some(integrity) = check(open(), "PRAGMA integrity_check(1)")? {
+    let full = open().and_then(|db| db.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0)));
+    if let Some(integrity) = check(full)? {
         return Ok(integrity);
     }
     // The b-trees can be checked without the app's code, as long as its collations exist by name.
@@ -191,9 +192,25 @@ fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
         connection
             .collation_needed(|connection, name| connection.create_collation(name, |_, _| Ordering::Less))?;
         connection.pragma_update(None, "ignore_check_constraints", true)?;
-        Ok(connection)
+        quick_check_without_key_order(&connection)
     });
-    Ok(check(with_stubs, "PRAGMA quick_check(1)")?.unwrap_or(Integrity::Doubtful))
+    Ok(check(with_stubs)?.unwrap_or(Integrity::Doubtful))
+}
+
+/// The first finding of `quick_check`, or "ok". Since SQLite 3.55 it also checks the key order of `WITHOUT ROWID`
+/// tables, which is meaningless with stub collations.
+fn quick_check_without_key_order(connection: &Connection) -> rusqlite::Result<String> {
+    const KEY_ORDER: &str = "row not in PRIMARY KEY order";
+    // With a limit first: SQLite collects all faults of b-trees in memory.
+    let first: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
+    if !first.starts_with(KEY_ORDER) {
+        return Ok(first);
+    }
+    let mut all = connection.prepare(&format!("PRAGMA quick_check({})", i32::MAX))?;
+    let mut findings = all.query_map([], |row| row.get::<_, String>(0))?;
+    findings
+        .find(|finding| !finding.as_ref().is_ok_and(|text| text.starts_with(KEY_ORDER)))
+        .unwrap_or_else(|| Ok("ok".to_owned()))
 }
 
 #[cfg(test)]
@@ -219,6 +236,19 @@ mod tests {
         assert_eq!(integrity_check(&path).unwrap(), Integrity::Intact);
         File::options().write(true).open(&path).unwrap().write_all_at(&[0; 4096], 4096).unwrap();
         assert_eq!(integrity_check(&path).unwrap(), Integrity::Corrupt);
+    }
+
+    #[test]
+    fn key_order_under_stub_collations_hides_no_other_finding() {
+        let dir = tempfile::tempdir().unwrap();
+        let sql = "CREATE TABLE up(k TEXT COLLATE own PRIMARY KEY, v) WITHOUT ROWID;
+            CREATE TABLE down(k TEXT COLLATE own PRIMARY KEY DESC) WITHOUT ROWID;
+            INSERT INTO up VALUES ('b', 1), ('c', 1), ('a', NULL); INSERT INTO down VALUES ('a'), ('b')";
+        let path = database(dir.path(), sql);
+        assert_eq!(integrity_check(&path).unwrap(), Integrity::Intact);
+        let not_null = "PRAGMA writable_schema = 1;
+            UPDATE sqlite_schema SET sql = replace(sql, ', v)', ', v NOT NULL)') WHERE name = 'up'";
+        assert_eq!(integrity_check(&database(dir.path(), not_null)).unwrap(), Integrity::Doubtful);
     }
 
     /// Regression: the repair overwrote such a migration, and kept no copy.
