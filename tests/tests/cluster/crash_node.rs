@@ -182,7 +182,7 @@ fn leader_points(fixture: &mut Fixture) {
             fixture.test.wait_killed(node);
             reader.number("SELECT count(*) FROM log");
             fixture.test.start_node(node);
-            let verdict = app.until(&VERDICTS);
+            let verdict = app.wait_for(&VERDICTS);
             println!("{point}: {verdict}");
             fixture.wait_ready(node);
             assert!(!verdict.starts_with("refused "), "{verdict}");
@@ -292,7 +292,7 @@ fn leader_restarts_without_quorum(fixture: &mut Fixture) {
     });
     fixture.test.kill(leader);
     fixture.test.start_node(leader);
-    let verdict = app.until(&VERDICTS);
+    let verdict = app.wait_for(&VERDICTS);
     println!("the leader restarted without a quorum: {verdict}");
     assert!(!verdict.starts_with("ack "), "{verdict}");
     assert!(app.number("SELECT count(*) FROM log") > 0);
