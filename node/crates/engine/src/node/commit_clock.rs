@@ -144,7 +144,7 @@ impl CommitClock {
         }
     }
 
-    /// The time for new transactions. It stands still instead of going back if clocks differ.
+    /// The timestamp for new transactions. It is monotonic, even if clocks differ.
     pub fn now(&self) -> u64 {
         let dates = lock(&self.0);
         dates.now().max(dates.last)

@@ -4,9 +4,9 @@
 //! | since the stamp was taken | the file is |
 //! |---|---|
 //! | size and ctime are the same | unchanged, and isn't read |
-//! | size and mtime are the same (`chown`, `cp -a`) | [`FileHistory::Unwritten`] |
-//! | the same inode has a later mtime | [`FileHistory::Written`] |
-//! | anything else (`mv`, `cp -r`), or the stamp is blank | [`FileHistory::Unknown`] |
+//! | size and mtime are the same (`chown`, `cp -a`) | `FileHistory::Unwritten` |
+//! | the same inode has a later mtime | `FileHistory::Written` |
+//! | anything else (`mv`, `cp -r`), or the stamp is blank | `FileHistory::Unknown` |
 //!
 //! A stamp is *blank* while the node itself writes the file, as its times prove nothing then.
 
