@@ -13,7 +13,6 @@ use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
 use super::sink::{self, BodySink};
 use crate::backup::dump;
-use crate::backup::load;
 use crate::backup::stop::Stop;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -31,6 +30,7 @@ use quire_node_engine::db::database::view::{ExportError, View};
 use quire_node_engine::db::sql;
 use quire_node_engine::node::leader;
 use quire_node_util::journal_mode::{JournalMode, set_journal};
+use quire_node_util::limits;
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, page_hash};
 use rusqlite::Connection;
@@ -244,7 +244,7 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
 
 /// Fails unless the disk has space for a vacuumed copy of a database of this size.
 fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
-    let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), load::free(staging)?);
+    let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), limits::free(staging)?);
     if need <= free {
         return Ok(());
     }
@@ -388,7 +388,7 @@ mod tests {
     #[test]
     fn vacuum_requires_free_space() {
         let dir = tempfile::tempdir().unwrap();
-        let free = load::free(dir.path()).unwrap();
+        let free = limits::free(dir.path()).unwrap();
         check_free_space(dir.path(), 0).unwrap();
         for bytes in [free, u64::MAX] {
             let why = check_free_space(dir.path(), bytes).unwrap_err().to_string();

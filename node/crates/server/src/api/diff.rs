@@ -13,7 +13,7 @@ use super::refused::{HttpResult, Refused};
 use super::{Params, body};
 use crate::backup::stop::Stop;
 use axum::extract::State;
-use quire_node_archive::history::diff::{Cancelled, Diff};
+use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::point_in_time::rfc3339;
 use quire_node_archive::history::view::HistoricalView;
 use serde_json::json;
@@ -44,7 +44,7 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
     }
     let compared = spawn_blocking(move || {
         let (_permit, limit) = (permit, limit.min(MAX_LIMIT));
-        let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(Cancelled::new(why)));
+        let check_cancelled = || stop.check_cancelled();
         let failed = |why| Refused::unavailable(format!("{name} can't be compared: {why}"));
         let Some(filter) = filter else { return diff.differences(limit, &check_cancelled).map_err(failed) };
         if let Some(table) = diff.missing_table(&filter.tables, &check_cancelled).map_err(failed)? {

@@ -15,7 +15,7 @@ use crate::backup::revert::{self, EARLIER, Policy, Selection, UNTIL, Undone};
 use crate::backup::revert_job::RevertJob;
 use axum::extract::State;
 use axum::response::IntoResponse as _;
-use quire_node_archive::history::diff::{Cancelled, Diff};
+use quire_node_archive::history::diff::Diff;
 use quire_node_archive::history::paired::key_text;
 use quire_node_engine::cluster::catalog;
 use quire_node_rowdiff::{Change, Pair, ScanControl};
@@ -38,7 +38,7 @@ pub(super) async fn undo(State(api): ApiState, params: Params) -> HttpResult {
     let diff = Diff::new(from, to).await?;
     let database = catalog::open(&api.node, &name, false, None).await?;
     let undone = revert_job::run(&api, &permit, &database, job, timeout, move |db, policy, stop| {
-        let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(Cancelled::new(why)));
+        let check_cancelled = || stop.check_cancelled();
         let changes = |visit: &mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl| {
             diff.changes(&check_cancelled, &mut |pair, change| Ok(visit(pair, change))).map(drop)
         };

@@ -20,7 +20,7 @@ use quire_node_engine::db::DbError;
 use quire_node_engine::db::own_writer::{GateLog, GateResponses};
 use quire_node_engine::gate::own::WriteTarget;
 use quire_node_util::journal_mode::{JournalMode, VERSIONS, set_journal};
-pub(crate) use quire_node_util::limits::free;
+use quire_node_util::limits::free;
 use quire_node_util::text;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};

@@ -5,7 +5,6 @@ use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use super::revert::{KeyHistory, Policy, RevertError};
 use super::stop::Stop;
 use quire_node_archive::history::changes::{ChangeFilter, Changes, Event};
-use quire_node_archive::history::diff::Cancelled;
 use quire_node_archive::history::view::HistoricalView;
 use quire_node_engine::gate::own::WriteTarget;
 use quire_vfs::gate::proto::Outcome;
@@ -58,7 +57,7 @@ impl RevertJob {
 /// Records the commits since the earlier state in `history`. Blocks, and holds no lock of the database.
 pub(crate) fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
     let filter = ChangeFilter { tables: history.tables(), ..ChangeFilter::default() };
-    let check_cancelled = || stop.reason().map_or(Ok(()), |why| Err(Cancelled::new(why)));
+    let check_cancelled = || stop.check_cancelled();
     let read = changes.read(&filter, staging, &check_cancelled, &mut |_, event| {
         match event {
             Event::Schema(pair) => history.record(pair, None),

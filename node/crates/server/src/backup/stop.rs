@@ -1,6 +1,7 @@
 //! Ends blocking work at its deadline, or as soon as its caller is gone.
 
 use crate::sql::guard::{CancelOnDrop, Cancellation};
+use quire_node_archive::history::diff::Cancelled;
 use rusqlite::{Connection, ErrorCode};
 use std::time::{Duration, Instant};
 
@@ -31,6 +32,11 @@ impl Stop {
             return Some("the client is gone");
         }
         (Instant::now() >= self.deadline).then_some("it takes longer than its timeout")
+    }
+
+    /// Fails with that reason, if there is one.
+    pub(crate) fn check_cancelled(&self) -> Result<(), Cancelled> {
+        self.reason().map_or(Ok(()), |why| Err(Cancelled::new(why)))
     }
 
     /// Interrupts the connection's statements in time.
