@@ -1,5 +1,8 @@
 #!/usr/bin/python3
-"""Checks the import order of modules inside a crate. Cargo enforces the order of the crates themselves."""
+"""Checks the import order of modules inside a crate. Cargo enforces the order of the crates themselves.
+
+Types that other files can use have unique names, so that a search finds one thing.
+"""
 
 import re
 import sys
@@ -11,28 +14,64 @@ LAYERS = {
     "engine/src": "tasks gate maintenance cluster node transfer config db runtime",
     "engine/src/db": "registry database apply repair storage write",
 }
+# The directory's own root file.
+UNLAYERED = {"lib", "mod"}
+# The helpers beside the layers of `db`.
+UNLAYERED |= {"context", "error", "memory", "own_writer", "pre_images", "recent", "sql"}
+TEST_FILE = re.compile(r"#\[cfg\(test\)\]\s+mod (\w+);")
+SHARED_TYPE = re.compile(r"(?m)^pub(?:\(.*?\))? (?:struct|enum|trait|type) (\w+)")
 
 
-def imported(source: Path, parent: str) -> set[str]:
-    """The children of the module `parent` that a source file names, outside its comments and tests."""
-    text = re.sub(r"(?m)(^|\s)//.*$", "", source.read_text()).split("#[cfg(test)]\nmod tests {")[0]
+def without_tests(text: str) -> str:
+    """The source without comments, and without what is compiled for tests alone."""
+    text = re.sub(r"(?m)(^|\s)//.*$", "", text)
+    while test := re.search(r"#!?\[cfg\(test\)\]", text):
+        depth, end = 0, test.end()
+        while end < len(text):
+            depth += {"{": 1, "(": 1, "[": 1, "}": -1, ")": -1, "]": -1}.get(text[end], 0)
+            end += 1
+            if depth < 0 or depth == 0 and text[end - 1] in "};,":
+                break
+        text = text[: test.start()] + text[end:]
+    return text
+
+
+def imported(text: str, parent: str) -> set[str]:
+    """The children of the module `parent` that a source names."""
     found = set(re.findall(rf"\b{parent}::(\w+)", text))
     for group in re.findall(rf"\b{parent}::\{{([^;]*)\}};", text):
-        found |= set(re.findall(r"(?:^|,)\s*(\w+)", group))
+        while "{" in group:
+            group = re.sub(r"\{[^{}]*\}", "", group)
+        found |= {name.strip().partition("::")[0] for name in group.split(",")} - {""}
     return found
 
 
+def layer_errors(sources: dict[Path, str], directory: str, layers: list[str]) -> list[str]:
+    """Imports of higher layers, modules without a layer, and layers without a module."""
+    root = Path("node/crates", directory)
+    parent = "::".join(["crate", *directory.split("/")[2:]])
+    modules = {file: file.relative_to(root).parts[0].removesuffix(".rs") for file in sources if root in file.parents}
+    errors = [f"{root}: there is no module {layer}" for layer in layers if layer not in modules.values()]
+    for file, module in modules.items():
+        if module in layers:
+            above = imported(sources[file], parent) & set(layers[: layers.index(module)])
+            errors += [f"{file}: {module} imports {other}, which is above it" for other in sorted(above)]
+        elif module not in UNLAYERED:
+            errors.append(f"{file}: {module} is in no layer; see LAYERS in {sys.argv[0]}")
+    return errors
+
+
 def main() -> int:
-    errors = []
-    for directory, order in LAYERS.items():
-        root = Path("node/crates", directory)
-        parent = "::".join(["crate", *directory.split("/")[2:]])
-        rank = {name: rank for rank, name in enumerate(order.split())}
-        for source in sorted(root.rglob("*.rs")):
-            module = source.relative_to(root).parts[0].removesuffix(".rs")
-            if module in rank and source.stem not in ("tests", "regressions"):
-                above = [name for name in imported(source, parent) if rank.get(name, len(rank)) < rank[module]]
-                errors += [f"{source}: {module} imports {name}, which is not below it" for name in sorted(above)]
+    files = sorted(Path("node").glob("**/src/**/*.rs"))
+    tests = {name for file in files for name in TEST_FILE.findall(file.read_text())} | {"fuzzing"}
+    sources = {
+        file: without_tests(file.read_text()) for file in files if tests.isdisjoint(file.with_suffix("").parts)
+    }
+    errors = [error for directory, order in LAYERS.items() for error in layer_errors(sources, directory, order.split())]
+    homes: dict[str, Path] = {}
+    for file, text in sources.items():
+        taken = [name for name in SHARED_TYPE.findall(text) if homes.setdefault(name, file) != file]
+        errors += [f"{file}: {homes[name]} has a type {name}, too; rename one of them" for name in taken]
     print("\n".join(errors) or "each module imports only layers below its own")
     return bool(errors)
 

@@ -61,22 +61,22 @@ pub(crate) fn validate(last: u64, entry: &Candidate) -> Verdict {
 
 /// Which halves of the rule are checked. Only the simulation turns one off, to prove that it notices the consequences.
 #[derive(Clone, Copy, Debug)]
-pub struct Checks {
+pub struct RuleChecks {
     /// The entry's base must be the last entry.
     pub base: bool,
     /// The entry must be of its lease's term.
     pub term: bool,
 }
 
-const ALL_CHECKS: Checks = Checks { base: true, term: true };
+const ALL_CHECKS: RuleChecks = RuleChecks { base: true, term: true };
 
 #[cfg(feature = "simulation")]
 thread_local! {
     /// The checks of the simulation that runs on this thread.
-    pub static SIMULATED_CHECKS: std::cell::Cell<Checks> = const { std::cell::Cell::new(ALL_CHECKS) };
+    pub static SIMULATED_CHECKS: std::cell::Cell<RuleChecks> = const { std::cell::Cell::new(ALL_CHECKS) };
 }
 
-fn enabled() -> Checks {
+fn enabled() -> RuleChecks {
     #[cfg(feature = "simulation")]
     return SIMULATED_CHECKS.get();
     #[cfg(not(feature = "simulation"))]

@@ -6,7 +6,7 @@
 //! deleted are read from the archive, if there is one.
 
 use super::lines::{LineHead, Lines, TakeLine};
-use super::nodes::{FeedError, FeedNodes, check_exact, check_response};
+use super::nodes::{FeedNodes, FollowError, check_exact, check_response};
 use super::position::Position;
 use crate::cli::backup::escape;
 use anyhow::{Context as _, bail};
@@ -61,7 +61,7 @@ enum StreamEnd {
     /// The node reported an error.
     Failed(String),
     /// The node reported an error that a retry would get again.
-    Refused(FeedError),
+    Refused(FollowError),
 }
 
 impl Live {
@@ -145,14 +145,14 @@ impl Live {
         path: &str,
         begin: Duration,
         idle_timeout: Duration,
-    ) -> Result<Response<Body>, FeedError> {
+    ) -> Result<Response<Body>, FollowError> {
         let exact = self.exact;
         self.nodes.request(|client| {
             check_exact(client, check_response(client, client.stream(path, begin, idle_timeout))?, exact)
         })
     }
 
-    fn open(&mut self) -> Result<impl Read + use<>, FeedError> {
+    fn open(&mut self) -> Result<impl Read + use<>, FollowError> {
         let from = self.last.map_or_else(String::new, |last| format!("&from={last}"));
         let path = format!("/db/changes?{}{from}", self.query());
         let response = self.get(&path, RESPONSE_TIMEOUT, IDLE_TIMEOUT)?;
@@ -160,7 +160,7 @@ impl Live {
             match (&mut self.webhook, &self.epoch) {
                 (Some(position), None) => position.store_epoch(epoch)?,
                 (Some(_), Some(ours)) if ours != epoch => {
-                    return Err(FeedError { status: None, why: format!("{NEW_EPOCH}; {}", self.advice) });
+                    return Err(FollowError { status: None, why: format!("{NEW_EPOCH}; {}", self.advice) });
                 }
                 _ => {}
             }
@@ -190,7 +190,7 @@ impl Live {
                 let why = format!("{}: {why}", self.nodes.address());
                 return Ok(match head.status {
                     None => StreamEnd::Failed(why),
-                    status => StreamEnd::Refused(FeedError { status, why }),
+                    status => StreamEnd::Refused(FollowError { status, why }),
                 });
             }
             // A node checks the tables before its first mark.

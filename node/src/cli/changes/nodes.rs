@@ -23,13 +23,13 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A refusal or a failed request.
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
-pub(super) struct FeedError {
+pub(super) struct FollowError {
     /// The HTTP status, if the node responded.
     pub(super) status: Option<u16>,
     pub(super) why: String,
 }
 
-impl FeedError {
+impl FollowError {
     /// Whether a retry would get the same response.
     fn is_final(&self) -> bool {
         self.status.is_some_and(|status| (400..500).contains(&status) && status != 408 && status != 429)
@@ -77,8 +77,8 @@ impl FeedNodes {
     /// Prints a warning once while it waits.
     pub(super) fn request<T>(
         &mut self,
-        send: impl Fn(&Client) -> Result<T, FeedError>,
-    ) -> Result<T, FeedError> {
+        send: impl Fn(&Client) -> Result<T, FollowError>,
+    ) -> Result<T, FollowError> {
         let (mut tries, mut final_error) = (0, None);
         loop {
             let refused = match send(&self.client) {
@@ -92,7 +92,7 @@ impl FeedNodes {
             tries += 1;
             let is_round = tries % self.known.len() == 0;
             let why = refused.why.clone();
-            final_error = final_error.or(Some(refused).filter(FeedError::is_final));
+            final_error = final_error.or(Some(refused).filter(FollowError::is_final));
             if is_round {
                 match final_error {
                     Some(refused) => return Err(refused),
@@ -159,16 +159,16 @@ impl FeedNodes {
             .is_ok_and(|response| response.status() == 503 && error_message(response).contains("[-]leader"))
     }
 
-    pub(super) fn post(&mut self, path: &str, body: &Value) -> Result<Value, FeedError> {
+    pub(super) fn post(&mut self, path: &str, body: &Value) -> Result<Value, FollowError> {
         let body = body.to_string();
         self.request(|client| {
             let mut response = check_response(client, client.send(path, &body, REQUEST_TIMEOUT))?;
             let response: Result<Value, _> = response.body_mut().read_json();
-            let response = response.map_err(|why| FeedError { status: None, why: describe_error(&why) })?;
+            let response = response.map_err(|why| FollowError { status: None, why: describe_error(&why) })?;
             // For example, the error of a statement that a change of leader interrupted.
             let failed = response["error"].as_str().or(response["results"][0]["error"].as_str());
             match failed {
-                Some(why) => Err(FeedError { status: None, why: format!("{}: {why}", client.address()) }),
+                Some(why) => Err(FollowError { status: None, why: format!("{}: {why}", client.address()) }),
                 None => Ok(response),
             }
         })
@@ -180,10 +180,10 @@ pub(super) fn check_exact(
     client: &Client,
     response: Response<Body>,
     exact: bool,
-) -> Result<Response<Body>, FeedError> {
+) -> Result<Response<Body>, FollowError> {
     if exact && !response.headers().contains_key("x-quire-exact") {
         let why = format!("{} runs a version of Quire without --exact: upgrade it", client.address());
-        return Err(FeedError { status: Some(400), why });
+        return Err(FollowError { status: Some(400), why });
     }
     Ok(response)
 }
@@ -192,16 +192,16 @@ pub(super) fn check_exact(
 pub(super) fn check_response(
     client: &Client,
     response: Result<Response<Body>, ureq::Error>,
-) -> Result<Response<Body>, FeedError> {
+) -> Result<Response<Body>, FollowError> {
     let at = client.address();
-    let response = response.map_err(|why| FeedError {
+    let response = response.map_err(|why| FollowError {
         status: None,
         why: format!("{at} does not answer ({})", describe_error(&why)),
     })?;
     let status = response.status().as_u16();
     match status {
         200..300 => Ok(response),
-        401 => Err(FeedError { status: Some(status), why: unauthorized_message(at) }),
-        _ => Err(FeedError { status: Some(status), why: format!("{at}: {}", error_message(response)) }),
+        401 => Err(FollowError { status: Some(status), why: unauthorized_message(at) }),
+        _ => Err(FollowError { status: Some(status), why: format!("{at}: {}", error_message(response)) }),
     }
 }

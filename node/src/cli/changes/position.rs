@@ -10,7 +10,7 @@
 //! URL's origin and a hash of the rest. An update succeeds only if the stored position is the one that the
 //! command stored last: of two commands with the same target, the second one fails.
 
-use super::nodes::{FeedError, FeedNodes};
+use super::nodes::{FeedNodes, FollowError};
 use crate::args::ChangesArgs;
 use anyhow::{bail, ensure};
 use quire_node_util::text::hex;
@@ -82,11 +82,11 @@ impl Position {
     }
 
     /// The epoch of the changes that the receiver has, if it is known.
-    pub(super) fn epoch(&mut self) -> Result<Option<String>, FeedError> {
+    pub(super) fn epoch(&mut self) -> Result<Option<String>, FollowError> {
         Ok(self.query(FIND_EPOCH)?.as_str().map(str::to_owned))
     }
 
-    pub(super) fn store_epoch(&mut self, epoch: &str) -> Result<(), FeedError> {
+    pub(super) fn store_epoch(&mut self, epoch: &str) -> Result<(), FollowError> {
         let [database, target] = &self.of;
         self.execute(&json!([[SET_EPOCH, database, target, epoch]])).map(drop)
     }
@@ -112,20 +112,20 @@ impl Position {
         Ok(())
     }
 
-    fn execute(&mut self, statements: &Value) -> Result<Value, FeedError> {
+    fn execute(&mut self, statements: &Value) -> Result<Value, FollowError> {
         self.nodes.post(&format!("/db/execute?db={DATABASE}"), statements)
     }
 
-    fn read(&mut self) -> Result<Option<u64>, FeedError> {
+    fn read(&mut self) -> Result<Option<u64>, FollowError> {
         Ok(self.query(FIND)?.as_u64())
     }
 
-    fn query(&mut self, sql: &str) -> Result<Value, FeedError> {
+    fn query(&mut self, sql: &str) -> Result<Value, FollowError> {
         let [database, target] = &self.of;
         Ok(self.rows(&json!([[sql, database, target]]))?[0][0].clone())
     }
 
-    fn rows(&mut self, statements: &Value) -> Result<Value, FeedError> {
+    fn rows(&mut self, statements: &Value) -> Result<Value, FollowError> {
         let path = format!("/db/query?db={DATABASE}&level=linearizable");
         Ok(self.nodes.post(&path, statements)?["results"][0]["values"].take())
     }

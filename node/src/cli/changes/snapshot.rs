@@ -4,7 +4,7 @@
 //! kernel removes when the command ends.
 
 use super::lines::{LineHead, TakeLine};
-use super::nodes::{FeedError, FeedNodes, check_response};
+use super::nodes::{FeedNodes, FollowError, check_response};
 use crate::args::ChangesArgs;
 use crate::cli::client::Client;
 use anyhow::Context as _;
@@ -60,12 +60,12 @@ pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: TakeLine<'_>
 }
 
 /// The outer error comes from the node, the inner one from this machine.
-fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, FeedError> {
+fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, FollowError> {
     let path = format!("/db/backup?db={name}&fmt=binary");
     let response = check_response(client, client.stream(&path, BACKUP_TIMEOUT, BACKUP_TIMEOUT))?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (index, size) = (number("x-quire-index"), number("x-quire-size"));
-    let broken = |why: String| FeedError {
+    let broken = |why: String| FollowError {
         status: None,
         why: format!("{}: the backup was interrupted: {why}", client.address()),
     };

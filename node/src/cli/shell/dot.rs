@@ -1,6 +1,6 @@
 //! Dot commands: their table, their parser, and those that change a setting.
 
-use super::error::{ParseError, ShellError};
+use super::error::{DotCommandError, ShellError};
 use super::mode::Mode;
 use super::session::LEVELS;
 use super::{Flow, Shell, dot_cluster, dot_files, dot_import, dot_schema};
@@ -136,7 +136,7 @@ pub(super) fn usage_error<T>() -> Result<T, ShellError> {
 }
 
 /// Finds a command by name or unique prefix; the error has suggestions.
-fn find(name: &str) -> Result<&'static DotCommand, ParseError> {
+fn find(name: &str) -> Result<&'static DotCommand, DotCommandError> {
     if let Some(exact) = COMMANDS.iter().find(|command| command.names.contains(&name)) {
         return Ok(exact);
     }
@@ -145,11 +145,11 @@ fn find(name: &str) -> Result<&'static DotCommand, ParseError> {
         [] => {
             let unsupported = UNSUPPORTED.iter().find(|(other, _)| *other == name);
             let hint = unsupported.map_or(".help lists them", |(_, hint)| hint);
-            Err(ParseError::UnknownCommand { name: name.to_owned(), hint })
+            Err(DotCommandError::UnknownCommand { name: name.to_owned(), hint })
         }
         [ref others @ .., (last, _)] => {
             let others: Vec<String> = others.iter().map(|(name, _)| format!(".{name}")).collect();
-            Err(ParseError::AmbiguousCommand { name: name.to_owned(), others, last })
+            Err(DotCommandError::AmbiguousCommand { name: name.to_owned(), others, last })
         }
     }
 }
@@ -165,7 +165,7 @@ fn by_prefix(name: &str) -> Vec<(&'static str, &'static DotCommand)> {
 
 /// Splits a line into words. A quoted word may contain spaces; double quotes also allow the escapes `\t`, `\n`,
 /// `\"` and `\\`.
-fn split(line: &str) -> Result<Vec<String>, ParseError> {
+fn split(line: &str) -> Result<Vec<String>, DotCommandError> {
     let mut words = Vec::new();
     let mut chars = line.chars().peekable();
     loop {
@@ -184,7 +184,7 @@ fn split(line: &str) -> Result<Vec<String>, ParseError> {
                         None => {}
                     },
                     Some(c) => word.push(c),
-                    None => return Err(ParseError::UnclosedQuote(first)),
+                    None => return Err(DotCommandError::UnclosedQuote(first)),
                 }
             }
         } else {
@@ -194,7 +194,7 @@ fn split(line: &str) -> Result<Vec<String>, ParseError> {
         }
         words.push(word);
     }
-    if words.is_empty() { Err(ParseError::MissingCommand) } else { Ok(words) }
+    if words.is_empty() { Err(DotCommandError::MissingCommand) } else { Ok(words) }
 }
 
 fn is_on(args: &[String]) -> Result<bool, ShellError> {

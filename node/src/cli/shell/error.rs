@@ -39,7 +39,7 @@ impl From<anyhow::Error> for ShellError {
 
 /// An invalid dot command or mode name.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ParseError {
+pub(super) enum DotCommandError {
     #[error("a command is missing")]
     MissingCommand,
     #[error("{0} is never closed")]
@@ -56,8 +56,8 @@ fn mode_names() -> String {
     MODES.map(|(name, _)| name).join(", ")
 }
 
-impl From<ParseError> for ShellError {
-    fn from(error: ParseError) -> ShellError {
+impl From<DotCommandError> for ShellError {
+    fn from(error: DotCommandError) -> ShellError {
         ShellError::Message(error.to_string())
     }
 }

@@ -1,7 +1,7 @@
 //! Output formats. All modes but those of [`super::table`] print each row as soon as it arrives.
 
 use super::cell::{Cell, hex, quote_json};
-use super::error::ParseError;
+use super::error::DotCommandError;
 use super::output::ShellOutput;
 use super::reply::Rows;
 use super::table::TextTable;
@@ -55,8 +55,8 @@ impl Mode {
     }
 
     /// Like `named`, with an error that lists the modes.
-    pub(super) fn find(name: &str) -> Result<Mode, ParseError> {
-        Mode::named(name).ok_or_else(|| ParseError::UnknownMode(name.to_owned()))
+    pub(super) fn find(name: &str) -> Result<Mode, DotCommandError> {
+        Mode::named(name).ok_or_else(|| DotCommandError::UnknownMode(name.to_owned()))
     }
 
     pub(super) fn name(self) -> &'static str {

@@ -77,7 +77,7 @@ use crate::runtime::clock;
 use app::App;
 use checker::Sum;
 use nemesis::{Fault, Nemesis};
-use quire_node_core::rule::{Checks, SIMULATED_CHECKS};
+use quire_node_core::rule::{RuleChecks, SIMULATED_CHECKS};
 use quire_raft::rng::Rng;
 use std::cell::{Cell, RefCell};
 use std::path::Path;
@@ -342,7 +342,7 @@ pub(crate) fn run(seed: u64, options: &Options) -> Report {
     crate::db::sql::register().expect("the VFS");
     BROKEN.set(options.broken.clone());
     let checks =
-        SIMULATED_CHECKS.replace(Checks { base: !is_broken(Rule::Base), term: !is_broken(Rule::Term) });
+        SIMULATED_CHECKS.replace(RuleChecks { base: !is_broken(Rule::Base), term: !is_broken(Rule::Term) });
     let dir = tempfile::Builder::new()
         .prefix(&format!("quire-sim-{}-", std::process::id()))
         .tempdir_in("/dev/shm")
