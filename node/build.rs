@@ -43,14 +43,14 @@ fn build(out: &Path, is_musl: bool) -> Result<PathBuf, Box<dyn Error>> {
     let target = variable("TARGET")?;
     // Cargo marks its target directory so.
     let shared = out.ancestors().find(|directory| directory.join("CACHEDIR.TAG").exists());
-    let place = shared.unwrap_or(out).join("extension");
+    let target_dir = shared.unwrap_or(out).join("extension");
 
     let mut cargo = Command::new(variable("CARGO")?);
     cargo.args(["rustc", "--release", "--locked", "--lib", "--crate-type", "cdylib", "--manifest-path"]);
     cargo.arg(workspace.join("vfs/Cargo.toml")).arg("--target").arg(&target);
-    cargo.arg("--target-dir").arg(&place);
+    cargo.arg("--target-dir").arg(&target_dir);
     // Newer versions of cargo keep intermediate files apart, and lock that directory, too.
-    cargo.arg("--config").arg(format!("build.build-dir={:?}", place.display().to_string()));
+    cargo.arg("--config").arg(format!("build.build-dir={:?}", target_dir.display().to_string()));
     cargo.args(["--", "-C", "strip=symbols"]);
     if is_musl {
         // Programs for musl are static by default; a library that they load can't be.
@@ -65,5 +65,5 @@ fn build(out: &Path, is_musl: bool) -> Result<PathBuf, Box<dyn Error>> {
     if !built.status.success() {
         return Err(format!("{cargo:?}:\n{}", String::from_utf8_lossy(&built.stderr)).into());
     }
-    Ok(place.join(target).join("release/libquire_vfs.so"))
+    Ok(target_dir.join(target).join("release/libquire_vfs.so"))
 }

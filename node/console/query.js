@@ -457,7 +457,7 @@ export class QueryView {
       'aria-label': 'Filter the statements',
       oninput: () => list(),
     });
-    const found = h('ul', { class: 'past' });
+    const found = h('ul', { class: 'recent-statements' });
     const list = () => {
       const wanted = search.value.toLowerCase();
       const recent = readRecent().filter(({ sql }) => sql.toLowerCase().includes(wanted));

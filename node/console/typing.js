@@ -29,7 +29,7 @@ export class Typing {
       this.field.addEventListener(kind, (event) => event.stopPropagation());
     this.element = h(
       'div',
-      { role: 'rowgroup', class: 'typing-place' },
+      { role: 'rowgroup', class: 'typing-overlay' },
       h('div', { role: 'row' }, h('div', { role: 'gridcell' }, this.field)),
     );
   }

@@ -99,7 +99,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: quire, instance: a, follower: "2", severity: warning, owner: infrastructure}
             exp_annotations:
-              summary: Node 2 of quire does not answer.
+              summary: Node 2 of quire is not responding.
               runbook_url: docs/alerts.md#quirememberdown
   - interval: 1m
     input_series:

@@ -37,16 +37,16 @@ class Node:
     """A node of one, whose directory has a name that URIs must escape."""
 
     def __init__(self, root):
-        self.place = Path(root) / "ä b?c=1&d#e%41"
-        self.place.mkdir()
-        self.databases = self.place / "data/db"
-        subprocess.run([QUIRE, "extension", "--install", self.place], check=True, stdout=subprocess.DEVNULL)
+        self.directory = Path(root) / "ä b?c=1&d#e%41"
+        self.directory.mkdir()
+        self.databases = self.directory / "data/db"
+        subprocess.run([QUIRE, "extension", "--install", self.directory], check=True, stdout=subprocess.DEVNULL)
         self.http = f"127.0.0.1:{free_port(socket.SOCK_STREAM)}"
         command = [QUIRE, "node", "--data-dir", "data", "--max-transaction-mib", "1"]
         command += ["--http-addr", self.http, "--raft-addr", f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}"]
-        self.log = self.place / "node.log"
+        self.log = self.directory / "node.log"
         with self.log.open("w") as log:
-            self.process = subprocess.Popen(command, cwd=self.place, stdout=log, stderr=log)
+            self.process = subprocess.Popen(command, cwd=self.directory, stdout=log, stderr=log)
         deadline = time.monotonic() + DEADLINE
         while not (self.databases / "quire.sock").exists():
             assert self.process.poll() is None and time.monotonic() < deadline, self.log.read_text()
@@ -101,7 +101,7 @@ class Scenarios:
     @classmethod
     def start(cls, action, file):
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        return subprocess.Popen([*cls.app, action, str(file)], cwd=cls.node.place, text=True, **pipes)
+        return subprocess.Popen([*cls.app, action, str(file)], cwd=cls.node.directory, text=True, **pipes)
 
     def finish(self, app):
         """What the app prints."""
@@ -122,7 +122,7 @@ class Scenarios:
         for number, text in enumerate(blocks):
             with self.subTest(text):
                 command = self.snippet(number, text)
-                done = subprocess.run(command, cwd=self.node.place, text=True, capture_output=True, timeout=DEADLINE)
+                done = subprocess.run(command, cwd=self.node.directory, text=True, capture_output=True, timeout=DEADLINE)
                 self.assertEqual(done.returncode, 0, done.stderr)
                 # A comment `// prints X` or `# prints X` says what the block prints.
                 for line in re.findall(r"(?://|#) prints (.*)", text):

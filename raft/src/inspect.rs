@@ -169,12 +169,12 @@ impl Records {
         (info.position, info.payload_bytes, info.synced) = (h.position, h.len, h.synced);
         info.committed = h.committed.checked_sub(1);
         if size as u64 <= self.bytes - offset {
-            let mut whole = vec![0; size];
-            self.file.read_exact_at(&mut whole, offset)?;
-            info.fault = record::read(&whole, self.seed).err().map(|bad| bad.to_string());
+            let mut encoded = vec![0; size];
+            self.file.read_exact_at(&mut encoded, offset)?;
+            info.fault = record::read(&encoded, self.seed).err().map(|bad| bad.to_string());
             if h.kind == Kind::Command {
                 let end = (record::HEADER_BYTES + h.len as usize).min(record::HEADER_BYTES + HEAD_BYTES);
-                info.payload_head = whole.get(record::HEADER_BYTES..end).unwrap_or_default().to_vec();
+                info.payload_head = encoded.get(record::HEADER_BYTES..end).unwrap_or_default().to_vec();
             }
         }
         self.at = offset + size as u64;

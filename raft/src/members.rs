@@ -44,12 +44,14 @@ impl Raft {
                 return refused(format!("node {to} does not vote, so it can't lead"));
             }
             Some(to) if !self.is_responsive(to) => {
-                return refused(format!("node {to} does not answer, so it can't lead now"));
+                return refused(format!("node {to} is not responding, so it can't lead now"));
             }
             Some(to) => to,
             None => match self.successor() {
                 Some(to) => to,
-                None => return refused("no other voter answers, so leadership can't be transferred".into()),
+                None => {
+                    return refused("no other voter is responding, so leadership can't be transferred".into());
+                }
             },
         };
         let done = self.transfer_leader(to).await;

@@ -700,7 +700,7 @@ impl Raft {
         }
         let exchange = link.exchange(codec::StreamKind::Request, message, limit);
         match tokio::time::timeout(deadline, exchange).await {
-            Ok(answer) => answer,
+            Ok(response) => response,
             Err(_) => Err(RequestError::TimedOut(deadline)),
         }
     }

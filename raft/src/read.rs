@@ -60,9 +60,9 @@ impl Raft {
         match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
             Ok(true) => Ok(committed),
             Ok(false) => Err(self.not_leader()),
-            Err(_) => {
-                Err(RaftError::NoQuorum(format!("no majority has answered the leader within {timeout:?}")))
-            }
+            Err(_) => Err(RaftError::NoQuorum(format!(
+                "no majority has responded to the leader within {timeout:?}"
+            ))),
         }
     }
 

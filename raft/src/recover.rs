@@ -20,7 +20,7 @@
 //! member, and send it entries, under a higher term sooner or later; and a Raft node follows the leader of a higher
 //! term, whether it knows the sender or not. No choice of terms prevents that. Therefore a recovered node ignores all
 //! Raft messages from the abandoned ids (`net/server.rs`), permanently, as no id is ever used again. The old members
-//! don't know nodes that join later. Other requests are answered, so that an old member learns that it was removed.
+//! don't know nodes that join later. Other requests are served, so that an old member learns that it was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -344,7 +344,7 @@ async function design({ page }) {
   await page.getByRole('button', { name: 'Reload' }).first().click();
   await page.locator('.tree .name').filter({ hasText: 'prices' }).click();
   await importFile('prices.csv', 'name;price\r\nKäse;12,50\r\nBrot;1.234,50\r\n', 'latin1');
-  await shows(page, 'dialog .error', 'no UTF-8 text; say what it is, such as “Encoding” windows-1252');
+  await shows(page, 'dialog .error', 'not valid UTF-8; specify the encoding, such as “Encoding” windows-1252');
   await dialog.getByLabel('Encoding').selectOption('windows-1252');
   await shows(page, 'dialog', '2 rows will be added to prices: name, price (decimal commas)');
   await suits(page, 'an import');
@@ -580,7 +580,7 @@ async function death({ page }) {
   await run(page, text);
   await shows(page, '.result .grid .row', 'é <b>');
   await page.getByRole('button', { name: 'Recent' }).click();
-  await shows(page, '.past', 'WHERE id = 7');
+  await shows(page, '.recent-statements', 'WHERE id = 7');
   await shows(page, '.health', /Leader: node \d/);
 }
 

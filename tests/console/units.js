@@ -309,7 +309,7 @@ async function conclusions() {
     summary([...good, member('3', {}, { checksum: 'b' })]),
     /The replica of main on node 3 is unavailable: checksum mismatch/,
   );
-  assert.match(summary([...good, member('3', {}, { fenced: 'damaged' })]), /on node 3 is unavailable: being repaired/);
+  assert.match(summary([...good, member('3', {}, { fenced: 'corrupt' })]), /on node 3 is unavailable: being repaired/);
   assert.match(
     summary([...good, member('3', {}, { transfer: { received: 1, total: 4 } })]),
     /Node 3 is receiving a snapshot of main/,

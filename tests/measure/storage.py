@@ -441,19 +441,19 @@ def archive(args):
 def changes(args):
     """One app commits rows on the leader of a cluster with a feed, and on that of one without, half a second each."""
     for count in args.sizes or [1, 3]:
-        with Cluster(args.dir, count, ["--changes", "*"]) as fed, Cluster(args.dir, count, first=count + 1) as plain:
-            apps = [cluster.leader().open("app") for cluster in (fed, plain)]
+        with Cluster(args.dir, count, ["--changes", "*"]) as with_feed, Cluster(args.dir, count, first=count + 1) as plain:
+            apps = [cluster.leader().open("app") for cluster in (with_feed, plain)]
             ratios, counts, cpu = [], [0, 0], [0.0, 0.0]
 
             def turn(which):
-                began, before, commits = time.monotonic(), used((fed, plain)[which]), 0
+                began, before, commits = time.monotonic(), used((with_feed, plain)[which]), 0
                 while time.monotonic() - began < 0.5:
                     apps[which].execute("INSERT INTO t(body) VALUES (hex(randomblob(50)))")
                     commits += 1
                 counts[which] += commits
                 # What the feed does afterwards belongs to the turn, too.
                 time.sleep(0.05)
-                cpu[which] += used((fed, plain)[which]) - before
+                cpu[which] += used((with_feed, plain)[which]) - before
                 return commits
 
             for which, app in enumerate(apps):

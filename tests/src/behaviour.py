@@ -363,7 +363,7 @@ def attached_writing():
 
 @case
 def checkpoints_and_hooks():
-    """What an app may ask of a WAL, and hooks that it may set."""
+    """What an app may do with a WAL, and hooks that it may set."""
     db = sample("hooks")
     seen = []
     db.set_wal_hook(lambda _, name, pages: seen.append(("wal", name, pages > 0)) or apsw.SQLITE_OK)

@@ -56,7 +56,7 @@ fn build(commit: &str) -> io::Result<Option<Programs>> {
     build_as_today(&source)?;
     let mut build = cargo();
     build.args(["build", "--quiet", "--manifest-path"]).arg(source.join("Cargo.toml"));
-    // The tests' crate asks for the fault points.
+    // The tests' crate enables the fault points.
     build.args([
         "-p",
         "quire-node",
@@ -100,7 +100,7 @@ fn check_out(commit: &str, directory: &Path) -> anyhow::Result<()> {
 fn build_as_today(source: &Path) -> io::Result<()> {
     let today = crate::package_file("..");
     std::fs::copy(today.join("Cargo.lock"), source.join("Cargo.lock"))?;
-    let manifest = |place: &Path| std::fs::read_to_string(place.join("Cargo.toml"));
+    let manifest = |dir: &Path| std::fs::read_to_string(dir.join("Cargo.toml"));
     let (released, now) = (manifest(source)?, manifest(&today)?);
     let profiles = |text: &str| text.find("[profile.").unwrap();
     let members = released[..profiles(&released)].replacen("members = [", "members = [\"as-today\", ", 1);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Timeout of a statement: longer than the app's busy timeout and a commit's deadline.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(40);
-const END_MARKER: &str = "quire-end-of-answer";
+const END_MARKER: &str = "quire-end-of-output";
 
 /// Executes the lines of its input, as `sqlite3` does.
 const PYTHON: &str = r#"

@@ -244,7 +244,7 @@ impl Client {
             }
             _ => "",
         };
-        anyhow!("{} does not answer ({}){hint}", self.base, describe_error(error))
+        anyhow!("{} is not responding ({}){hint}", self.base, describe_error(error))
     }
 }
 

@@ -262,14 +262,14 @@ mod tests {
     fn faults_of_other_nodes_and_of_the_archive_are_named() {
         let node = |id: &str, details: Value| serde_json::json!({ "id": id, "details": details });
         let full = serde_json::json!({
-            "disk_full": "9 bytes are left", "databases": [{ "name": "app", "fenced": "no room" }, { "name": "b" }],
+            "disk_full": "9 bytes are left", "databases": [{ "name": "app", "fenced": "no space" }, { "name": "b" }],
             "archive": { "error": "denied", "failed_on": 2 },
         });
         // Node 1 repeats the error of node 2; node 3 is of an earlier version.
         let failing = serde_json::json!({ "archive": { "error": "denied", "failed_on": 2 } });
         let old = serde_json::json!({ "archive": { "error": "away" } });
         let nodes = Value::from(vec![node("1", failing), node("2", full), node("3", old)]);
-        let expected = ["node 2: the disk is full: 9 bytes are left", "node 2: app: no room"];
+        let expected = ["node 2: the disk is full: 9 bytes are left", "node 2: app: no space"];
         assert_eq!(peer_faults(&nodes, "1"), expected);
         let found = archive_faults(&serde_json::json!({ "node_id": "1", "archive": null }), &nodes);
         let found: Vec<_> = found.iter().map(|(node, why)| (node.as_str(), why.as_str())).collect();

@@ -55,7 +55,7 @@ groups:
         for: 5m
         labels: {severity: warning, owner: infrastructure}
         annotations:
-          summary: "Node {{ $labels.follower }} of {{ $labels.job }} does not answer."
+          summary: "Node {{ $labels.follower }} of {{ $labels.job }} is not responding."
           runbook_url: docs/alerts.md#quirememberdown
       - alert: QuireNodeRemoved
         expr: quire_removed == 1

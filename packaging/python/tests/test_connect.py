@@ -116,13 +116,13 @@ def test_something_else_than_a_node_is_refused(user, tmp_path):
         listener.bind(str(tmp_path / "quire.sock"))
         listener.listen()
 
-        def answer():
+        def respond():
             connection, _ = listener.accept()
             with connection:
                 connection.recv(1000)
                 connection.sendall(b"\x05\0\0\0hello")
 
-        thread = threading.Thread(target=answer)
+        thread = threading.Thread(target=respond)
         thread.start()
         message = user.execute(REFUSED, tmp_path / "app.db")
         thread.join()

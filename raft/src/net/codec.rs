@@ -276,7 +276,7 @@ pub(crate) fn stopped_response() -> Bytes {
 }
 
 pub(crate) fn read_vote_response(body: Bytes) -> Result<Option<VoteResponse<C>>, Malformed> {
-    let mut r = Reader::new(body, "vote answer");
+    let mut r = Reader::new(body, "vote response");
     if r.flag()? {
         return r.end().map(|()| None);
     }
@@ -307,7 +307,7 @@ pub(crate) fn transfer_response(t: &TransferLeaderResponse<C>) -> Bytes {
 }
 
 pub(crate) fn read_transfer_response(body: Bytes) -> Result<Option<TransferLeaderResponse<C>>, Malformed> {
-    let mut r = Reader::new(body, "transfer answer");
+    let mut r = Reader::new(body, "transfer response");
     if r.flag()? {
         return r.end().map(|()| None);
     }
@@ -315,7 +315,7 @@ pub(crate) fn read_transfer_response(body: Bytes) -> Result<Option<TransferLeade
         0 => Ok(()),
         1 => Err(TransferLeaderError::VoteChanged { expected: r.vote()?, actual: r.vote()? }),
         2 => Err(TransferLeaderError::LogNotFlushed { expected: get_opt(&mut r)?, actual: get_opt(&mut r)? }),
-        _ => return Err(Malformed("transfer answer")),
+        _ => return Err(Malformed("transfer response")),
     };
     r.end()?;
     Ok(Some(response))
@@ -385,12 +385,12 @@ pub(crate) fn snapshot_reply(response: &SnapshotReply) -> Bytes {
 }
 
 pub(crate) fn read_snapshot_reply(body: Bytes) -> Result<SnapshotReply, Malformed> {
-    let mut r = Reader::new(body, "snapshot answer");
+    let mut r = Reader::new(body, "snapshot response");
     let response = match r.u8()? {
         0 => SnapshotReply::InProgress,
         1 => SnapshotReply::Installed(r.vote()?),
         2 => return Ok(SnapshotReply::Failed(String::from_utf8_lossy(&r.rest()).into_owned())),
-        _ => return Err(Malformed("snapshot answer")),
+        _ => return Err(Malformed("snapshot response")),
     };
     r.end()?;
     Ok(response)

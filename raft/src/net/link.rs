@@ -60,7 +60,7 @@ impl From<LinkError> for RequestError {
 /// Why an attempt to connect failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
-    #[error("no answer within {0:?}")]
+    #[error("no response within {0:?}")]
     Timeout(Duration),
     #[error(transparent)]
     Resolve(#[from] std::io::Error),
@@ -397,7 +397,7 @@ impl Link {
                     addr = self.addr,
                     "calls keep timing out; reconnecting"
                 );
-                c.close(0u32.into(), b"no answers");
+                c.close(0u32.into(), b"no responses");
             }
             self.unanswered.store(0, Ordering::Relaxed);
         }

@@ -175,11 +175,11 @@ impl Abridged {
         let mut all = BytesMut::with_capacity(self.len);
         for (is_abridged, piece) in &self.pieces {
             let left = self.len.checked_sub(all.len())?;
-            let whole = if *is_abridged { complete(piece, left)? } else { piece.clone() };
-            if whole.len() > left {
+            let restored = if *is_abridged { complete(piece, left)? } else { piece.clone() };
+            if restored.len() > left {
                 return None;
             }
-            all.put_slice(&whole);
+            all.put_slice(&restored);
         }
         let all = all.freeze();
         (all.len() == self.len && digest(std::slice::from_ref(&all)) == self.digest).then_some(all)
@@ -230,8 +230,8 @@ impl Unpacker {
             packed = self.decompress(&packed, content)?;
         }
         let Some(digest) = digest else {
-            let is_whole = packed.len() == len;
-            return if is_whole {
+            let has_expected_len = packed.len() == len;
+            return if has_expected_len {
                 Ok(Unpacked::Complete(packed))
             } else {
                 Err(Malformed("packed append: length mismatch"))
@@ -335,8 +335,8 @@ mod tests {
         assert_eq!(packer(false).pack(append.clone()).unwrap().concat(), documented);
         for is_far in [false, true] {
             let packed = Bytes::from(packer(is_far).pack(append.clone()).unwrap().concat());
-            let whole = unpack(&mut Unpacker::new().unwrap(), packed.clone(), 4 * MIN_ABRIDGED_BYTES);
-            assert_eq!(whole.unwrap(), append.concat());
+            let restored = unpack(&mut Unpacker::new().unwrap(), packed.clone(), 4 * MIN_ABRIDGED_BYTES);
+            assert_eq!(restored.unwrap(), append.concat());
             // The peer has something else, or nothing.
             let abridged =
                 || match Unpacker::new().unwrap().unpack(packed.clone(), 4 * MIN_ABRIDGED_BYTES).unwrap() {
@@ -405,9 +405,9 @@ mod tests {
             for chunks in appends {
                 let chunks: Vec<Bytes> =
                     chunks.into_iter().map(|(known, rest)| [vec![7; known * MIN_ABRIDGED_BYTES], rest].concat().into()).collect();
-                let whole = chunks.concat();
+                let original = chunks.concat();
                 let packed = packer.pack(chunks).unwrap().concat();
-                prop_assert_eq!(unpack(&mut unpacker, packed.into(), whole.len()).unwrap(), whole);
+                prop_assert_eq!(unpack(&mut unpacker, packed.into(), original.len()).unwrap(), original);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Probes whether a remote UDP port is closed.
 //!
-//! A kernel answers a packet to an unused port with an ICMP message, and the sender's kernel reports that on the socket
+//! A kernel responds to a packet to an unused port with an ICMP message, and the sender's kernel reports that on the socket
 //! that is connected to that address. QUIC's own socket isn't connected to any address, so it never gets the report. A
 //! refusal is only a hint, as a firewall may send one too. Silence means nothing.
 

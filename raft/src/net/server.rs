@@ -345,7 +345,7 @@ impl Server {
         unpacker: Option<Unpacker>,
     ) -> Result<(), FrameError> {
         let max = self.append_frame;
-        // Limits the bytes of appends that the core has not answered yet, so that a peer that ignores its window
+        // Limits the bytes of appends that the core has not responded to yet, so that a peer that ignores its window
         // blocks.
         let window = Arc::new(Semaphore::new(self.append_window * 2));
         let limit = self.append_window as u32;

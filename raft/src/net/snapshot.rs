@@ -102,7 +102,7 @@ pub(crate) async fn send(
             Ok::<_, super::link::LinkError>((link.open_on(&connection, kind).await?, protocol))
         };
         let opened = tokio::time::timeout(STALL_TIMEOUT, opening).await;
-        let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no answer")))?;
+        let opened = opened.map_err(|_| StreamingError::from(Unreachable::from_string("no response")))?;
         let ((mut send, mut recv), protocol) =
             opened.map_err(|e| StreamingError::from(Unreachable::from_string(e)))?;
         snapshot.snapshot = machine.snapshot_for(snapshot.snapshot, protocol).map_err(|error| {

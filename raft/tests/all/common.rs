@@ -93,7 +93,7 @@ impl StateMachine for Machine {
             let mut left = self.fail_fetches.lock().unwrap();
             let fails = *left > 0;
             *left -= usize::from(fails);
-            if fails { Err(std::io::Error::other("told to fail")) } else { Ok(()) }
+            if fails { Err(std::io::Error::other("injected failure")) } else { Ok(()) }
         })
     }
 

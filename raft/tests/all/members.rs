@@ -86,7 +86,7 @@ async fn leadership_transfer_to_a_dead_voter() {
     let (gone, other) = ((l + 1) % 3, (l + 2) % 3);
     assert!(matches!(nodes[l].raft.hand_over(Some(9)).await, Err(RaftError::Refused(_))));
     assert!(matches!(nodes[gone].raft.hand_over(None).await, Err(RaftError::NotLeader { .. })));
-    until("both answer", || [gone, other].iter().all(|&n| nodes[l].raft.is_responsive(nodes[n].id))).await;
+    until("both respond", || [gone, other].iter().all(|&n| nodes[l].raft.is_responsive(nodes[n].id))).await;
 
     // The voter has just responded, so the transfer begins and then fails. (Rarely, its death is detected first, or it
     // takes over in time.)
@@ -113,7 +113,7 @@ async fn leadership_transfer_to_a_dead_voter() {
     assert!(matches!(refused().await, Err(RaftError::Refused(_))));
     propose(&two, Bytes::from_static(b"still leads")).await;
     assert_eq!(nodes[other].raft.status().term, term);
-    until("the other one answers", || nodes[other].raft.successor() == Some(nodes[l].id)).await;
+    until("the other one responds", || nodes[other].raft.successor() == Some(nodes[l].id)).await;
     assert_eq!(nodes[other].raft.hand_over(None).await.unwrap(), nodes[l].id);
     propose(&two, Bytes::from_static(b"and on")).await;
     for n in [l, other] {

@@ -115,7 +115,7 @@ mod tests {
         );
         for (status, body, name) in [
             (200, r#"{"results":[{"error":"UNIQUE constraint failed"}]}"#, "refused"),
-            (200, r#"{"results":[],"error":"outcome unknown: gone; look"}"#, "unknown"),
+            (200, r#"{"results":[],"error":"outcome unknown: gone; check"}"#, "unknown"),
             (200, r#"{"results":[{}],"error":"stale read"}"#, "refused"),
             (200, r#"{"results":["#, "unknown"),
             (408, "time", "refused"),

@@ -141,10 +141,10 @@ impl Machine {
         });
         let Some(page) = found else { return Ok(false) };
         let at = (page * 4096 + 1024) as u64;
-        file.write_all_at(b"damaged", at)?;
+        file.write_all_at(b"corrupt", at)?;
         file.set_times(std::fs::FileTimes::new().set_modified(metadata.modified()?))?;
         let time = metadata.mtime() as u64 * 1_000_000_000 + metadata.mtime_nsec() as u64;
-        self.append(1, metadata.ino(), at, time, b"damaged")?;
+        self.append(1, metadata.ino(), at, time, b"corrupt")?;
         self.append(7, metadata.ino(), self.end()?, 1, b"")?;
         Ok(true)
     }

@@ -155,7 +155,7 @@ fn a_database_is_diffed_forked_and_reverted() {
     let (_, printed) = run(&["shell", "--at", &at, archived.address(node), "SELECT body FROM t WHERE n = 2"]);
     assert_eq!(printed, "it's two\n");
     let (code, printed) = run(&["shell", "--at", &at, archived.address(node), "DELETE FROM t"]);
-    assert!(code == Some(1) && printed.contains("a past state can't be changed"), "{printed}");
+    assert!(code == Some(1) && printed.contains("a historical state can't be changed"), "{printed}");
 
     // Each node already has the pages in the source database, so they aren't sent.
     let counter = || {
@@ -552,7 +552,7 @@ fn transactions_keep_their_times_over_restarts() {
     }
 }
 
-/// Regression: with two clocks, the earlier one was used even if it was behind the log, so commit time stood still for
+/// Regression: with two clocks, the earlier one was used even if it was behind the log, so commit time stalled for
 /// two hours.
 #[test]
 fn commit_time_advances_with_one_clock_behind_and_one_node_down() {

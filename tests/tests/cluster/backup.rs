@@ -597,7 +597,7 @@ fn invalid_input_is_refused_and_changes_nothing() {
     write!(stream, "{head}\r\n").unwrap();
     let mut response = String::new();
     std::io::Read::read_to_string(&mut stream, &mut response).unwrap();
-    assert!(response.contains("507") && response.contains("not enough room"), "{response}");
+    assert!(response.contains("507") && response.contains("not enough disk space"), "{response}");
     // An explicitly created database.
     let created = quire_json(&["db", "create", "by-hand", "--page-size", "1024", "--http-addr", leader]);
     assert_eq!(created["page_size"], 1024);

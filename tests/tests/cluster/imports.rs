@@ -107,7 +107,10 @@ fn csv_dialects_and_encodings_are_detected() {
         assert_eq!(importer.rows(&format!("SELECT * FROM {name}")), json!([[1, "x"], [2, "y"]]));
     }
     let printed = importer.fails("latin.csv", &windows, &[]);
-    assert!(printed.contains("line 2: this is no UTF-8 text") && printed.contains("--encoding"), "{printed}");
+    assert!(
+        printed.contains("line 2: this is not valid UTF-8") && printed.contains("--encoding"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -130,13 +133,13 @@ fn column_type_inference_is_lossless() {
     assert_eq!(importer.rows("SELECT sum(price) FROM comma"), json!([[1255.25]]));
     importer.import("lists.csv", b"a,b\nx,\"1,2\"\n", &[]);
     assert_eq!(importer.rows("SELECT b FROM lists"), json!([["1,2"]]));
-    importer.import("said.csv", b"a,b\nx,\"1,2\"\n", &["--decimal-comma"]);
-    assert_eq!(importer.rows("SELECT b FROM said"), json!([[1.2]]));
+    importer.import("explicit.csv", b"a,b\nx,\"1,2\"\n", &["--decimal-comma"]);
+    assert_eq!(importer.rows("SELECT b FROM explicit"), json!([[1.2]]));
     // English spreadsheets write 1,234.50. Regression: the sum was 5.5.
     importer.import("thousands.csv", b"item,price\ntea,4.50\ncups,\"1,234.50\"\n", &[]);
     assert_eq!(importer.rows("SELECT sum(price) FROM thousands"), json!([[1239.0]]));
-    importer.import("whole.csv", b"a;b\nx;1,234\n", &["--thousands-comma"]);
-    assert_eq!(importer.rows("SELECT b FROM whole"), json!([[1234]]));
+    importer.import("integers.csv", b"a;b\nx;1,234\n", &["--thousands-comma"]);
+    assert_eq!(importer.rows("SELECT b FROM integers"), json!([[1234]]));
     for (name, text, why) in [
         ("grouped.csv", "a,b\nx,\"1,234\"\n", "texts in b may be numbers: --decimal-comma"),
         ("stray.csv", "a,b\nx,1.5\ny,n/a\nz,2\n", "line 3 has the text \"n/a\" among the numbers of b"),
@@ -165,7 +168,7 @@ fn headers_name_the_columns() {
     );
     let printed = importer.fails("values.csv", b"1,tea\n2,cups\n", &[]);
     assert!(
-        printed.contains("line 1: \"1\" may be a heading or a value; say --header or --no-header"),
+        printed.contains("line 1: \"1\" may be a heading or a value; specify --header or --no-header"),
         "{printed}"
     );
     importer.import("values.csv", b"1,tea\n2,cups\n", &["--no-header"]);

@@ -113,7 +113,7 @@ fn errors_name_their_line_and_set_the_exit_code() {
     assert!(output_text.iter().all(|output_text| ran.error.contains(output_text)), "{ran:?}");
     let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let ran = shell(&unused, &["SELECT 1"], "");
-    assert!(ran.status == 1 && ran.error.contains("does not answer"), "{ran:?}");
+    assert!(ran.status == 1 && ran.error.contains("is not responding"), "{ran:?}");
 }
 
 #[test]

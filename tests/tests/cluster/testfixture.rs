@@ -76,7 +76,7 @@ struct Run {
 /// Runs a test file: through the VFS if a node's `db/` directory is given, and otherwise on plain files.
 fn run(program: &Path, file: &str, node: Option<&Path>) -> Run {
     let directory = tempfile::Builder::new().prefix("quire-fixture-").tempdir().unwrap();
-    let output = directory.path().join("said");
+    let output = directory.path().join("output");
     let script = source().unwrap().join("test").join(format!("{file}.test"));
     let mut command = Command::new(program);
     command.arg(support_dir().join("fixture.tcl")).arg(script).current_dir(directory.path());

@@ -75,7 +75,7 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     assert_writable(&mut reader);
 
     // The wal-index: more frames, fewer frames, another database size, an invalid header.
-    let why = "a process past the gate has changed the wal-index";
+    let why = "a process that bypassed the gate has changed the wal-index";
     let forgeries: [(usize, Change); 4] =
         [(4, |frames| frames + 1), (4, |frames| frames - 1), (5, |pages| pages - 1), (0, |_| 7)];
     for (times, (word, change)) in forgeries.into_iter().enumerate() {
@@ -109,7 +109,7 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     test.assert_identical("app", &[]);
     let file = File::options().read(true).write(true).open(&path).unwrap();
     file.set_modified(std::time::SystemTime::now()).unwrap();
-    test.wait("the warning", || test.node(node).log().contains("was touched by another process"));
+    test.wait("the warning", || test.node(node).log().contains("was modified by another process"));
     file.read_exact_at(&mut page, 2 * 4096).unwrap();
     page[3000..3100].fill(0xee);
     file.write_all_at(&page, 2 * 4096).unwrap();

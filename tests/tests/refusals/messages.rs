@@ -29,7 +29,7 @@ fn command_errors_suggest_a_fix() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let several = format!("{address},127.0.0.1:x");
     for (args, expected) in [
-        (&["status", "--http-addr", &free][..], "does not answer (Connection refused"),
+        (&["status", "--http-addr", &free][..], "is not responding (Connection refused"),
         (&["status", "--http-addr", &free], "start the node, or name another with --http-addr"),
         (&["status", "--http-addr", "127.0.0.1:http"], "give HOST:PORT, such as 127.0.0.1:4001"),
         (&["shell", &free, "SELECT 1"], "start the node, or name another: quire shell HOST:PORT"),

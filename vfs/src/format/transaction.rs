@@ -9,7 +9,7 @@
 //!   8  u32     database size in pages after the commit, at least 1
 //!  12  u32     number of pages, n, at least 1
 //!  16  u32     number of fills among them
-//!  20  u32     whole: 0; part: its sequence, from 0; last part: number of parts before it
+//!  20  u32     complete: 0; part: its sequence, from 0; last part: number of parts before it
 //!  24  [u8;16] transaction id, random
 //!  40  u32, u32  last part only: pages in the parts before it, and fills among those
 //!      u32 × n page numbers, strictly ascending, each ≤ the database size

@@ -92,7 +92,7 @@ unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_i
                     Ok(()) if beyond.is_empty() => SQLITE_OK,
                     Ok(()) => SQLITE_IOERR_SHORT_READ,
                     Err(error) => {
-                        log(vfs.api(), SQLITE_IOERR, &format!("reading a past state: {error}"));
+                        log(vfs.api(), SQLITE_IOERR, &format!("reading a historical state: {error}"));
                         SQLITE_IOERR
                     }
                 }
@@ -154,7 +154,9 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
                     "quire_index" => (SQLITE_OK, historical.state().index.to_string()),
                     _ => (
                         SQLITE_ERROR,
-                        format!("{name} is not available on a past state; use quire_index to identify it"),
+                        format!(
+                            "{name} is not available on a historical state; use quire_index to identify it"
+                        ),
                     ),
                 };
                 let Ok(text) = CString::new(text) else { return SQLITE_ERROR };

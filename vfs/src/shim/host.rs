@@ -18,7 +18,7 @@ macro_rules! call {
     ($self:ident, $method:ident, $absent:expr $(, $arg:expr)*) => {{
         // SAFETY: `new` vouched for an open file, whose method table is valid until it is closed.
         match unsafe { (*(*$self.0).methods).$method } {
-            // SAFETY: as above; the arguments are what the method's contract asks for.
+            // SAFETY: as above; the arguments are what the method's contract requires.
             Some(method) => unsafe { method($self.0 $(, $arg)*) },
             None => $absent,
         }
@@ -89,7 +89,7 @@ impl HostFile {
     /// `xFileControl`.
     ///
     /// # Safety
-    /// `arg` must be what `op` asks for.
+    /// `arg` must be what `op` requires.
     pub unsafe fn file_control(self, op: c_int, arg: *mut c_void) -> c_int {
         call!(self, file_control, SQLITE_NOTFOUND, op, arg)
     }

@@ -84,7 +84,7 @@ fn opener(request: &OpenRequest) -> Result<Box<dyn Gate>, vfs::OpenError> {
 }
 
 /// Registers the VFS, and makes opens of this database use the given gate.
-pub(crate) fn answer<G: Gate + 'static>(path: &Path, gate: impl Fn(DatabaseInfo) -> G + Send + 'static) {
+pub(crate) fn set_gate<G: Gate + 'static>(path: &Path, gate: impl Fn(DatabaseInfo) -> G + Send + 'static) {
     let mut gates = GATES.lock().unwrap();
     gates.insert(path.canonicalize().unwrap(), Box::new(move |info| Box::new(gate(info))));
     // SAFETY: the functions are those of the SQLite that is linked into this program. The lock keeps two tests from

@@ -3,7 +3,7 @@
 //! rows would then be missing, and a transaction that spills its cache would read stale pages and write them back. The
 //! VFS must repair this before an app writes.
 
-use crate::common::{Replica, answer, new_database};
+use crate::common::{Replica, new_database, set_gate};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::format::{FrameNo, PageSize};
 use quire_vfs::gate::proto::{Outcome, Refusal, WalTarget};
@@ -58,7 +58,7 @@ fn the_next_writer_repairs_the_wal_and_older_transactions_must_retry() {
     let dir = tempfile::tempdir().unwrap();
     let path = new_database(dir.path(), "node", PageSize::DEFAULT);
     let mut replica = Replica::open(&path, PageSize::DEFAULT);
-    answer(&path, OpenGate);
+    set_gate(&path, OpenGate);
     let writer = app(&path);
     writer.execute_batch("CREATE TABLE t(id INTEGER PRIMARY KEY, n INTEGER, data BLOB)").unwrap();
     let rows = format!(

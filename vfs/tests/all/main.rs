@@ -1,7 +1,7 @@
 //! The library against SQLite itself: the bundled one in this process, and those of the machine in others.
 //!
 //! One program has all of these tests, so that they are linked once and run side by side. The VFS is registered once
-//! for the whole process, and is never unregistered: [`common::answer`] gives each database a gate of its own behind
+//! for the whole process, and is never unregistered: [`common::set_gate`] gives each database a gate of its own behind
 //! it. The loadable extension is only ever loaded into other processes.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]

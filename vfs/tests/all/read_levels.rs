@@ -1,7 +1,7 @@
 //! What a connection requests from its node before it reads, and that it then sees that state. Uses real SQLite, and a
 //! fake node that appends to the WAL during each request.
 
-use crate::common::{Replica, Txn, answer, new_database};
+use crate::common::{Replica, Txn, new_database, set_gate};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::format::{PageSize, database};
 use quire_vfs::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget};
@@ -109,7 +109,7 @@ fn each_level_requests_and_sees_the_right_state() {
     let node_state = Node { replica, version: 0, requests: vec![], arriving: 0, refuses: false };
     NODE.set(Arc::new(Mutex::new(node_state))).ok().unwrap();
     node().append();
-    answer(&path, |info| FakeGate(info, NODE.get().unwrap().clone()));
+    set_gate(&path, |info| FakeGate(info, NODE.get().unwrap().clone()));
 
     let local = open(&path, "");
     assert_eq!((read(&local), pragma(&local, "quire_reads").unwrap()), (1, "local".into()));
@@ -149,7 +149,7 @@ fn each_level_requests_and_sees_the_right_state() {
     let db = open(&path, "&session=900");
     assert_eq!(pragma(&db, "quire_reads").unwrap(), "session");
     read(&db);
-    assert_eq!(requests(), [], "the schema's transaction has asked");
+    assert_eq!(requests(), [], "the schema's transaction has sent the request");
     pragma(&db, "quire_session = 1100").unwrap();
     assert_eq!(pragma(&db, "quire_index").unwrap(), "1100");
     read(&db);

@@ -1,7 +1,7 @@
 //! A transaction that reads first fails when another commits before it writes, as in plain SQLite. Later transactions
 //! with the same first statement get a reservation, until they stop writing.
 
-use crate::common::{Replica, answer, new_database};
+use crate::common::{Replica, new_database, set_gate};
 use quire_vfs::format::PageSize;
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Outcome, Refusal, RefusalCode, WalTarget};
@@ -35,12 +35,12 @@ impl Gate for Node {
     fn reserve(&mut self, _: Duration) -> Option<Result<Grant, Refusal>> {
         REQUESTS.lock().unwrap().push("reserve");
         let refuses = *REFUSES.lock().unwrap();
-        let answer = if refuses {
+        let response = if refuses {
             Err(Refusal::new(RefusalCode::Busy, "somebody else writes"))
         } else {
             Ok(Grant { token: 1, base: 1, pages: 1 })
         };
-        Some(answer)
+        Some(response)
     }
 
     fn part(&mut self, _: &Grant, _: Vec<u8>) -> Result<(), Refusal> {
@@ -83,7 +83,7 @@ fn a_conflict_makes_later_transactions_reserve_before_reading() {
     let dir = tempfile::tempdir().unwrap();
     let path = new_database(dir.path(), "node", PageSize::DEFAULT);
     let _replica = Replica::open(&path, PageSize::DEFAULT);
-    answer(&path, Node);
+    set_gate(&path, Node);
     let (db, other) = (open(&path), open(&path));
     let conflict = || {
         run(&db, "BEGIN");

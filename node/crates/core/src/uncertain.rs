@@ -20,7 +20,7 @@ pub struct UncertainPeriod {
 pub enum Uncertainty {
     /// The clock passed the period a second time. Meanwhile, commits got the later time `paused_at`.
     Clock {
-        /// The time at which the commit clock stood still, in milliseconds since 1970.
+        /// The time at which the commit clock stalled, in milliseconds since 1970.
         paused_at: u64,
     },
     /// The archive was complete until `from`, and a cluster was restored from it at `to`.

@@ -196,7 +196,7 @@ pub(super) fn check_response(
     let at = client.address();
     let response = response.map_err(|why| FollowError {
         status: None,
-        why: format!("{at} does not answer ({})", describe_error(&why)),
+        why: format!("{at} is not responding ({})", describe_error(&why)),
     })?;
     let status = response.status().as_u16();
     match status {

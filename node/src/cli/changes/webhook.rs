@@ -43,7 +43,7 @@ pub(super) type Delivery = (LineHead, Vec<u8>);
 /// A request wasn't acknowledged.
 #[derive(Debug, thiserror::Error)]
 enum PostError {
-    #[error("does not answer ({0})")]
+    #[error("is not responding ({0})")]
     Unreachable(String),
     #[error("responded with {0}")]
     Status(StatusCode),

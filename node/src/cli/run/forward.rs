@@ -129,7 +129,7 @@ impl Target {
         let mut endpoints = Endpoints::of(&client)?;
         let caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)).await??;
         let Ok((mut next, location)) = timeout(MOVE_TIMEOUT, self.connect(caller, endpoints)).await else {
-            // A standby that waits for its nonce answers its client itself.
+            // A standby that waits for its nonce responds to its client itself.
             return if caller == Caller::Standby { Ok(()) } else { refuse(client).await };
         };
         if caller == Caller::Standby {
@@ -245,7 +245,7 @@ async fn peek(stream: &TcpStream) -> io::Result<u8> {
     }
 }
 
-/// Answers an HTTP client with 503, as the app runs nowhere; other clients can only be disconnected. The client's
+/// Responds to an HTTP client with 503, as the app runs nowhere; other clients can only be disconnected. The client's
 /// data is drained for a short time, as closing a socket with unread bytes would discard the response.
 async fn refuse(mut client: TcpStream) -> io::Result<()> {
     if !timeout(CONNECT_TIMEOUT, peek(&client)).await??.is_ascii_uppercase() {

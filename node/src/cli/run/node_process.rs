@@ -133,7 +133,7 @@ impl NodeProcess {
                 return Ok(());
             }
             if began.elapsed() > LEADER_TIMEOUT {
-                bail!("{}: another quire run has it, and its node does not answer", self.dir.display());
+                bail!("{}: another quire run has it, and its node is not responding", self.dir.display());
             }
             sleep(POLL_INTERVAL).await;
         }

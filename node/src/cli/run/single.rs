@@ -125,7 +125,7 @@ impl Single<'_> {
                 failures += 1;
                 if failures == MAX_SILENT_FAILURES {
                     note!(
-                        "this machine's node doesn't answer: {} can't move here until it is back",
+                        "this machine's node is not responding: {} can't move here until it is back",
                         self.name
                     );
                 }

@@ -176,7 +176,7 @@ impl Nodes {
                 Err(AttemptError::Final(ShellError::Interrupted(suffix)))
             }
             Err(error) if was_not_sent(&error) => {
-                Err(AttemptError::Retryable(format!("{at} does not answer ({})", describe_error(&error))))
+                Err(AttemptError::Retryable(format!("{at} is not responding ({})", describe_error(&error))))
             }
             Err(error) if is_tls_error(&error) => {
                 Err(AttemptError::Final(ShellError::message(format!("{at}: {error}"))))
@@ -185,11 +185,11 @@ impl Nodes {
                 ShellError::message(format!("{at} took longer than {:?}", request.timeout)),
             )),
             Err(error) if request.is_repeatable => {
-                Err(AttemptError::Retryable(format!("{at} does not answer ({})", describe_error(&error))))
+                Err(AttemptError::Retryable(format!("{at} is not responding ({})", describe_error(&error))))
             }
             Err(error) => {
                 let why = ShellError::message(format!(
-                    "outcome unknown: {at} did not answer ({}); the statement may or may not have been done. Check \
+                    "outcome unknown: {at} did not respond ({}); the statement may or may not have been done. Check \
                      before you try again",
                     describe_error(&error)
                 ));

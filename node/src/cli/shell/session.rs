@@ -150,7 +150,7 @@ impl ShellSession {
         match self.pinned {
             None => Ok(()),
             Some(_) => Err(ShellError::message(format!(
-                "{what}: this shell reads a past state, which can't be changed; start one without --at"
+                "{what}: this shell reads a historical state, which can't be changed; start one without --at"
             ))),
         }
     }
@@ -410,7 +410,7 @@ impl ShellSession {
                 }));
             }
             Err(error) => format!(
-                "{} does not answer ({}), and the transaction is only there; it will be rolled back",
+                "{} is not responding ({}), and the transaction is only there; it will be rolled back",
                 client.address(),
                 describe_error(&error)
             ),
@@ -434,11 +434,11 @@ impl ShellSession {
             Ok((404, why)) => Err(ShellError::Message(format!("nothing was committed: {why}"))),
             Ok((_, why)) => Err(ShellError::Message(why)),
             Err(error) if was_not_sent(&error) => Err(ShellError::Message(format!(
-                "nothing was committed: {address} does not answer ({})",
+                "nothing was committed: {address} is not responding ({})",
                 describe_error(&error)
             ))),
             Err(error) => Err(ShellError::Message(format!(
-                "outcome unknown: {address} did not answer ({}); the transaction may or may not be committed. Check before \
+                "outcome unknown: {address} did not respond ({}); the transaction may or may not be committed. Check before \
                  you try again",
                 describe_error(&error)
             ))),

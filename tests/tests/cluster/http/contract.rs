@@ -40,7 +40,7 @@ fn requests_without_a_quorum_report_it() {
     others.iter().for_each(|node| node.signal(SIGSTOP).unwrap());
     let open = post(&leader, "/db/execute?timeout=3s", r#"["INSERT INTO t VALUES('open')"]"#);
     let why = request_error(&open, 1);
-    assert!(why.starts_with("outcome unknown: ") && why.ends_with("look before you try again"), "{why}");
+    assert!(why.starts_with("outcome unknown: ") && why.ends_with("check before you retry"), "{why}");
     without_quorum(&leader);
     others.iter().for_each(|node| node.signal(SIGCONT).unwrap());
     // After this long without a quorum, the node fails fast until it hears from its peers.

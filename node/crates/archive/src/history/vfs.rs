@@ -78,7 +78,7 @@ enum OpenFile {
 }
 
 fn read_only() -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, "a past state can't be changed")
+    io::Error::new(io::ErrorKind::PermissionDenied, "a historical state can't be changed")
 }
 
 impl Vfs for ViewVfs {

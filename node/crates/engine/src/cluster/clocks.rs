@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(correction(&[], Some(7), None), None);
     }
 
-    /// A node started with its clock two hours behind while another was down. When it led, the log's time stood still,
+    /// A node started with its clock two hours behind while another was down. When it led, the log's time stalled,
     /// and point-in-time restores included later transactions.
     #[test]
     fn the_log_decides_between_two_clocks() {

@@ -21,8 +21,7 @@ use tracing::{debug, info, warn};
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node that could also start a cluster tries to join one, before it checks whether that still exists.
 const JOIN_ROUND_TIMEOUT: Duration = Duration::from_secs(10);
-const OTHER_KEY: &str =
-    "; is its cluster key another, or was it rotated since this invitation or key file was made?";
+const OTHER_KEY: &str = "; does it have a different cluster key, or was the key rotated since this invitation or key file was made?";
 /// Minimum interval between log lines about the same fact.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -51,7 +51,7 @@ pub async fn learn(node: Arc<Node>) {
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
     /// It is neither an id nor a member's name.
-    #[error("{0:?} is no node id, nor the name of a member; `quire status` lists them")]
+    #[error("{0:?} is neither a node id nor the name of a member; `quire status` lists them")]
     Unknown(String),
     /// All of these members have that name.
     #[error("the nodes {1:?} are all named {0:?}: give an id")]

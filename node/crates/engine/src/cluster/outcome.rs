@@ -14,12 +14,12 @@ use tokio::time::timeout;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const LACKING: &str =
-    "it is in the log, but this node lacks entries that tell whether it counts; ask another node";
+    "it is in the log, but this node lacks the entries that determine whether it committed; try another node";
 const NOTHING: &str = "this node has read none of the database's transactions since its start; give the entry that it \
-     was written on (base), or ask another node";
+     was written on (base), or try another node";
 const DROPPED: &str = "the database was dropped meanwhile, and with it what was known of its transactions";
 const TOO_OLD: &str = "this node doesn't remember all transactions that came after the entry that it was written on; \
-     ask another node";
+     try another node";
 
 /// The outcome of a transaction.
 #[derive(Debug, PartialEq, Eq)]

@@ -80,7 +80,7 @@ pub enum DbError {
         index: u64,
     },
     /// The replica's checksum after a transaction differs from the one in the log.
-    #[error("{}: after entry {index} the checksum is {found}, the log says {expected}", path.display())]
+    #[error("{}: after entry {index} the checksum is {found}, the log has {expected}", path.display())]
     Diverged {
         /// The database file.
         path: PathBuf,

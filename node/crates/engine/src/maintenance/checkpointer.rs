@@ -190,8 +190,8 @@ fn consumed_index(node: &Node) -> u64 {
     };
     let most = node.config().archive_log_bytes;
     let archived = node.archive().status().map(|status| up_to("the archive", status.recorded, most));
-    let fed = node.context().fed.get().map(|fed| up_to("the change feed", fed.synced(), MAX_FEED));
-    archived.into_iter().chain(fed).min().unwrap_or(u64::MAX)
+    let feed = node.context().fed.get().map(|feed| up_to("the change feed", feed.synced(), MAX_FEED));
+    archived.into_iter().chain(feed).min().unwrap_or(u64::MAX)
 }
 
 /// Checkpoints all databases, and stores the manifest. Waits for readers and other checkpoints until the deadline.

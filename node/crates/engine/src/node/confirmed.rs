@@ -73,7 +73,7 @@ impl Confirmations {
     /// The error if nothing was confirmed in time.
     pub(crate) fn late(&self) -> String {
         let failed = lock(&self.failed);
-        let why = failed.as_deref().unwrap_or("it has not answered so far");
+        let why = failed.as_deref().unwrap_or("no response yet");
         format!("no leader has confirmed what is committed ({why})")
     }
 

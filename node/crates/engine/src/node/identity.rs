@@ -24,7 +24,7 @@ pub struct Identity {
 pub enum IdentityError {
     /// The file begins with this line, which names no supported version.
     #[error(
-        "this build of Quire reads a {expected:?}, but it says {0:?}: run the version of Quire that made the \
+        "this build of Quire reads a {expected:?}, but found {0:?}: run the version of Quire that made the \
          directory, or remove this node from the cluster and let the machine join again under a new id",
         expected = VERSION
     )]

@@ -186,7 +186,7 @@ impl Machine {
             // A transaction may have committed between, in entries that this node lacks.
             database.write_path(|path| {
                 path.report_unknown(
-                    "this node was told that the database was dropped, but not what came before that",
+                    "the database was dropped, and this node lacks the entries before the drop",
                 )
             });
         }

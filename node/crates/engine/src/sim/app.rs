@@ -130,7 +130,7 @@ impl App {
             let time = self
                 .world
                 .rng(|rng| if rng.chance(700) { rng.millis(1, 200) } else { rng.millis(200, 3000) });
-            note!(self.world, "app {}.{} stands still for {time:?}", self.node, self.slot);
+            note!(self.world, "app {}.{} stalls for {time:?}", self.node, self.slot);
             let _stopped = self.world.stop(self.pid());
             let _stalled = self.world.enter(self.node, self.name, State::StalledApp);
             sleep(time).await;

@@ -165,7 +165,7 @@ impl Hooks {
         simulated.tasks.lock().unwrap().drain(..).for_each(|task| task.abort());
     }
 
-    /// Whether an app stands still.
+    /// Whether an app is stalled.
     pub(crate) fn is_stopped(&self, pid: u32) -> Option<bool> {
         self.0.get().map(|simulated| simulated.world.is_stopped(pid))
     }
@@ -270,7 +270,7 @@ pub(crate) enum Visit {
     Snapshot,
     /// A node can't read a database while no app writes.
     Idle,
-    /// A writer that stood still, or was cut off, was refused.
+    /// A writer that stalled, or was cut off, was refused.
     GaveWay,
     /// A node has committed an offline change.
     Adopted,
@@ -401,7 +401,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     }
     let is_swarm = !is_storm && !seed.is_multiple_of(10);
     let nemesis = Nemesis::new(&mut rng, options, is_storm, is_swarm);
-    // Writers give way to others after a while, or only if they stand still.
+    // Writers give way to others after a while, or only if they stall.
     let is_limited = !options.broken.is_empty() || seed.is_multiple_of(2);
     // No feeds if another rule is disabled, as their failures wouldn't be specific to that rule.
     let has_feeds = options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::Fed];

@@ -390,7 +390,7 @@ impl Consensus for RaftHandle {
             tokio::spawn(world.clone().carry(from, to, body.freeze(), response));
             match tokio::time::timeout(time_limit, receiver).await {
                 Ok(Ok(response)) => Ok(response),
-                Ok(Err(_)) => Err(RequestError::Lost("connection lost".into())),
+                Ok(Err(_)) => Err(RequestError::Lost("the response was dropped".into())),
                 Err(_) => Err(RequestError::TimedOut(time_limit)),
             }
         })

@@ -54,13 +54,13 @@ pub(super) async fn run(world: Arc<World>, node: Arc<Node>) {
 
 impl Uploader<'_> {
     async fn read(&mut self) {
-        let taken = self.node.dispatched_index();
+        let dispatched = self.node.dispatched_index();
         if self.next < self.world.inner().members[&self.node.id()].replica.first {
             note!(self.world, "the log of node {} was purged before it was archived", self.node.id());
-            self.next = taken + 1;
+            self.next = dispatched + 1;
             self.chains.clear();
         }
-        for (at, payload) in self.world.entries(self.next, taken) {
+        for (at, payload) in self.world.entries(self.next, dispatched) {
             self.next = at.index + 1;
             self.take(at, &payload);
         }

@@ -98,7 +98,7 @@ pub(super) struct Inner {
     pub(super) activities: Vec<Activity>,
     /// Apps begin no transaction before this time.
     lull: Option<Instant>,
-    /// Apps that stand still.
+    /// Stalled apps.
     stopped: BTreeSet<u32>,
 }
 
@@ -116,7 +116,7 @@ impl Drop for Active {
     }
 }
 
-/// An app stands still for as long as this is there.
+/// Keeps an app stalled until it is dropped.
 pub(crate) struct Stopped(Arc<World>, u32);
 
 impl Drop for Stopped {

@@ -5,7 +5,7 @@
 //! the next change. The header `x-quire-epoch` names the history; a reader gives it back as `epoch`
 //! ([`super::position`]).
 //!
-//! The lines are those of [`super::changes`]. A line with `index` alone says that there is nothing more up to
+//! The lines are those of [`super::changes`]. A line with `index` alone means that there is nothing more up to
 //! that entry. It comes when a reader has caught up after changes of other tables, and every ten seconds.
 //! With `Accept: text/event-stream` each is an event, whose `id` browsers send back as `Last-Event-ID`.
 //! Removed changes come from a member that still has them, or from the archive (`older`). If neither has
@@ -161,7 +161,7 @@ async fn begin(
 ) -> Result<(String, Arc<Feeds>, DbId, Tail), Refused> {
     let name = common::database_name(params)?;
     let node = api.node.clone();
-    let has_feed = node.context().fed.get().is_some_and(|fed| fed.has(&name));
+    let has_feed = node.context().fed.get().is_some_and(|watermark| watermark.has(&name));
     let feeds = api.feeds.clone();
     if !has_feed {
         return Err(Refused(
@@ -306,7 +306,7 @@ impl Lines {
             EndReason::Dropped(index) => {
                 (json!({ "index": index, "events": [], "dropped": true }), Some(index))
             }
-            EndReason::Gap => (json!({ "error": "the feed has a gap here: ask again" }), None),
+            EndReason::Gap => (json!({ "error": "the feed has a gap here: retry the request" }), None),
         };
         self.send(line.to_string().as_bytes(), index)
     }
@@ -409,7 +409,7 @@ impl Follower {
             // A heartbeat would claim that the feed is up to date.
             TailItem::Wait if leader::is_given_up(&follower.api.node) => {
                 let line =
-                    json!({ "error": "this node has no leader, and may lack changes: ask another one" });
+                    json!({ "error": "this node has no leader, and may lack changes: try another node" });
                 follower.lines.send(line.to_string().as_bytes(), None)?;
                 (true, false)
             }

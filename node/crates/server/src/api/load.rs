@@ -6,7 +6,7 @@
 //! The response is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
 //! committed; the results are rqlite's: for a script what its last statement that writes did, for a file
 //! none. Earlier failures change nothing. With `replace`, a database that is corrupt on all nodes is dropped
-//! and created again. 504 says that the outcome is unknown. A database that doesn't exist is created once the
+//! and created again. 504 means that the outcome is unknown. A database that doesn't exist is created once the
 //! file was checked. The load is cancelled if the client disconnects before the commit. With `Expect:
 //! 100-continue`, a client needn't send a body that is refused.
 

@@ -70,7 +70,7 @@ fn read_id(request: &[u8], optional: bool) -> Result<Option<String>, Refused> {
     match object.get("id").ok_or(EXPECTED_BODY)? {
         Value::String(text) => Ok(Some(text.clone())),
         Value::Number(id) if id.is_u64() => Ok(Some(id.to_string())),
-        other => Err(format!("{other} is no node id; ids are whole numbers from 1").into()),
+        other => Err(format!("{other} is not a valid node id; ids are positive integers").into()),
     }
 }
 

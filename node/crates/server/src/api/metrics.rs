@@ -264,7 +264,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         ),
         gauges(
             "quire_raft_member_up",
-            "Whether a member answers heartbeats; on the leader only.",
+            "Whether a member responds to heartbeats; on the leader only.",
             "follower",
             up,
         ),

@@ -143,7 +143,7 @@ fn error(code: StatusCode, message: &str) -> Response {
     (code, Json(json!({ "error": message }))).into_response()
 }
 
-/// JSON, indented if asked for.
+/// JSON, indented on request.
 fn body(value: &Value, pretty: bool) -> Response {
     let text = if pretty { serde_json::to_string_pretty(value) } else { serde_json::to_string(value) };
     let kind = [(header::CONTENT_TYPE, "application/json; charset=utf-8")];

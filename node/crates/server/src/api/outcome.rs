@@ -1,4 +1,4 @@
-//! `/outcome`: finds the outcome of a transaction by its id. Any node may be asked.
+//! `/outcome`: finds the outcome of a transaction by its id. Any node can serve the request.
 
 use super::common::ApiState;
 use super::refused::{HttpResult, Refused};
@@ -96,6 +96,6 @@ mod tests {
     fn an_entry_that_cannot_be_evaluated_is_unknown() {
         let response = response(None);
         assert_eq!(response["outcome"], "unknown", "{response}");
-        assert!(response["why"].as_str().unwrap().contains("ask another node"), "{response}");
+        assert!(response["why"].as_str().unwrap().contains("try another node"), "{response}");
     }
 }

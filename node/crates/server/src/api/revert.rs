@@ -5,7 +5,7 @@
 //!
 //! The response is `{"database", "pages", "index", "commit", "at": {"index", "time"}}`.
 //!
-//! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` overrides the refusals that say
+//! `POST /db/revert/tables` reverts only the tables in `tables=a,b`; `force` overrides the refusals that have
 //! `can_force`. The response also has `tables`, as `[{"table", "rows", "before"}]`, and `notes`. It is a route of its
 //! own, as older nodes would ignore the parameter and revert everything.
 //!
@@ -54,11 +54,11 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     }
     let source = view.clone();
     let revert = move |target: &WriteTarget, stop: &_| {
-        let source = source.connect().map_err(load::sqlite("opening the past state"))?;
+        let source = source.connect().map_err(load::sqlite("opening the historical state"))?;
         load::copy(&source, target.connect()?, stop).map(|()| target.last_commit())
     };
     let (commit, status) = permit.write(&database, timeout, revert).await?;
-    info!(database = target, index = status.index, of = name, at = view.index, "restored a past state");
+    info!(database = target, index = status.index, of = name, at = view.index, "restored a historical state");
     Ok(body(&response(&database, &view, commit), params.flag("pretty")))
 }
 

@@ -1,7 +1,7 @@
 //! `POST /db/revert/rows`: undoes the changes between two points in time, in one new transaction, and keeps later
 //! changes.
 //!
-//! `preview` changes nothing, and gives the same response. `force` overrides the refusals that say `can_force`.
+//! `preview` changes nothing, and gives the same response. `force` overrides the refusals that have `can_force`.
 //!
 //! The response is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys", "skipped"}], "notes"}`:
 //! the number of undone rows, the number of skipped rows, the keys of the first thousand of these, the same rows as

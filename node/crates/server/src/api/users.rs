@@ -4,7 +4,7 @@
 //! [{"username": "bob", "password": "$argon2id$…", "perms": ["execute", "query"]}, {"username": "*", "perms": ["status"]}]
 //! ```
 //!
-//! A password is plain, or a hash that `quire passwd` prints. User `*` says what everybody may do, without a
+//! A password is plain, or a hash that `quire passwd` prints. User `*` defines what any client may do, without a
 //! password. A plain password is kept as its digest under a key of this process, so that timing reveals
 //! nothing about it.
 

@@ -54,7 +54,7 @@ pub enum LoadError {
     Empty,
     /// The node's disk has too little free space.
     #[error(
-        "not enough room to load it: {need} bytes are needed on this node's disk, {free} are free; free \
+        "not enough disk space to load it: {need} bytes are needed on this node's disk, {free} are free; free \
          up space, or load something smaller"
     )]
     NoSpace {
@@ -83,7 +83,7 @@ pub enum LoadError {
     Refused(String),
     /// The transaction may or may not have been committed.
     #[error(
-        "its outcome is unknown: it may or may not have been written; look before you load it again: {0}"
+        "its outcome is unknown: it may or may not have been written; check before you load it again: {0}"
     )]
     Unknown(String),
     /// The node's replica is unavailable.
@@ -597,7 +597,7 @@ mod tests {
     fn an_upload_that_cannot_fit_is_refused_in_advance() {
         let dir = tempfile::tempdir().unwrap();
         let why = check_space_to_stage(dir.path(), 1 << 60).unwrap_err().to_string();
-        assert!(why.starts_with("not enough room"), "{why}");
+        assert!(why.starts_with("not enough disk space"), "{why}");
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Runs an undo or a revert of tables on a replicated database: attaches the earlier states, takes the write lock,
-//! and reads the history of keys when the checks ask for it.
+//! and reads the history of keys when the checks need it.
 
 use super::load::{LoadError, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
 use super::revert::{KeyHistory, Policy, RevertError};
@@ -30,7 +30,7 @@ impl RevertJob {
     ) -> Result<Result<T, RevertError>, LoadError> {
         let (mut db, gate_log) = target.connect()?;
         for (schema, state) in &self.states {
-            state.attach_to(&db, schema).map_err(sqlite("opening the past state"))?;
+            state.attach_to(&db, schema).map_err(sqlite("opening the historical state"))?;
         }
         db.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
         // The rows were valid then, and CHECK constraints may need the app's functions.

@@ -498,7 +498,7 @@ impl WriteConnection {
         json: &mut Json,
     ) -> Result<(), Failure> {
         let has_savepoint =
-            may_return_rows(&statement.sql) && self.execute_internal("SAVEPOINT answers").is_ok();
+            may_return_rows(&statement.sql) && self.execute_internal("SAVEPOINT results").is_ok();
         self.guard.enter(mode, Some(deadline));
         if mode != SqlOrigin::Shared && !self.connection.is_autocommit() {
             self.guard.pin_foreign_keys(Some(self.enforces_foreign_keys()));
@@ -513,16 +513,16 @@ impl WriteConnection {
     /// rolled back if the results could not be completed.
     fn finish_returning(&self, ran: Result<(), Failure>) -> Result<(), Failure> {
         let undone = match &ran {
-            Err(failure) if failure.written => self.execute_internal("ROLLBACK TO answers"),
+            Err(failure) if failure.written => self.execute_internal("ROLLBACK TO results"),
             _ => Ok(()),
         };
         // Without a transaction around it, this commits.
-        let ended = undone.and_then(|()| self.execute_internal("RELEASE answers"));
+        let ended = undone.and_then(|()| self.execute_internal("RELEASE results"));
         match (ran, ended) {
             (Ok(()), Err(error)) => {
                 let _ = self
-                    .execute_internal("ROLLBACK TO answers")
-                    .and_then(|()| self.execute_internal("RELEASE answers"));
+                    .execute_internal("ROLLBACK TO results")
+                    .and_then(|()| self.execute_internal("RELEASE results"));
                 Err(Failure::sqlite(&error))
             }
             (ran, _) => ran,

@@ -18,7 +18,7 @@ pub(crate) fn execute(connection: &Connection, sql: &CStr) -> Result<(), Failed>
     while let Some(left) = sql.to_bytes_with_nul().get(at..).filter(|left| left.len() > 1) {
         let (mut statement, mut tail) = (ptr::null_mut(), ptr::null());
         // SAFETY: the handle is that of an open connection, which this thread alone uses while it is borrowed. `left` ends with
-        // the NUL of `sql`. SQLite sets the tail to a place in it, and the statement is finalized once, here.
+        // the NUL of `sql`. SQLite sets the tail to a position in it, and the statement is finalized once, here.
         let (code, offset, message) = unsafe {
             let handle = connection.handle();
             let mut code =

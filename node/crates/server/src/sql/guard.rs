@@ -1,4 +1,4 @@
-//! Limits what a client's SQL may do on a connection, and for how long. SQLite asks before it compiles each
+//! Limits what a client's SQL may do on a connection, and for how long. SQLite calls the authorizer before it compiles each
 //! action (`sqlite3_set_authorizer`), and every few thousand instructions whether to continue
 //! (`sqlite3_progress_handler`).
 //!
@@ -399,7 +399,7 @@ const TUNING: [&str; 17] = [
     "wal_autocheckpoint",
 ];
 
-/// Whether a pragma asks for a value that every connection has already.
+/// Whether a pragma sets a value that every connection has already.
 fn is_already_set(name: &str, value: &str) -> bool {
     // The encoding can only be set before the first table.
     matches!(

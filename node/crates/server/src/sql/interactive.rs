@@ -48,7 +48,7 @@ pub enum EndError {
     #[error("{0}; nothing was changed")]
     RolledBack(String),
     /// The transaction may or may not have been committed.
-    #[error("outcome unknown: {0}; look before you try again")]
+    #[error("outcome unknown: {0}; check before you retry")]
     Unknown(String),
 }
 

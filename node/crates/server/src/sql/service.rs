@@ -504,7 +504,7 @@ impl Service {
                             "it is committed at index {index}, but its results are lost: {reason}; do not retry"
                         )),
                         RequestOutcome::Partial(index) => Some(format!(
-                            "it is committed up to index {index}, perhaps not all of it: {reason}; look before you try again"
+                            "it is committed up to index {index}, perhaps not all of it: {reason}; check before you retry"
                         )),
                         RequestOutcome::Unknown(doubt) => {
                             Some(WriteError::Unknown(format!("{reason}; {doubt}")).to_string())
@@ -648,7 +648,7 @@ impl Service {
     }
 
     async fn read_historical(&self, context: RequestContext<'_>, point: PointInTime) -> Reply {
-        const READ_ONLY: &str = "a past state can't be changed; to write, leave out at=";
+        const READ_ONLY: &str = "a historical state can't be changed; to write, leave out at=";
         let RequestContext { node, request, options, .. } = context;
         if request.kind == Kind::Execute {
             return Reply::bad_request(READ_ONLY);

@@ -19,7 +19,7 @@ const MIN_GAP: Duration = Duration::from_micros(100);
 const MAX_GAP: Duration = Duration::from_millis(2);
 /// The longest wait for all of them.
 const MAX_WAIT: Duration = Duration::from_millis(10);
-/// After this many wasted waits in a row, the thread waits after one batch in `2.pow(MAX_VAIN)`.
+/// After this many wasted waits in a row, the thread waits after one batch in `2.pow(MAX_WASTED_WAITS)`.
 const MAX_WASTED_WAITS: u32 = 6;
 /// How long an idle thread keeps its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);

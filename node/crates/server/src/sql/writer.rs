@@ -97,7 +97,7 @@ pub(crate) enum WriteError {
     /// Nothing was changed, and another attempt would fail, too.
     #[error("{0}")]
     Refused(String),
-    #[error("outcome unknown: {0}; look before you try again")]
+    #[error("outcome unknown: {0}; check before you retry")]
     Unknown(String),
 }
 

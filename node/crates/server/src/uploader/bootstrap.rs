@@ -140,7 +140,7 @@ async fn restore_with_retries(
             Ok(done) => done,
             Err(_) => {
                 if node.restoring.borrow().is_none() {
-                    node.restoring.send_replace(Some(format!("waiting for the archive {url} to answer")));
+                    node.restoring.send_replace(Some(format!("waiting for the archive {url} to respond")));
                 }
                 attempt.await
             }

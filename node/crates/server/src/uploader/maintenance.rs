@@ -102,12 +102,12 @@ impl Uploader<'_> {
 
     pub(super) fn build_manifest(&self) -> ArchiveManifest {
         let now = self.node.machine().commit_clock().now();
-        let taken = self.node.dispatched_index();
+        let dispatched = self.node.dispatched_index();
         // An unfinished large transaction needs its first part again.
         let needed = self.states.values().filter_map(|state| state.cursor.needs()).min();
         let missing = self.first_missing();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
-        let unread = (self.next <= taken).then(|| self.node.machine().commit_clock().time(self.next));
+        let unread = (self.next <= dispatched).then(|| self.node.machine().commit_clock().time(self.next));
         let time = self.oldest().into_iter().chain(unread).min().unwrap_or(now);
         let based = self.states.iter().filter(|(_, state)| state.has_base);
         let databases = based

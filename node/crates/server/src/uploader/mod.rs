@@ -303,14 +303,14 @@ impl<'a> Uploader<'a> {
     /// Queues new transactions from the log.
     async fn read_log(&mut self) -> Result<(), ArchiveError> {
         while self.queued_bytes <= MAX_QUEUED_BYTES {
-            let taken = self.node.dispatched_index();
-            if self.next > taken {
+            let dispatched = self.node.dispatched_index();
+            if self.next > dispatched {
                 break;
             }
-            let entries = self.node.raft().entries(self.next, taken + 1).await;
+            let entries = self.node.raft().entries(self.next, dispatched + 1).await;
             let entries = entries.map_err(|error| ArchiveError::Node(error.to_string()))?;
             // The log returns at least one entry, unless all of them were purged.
-            let first = entries.first().map_or(taken + 1, |entry| entry.position.index);
+            let first = entries.first().map_or(dispatched + 1, |entry| entry.position.index);
             if first > self.next {
                 if hand_over_to_longer_log(self.node, self.next).await {
                     return Ok(());

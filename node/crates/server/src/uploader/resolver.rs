@@ -63,7 +63,7 @@ impl ViewResolver {
         if let Some((_, archive)) = lock(&self.archive).as_ref().filter(|(opened, _)| *opened == url) {
             return Ok(archive.clone());
         }
-        let (timed_out, owned_url) = (format!("{url} doesn't answer"), url.clone());
+        let (timed_out, owned_url) = (format!("{url} is not responding"), url.clone());
         let opening = timeout(max_wait, spawn_blocking(move || Archive::open(&owned_url, false)));
         let archive =
             opening.await.ok().and_then(Result::ok).ok_or(ArchiveError::NotYetArchived(timed_out))??;

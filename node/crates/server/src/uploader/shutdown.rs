@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// Timeout for asking other nodes whether they keep running.
+/// Timeout for checking whether other nodes keep running.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time reserved for uploads after Raft has stopped.
 const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);

@@ -134,8 +134,8 @@ async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
     let opened = match timeout(OPEN_TIMEOUT, &mut opening).await {
         Ok(opened) => opened,
         Err(_) => {
-            warn!("the archive: its file system doesn't answer");
-            record_failure(node, "its file system doesn't answer");
+            warn!("the archive: its file system is not responding");
+            record_failure(node, "its file system is not responding");
             opening.await
         }
     };

@@ -76,7 +76,7 @@ impl Upstream {
         mut request: Request<Incoming>,
         source: IpAddr,
     ) -> io::Result<Response<Incoming>> {
-        // An app that answers 200 to every method would turn it into a tunnel for unchecked requests.
+        // An app that responds with 200 to every method would turn it into a tunnel for unchecked requests.
         if request.method() == Method::CONNECT {
             return Err(io::Error::other("CONNECT is not forwarded"));
         }

@@ -20,7 +20,7 @@ async fn serve<F: Future<Output = ()> + Send + 'static>(
     address
 }
 
-/// An app that answers with its name and all that it was sent.
+/// An app that responds with its name and all that it was sent.
 async fn echo(name: &'static str) -> String {
     serve(move |mut stream| async move {
         let mut sent = Vec::new();
@@ -38,7 +38,7 @@ async fn read_head(stream: &mut TcpStream) -> Option<String> {
     String::from_utf8(head).ok()
 }
 
-/// An app that answers each request with its head, and echoes after an upgrade.
+/// An app that responds to each request with its head, and echoes after an upgrade.
 async fn web() -> String {
     serve(|mut stream| async move {
         while let Some(head) = read_head(&mut stream).await {

@@ -131,7 +131,7 @@ impl Database {
         let Some(_no_checkpoint) = self.storage.try_lock_checkpoints() else { return };
         self.external.check_stamp(state.applied.durable().stamp, self.path());
         if self.external.claim_scan() {
-            warn!(database = self.name, "its file was touched by another process; reading all of it");
+            warn!(database = self.name, "its file was modified by another process; verifying all pages");
             self.context.spawn(scrub::after_external_write(self.clone()));
         }
     }

@@ -104,33 +104,37 @@ mod tests {
 
     #[tokio::test]
     async fn a_checkpoint_waits_for_the_feed_but_not_for_ever() {
-        let fed = FeedWatermark::new(vec!["app".into()]);
-        assert!(fed.has("app") && !fed.has("shop") && FeedWatermark::new(vec!["*".into()]).has("shop"));
+        let watermark = FeedWatermark::new(vec!["app".into()]);
+        assert!(
+            watermark.has("app")
+                && !watermark.has("shop")
+                && FeedWatermark::new(vec!["*".into()]).has("shop")
+        );
         let brief = Duration::from_millis(1);
-        assert!(!fed.wait(7, brief).await);
-        fed.sync_requested().await;
-        fed.advance_to(7);
-        fed.advance_to(6);
-        assert!(fed.wait(7, brief).await && !fed.wait(8, brief).await);
+        assert!(!watermark.wait(7, brief).await);
+        watermark.sync_requested().await;
+        watermark.advance_to(7);
+        watermark.advance_to(6);
+        assert!(watermark.wait(7, brief).await && !watermark.wait(8, brief).await);
         // The subtraction can fail on a machine that has just booted.
         let Some(before) = Instant::now().checked_sub(MAX_LAG) else { return };
-        *fed.late.lock().unwrap() = Some((before, 8));
-        assert!(fed.wait(8, brief).await);
+        *watermark.late.lock().unwrap() = Some((before, 8));
+        assert!(watermark.wait(8, brief).await);
     }
 
     /// Regression: while the feed lagged for a minute, writers were blocked for a fifth of that time.
     #[tokio::test(start_paused = true)]
     async fn writers_wait_once_for_a_feed_that_is_behind() {
-        let fed = FeedWatermark::new(vec!["app".into()]);
+        let watermark = FeedWatermark::new(vec!["app".into()]);
         let waits = async |index| {
             let began = tokio::time::Instant::now();
-            assert!(!fed.wait(index, SHORT_FEED_TIMEOUT).await);
+            assert!(!watermark.wait(index, SHORT_FEED_TIMEOUT).await);
             began.elapsed() >= SHORT_FEED_TIMEOUT
         };
         assert!(waits(7).await && !waits(8).await);
-        fed.advance_to(7);
+        watermark.advance_to(7);
         assert!(!waits(9).await);
-        fed.advance_to(9);
+        watermark.advance_to(9);
         assert!(waits(10).await);
     }
 }

@@ -181,7 +181,7 @@ mod tests {
             if born > modified {
                 return (modified, [now, old(now.changed), old(now.modified)]);
             }
-            assert!(Instant::now() < deadline, "the clock stands still");
+            assert!(Instant::now() < deadline, "the clock is not advancing");
         }
     }
 

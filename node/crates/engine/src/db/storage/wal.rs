@@ -189,7 +189,7 @@ impl Wal {
                     .map_or("has no valid header".into(), |it| format!("ends at frame {}", it.max_frame.0));
                 let should = shown.max_frame.0;
                 return Err(index(format!(
-                    "a process past the gate has changed the wal-index: it {found}, and should end at frame {should}"
+                    "a process that bypassed the gate has changed the wal-index: it {found}, and should end at frame {should}"
                 )));
             }
         };

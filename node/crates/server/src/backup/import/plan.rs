@@ -23,13 +23,15 @@ const CANCEL_CHECK_ROWS: u64 = 10_000;
 pub(super) enum RowError {
     #[error("there are {found} columns, but {defined_by} has {expected}{hint}")]
     Width { found: usize, defined_by: &'static str, expected: usize, hint: &'static str },
-    #[error("{0:?} may be a heading or a value; say --header or --no-header")]
+    #[error("{0:?} may be a heading or a value; specify --header or --no-header")]
     AmbiguousHeader(String),
-    #[error("it looks like headings, but {table} has no column {name:?}; say --no-header if it has values")]
+    #[error(
+        "it looks like headings, but {table} has no column {name:?}; specify --no-header if it has values"
+    )]
     PartialHeader { table: String, name: String },
     #[error(
         "there is no heading for the values of column {0}; leave out rows above the headings with --skip, \
-         or say --header"
+         or specify --header"
     )]
     MissingHeading(usize),
     #[error("{table} has no column {name:?}; its columns are {columns}")]

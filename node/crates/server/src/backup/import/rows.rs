@@ -69,8 +69,9 @@ impl<R: BufRead> TextRows<R> {
     pub(super) fn next(&mut self) -> io::Result<Option<TextRow>> {
         let line = self.lines + 1;
         let bad = |why: &str| io::Error::new(ErrorKind::InvalidData, format!("line {line}: {why}"));
-        let not_utf8 =
-            |_: Utf8Error| bad("this is no UTF-8 text; say what it is, such as --encoding windows-1252");
+        let not_utf8 = |_: Utf8Error| {
+            bad("this is not valid UTF-8; specify the encoding, such as --encoding windows-1252")
+        };
         let mut bytes = Vec::new();
         let mut fields = Vec::new();
         let (mut begin, mut field) = (0, FieldState::Begin);

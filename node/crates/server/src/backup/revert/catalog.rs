@@ -115,7 +115,7 @@ impl Columns {
             columns.all.push(name);
         }
         columns.primary_key = key.into_iter().map(|(_, name)| name).collect();
-        // Only a table without rowids answers this pragma.
+        // Only a table without rowids returns rows for this pragma.
         let index = db.query_row("SELECT 1 FROM pragma_index_info(?1, ?2)", [table, schema], |_| Ok(()));
         if index.optional()?.is_none() {
             columns.rowid = ["rowid", "_rowid_", "oid"].into_iter().find(|alias| !columns.has(alias));

@@ -155,7 +155,7 @@ impl TriggerLog {
         Ok(TriggerLog { tables })
     }
 
-    /// Describes what triggers did. `is_own` is asked once for each logged change, and says whether the undo made it itself.
+    /// Describes what triggers did. `is_own` is called once for each logged change, and returns whether the undo made it itself.
     pub(super) fn finish(
         self,
         db: &Connection,

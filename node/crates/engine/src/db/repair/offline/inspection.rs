@@ -190,7 +190,7 @@ impl Inspection<'_> {
             self.durable.target = copied;
             return self.defer();
         }
-        warn!(database = %path.display(), "its file was changed while the node was down; reading all of it");
+        warn!(database = %path.display(), "its file was changed while the node was down; verifying all pages");
         let mut why = match target <= position.index {
             true => first_difference(self.holder, self.hashes)?,
             false => Some(STILL_MARKED.to_owned()),

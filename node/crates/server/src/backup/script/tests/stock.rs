@@ -127,7 +127,7 @@ fn scripts_leave_what_they_leave_in_sqlite3() {
         let model = Connection::open_in_memory().unwrap();
         model.execute_batch(SETUP).unwrap();
         let mut script = SETUP.to_owned();
-        let mut is_whole = true;
+        let mut all_succeeded = true;
         for (sql, gap) in &steps {
             let ends = sql == "COMMIT" || sql.starts_with("END");
             // Outside a transaction it is an error there, which dumps of some programs have.
@@ -136,7 +136,7 @@ fn scripts_leave_what_they_leave_in_sqlite3() {
             }
             // A comment at its end would hide the semicolon.
             let sql = format!("{sql}{}", if sql.contains("-- the end") { "\n" } else { "" });
-            is_whole &= model.execute_batch(&sql).is_ok();
+            all_succeeded &= model.execute_batch(&sql).is_ok();
             script += &sql;
             script += gap;
         }
@@ -144,7 +144,7 @@ fn scripts_leave_what_they_leave_in_sqlite3() {
         let _ = (std::fs::remove_file(&ours), std::fs::remove_file(&stock));
         let stop = Stop::after(Duration::from_secs(600));
         let done = run(&mut Connection::open(&ours).unwrap(), script.as_bytes(), &stop);
-        if !is_whole || !model.is_autocommit() {
+        if !all_succeeded || !model.is_autocommit() {
             prop_assert!(done.is_err(), "{}", script);
             return Ok(());
         }
