@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use quinn::{RecvStream, SendStream};
+use quinn::{ReadError, RecvStream, SendStream, WriteError};
 
 use super::buffer::{Buffer, PREALLOCATE_BYTES};
 
@@ -32,6 +32,25 @@ impl From<crate::encode::Malformed> for FrameError {
     }
 }
 
+// quinn displays a lost connection as just "connection lost", so these two report its cause instead.
+impl From<ReadError> for FrameError {
+    fn from(error: ReadError) -> Self {
+        FrameError::Gone(match error {
+            ReadError::ConnectionLost(cause) => cause.to_string(),
+            other => other.to_string(),
+        })
+    }
+}
+
+impl From<WriteError> for FrameError {
+    fn from(error: WriteError) -> Self {
+        FrameError::Gone(match error {
+            WriteError::ConnectionLost(cause) => cause.to_string(),
+            other => other.to_string(),
+        })
+    }
+}
+
 /// Reads frames. All methods may be cancelled and called again without losing anything.
 pub(crate) struct FrameReader {
     stream: RecvStream,
@@ -54,7 +73,7 @@ impl FrameReader {
                 Ok(Some(chunk)) => self.buffer.push(&chunk.bytes, missing),
                 Ok(None) if self.buffer.is_empty() => return Ok(false),
                 Ok(None) => return Err(FrameError::Gone("stream ended within a frame".into())),
-                Err(e) => return Err(FrameError::Gone(e.to_string())),
+                Err(e) => return Err(FrameError::from(e)),
             }
         }
     }
@@ -107,7 +126,7 @@ pub(crate) fn framed(mut body: Vec<Bytes>) -> Vec<Bytes> {
 /// Writes a frame of few, small chunks.
 pub(crate) async fn write(stream: &mut SendStream, body: Vec<Bytes>) -> Result<(), FrameError> {
     let mut chunks = framed(body);
-    stream.write_all_chunks(&mut chunks).await.map_err(|e| FrameError::Gone(e.to_string()))
+    stream.write_all_chunks(&mut chunks).await.map_err(FrameError::from)
 }
 
 #[cfg(test)]
@@ -116,6 +135,16 @@ mod tests {
     use crate::net::endpoint::bind;
     use crate::net::tls::node_name;
     use crate::{ClusterKey, Peer, RaftConfig};
+
+    /// Regression: a failed request was logged as "connection lost: connection lost".
+    #[test]
+    fn a_lost_connection_is_reported_with_its_cause() {
+        let cause = quinn::ConnectionError::TimedOut;
+        let read = FrameError::from(ReadError::ConnectionLost(cause.clone()));
+        let write = FrameError::from(WriteError::ConnectionLost(cause.clone()));
+        assert_eq!(read.to_string(), cause.to_string());
+        assert_eq!(write.to_string(), cause.to_string());
+    }
 
     /// Regression: both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
     #[tokio::test]
