@@ -181,6 +181,10 @@ pub enum RequestError {
     /// Not sent: there is no such member, or no connection to it.
     #[error("unreachable: {0}")]
     Unreachable(String),
+    /// Not sent: the handshake failed on a certificate, so the node has a different cluster key. Only for requests by
+    /// address; a member with a different key is [`RequestError::Unreachable`].
+    #[error("handshake failed: {0}")]
+    KeyMismatch(String),
     /// Not sent: the node speaks an older protocol version, which lacks this request.
     #[error("it runs an earlier version of Quire, which can't do this; upgrade it")]
     Older,

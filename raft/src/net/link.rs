@@ -53,6 +53,13 @@ pub(crate) enum LinkError {
 
 impl From<LinkError> for RequestError {
     fn from(error: LinkError) -> Self {
+        if let LinkError::Connect { peer, cause, .. } = &error
+            && peer.as_str() == tls::ANY_NODE
+            && let ConnectError::Handshake(handshake) = &**cause
+            && tls::is_certificate_error(handshake)
+        {
+            return RequestError::KeyMismatch(error.to_string());
+        }
         RequestError::Unreachable(error.to_string())
     }
 }

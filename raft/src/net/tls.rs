@@ -131,6 +131,20 @@ impl Tls {
 /// The TLS alert for peers that have no protocol in common.
 const NO_APPLICATION_PROTOCOL: u8 = 120;
 
+/// The TLS alerts for a rejected certificate (RFC 8446, section 6.2): `bad_certificate` to `certificate_unknown`,
+/// `unknown_ca`, and `decrypt_error`, which rustls sends for a bad signature.
+const CERTIFICATE_ALERTS: [u8; 7] = [42, 43, 44, 45, 46, 48, 51];
+
+/// Whether a handshake failed because one side rejected the other's certificate.
+pub(crate) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
+    let code = match error {
+        quinn::ConnectionError::ConnectionClosed(close) => close.error_code,
+        quinn::ConnectionError::TransportError(error) => error.code,
+        _ => return false,
+    };
+    CERTIFICATE_ALERTS.iter().any(|&alert| code == quinn::TransportErrorCode::crypto(alert))
+}
+
 /// Describes a connection error, with the remedy for a version mismatch.
 pub(crate) fn describe_error(error: &quinn::ConnectionError) -> String {
     let versions = quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);

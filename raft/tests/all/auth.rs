@@ -262,7 +262,7 @@ async fn only_holders_of_the_key_get_a_response() {
     let other = start_with(other, Arc::default()).await.unwrap();
     let refused =
         other.raft.request_addr(&node.addr.to_string(), Bytes::from_static(b"hi"), TEST_TIMEOUT).await;
-    assert!(matches!(refused, Err(RequestError::Unreachable(_) | RequestError::Lost(_))), "{refused:?}");
+    assert!(matches!(refused, Err(RequestError::KeyMismatch(_))), "{refused:?}");
     other.raft.shutdown().await;
     node.raft.shutdown().await;
 }

@@ -115,7 +115,7 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Ent
     };
     for (address, response) in join_all(others.iter().map(|address| greet(*address))).await {
         match response {
-            Err(why) if is_of_another_key(&why) => {
+            Err(RequestError::KeyMismatch(_)) => {
                 return Err(EnterError::OtherCluster(address.to_string()));
             }
             Ok(PeerResponse::Hello { node_id, .. }) if node.raft_status().peers.contains_key(&node_id) => {}
@@ -126,10 +126,6 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Ent
         }
     }
     Ok(())
-}
-
-fn is_of_another_key(error: &RequestError) -> bool {
-    error.to_string().contains("certificate")
 }
 
 /// Lets the node take part in Raft.
@@ -194,7 +190,7 @@ async fn request_join_at(
             Ok(PeerResponse::Unavailable(why)) => info!(address, "not joined yet: {why}"),
             Ok(_) => {}
             Err(why) if logged_at.elapsed() > LOG_INTERVAL => {
-                let hint = if is_of_another_key(&why) {
+                let hint = if matches!(why, RequestError::KeyMismatch(_)) {
                     OTHER_KEY
                 } else {
                     "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
@@ -260,7 +256,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
                     let (address, response) = (address.clone(), Box::new(other));
                     return Err(EnterError::UnexpectedResponse { address, response });
                 }
-                Err(why) if is_of_another_key(&why) && logged_at.elapsed() > LOG_INTERVAL => {
+                Err(why @ RequestError::KeyMismatch(_)) if logged_at.elapsed() > LOG_INTERVAL => {
                     warn!(address, "not met yet: {why}{OTHER_KEY}");
                 }
                 Err(why) => debug!(address, "not met yet: {why}"),
