@@ -57,8 +57,8 @@ export async function moveTo(address, handoff) {
   const sheets = [...workspace.sheets].sort(
     (one, other) => Number(other.id === workspace.current) - Number(one.id === workspace.current),
   );
-  for (const past of [readRecent().slice(0, 100), []]) {
-    const packed = await pack({ ...handoff, sheets, past });
+  for (const recent of [readRecent().slice(0, 100), []]) {
+    const packed = await pack({ ...handoff, sheets, past: recent });
     if (packed.length <= MAX_URL_LENGTH) {
       location.assign(`${address}/console/${KEY}${packed}`);
       return true;
@@ -107,13 +107,13 @@ async function unpack(packed) {
       text: string(sheet?.text),
     })),
     past: list(found.past)
-      .filter((past) => typeof past?.sql === 'string')
-      .map((past) => ({
-        sql: past.sql,
-        database: string(past.database),
-        at: Number(past.at) || 0,
-        outcome: string(past.outcome),
-        isError: past.isError === true,
+      .filter((entry) => typeof entry?.sql === 'string')
+      .map((entry) => ({
+        sql: entry.sql,
+        database: string(entry.database),
+        at: Number(entry.at) || 0,
+        outcome: string(entry.outcome),
+        isError: entry.isError === true,
       })),
   };
 }

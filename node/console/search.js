@@ -1,4 +1,4 @@
-// The filters of History: their form, their place in the URL, and which commits they match.
+// The filters of History: their form, their encoding in the URL, and which commits they match.
 
 import { button, h } from './dom.js';
 

@@ -75,7 +75,7 @@ impl History {
     }
 
     /// Why this node has stopped, if it has diverged.
-    pub(crate) fn diverged(&self) -> Option<String> {
+    pub(crate) fn divergence_reason(&self) -> Option<String> {
         self.diverged.get().cloned()
     }
 

@@ -486,8 +486,8 @@ impl Raft {
 
     /// Why this node has stopped permanently, if it has committed entries that its cluster lacks. The caller must then
     /// leave its files as they are.
-    pub fn diverged(&self) -> Option<String> {
-        self.inner.history.diverged()
+    pub fn divergence_reason(&self) -> Option<String> {
+        self.inner.history.divergence_reason()
     }
 
     /// Describes the missing entries, while this node's log ends before an entry that it had acknowledged. The node
@@ -865,7 +865,7 @@ impl Raft {
 
     /// Why this node has stopped, where the core doesn't know the reason.
     fn failure(&self) -> Option<String> {
-        self.diverged().or_else(|| Some(format!("the log failed: {}", self.inner.log.failed()?)))
+        self.divergence_reason().or_else(|| Some(format!("the log failed: {}", self.inner.log.failed()?)))
     }
 
     pub(crate) async fn why_stopped(&self) -> String {

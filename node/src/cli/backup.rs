@@ -139,7 +139,7 @@ impl BackupTarget {
             AppPath::Ordinary(file) => Ok(BackupTarget::File(file)),
             AppPath::Interrupted { .. } => bail!("{shown} is being imported by quire run; name another file"),
             AppPath::Replicated { database, .. } => bail!(
-                "{shown} leads to the replicated database {}, and is what its app opens; name another file",
+                "{shown} links to the replicated database {}, and is what its app opens; name another file",
                 database.file_stem().unwrap_or_default().display()
             ),
         }

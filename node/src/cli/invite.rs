@@ -29,7 +29,11 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let store = client.get("/status?key=store")?;
     if store["cluster_id"] != hex(&key.cluster_id()) {
-        bail!("the node at {} is of another cluster than {}", client.address(), path.display());
+        bail!(
+            "the node at {} belongs to a different cluster than the key in {}",
+            client.address(),
+            path.display()
+        );
     }
     ensure!(
         store["key_generation"].as_u64().is_none_or(|generation| generation <= key.generation()),

@@ -26,7 +26,7 @@ pub(super) const STOP: Signal = Signal::SIGINT;
 /// State for the supervisor once the node has a leader, after `READY=1`.
 pub(super) const HAS_LEADER: &[u8] = b"X_QUIRE_LEADER=1";
 /// Prefix of a notification that carries a status line for the user.
-pub(super) const STATUS: &str = "STATUS=";
+pub(super) const STATUS_PREFIX: &str = "STATUS=";
 /// Minimum interval between two status lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between checks for a leader.
@@ -60,7 +60,7 @@ async fn report_restore(node: Arc<Node>) {
             .and_then(|now| now.clone());
         let Some(what) = next else { return };
         info!("{what}");
-        notify_supervisor(format!("{STATUS}{what}").as_bytes());
+        notify_supervisor(format!("{STATUS_PREFIX}{what}").as_bytes());
         tokio::time::sleep(PROGRESS_INTERVAL).await;
         reported = Some(what);
     }

@@ -16,7 +16,7 @@ pub(crate) enum FrameError {
     #[error("{0}")]
     Gone(String),
     /// This node lacks the content to restore an abridged append.
-    #[error("this node lacks the content to restore an abridged append")]
+    #[error("this node lacks the data that the leader omitted from an append request")]
     MissingContent,
 }
 

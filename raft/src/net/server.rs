@@ -176,7 +176,7 @@ impl Server {
         if from != peer {
             return Err(malformed(format!("the stream claims to be from node {from}")));
         }
-        if self.history.diverged().is_some() {
+        if self.history.divergence_reason().is_some() {
             return Err(gone(DIVERGED));
         }
         if self.abandoned.contains(&peer) && !matches!(kind, StreamKind::Request) {
@@ -211,7 +211,7 @@ impl Server {
         if claimed != peer {
             return Err(malformed(format!("the message claims to be from node {claimed}")));
         }
-        if self.history.diverged().is_some() {
+        if self.history.divergence_reason().is_some() {
             return Err(gone(DIVERGED));
         }
         let voters = &self.status.borrow().voters;

@@ -93,7 +93,7 @@ async fn restore_all_but_the_last(nodes: &mut Vec<Node>) -> Node {
 async fn assert_diverges(node: &Node, last: u64) -> Node {
     let node = node.restart().await;
     let why = tokio::time::timeout(TEST_TIMEOUT, node.raft.stopped()).await.unwrap();
-    assert_eq!(node.raft.diverged().as_ref(), Some(&why));
+    assert_eq!(node.raft.divergence_reason().as_ref(), Some(&why));
     assert!(
         why.contains(&format!(" to {last},")) && why.contains(&format!("quire remove {}", node.id)),
         "{why}"
@@ -211,7 +211,7 @@ async fn a_diverged_node_with_a_higher_term_does_not_take_the_lead() {
     // Its term may cause an election, if the first message that it gets shows no contradiction.
     write(&nodes, "new", 1).await;
     for node in &nodes {
-        assert_eq!(node.raft.diverged(), None);
+        assert_eq!(node.raft.divergence_reason(), None);
         assert!(node.machine.commands().iter().all(|command| command != "lost"));
     }
     shut_down(&nodes).await;
@@ -236,7 +236,7 @@ async fn a_candidate_whose_log_ends_before_a_committed_entry_gets_no_vote() {
     let elected =
         until("a leader", || both.iter().any(|node| node.raft.status().state == ServerState::Leader));
     assert!(tokio::time::timeout(SEVERAL_ELECTIONS_TIMEOUT, elected).await.is_err());
-    assert_eq!(both[1].raft.diverged(), None);
+    assert_eq!(both[1].raft.divergence_reason(), None);
     shut_down(&both).await;
 }
 

@@ -30,7 +30,7 @@ fn commands_accept_names_of_members_that_are_down() {
     test.make_leader(1);
     let http = &test.node(1).http;
     assert_eq!(get(http, "/nodes?timeout=100ms").json()["2"]["name"], "b");
-    for (node, why) in [("twin", "[3, 4] are all named"), ("c", "nor the name"), ("0", "no node id")] {
+    for (node, why) in [("twin", "[3, 4] are all named"), ("c", "nor the name"), ("0", "neither a node id")] {
         let output = quire_fails(&["remove", node, "--http-addr", http]);
         assert!(output.contains(why), "{output}");
     }
@@ -96,7 +96,7 @@ fn nodes_that_lose_their_disks_one_after_the_other_start_a_cluster() {
         restart_empty(&mut test, address);
     }
     test.wait("both nodes to try to join the survivor", || {
-        [4, 5].iter().all(|id| test.node(*id).log().contains("joining the cluster"))
+        [4, 5].iter().all(|id| test.node(*id).log().contains("joining another node's existing cluster"))
     });
     test.cluster.forget(1).unwrap();
     restart_empty(&mut test, &addresses[0]);

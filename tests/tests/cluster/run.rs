@@ -387,23 +387,23 @@ fn apps_with_the_same_file_name_do_not_share_a_database_by_accident() {
     text(&run(&blog, &["--name", "blog"]));
     assert_eq!(blog.join("db.sqlite3").canonicalize().unwrap(), database("blog"));
     // Each app keeps its database.
-    assert!(!text(&run(&blog, &[])).contains("leads to"));
-    assert!(!text(&run(&shop, &[])).contains("leads to"));
+    assert!(!text(&run(&blog, &[])).contains("links to"));
+    assert!(!text(&run(&shop, &[])).contains("links to"));
 
     // The app's directory was moved, then replaced by one without the file.
     let moved = machine.dir.path().join("moved");
     std::fs::rename(&shop, &moved).unwrap();
-    assert!(!text(&run(&moved, &[])).contains("leads to"));
+    assert!(!text(&run(&moved, &[])).contains("links to"));
     std::fs::remove_dir_all(&moved).unwrap();
     let shop = machine.app_dir("shop");
-    assert!(text(&run(&shop, &[])).contains("leads to the cluster's database db"));
+    assert!(text(&run(&shop, &[])).contains("links to the cluster's database db"));
     assert_eq!(stock(&shop.join("db.sqlite3"), "SELECT name FROM user").unwrap(), "Ann");
 
     // Released versions linked the second app to the first one's database, and left no record.
     let wiki = machine.app_dir("wiki");
     std::os::unix::fs::symlink(database("db"), wiki.join("db.sqlite3")).unwrap();
     assert!(text(&run(&wiki, &[])).contains("shop/db.sqlite3 does"));
-    assert!(!text(&run(&wiki, &[])).contains("leads to"));
+    assert!(!text(&run(&wiki, &[])).contains("links to"));
     // Two apps may share a database on request.
     std::fs::remove_file(wiki.join("db.sqlite3")).unwrap();
     refused(&run(&wiki, &[]));

@@ -129,7 +129,7 @@ fn a_rotation_revokes_the_old_key_while_clients_write() {
     let late = test.cluster.add().unwrap();
     test.node_mut(late).set_flags(&["--join", &old]);
     test.start_node(late);
-    test.wait("the old key to be refused", || test.node(late).log().contains("was it rotated"));
+    test.wait("the old key to be refused", || test.node(late).log().contains("was the key rotated"));
     test.kill(late);
     let new = invite(&test);
     test.node_mut(late).set_flags(&["--join", &new]);

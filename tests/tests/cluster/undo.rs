@@ -117,7 +117,7 @@ fn a_deletion_is_undone_and_later_changes_are_kept() {
     let sold = write(&["INSERT INTO goods VALUES (10, 'oil', 1)"]);
     write(&["INSERT INTO sales VALUES (10, 'thu')"]);
     let why = undoing.undo(&format!("from={}&to={sold}", sold - 1)).unwrap_err();
-    assert!(why.contains("rows of sales would refer to rows that aren't there"), "{why}");
+    assert!(why.contains("rows of sales would violate a foreign key"), "{why}");
     assert_eq!(undoing.undo(&format!("from={}&to={sold}&force", sold - 1)), Ok(vec!["goods: 1 0".into()]));
 
     // A dropped table is restored. An altered table is refused, unless the filter excludes it.
@@ -318,7 +318,7 @@ fn a_reverted_table_keeps_its_indexes_and_references_intact() {
     undoing.write(&["INSERT INTO search(search, rank) VALUES ('integrity-check', 1)", "DELETE FROM posts"]);
     assert!(revert("mail").body.contains("maintain the virtual table copies"));
     // Regression: an existing orphan masked the new one.
-    assert!(revert("tags").body.contains("rows of tagged would refer to rows that aren't there (1)"));
+    assert!(revert("tags").body.contains("rows of tagged would violate a foreign key (1)"));
 }
 
 /// Regression: the update arrived as deletions and insertions, and its undo revived a row that was deleted later.

@@ -172,7 +172,7 @@ fn pump_lines(stdout: ChildStdout, send: &Sender<String>) {
     }
 }
 
-/// A `sqlite3` that is fed statement by statement, and answers each with a line.
+/// A `sqlite3` that reads one statement at a time, and prints a line for each.
 struct Shell {
     child: Child,
     stdin: ChildStdin,

@@ -584,7 +584,7 @@ fn foreign_byte_order() {
 
 /// The holder reads the database file directly, ignoring the WAL.
 #[test]
-fn pages_of_the_file_are_read_past_the_wal() {
+fn pages_of_the_file_are_read_without_the_wal() {
     let mut pair = Pair::new(1024);
     pair.sql(SCHEMA);
     pair.sql(&insert(20, 600));

@@ -182,7 +182,7 @@ impl Heads {
     }
 
     /// Applies an entry that ends a large transaction without a commit.
-    pub fn void(&mut self, at: LogPosition, database: DbId, id: TxnId) {
+    pub fn void_transaction(&mut self, at: LogPosition, database: DbId, id: TxnId) {
         self.advance(at);
         if let Some(head) = self.table.heads.get_mut(&database).filter(|_| at.index > self.restored) {
             head.runs.void(id);

@@ -403,7 +403,7 @@ pub async fn stop(node: &Arc<Node>) {
     info!("stopping");
     let until = tokio::time::Instant::now() + node.config().archive_stop;
     node.set_stopping();
-    if node.raft().diverged().is_some() {
+    if node.raft().divergence_reason().is_some() {
         // No other node has this history, so don't checkpoint, purge or upload. Startup rebuilds the WALs from
         // the log: let that replay finish, so that the operator finds all commits in the files.
         let databases = node.registry().open_databases();

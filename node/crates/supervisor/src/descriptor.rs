@@ -2,7 +2,7 @@
 
 use super::Supervisor;
 use super::database::WriteOffset;
-use super::filter::{LOCK_COMMANDS, ON_THIRD_ARGUMENT};
+use super::filter::{LOCK_COMMANDS, THIRD_ARG_FD_CALLS};
 use super::kernel::SyscallReply;
 use super::notification::Notification;
 use super::open::log_refused_copy;
@@ -29,7 +29,7 @@ impl Supervisor {
         call: libc::c_long,
     ) -> io::Result<SyscallReply> {
         let (_, args) = notification.call();
-        let number = args[if ON_THIRD_ARGUMENT.contains(&call) { 2 } else { 0 }] as u32;
+        let number = args[if THIRD_ARG_FD_CALLS.contains(&call) { 2 } else { 0 }] as u32;
         let known = self.find_process(notification.thread());
         let tracked = known.and_then(|process| Some((process.tracked(number)?, process)));
         let (process, open) = match (tracked, call) {

@@ -41,7 +41,7 @@ const ON_DESCRIPTOR: &[c_long] = &[
     libc::SYS_dup2,
 ];
 /// Calls that write to the descriptor in their third argument.
-pub(super) const ON_THIRD_ARGUMENT: [c_long; 2] = [libc::SYS_copy_file_range, libc::SYS_splice];
+pub(super) const THIRD_ARG_FD_CALLS: [c_long; 2] = [libc::SYS_copy_file_range, libc::SYS_splice];
 
 /// The end of the lowest range, if the program's limit isn't lower. The kernel sizes a process's descriptor
 /// table by its highest number, and copies it at each fork.
@@ -170,7 +170,7 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
     intercept(ON_DESCRIPTOR, &[reserved]);
     intercept(&[libc::SYS_fcntl], &[reserved, Test::OneOf(1, &[&LOCK_COMMANDS[..], &DUP_COMMANDS].concat())]);
     intercept(&[libc::SYS_ioctl], &[reserved, Test::OneOf(1, &CLONE_IOCTLS)]);
-    intercept(&ON_THIRD_ARGUMENT, &[Test::Within(2, numbers)]);
+    intercept(&THIRD_ARG_FD_CALLS, &[Test::Within(2, numbers)]);
     intercept(&[libc::SYS_close_range], &[Test::AtLeast(1, numbers.lowest().start)]);
     intercept(&[libc::SYS_openat], &[Test::AnyBit(2, WRITES)]);
     intercept(&[libc::SYS_openat2], &[]);
@@ -257,7 +257,7 @@ mod tests {
             for call in [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat] {
                 assert!(!intercepts(call, [number, lock, 0, 0]), "call {call} on {number}");
             }
-            for call in ON_THIRD_ARGUMENT {
+            for call in THIRD_ARG_FD_CALLS {
                 assert_eq!(intercepts(call, [5, 0, number, 0]), expected, "call {call} on {number}");
                 assert!(!intercepts(call, [number, 0, 5, 0]), "call {call} on {number}");
             }

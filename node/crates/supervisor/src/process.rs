@@ -56,8 +56,8 @@ impl OpenFile {
 #[derive(Clone)]
 pub(super) enum TrackedFd {
     File(Arc<OpenFile>),
-    /// The gate lock of a database, which the program must not close. After the database is closed, the next gate lock
-    /// reuses the number.
+    /// The descriptor of a database's gate lock, which the program must not close. Once the database is closed, the
+    /// next gate lock reuses the descriptor number.
     Gate(Weak<SupervisedDb>),
     /// The [`tether`], which the program must not close either.
     Tether,

@@ -51,7 +51,7 @@ pub(super) struct FeedNodes {
 }
 
 impl FeedNodes {
-    /// The nodes that a command's flag names, separated by commas.
+    /// Parses the comma-separated node addresses of `--http-addr`.
     pub(super) fn named(args: &ClientArgs) -> anyhow::Result<FeedNodes> {
         let mut named = args.http_addr.split(',');
         let first = named.next().unwrap_or_default().to_owned();

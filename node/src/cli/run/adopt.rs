@@ -172,7 +172,7 @@ impl Databases {
     fn check_own(&self, database: &Path) -> anyhow::Result<()> {
         if database.parent() != Some(&*self.directory) {
             let (shown, other) = (database.display(), database.ancestors().nth(2).unwrap_or(database));
-            bail!("it leads to {shown}, a database of another node: use --data-dir {}", other.display());
+            bail!("it links to {shown}, a database of another node: use --data-dir {}", other.display());
         }
         Ok(())
     }
@@ -185,13 +185,13 @@ impl Databases {
         let (is_new, shown) = (target.record(), file.display());
         match name {
             Some(name) if name != found => note!(
-                "{shown} leads to the database {found}, not to {name}. If it is to lead there, remove this link first"
+                "{shown} links to the database {found}, not to {name}. To use {name}, remove this link first"
             ),
             Some(_) => {}
             None => {
                 if let Some(other) = is_new.then(|| target.other()).flatten() {
                     note!(
-                        "{shown} leads to the database {found}, as {} does. If this app is to have one of its own, \
+                        "{shown} links to the database {found}, as {} does. If this app is to have one of its own, \
                          remove this link, and use --name",
                         other.display()
                     );
@@ -272,15 +272,15 @@ impl Databases {
                 drop(claimed);
                 if is_to_create {
                     note!(
-                        "{shown} leads to the database {name}, which the app creates when it opens that file"
+                        "{shown} links to the database {name}, which the app creates when it opens that file"
                     );
                 } else if !has_content {
-                    note!("{shown} leads to the new database {name}");
+                    note!("{shown} links to the new database {name}");
                 } else if may_share {
-                    note!("{shown} leads to the cluster's database {name}");
+                    note!("{shown} links to the cluster's database {name}");
                 } else {
                     note!(
-                        "{shown} leads to the cluster's database {name}. If that is another app's, remove this link, and \
+                        "{shown} links to the cluster's database {name}. If that is another app's, remove this link, and \
                          give the file a database of its own with --name"
                     );
                 }

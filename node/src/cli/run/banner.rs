@@ -5,13 +5,13 @@ use crate::args::RunArgs;
 use quire_node_core::apps::{NodeSummary, printable};
 use std::path::Path;
 
-const TWO_VOTERS: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \
+const TWO_VOTERS_WARNING: &str = "warning: two nodes tolerate no failure: if either dies, writes stop, and so does an app under \
                           --single. Add a third on any small machine; it needs about 55 MB of memory and no app. Run \
                           `quire invite` here, and there the command that it prints, with --raft-addr ITS_ADDRESS:4002";
 
 pub(super) struct Banner {
     is_quiet: bool,
-    /// The first line, until it is printed.
+    /// The list of databases for the first line; `None` once it has been printed.
     databases: Option<String>,
     /// The number of voters in the last summary.
     voters: usize,
@@ -54,7 +54,7 @@ impl Banner {
             && std::mem::replace(&mut self.voters, voters) != 2
             && voters == 2
         {
-            lines.push(TWO_VOTERS.into());
+            lines.push(TWO_VOTERS_WARNING.into());
         }
         lines
     }

@@ -96,7 +96,7 @@ impl Catalog {
         self.0.prepare_cached("SELECT 1 FROM databases WHERE name = ?")?.exists([name])
     }
 
-    /// Puts a database at a path, which must be free, or takes it out of the directory.
+    /// Records a database's path, which no other database may have. `None` removes it from the directory.
     pub(super) fn set(&self, name: &str, path: Option<&Path>) -> rusqlite::Result<()> {
         let upsert = "INSERT INTO databases VALUES (?1, CAST(?2 AS TEXT)) ON CONFLICT (name) DO UPDATE SET path = excluded.path";
         self.0.execute(upsert, (name, path.map(|path| path.as_os_str().as_bytes()))).map(drop)

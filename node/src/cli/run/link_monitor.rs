@@ -105,7 +105,7 @@ impl Watched {
             users.first().map_or_else(String::new, |user| format!(", which {user} has open"))
         };
         match &self.reported {
-            LinkState::Database => format!("{shown} leads to the database {name} again"),
+            LinkState::Database => format!("{shown} links to the database {name} again"),
             LinkState::Missing => format!(
                 "ATTENTION: {shown} was removed. It led to the database {name}; what the app creates there now is NOT REPLICATED. \
                  Start this command again, and it leads there again"
@@ -119,7 +119,7 @@ impl Watched {
             ),
             LinkState::Other(other) => {
                 format!(
-                    "ATTENTION: {shown} leads to {} now, and not to the database {name} any more",
+                    "ATTENTION: {shown} links to {} now, and not to the database {name} any more",
                     other.display()
                 )
             }
@@ -165,7 +165,7 @@ mod tests {
         );
         expect(
             &|| std::fs::write(side_path(&node.join("app.db")), "").unwrap(),
-            "leads to the database app again",
+            "links to the database app again",
         );
         expect(&|| std::fs::remove_file(&app).unwrap(), "was removed");
         expect(&|| std::fs::write(&app, "restored").unwrap(), "app.db --db app --force");

@@ -227,7 +227,7 @@ impl NodeProcess {
                     b"READY=1" if needs_leader => {}
                     b"READY=1" => deadline = Some(Instant::now() + LEADER_TIMEOUT),
                     super::super::node::HAS_LEADER => return Ok(()),
-                    other => if let Some(line) = other.strip_prefix(super::super::node::STATUS.as_bytes()) {
+                    other => if let Some(line) = other.strip_prefix(super::super::node::STATUS_PREFIX.as_bytes()) {
                         hint = None;
                         note!("{}", String::from_utf8_lossy(line));
                     },

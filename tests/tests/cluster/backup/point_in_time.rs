@@ -122,7 +122,7 @@ fn revert_tables(address: &str, good: &str) {
     refused(&["words"], "virtual table");
     refused(&["words_data"], "virtual table");
     // One line refers to an order that was inserted later.
-    refused(&["orders"], "rows of lines would refer to rows that aren't there (1)");
+    refused(&["orders"], "rows of lines would violate a foreign key (1)");
     assert_eq!(rows(address, "SELECT count(*) FROM orders"), json!([[2]]), "nothing was changed");
 
     let arguments = [revert(&["Orders"]), vec!["--force".into()]].concat();

@@ -87,7 +87,7 @@ fn a_replaced_database_is_reported_and_usable() {
     // Quire's own commands refuse to replace the link.
     let quire = |arguments: &[&str]| machine.quire(&dir, arguments).output().unwrap();
     let text = refused(&quire(&["backup", "app.db", "--db", "app", "--force"]));
-    assert!(text.contains("leads to the replicated database app"), "{text}");
+    assert!(text.contains("links to the replicated database app"), "{text}");
     let archive = format!("file://{}", dir.join("archive").display());
     std::fs::create_dir(dir.join("archive")).unwrap();
     let text = refused(&quire(&["restore", "--from", &archive, "--force", "app.db"]));

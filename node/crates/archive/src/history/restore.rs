@@ -58,8 +58,9 @@ struct Target {
     folder: Folder,
     /// The target entry.
     through: u64,
-    /// The final path, the temporary path, and the path of the progress file.
+    /// The final path of the restored file.
     path: PathBuf,
+    /// The file's temporary path until the restore is complete.
     partial: PathBuf,
     progress_path: PathBuf,
     file: std::fs::File,

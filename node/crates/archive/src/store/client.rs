@@ -16,7 +16,8 @@ use std::time::Duration;
 
 /// A read that receives nothing for this long is retried.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Limits of the client's own retries after transient errors. They must be short, as it signs a request only once.
+/// How long the object store client retries after transient errors. Keep it short: retries reuse the request's
+/// signature, which expires.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(70);
 const MAX_RETRIES: usize = 5;
 

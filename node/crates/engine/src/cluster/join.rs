@@ -276,7 +276,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
             {
                 return Ok(());
             }
-            info!("joining the cluster that another node has; that takes a majority of its voters");
+            info!("joining another node's existing cluster; this requires a majority of its voters");
             // A cluster without a quorum admits no node, and its last nodes may lose their disks, too.
             match timeout(JOIN_ROUND_TIMEOUT, join_cluster(node, addresses, voter)).await {
                 Ok(joined) => return joined,

@@ -30,7 +30,7 @@ const MAX_IDLE: usize = 8;
 const MAX_REPLAY: u64 = 256 << 20;
 /// The delay after a checkpoint that a reader or another checkpoint has prevented.
 const BLOCKED_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The delay after a checkpoint that failed: a full disk is not emptied in a second.
+/// The retry delay after a failed checkpoint. It is long because causes such as a full disk persist.
 const FAILED_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// How long checkpoints on request wait for readers and other checkpoints, for all databases together.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -60,7 +60,7 @@ pub(crate) async fn verify(node: Arc<Node>) {
         }
         for id in due.into_iter().take(BATCH) {
             let first = attempts.get(&id).map_or_else(clock::now, |(first, _)| *first);
-            if poll(&node, id, clock::since(first) >= ABSTENTION_TIMEOUT).await.is_some() {
+            if try_verify_head(&node, id, clock::since(first) >= ABSTENTION_TIMEOUT).await.is_some() {
                 attempts.remove(&id);
             } else {
                 let backoff = (clock::since(first) / 4).clamp(RETRY_BACKOFF, POLL_INTERVAL);
@@ -73,7 +73,7 @@ pub(crate) async fn verify(node: Arc<Node>) {
 }
 
 /// Makes one attempt at verifying a head.
-async fn poll(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<()> {
+async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) -> Option<()> {
     let (status, since) = (node.raft_status(), node.dispatched_index());
     let seed = node.context().heads().get(id)?.last;
     if seed > since {

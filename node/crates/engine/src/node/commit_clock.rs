@@ -133,12 +133,12 @@ impl CommitClock {
         if before.abs_diff(behind) > SKEW_WARNING_MS {
             let seconds = behind.abs() / 1000;
             match behind / 1000 {
-                0 => warn!("this node's clock agrees with those of most nodes again"),
+                0 => warn!("this node's clock agrees with the majority of nodes again"),
                 1.. => warn!(
-                    "this node's clock is {seconds} s behind those of most nodes; the log has their time"
+                    "this node's clock is {seconds} s behind the majority of nodes; commit timestamps use the majority's time"
                 ),
                 _ => warn!(
-                    "this node's clock is {seconds} s ahead of those of most nodes; the log has their time"
+                    "this node's clock is {seconds} s ahead of the majority of nodes; commit timestamps use the majority's time"
                 ),
             }
         }

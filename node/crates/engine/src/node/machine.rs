@@ -255,7 +255,7 @@ impl Machine {
                 }
                 Ok(Command::Void { database, transaction }) => {
                     self.registry.dispatch(database, state.dispatched, |heads| {
-                        heads.void(position, database, transaction);
+                        heads.void_transaction(position, database, transaction);
                         Entry::Void { index: position.index }
                     });
                 }

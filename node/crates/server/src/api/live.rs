@@ -173,7 +173,7 @@ async fn begin(
         ));
     }
     if params.get("key").is_some() {
-        return Err("key: needs to=now, as it is looked for in the archive".into());
+        return Err("key: needs to=now, as it is searched for in the archive".into());
     }
     let index = |text: &str| {
         text.parse::<u64>()

@@ -36,7 +36,7 @@ pub(crate) struct Throttle {
 fn network(address: IpAddr) -> u64 {
     match address.to_canonical() {
         IpAddr::V4(v4) => u64::from(u32::from(v4)),
-        // The first 64 bits; none that is in use is as small as an IPv4 address.
+        // The /64 prefix. Allocated prefixes exceed 32 bits, so they can't collide with an IPv4 address.
         IpAddr::V6(v6) => (u128::from(v6) >> 64) as u64,
     }
 }

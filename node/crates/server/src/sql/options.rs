@@ -15,7 +15,7 @@ const LINEARIZABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How fresh a read must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Level {
-    /// This node's state.
+    /// Reads the local replica, which may be stale.
     None,
     /// The leader's state, without a confirmation.
     Weak,

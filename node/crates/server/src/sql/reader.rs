@@ -378,7 +378,7 @@ impl Readers {
             };
             let mut last = None;
             if attach_stop(&shared, pooled.guard.cancelled()) {
-                if request.kind == Kind::Request && writes(&pooled, &request, &readers.source) {
+                if request.kind == Kind::Request && is_write(&pooled, &request, &readers.source) {
                     let _ = first.send(Err(ReadError::Writes));
                 } else {
                     let (guard, slow) = (pooled.guard.clone(), readers.slow.clone());
@@ -427,7 +427,7 @@ impl<'a> Runner<'a> {
 }
 
 /// Whether a statement of a request writes, or depends on one that does.
-fn writes(pooled: &PooledConnection, request: &Request, source: &Source) -> bool {
+fn is_write(pooled: &PooledConnection, request: &Request, source: &Source) -> bool {
     pooled.guard.enter(SqlOrigin::Shared, None);
     let writes = request.statements.iter().any(|s| match pooled.connection.prepare_cached(&s.sql) {
         Ok(statement) => !statement.readonly(),

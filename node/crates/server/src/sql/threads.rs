@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinHandle;
 
-/// Each thread takes four file descriptors. Slow SQL runs on other threads.
+/// The maximum number of HTTP threads. Each uses four file descriptors; slow SQL runs on separate threads.
 const MAX_THREADS: usize = 32;
 
 /// The threads, which run until the process ends.

@@ -4,9 +4,9 @@ use quire_vfs::format::checksum::DbChecksum;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Verification {
-    /// The entry at which it was made.
+    /// The log index of the verification entry.
     pub index: u64,
-    /// The last entry of this database then.
+    /// The index of the database's last entry at that point.
     pub last_index: u64,
     pub checksum: DbChecksum,
     pub pages: u32,

@@ -35,7 +35,7 @@ use std::sync::Arc;
 const MAGIC: &[u8; 8] = b"QUIREINC";
 const VERSION: u32 = 1;
 const HEADER_SIZE: usize = 48;
-const RECORDS_AT: u64 = 64;
+const RECORDS_OFFSET: u64 = 64;
 const RECORD_HEADER: usize = 8;
 const SEAL_FIXED: usize = 56;
 
@@ -107,7 +107,7 @@ fn encode_header(id: DbId, page_size: PageSize, seal: u64) -> [u8; HEADER_SIZE] 
 fn decode_header(bytes: &[u8], id: DbId, page_size: PageSize) -> Option<u64> {
     let bytes = bytes.get(..HEADER_SIZE)?;
     let seal = u64_at(bytes, 24);
-    let may_be = seal == 0 || seal >= RECORDS_AT;
+    let may_be = seal == 0 || seal >= RECORDS_OFFSET;
     (may_be && bytes == encode_header(id, page_size, seal)).then_some(seal)
 }
 
@@ -161,7 +161,7 @@ impl Staging {
         let size = record_size(self.page_size);
         let mut record = vec![0; size as usize];
         loop {
-            let at = RECORDS_AT + u64::from(self.records) * size;
+            let at = RECORDS_OFFSET + u64::from(self.records) * size;
             match self.file.read_exact_at(&mut record, at) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return self.file.set_len(at),
@@ -192,7 +192,7 @@ impl Staging {
     }
 
     pub(crate) fn stage(&mut self, page: PageNo, image: &[u8]) -> Result<(), DbError> {
-        let at = RECORDS_AT + u64::from(self.records) * record_size(self.page_size);
+        let at = RECORDS_OFFSET + u64::from(self.records) * record_size(self.page_size);
         self.image.clear();
         self.image.extend_from_slice(&page.0.to_le_bytes());
         self.image.extend_from_slice(&record_crc(page, image).to_le_bytes());
@@ -220,7 +220,7 @@ impl Staging {
             let expected = target.checksum;
             return Err(DbError::Diverged { path, index, found: DbChecksum(found), expected });
         }
-        let at = RECORDS_AT + u64::from(self.records) * record_size(self.page_size);
+        let at = RECORDS_OFFSET + u64::from(self.records) * record_size(self.page_size);
         let mut seal = Vec::with_capacity(SEAL_FIXED + 4 * self.records as usize + 8 * hashes.len() + 4);
         let p = target.position;
         for word in [p.term, p.leader, p.index, target.as_of, target.base, target.checksum.0] {
@@ -288,7 +288,7 @@ impl Incoming {
         let (count, records) = (u32_at(body, 48) as usize, u32_at(body, 52) as usize);
         let numbers_end = SEAL_FIXED + 4 * records;
         if body.len() != numbers_end + 8 * count
-            || seal_at != RECORDS_AT + records as u64 * record_size(page_size)
+            || seal_at != RECORDS_OFFSET + records as u64 * record_size(page_size)
         {
             return Err(err(48, "its counts don't fit its size"));
         }
@@ -298,7 +298,7 @@ impl Incoming {
             // 0: there is a later record of the same page.
             let page = PageNo(u32_at(body, SEAL_FIXED + 4 * record));
             if page.0 > 0 && page.0 as usize <= count {
-                let at = RECORDS_AT + record as u64 * record_size(page_size);
+                let at = RECORDS_OFFSET + record as u64 * record_size(page_size);
                 pages.insert(page, at as usize + RECORD_HEADER);
             }
         }
@@ -341,7 +341,7 @@ impl Incoming {
             None => Ok(()),
             Some((page, _)) => {
                 let reason = format!("page {page} is corrupt");
-                let error = FormatError { what: "incoming state", offset: RECORDS_AT, reason };
+                let error = FormatError { what: "incoming state", offset: RECORDS_OFFSET, reason };
                 Err(DbError::Format { path: self.path.clone(), error })
             }
         }
@@ -461,7 +461,7 @@ mod tests {
     fn a_seal_offset_within_the_header_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let db = dir.path().join("a.db");
-        for seal in [1, 8, RECORDS_AT - 1] {
+        for seal in [1, 8, RECORDS_OFFSET - 1] {
             std::fs::write(incoming_path(&db), encode_header(ID, size(), seal)).unwrap();
             assert!(Incoming::find(&db, ID, size()).unwrap().is_none(), "{seal}");
             let mut staging = Staging::open(&db, ID, size()).unwrap();
@@ -487,7 +487,7 @@ mod tests {
         let (file, cut) = Staging::unseal(&incoming_path(&db), ID, size()).unwrap();
         assert!(Incoming::find(&db, ID, size()).unwrap().is_none(), "it is unsealed");
         let cut = cut.unwrap();
-        assert!(cut > RECORDS_AT && cut < file.metadata().unwrap().len());
+        assert!(cut > RECORDS_OFFSET && cut < file.metadata().unwrap().len());
         file.set_len(cut).unwrap();
         drop(file);
         assert!(Incoming::find(&db, ID, size()).unwrap().is_none());
@@ -522,7 +522,7 @@ mod tests {
                 Err(_) => false,
             };
             // Only unread bytes may change unnoticed: the padding, and the record header that is used for resuming.
-            let unread = (HEADER_SIZE..RECORDS_AT as usize + RECORD_HEADER).contains(&at);
+            let unread = (HEADER_SIZE..RECORDS_OFFSET as usize + RECORD_HEADER).contains(&at);
             assert_eq!(ok, unread, "byte {at}");
         }
         // Sealed but not installed: the staged pages are kept for the next transfer.

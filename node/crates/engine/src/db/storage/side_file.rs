@@ -52,19 +52,21 @@ const VERSION: u32 = 3;
 /// The oldest version that is read.
 const VERSION_2: u32 = 2;
 const HEADER_SIZE: usize = 40;
-const SLOT_AT: [u64; 2] = [512, 1024];
+const SLOT_OFFSETS: [u64; 2] = [512, 1024];
 const SLOT_SIZE: usize = 120;
 const SLOT_SIZE_V2: usize = 76;
-const SCRUB_AT: u64 = 1536;
+const SCRUB_OFFSET: u64 = 1536;
 const SCRUB_SIZE: usize = 20;
-const RING_AT: u64 = 2048;
+const RING_OFFSET: u64 = 2048;
 const RING_STRIDE: u64 = 128;
 const RING_SIZE: usize = 60;
 /// How many publications are recorded.
 pub(crate) const RING_LEN: u64 = 16;
-const HASHES_AT: u64 = 4096;
-const _: () = assert!(RING_AT + RING_STRIDE * RING_LEN == HASHES_AT);
-const _: () = assert!(SCRUB_AT + SCRUB_SIZE as u64 <= RING_AT && SCRUB_AT >= SLOT_AT[1] + SLOT_SIZE as u64);
+const HASHES_OFFSET: u64 = 4096;
+const _: () = assert!(RING_OFFSET + RING_STRIDE * RING_LEN == HASHES_OFFSET);
+const _: () = assert!(
+    SCRUB_OFFSET + SCRUB_SIZE as u64 <= RING_OFFSET && SCRUB_OFFSET >= SLOT_OFFSETS[1] + SLOT_SIZE as u64
+);
 
 /// The state that a checkpoint has made durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -315,9 +317,9 @@ impl SideFile {
         let new = beside(&path, "-new");
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&new);
         let file = file.map_err(DbError::io(&path, "creating it"))?;
-        let mut image = vec![0; HASHES_AT as usize];
+        let mut image = vec![0; HASHES_OFFSET as usize];
         image[..HEADER_SIZE].copy_from_slice(&encode_header(id, hashes.page_size()));
-        let slot = SLOT_AT[1] as usize;
+        let slot = SLOT_OFFSETS[1] as usize;
         image[slot..slot + SLOT_SIZE].copy_from_slice(&encode_slot(1, durable));
         image.extend(hashes.as_slice().iter().flat_map(|hash| hash.to_le_bytes()));
         file.write_all_at(&image, 0).map_err(DbError::io(&path, "writing it"))?;
@@ -362,7 +364,7 @@ impl SideFile {
 
     /// Records the progress of the background scrub; not synced.
     pub(crate) fn set_scrub_mark(&self, mark: ScrubMark) -> Result<(), DbError> {
-        let written = self.file.write_all_at(&encode_scrub(mark), SCRUB_AT);
+        let written = self.file.write_all_at(&encode_scrub(mark), SCRUB_OFFSET);
         written.map_err(DbError::io(&self.path, "recording the scrub's progress"))
     }
 
@@ -376,7 +378,7 @@ impl SideFile {
         let path = side_path(database);
         let file = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
         let mut bytes = Vec::new();
-        file.take(HASHES_AT).read_to_end(&mut bytes).map_err(DbError::io(&path, "reading it"))?;
+        file.take(HASHES_OFFSET).read_to_end(&mut bytes).map_err(DbError::io(&path, "reading it"))?;
         check_version(&path, &bytes)?;
         let fixed = decode_fixed(&bytes, id, page_size);
         let Fixed { durable, records, scrub, .. } = fixed.map_err(|error| DbError::Format { path, error })?;
@@ -392,7 +394,7 @@ impl SideFile {
             self.upgrade = None;
         }
         let sequence = self.slot_sequence + 1;
-        let at = SLOT_AT[(sequence % 2) as usize];
+        let at = SLOT_OFFSETS[(sequence % 2) as usize];
         let slot = encode_slot(sequence, durable);
         self.file.write_all_at(&slot, at).map_err(DbError::io(&self.path, "writing it"))?;
         self.sync()?;
@@ -405,7 +407,7 @@ impl SideFile {
     pub(crate) fn write_hashes(&self, hashes: &[(PageNo, u64)]) -> Result<(), DbError> {
         for run in hashes.chunk_by(|a, b| b.0.0 == a.0.0 + 1) {
             let bytes: Vec<u8> = run.iter().flat_map(|(_, hash)| hash.to_le_bytes()).collect();
-            let at = HASHES_AT + 8 * (u64::from(run[0].0.0) - 1);
+            let at = HASHES_OFFSET + 8 * (u64::from(run[0].0.0) - 1);
             self.file.write_all_at(&bytes, at).map_err(DbError::io(&self.path, "writing hashes"))?;
         }
         self.sync()
@@ -413,7 +415,7 @@ impl SideFile {
 
     pub(crate) fn read_hash(&self, page: PageNo) -> Result<u64, DbError> {
         let mut hash = [0; 8];
-        let at = HASHES_AT + 8 * (u64::from(page.0).saturating_sub(1));
+        let at = HASHES_OFFSET + 8 * (u64::from(page.0).saturating_sub(1));
         self.file.read_exact_at(&mut hash, at).map_err(DbError::io(&self.path, "reading a hash"))?;
         Ok(u64::from_le_bytes(hash))
     }
@@ -445,7 +447,7 @@ impl SideFile {
     }
 
     fn write_record(&self, record: &Record) -> Result<(), DbError> {
-        let at = RING_AT + RING_STRIDE * (self.ring_sequence % RING_LEN);
+        let at = RING_OFFSET + RING_STRIDE * (self.ring_sequence % RING_LEN);
         let bytes = encode_record(self.ring_sequence, record);
         self.file.write_all_at(&bytes, at).map_err(DbError::io(&self.path, "recording a publication"))
     }
@@ -467,15 +469,15 @@ fn decode_fixed(bytes: &[u8], id: DbId, page_size: PageSize) -> Result<Fixed, Fo
         let reason = format!("it belongs to database {found_id} with pages of {found_size} bytes");
         return Err(err(12, format!("{reason}, not to {id} with {page_size}")));
     }
-    let slots = SLOT_AT.iter().filter_map(|&at| decode_slot(bytes.get(at as usize..)?));
+    let slots = SLOT_OFFSETS.iter().filter_map(|&at| decode_slot(bytes.get(at as usize..)?));
     let (slot_sequence, durable) = slots
         .max_by_key(|(sequence, _)| *sequence)
-        .ok_or_else(|| err(SLOT_AT[0], "neither durable slot is valid".into()))?;
+        .ok_or_else(|| err(SLOT_OFFSETS[0], "neither durable slot is valid".into()))?;
     let mut records: Vec<_> = (0..RING_LEN)
-        .filter_map(|n| decode_record(bytes.get((RING_AT + n * RING_STRIDE) as usize..)?))
+        .filter_map(|n| decode_record(bytes.get((RING_OFFSET + n * RING_STRIDE) as usize..)?))
         .collect();
     records.sort_by_key(|(sequence, _)| *sequence);
-    let scrub = decode_scrub(bytes.get(SCRUB_AT as usize..).unwrap_or_default());
+    let scrub = decode_scrub(bytes.get(SCRUB_OFFSET as usize..).unwrap_or_default());
     Ok(Fixed { slot_sequence, durable, records, scrub })
 }
 
@@ -488,8 +490,8 @@ pub(crate) fn decode(
     let err = |offset: u64, reason: String| FormatError { what: "side file", offset, reason };
     let Fixed { slot_sequence, durable, records, scrub } = decode_fixed(bytes, id, page_size)?;
     let ring_sequence = records.last().map_or(0, |(sequence, _)| *sequence);
-    let end = (HASHES_AT + 8 * u64::from(durable.pages)) as usize;
-    let array = bytes.get(HASHES_AT as usize..end);
+    let end = (HASHES_OFFSET + 8 * u64::from(durable.pages)) as usize;
+    let array = bytes.get(HASHES_OFFSET as usize..end);
     let array =
         array.ok_or_else(|| err(bytes.len() as u64, format!("{} page hashes are missing", durable.pages)))?;
     let hashes = PageHashes::from_hashes(page_size, array.chunks_exact(8).map(|c| u64_at(c, 0)).collect());
@@ -499,7 +501,7 @@ pub(crate) fn decode(
             hashes.checksum(),
             durable.checksum
         );
-        return Err(err(HASHES_AT, reason));
+        return Err(err(HASHES_OFFSET, reason));
     }
     let records = records.into_iter().map(|(_, record)| record).collect();
     Ok((slot_sequence, ring_sequence, Contents { durable, records, scrub, hashes }))

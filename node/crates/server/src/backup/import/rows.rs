@@ -1,8 +1,8 @@
-//! Rows of a text with separators between the columns, as RFC 4180 has them: a field in double quotes may hold separators,
-//! line ends, and double quotes, which are doubled. What `quire shell` prints as CSV is read back as it was.
+//! Parses delimited text (RFC 4180). A quoted field may contain separators, newlines and doubled quotes. The CSV
+//! output of `quire shell` round-trips.
 //!
-//! It has its own parser, as quotes distinguish an empty text from NULL, and crates for CSV don't report
-//! them.
+//! The parser is hand-written because quoting distinguishes an empty string from NULL, and CSV crates don't report
+//! whether a field was quoted.
 
 use super::dialect::TextDialect;
 use crate::backup::script::MAX_STATEMENT;

@@ -37,7 +37,7 @@ use quire_node_rowdiff::RowsError;
 
 /// The schema name of the state that is restored.
 pub(crate) const EARLIER: &str = "was";
-/// The schema name of the state after the changes that are undone.
+/// The schema name under which the state at the end of the undone range is attached.
 pub(crate) const UNTIL: &str = "until";
 const MAIN: &str = "main";
 
@@ -121,7 +121,7 @@ pub(crate) enum RevertError {
     )]
     Object { kind: String, name: String, error: rusqlite::Error },
     #[error(
-        "rows of {child} would refer to rows that aren't there ({count}); include {child} and {parent}, or force the change"
+        "rows of {child} would violate a foreign key ({count}); include {child} and {parent}, or force the change"
     )]
     Orphans { child: String, parent: String, count: u64 },
     #[error(
@@ -142,7 +142,7 @@ pub(crate) enum RevertError {
     )]
     Maintained(String),
     #[error(
-        "the full-text index {0} didn't match its content before, and wouldn't afterwards; undo with a table filter so \
+        "the full-text index {0} is already out of sync with its content, and would stay so; undo with a table filter so \
          that triggers fire, or force the change, which indexes every row"
     )]
     PartialIndex(String),

@@ -113,8 +113,9 @@ pub(crate) fn undo(
     })?);
 
     let is_shadow = |name: &str| unchanged.iter().chain(&diverged).any(|owner| owner.owns(name));
-    let moves =
-        check_moves(&targets.values().filter(|target| !is_shadow(&target.undone.table)).collect::<Vec<_>>());
+    let moves = check_moved_rows(
+        &targets.values().filter(|target| !is_shadow(&target.undone.table)).collect::<Vec<_>>(),
+    );
     let mut is_exact = true;
     for UndoTarget { relocated, undone, .. } in targets.values() {
         is_exact &= undone.skipped == 0 && *relocated == 0;
@@ -170,7 +171,7 @@ pub(crate) fn undo(
 /// A moved row, or one with a changed key, appears as a deletion and an insertion, and nothing links the two. So no
 /// insertion is undone while a deleted row can't return, and no row returns while an inserted one stays changed, or is
 /// gone from the same table.
-fn check_moves(targets: &[&UndoTarget]) -> Result<(), RevertError> {
+fn check_moved_rows(targets: &[&UndoTarget]) -> Result<(), RevertError> {
     let removes_rows = targets.iter().any(|target| target.insertions.is_any_undone);
     let returns_rows = targets.iter().any(|target| target.deletions.is_any_undone);
     for UndoTarget { insertions, deletions, undone, .. } in targets {
