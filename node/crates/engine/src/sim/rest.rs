@@ -72,7 +72,7 @@ pub(crate) fn describe(world: &World) {
         let raft = live.node.raft_status();
         note!(
             world,
-            "node {id}: {:?}, term {}, leader {:?}, taken {}",
+            "node {id}: {:?}, term {}, leader {:?}, dispatched {}",
             raft.state,
             raft.term,
             raft.leader,
