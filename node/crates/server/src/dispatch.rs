@@ -13,7 +13,7 @@ use quire_node_engine::transfer;
 use quire_raft::{Bulk, NodeId, RequestHandler};
 use std::sync::{Arc, OnceLock, Weak};
 
-/// Serves requests from other nodes, once this one has started.
+/// Serves requests from other nodes, once this node has started.
 #[derive(Default)]
 pub(crate) struct PeerHandler {
     node: OnceLock<Weak<Node>>,
@@ -117,7 +117,7 @@ async fn serve_sql(
         return ForwardResponse::Response { status: 500, retry: false, body: body.into() };
     };
     let work = sql.clone().threads.spawn(async move { sql.serve_node(&node, from, request).await });
-    // The request is cancelled with this future.
+    // Dropping this future cancels the request.
     let _abort = AbortOnDrop(work.abort_handle());
     work.await.unwrap_or_else(|error| {
         let body = format!("outcome unknown: internal error: {error}").into();

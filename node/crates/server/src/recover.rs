@@ -41,7 +41,7 @@ impl Survivor {
     /// Locks and opens the directory of a stopped node.
     pub async fn open(dir: &Path, node_id: Option<u64>) -> Result<Survivor, RecoveryError> {
         let identity = dir.join("identity");
-        // Read this before locking, so that no lock file is created in an unrelated directory.
+        // Read the identity before locking, so that no lock file is created in an unrelated directory.
         let found = match std::fs::read_to_string(&identity) {
             Ok(text) => Identity::decode(&text)
                 .map_err(|why| RecoveryError::Directory(format!("{}: {why}", identity.display())))?,

@@ -1,9 +1,9 @@
 //! Writes a database as an SQL script, in the form of `.dump` in SQLite's shell. Rows are written while they
 //! are read.
 //!
-//! Unlike the original, it writes text that isn't UTF-8 or contains a NUL as `CAST(X'…' AS TEXT)`, so that it
-//! isn't changed, and it keeps `user_version` and `application_id`. Like the original, it doesn't keep rowids
-//! without a column.
+//! Unlike `.dump`, this module writes text that isn't UTF-8 or contains a NUL as `CAST(X'…' AS TEXT)`, so that its
+//! bytes are preserved, and it keeps `user_version` and `application_id`. Like `.dump`, it keeps rowids only if a
+//! column is their alias.
 
 use crate::sql::keywords::identifier;
 use crate::sql::splitter::Splitter;
@@ -39,8 +39,8 @@ pub(crate) fn missing<'a>(
     Ok(None)
 }
 
-/// Writes the script; with `tables`, only for those and what belongs to them. The connection must be in a
-/// transaction, so that all queries read the same state.
+/// Writes the script; with `tables`, only for those tables and their indexes, triggers and shadow tables. The
+/// connection must be in a transaction, so that all queries read the same state.
 pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) -> Result<(), DumpError> {
     let shadows = if tables.is_empty() { Vec::new() } else { shadows(connection, tables)? };
     let is_selected = |name: &str| {
@@ -56,7 +56,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
         }
     }
     let mut writable = false;
-    // The sequences come last: the inserts before would change them.
+    // `sqlite_sequence` comes last, as inserts into the other tables would change it.
     let order = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql IS NOT NULL \
                  ORDER BY tbl_name = 'sqlite_sequence', rowid";
     for (name, sql) in pairs(connection, order)? {
@@ -65,7 +65,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
         }
         let lower = name.to_ascii_lowercase();
         if lower == "sqlite_sequence" {
-            // The table of sequences stays after the last table that needs it, and is empty then.
+            // `sqlite_sequence` remains, empty, after the last table with AUTOINCREMENT is dropped.
             if tables.is_empty() && has_autoincrement(connection)? {
                 out.write_all(b"DELETE FROM sqlite_sequence;\n")?;
                 rows(connection, &name, out)?;
@@ -77,7 +77,7 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
         } else if lower.starts_with("sqlite_") {
             continue;
         } else if is_virtual(&sql) {
-            // Its content is in tables of its own, which are dumped like others.
+            // A virtual table's content is in its shadow tables, which are dumped like ordinary tables.
             if !writable {
                 out.write_all(b"PRAGMA writable_schema=ON;\n")?;
                 writable = true;
@@ -121,7 +121,7 @@ fn shadows(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<S
         let (start, rest) = shadow.split_at_checked(name.len()).unwrap_or_default();
         start.eq_ignore_ascii_case(name) && rest.starts_with('_')
     };
-    // With virtual tables `a` and `a_b`, `a_b_data` belongs to the second.
+    // With virtual tables `a` and `a_b`, `a_b_data` belongs to `a_b`.
     let owner = |shadow: &str| {
         let owners = virtuals.iter().map(|(name, _)| name).filter(|name| belongs(shadow, name));
         owners.max_by_key(|name| name.len())
@@ -139,7 +139,7 @@ fn pairs(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<(String, Ve
     statement.query_map([], pair)?.collect()
 }
 
-/// Whether there may be a table with a sequence.
+/// Whether any table may use AUTOINCREMENT.
 fn has_autoincrement(connection: &Connection) -> rusqlite::Result<bool> {
     let find =
         "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%autoincrement%')";
@@ -191,14 +191,14 @@ fn value(value: ValueRef<'_>, out: &mut impl Write) -> io::Result<()> {
         ValueRef::Real(number) if number.is_infinite() => {
             out.write_all(if number > 0.0 { b"9.0e+999" } else { b"-9.0e+999" })
         }
-        // The shortest form of the same number, always with a point or an exponent.
+        // The shortest form that round-trips, always with a decimal point or an exponent.
         ValueRef::Real(number) => write!(out, "{number:?}"),
         ValueRef::Text(bytes) => text(bytes, out),
         ValueRef::Blob(bytes) => blob(bytes, out),
     }
 }
 
-/// Writes a text as SQL that gives the same text, whatever happens to line ends.
+/// Writes a string as an SQL expression whose value survives a conversion of the script's line endings.
 pub fn text(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     if bytes.contains(&0) || std::str::from_utf8(bytes).is_err() {
         out.write_all(b"CAST(")?;
@@ -208,7 +208,7 @@ pub fn text(bytes: &[u8], out: &mut impl Write) -> io::Result<()> {
     if !bytes.contains(&b'\r') {
         return quoted(bytes, out);
     }
-    // SQLite's shell converts line ends of Windows to those of Unix.
+    // SQLite's shell converts CRLF to LF, so each CR is written as a marker.
     let is_free = |marker: &String| !bytes.windows(marker.len()).any(|part| part == marker.as_bytes());
     let markers = std::iter::once("\\r".to_owned()).chain((0u32..).map(|n| format!("\\r{n}")));
     let marker = markers.into_iter().find(is_free).unwrap_or_default();
@@ -293,7 +293,7 @@ mod tests {
         assert_eq!(again.query_row("PRAGMA integrity_check", [], |r| r.get(0)), Ok("ok".to_owned()));
     }
 
-    /// Each of these made a dump that could not be restored, or that lost something silently.
+    /// Regression: each of these cases produced a dump that could not be restored, or that silently lost data.
     #[test]
     fn unusual_schemas_and_texts_round_trip() {
         let from = Connection::open_in_memory().unwrap();

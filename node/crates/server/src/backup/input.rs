@@ -1,4 +1,4 @@
-//! Files that are read more than once: by name, from standard input (`-`) or from a pipe, which are copied first.
+//! Input files that can be read more than once. Standard input (`-`) and pipes are first copied to a temporary file.
 
 use crate::backup::load::GZIP;
 use encoding_rs::Encoding;
@@ -38,12 +38,12 @@ pub struct Input {
     file: File,
     /// The name for error messages.
     pub name: String,
-    /// Whether it is a copy under another name.
+    /// Whether the file is a temporary copy of a stream.
     pub is_copy: bool,
 }
 
 impl Input {
-    /// Opens it. Input that can be read only once is copied to the temporary directory.
+    /// Opens the input at `path`. Input that can be read only once is copied to the temporary directory.
     pub fn open(path: &Path) -> Result<Input, InputError> {
         if path == Path::new("-") {
             return Input::copy_of(stdin().lock(), "standard input");
@@ -58,7 +58,7 @@ impl Input {
         if kind.is_file() { Ok(Input::of(file, &name)) } else { Input::copy_of(file, &name) }
     }
 
-    /// An open file, under this name.
+    /// Wraps an open file. `name` is used in error messages.
     pub(super) fn of(file: File, name: &str) -> Input {
         Input { file, name: name.to_owned(), is_copy: false }
     }
@@ -69,21 +69,21 @@ impl Input {
         Ok(Input { file, name: name.to_owned(), is_copy: true })
     }
 
-    /// The file, at its beginning.
+    /// A handle to the file, rewound to the start.
     pub fn file(&self) -> std::io::Result<File> {
         let mut file = self.file.try_clone()?;
         file.rewind()?;
         Ok(file)
     }
 
-    /// Reads all of it, unpacked. Only one reader at a time.
+    /// Reads the file from the start, and decompresses gzip. Only one reader may be used at a time.
     pub fn bytes(&self) -> std::io::Result<Box<dyn BufRead>> {
         let mut file = BufReader::with_capacity(1 << 16, self.file()?);
         let is_gzip = file.fill_buf()?.starts_with(&GZIP);
         Ok(if is_gzip { Box::new(BufReader::new(MultiGzDecoder::new(file))) } else { Box::new(file) })
     }
 
-    /// The same as UTF-8.
+    /// Like [`Input::bytes`], but converts the text from `encoding` to UTF-8.
     pub fn text(&self, encoding: &'static Encoding) -> std::io::Result<impl BufRead + use<>> {
         Ok(BufReader::with_capacity(1 << 16, Utf8::of(self.bytes()?, encoding)))
     }

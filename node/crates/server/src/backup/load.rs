@@ -10,7 +10,7 @@
 //!    statements. A large transaction travels in parts, as any app's does; readers see one switch, and whatever fails
 //!    before the end leaves nothing.
 //!
-//! A [`Stop`] ends the second and the third step while nothing is committed.
+//! A [`Stop`] can cancel steps 2 and 3 until the commit.
 
 use crate::backup::input::Input;
 use crate::backup::script::{self, ScriptError};
@@ -36,14 +36,14 @@ use tempfile::TempDir;
 
 /// The first bytes of a gzip stream.
 pub(crate) const GZIP: [u8; 2] = [0x1f, 0x8b];
-/// A load needs this many times the file's size beside the staged file: in the log, in the WAL, and in the
+/// A load needs this many times the file's size in addition to the staged file: in the log, in the WAL, and in the
 /// database file.
 const SPACE_FACTOR: u64 = 3;
-/// Bytes between two checks of the disk.
+/// The number of bytes written between checks of free disk space.
 const DISK_CHECK_BYTES: u64 = 16 << 20;
-/// How long a load waits for its turn to write.
+/// How long a load waits for the write lock.
 pub(super) const WRITE_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Pages that are copied at once.
+/// The number of pages that each backup step copies.
 const PAGES_PER_STEP: i32 = 256;
 
 /// Why a load, an import or a revert has failed.
@@ -72,7 +72,7 @@ pub enum LoadError {
     /// The SQL script failed.
     #[error("the SQL script fails, and nothing was changed: {0}")]
     Script(ScriptError),
-    /// The rows of a text file.
+    /// The rows of a text file can't be imported.
     #[error("{0}")]
     Rows(String),
     /// The request was cancelled or timed out before the commit.
@@ -102,7 +102,7 @@ pub enum LoadError {
     },
 }
 
-/// The directory of staged uploads. Removes files that an earlier process has left.
+/// Creates the directory for staged uploads, and removes files that an earlier process left in it.
 pub(crate) fn staging(data_dir: &Path) -> io::Result<PathBuf> {
     let path = data_dir.join("staging");
     match std::fs::remove_dir_all(&path) {
@@ -161,7 +161,7 @@ pub(crate) struct Staged {
     pub bytes: u64,
 }
 
-/// The kinds of files.
+/// The format of an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UploadKind {
     /// A SQLite file.
@@ -178,7 +178,7 @@ impl Staged {
         sniff(&head[..n])
     }
 
-    /// Opens it again, for callers that read it more than once.
+    /// Reopens the staged file, for callers that read it more than once.
     pub(super) fn input(&self) -> io::Result<Input> {
         Ok(Input::of(File::open(&self.path)?, "the file"))
     }
@@ -249,7 +249,7 @@ pub(crate) fn sqlite(what: &'static str) -> impl FnOnce(rusqlite::Error) -> Load
     move |error| LoadError::Sqlite { what, error }
 }
 
-/// The same for a connection with a [`Stop`].
+/// Like [`sqlite`], but reports an interruption by the [`Stop`] as [`LoadError::Stopped`].
 fn sqlite_or_stopped(what: &'static str, stop: &Stop) -> impl FnOnce(rusqlite::Error) -> LoadError {
     move |error| match stop.interrupted(&error) {
         Some(why) => LoadError::Stopped(format!("{what}: {why}")),
@@ -283,7 +283,7 @@ pub(crate) struct Ready {
     _dir: TempDir,
     path: PathBuf,
     pub page_size: PageSize,
-    /// The script's result, if it was one.
+    /// The script's result, if the file was built from a script.
     pub written: Option<ScriptResult>,
 }
 
@@ -324,17 +324,17 @@ pub fn convert(from: &Connection, target_size: PageSize, into: &Path, stop: &Sto
     Ok(())
 }
 
-/// Opens a staged file, which nobody else uses.
+/// Opens a staged file, which no other connection uses.
 fn open_staged(path: &Path) -> Result<Connection, LoadError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
     let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX);
     let connection = connection.map_err(sqlite("opening it"))?;
-    // Its schema must not run anything here.
+    // The file's schema is untrusted, and must not call functions with side effects.
     connection.pragma_update(None, "trusted_schema", false).map_err(sqlite("opening it"))?;
     Ok(connection)
 }
 
-/// Checks the header of a SQLite file, and sets rollback journal mode, as its WAL isn't here.
+/// Checks the header of a SQLite file, and sets rollback journal mode, as the upload has no WAL file.
 fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
     let corrupt = |why: String| Err(LoadError::Corrupt(why));
     if bytes < 512 {
@@ -365,7 +365,7 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
     Ok(page_size)
 }
 
-/// Lets SQLite check every page of a file.
+/// Runs `PRAGMA quick_check` on a file.
 pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadError> {
     stop.watch(connection).map_err(sqlite("checking it"))?;
     // CHECK constraints may need functions of the app.
@@ -375,7 +375,7 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
     match found {
         Ok(found) if found == "ok" => Ok(()),
         Ok(found) => {
-            // Unreferenced pages, which lose no row.
+            // Unreferenced pages don't mean that rows are lost.
             let hint =
                 if found.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
             Err(LoadError::Corrupt(format!("corrupt: {}{hint}", found.replace('\n', " "))))
@@ -412,7 +412,7 @@ fn build_from_script(
     script::run(&mut connection, script, stop).map_err(script_error)?;
     let written = ScriptResult::by(&connection);
     stop.watch(&mut connection).map_err(sqlite("writing a file"))?;
-    // SQLite hasn't written a file without tables yet.
+    // If the script created no table, the file is still empty; VACUUM writes its first page.
     connection
         .execute_batch("PRAGMA journal_mode=OFF; VACUUM")
         .map_err(sqlite_or_stopped("writing a file", stop))?;
@@ -424,12 +424,12 @@ pub(crate) fn replace(ready: &Ready, at: &WriteTarget, stop: &Stop) -> Result<()
     copy(&open_staged(&ready.path)?, at.connect()?, stop)
 }
 
-/// Copies what a connection reads into the database, in one transaction. Both have the same page size.
+/// Copies the database of `from` over the database of `to`, in one transaction. Both must have the same page size.
 pub(crate) fn copy(from: &Connection, to: (Connection, GateLog), stop: &Stop) -> Result<(), LoadError> {
     copy_if(from, to, stop, || Ok(()))
 }
 
-/// The same, if a check passes once no other writer can change the database.
+/// Copies the database of `from` over the database of `to`, in one transaction, if `check` passes under the write lock.
 pub fn copy_if(
     from: &Connection,
     (mut to, gate_log): (Connection, GateLog),
@@ -458,7 +458,7 @@ pub fn copy_if(
     }
 }
 
-/// Runs the script on the present database, in one transaction.
+/// Runs the script on the existing database, in one transaction.
 pub(crate) fn add(staged: &Staged, at: &WriteTarget, stop: &Stop) -> Result<ScriptResult, LoadError> {
     let (mut to, gate_log) = at.connect()?;
     to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
@@ -511,7 +511,7 @@ mod tests {
         let none: Box<dyn Read> = Box::new(io::empty());
         let body = chunks.iter().fold(none, |body, chunk| Box::new(body.chain(*chunk)));
         let staged = stage(dir.path(), body)?;
-        // Not removed before the test ends.
+        // The directory must outlive this function.
         let _ = dir.keep();
         Ok(staged)
     }

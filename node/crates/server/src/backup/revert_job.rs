@@ -16,12 +16,12 @@ pub(crate) struct RevertJob {
     /// The earlier states, with their schema names.
     pub states: Vec<(&'static str, Arc<HistoricalView>)>,
     pub policy: Policy,
-    /// Rolls back instead of committing.
+    /// Whether to roll back instead of committing.
     pub is_preview: bool,
 }
 
 impl RevertJob {
-    /// Runs `work` in a write transaction. Blocks. After the inner error, nothing was changed.
+    /// Runs `work` in a write transaction. Blocks. If the inner result is an error, nothing was changed.
     pub(crate) fn run<T>(
         &self,
         target: &WriteTarget,
@@ -33,7 +33,7 @@ impl RevertJob {
             state.attach_to(&db, schema).map_err(sqlite("opening the historical state"))?;
         }
         db.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
-        // The rows were valid then, and CHECK constraints may need the app's functions.
+        // The rows were valid in the earlier state, and CHECK constraints may need the app's functions.
         db.execute_batch("PRAGMA foreign_keys=OFF; PRAGMA ignore_check_constraints=ON; BEGIN IMMEDIATE")
             .map_err(|error| write_failure(&error, gate_log.take()))?;
         stop.watch(&mut db).map_err(sqlite("beginning to write"))?;

@@ -1,11 +1,11 @@
 //! Runs an SQL script of any size as one transaction, statement by statement as it is read.
 //!
-//! [`Splitter`] finds the ends of statements. The script's own transactions are nested in that one, with the
-//! same effect as in SQLite's shell (`nesting`). A script that ends within one was truncated, and is refused,
-//! and so are statements that reach beyond the database. A [`Stop`] can end it at any time, also within a
-//! statement.
+//! [`Splitter`] finds the ends of statements. The script's own transactions are nested in the enclosing transaction,
+//! with the same effect as in SQLite's shell (`nesting`). A script that ends inside one of its transactions is refused
+//! as truncated. Statements that access anything outside the database are refused too. A [`Stop`] can cancel the script
+//! at any time, even within a statement.
 //!
-//! Text may be in any encoding that SQLite's shell takes as it is, and in UTF-16 with a byte-order mark
+//! Text may be in any encoding that SQLite's shell accepts without conversion, and in UTF-16 with a byte-order mark
 //! ([`quire_node_util::text`]).
 
 use crate::backup::stop::Stop;
@@ -43,10 +43,11 @@ const IGNORED_PRAGMAS: [&str; 12] = [
     "wal_autocheckpoint",
     "wal_checkpoint",
 ];
-/// Pragmas that scripts may set, beside those of any request. Others may affect the process.
+/// Pragmas that scripts may set, in addition to those that any request may set. Other pragmas may affect the whole
+/// process.
 const DUMP_PRAGMAS: [&str; 4] = ["encoding", "legacy_alter_table", "legacy_file_format", "writable_schema"];
 
-/// Why a script has failed; it has no effect then.
+/// Why a script has failed. A failed script has no effect.
 #[derive(Debug, thiserror::Error)]
 pub enum ScriptError {
     /// The script can't be read.
@@ -55,9 +56,9 @@ pub enum ScriptError {
     /// A statement failed or is not allowed.
     #[error("line {line}: {why} (column {column}: {text})")]
     Statement {
-        /// The line of the error if SQLite reports it, or else the one where the statement begins.
+        /// The line of the error if SQLite reports it, or else the line where the statement begins.
         line: u64,
-        /// The character of that line, from 1 on.
+        /// The column in that line, in characters, counted from 1.
         column: u64,
         /// The text at that position.
         text: String,
@@ -116,7 +117,7 @@ pub(crate) fn run(connection: &mut Connection, script: impl Read, stop: &Stop) -
     let none = None::<fn(AuthContext<'_>) -> Authorization>;
     connection.authorizer(none).map_err(failed("committing"))?;
     connection.progress_handler(0, None::<fn() -> bool>).map_err(failed("committing"))?;
-    // For a VACUUM by the connection's owner.
+    // Restore the limit, as the caller may run VACUUM, which attaches a file.
     connection.set_limit(Limit::SQLITE_LIMIT_ATTACHED, attached).map_err(failed("committing"))?;
     connection.execute_batch("COMMIT").map_err(failed("committing"))
 }
@@ -126,9 +127,9 @@ struct Runner<'a> {
     log: &'a Mutex<AuthorizerLog>,
     stop: &'a Stop,
     nesting: Nesting,
-    /// What was read since the last statement.
+    /// The text read since the end of the last statement.
     text: Vec<u8>,
-    /// Where that begins.
+    /// The line and column at which `text` begins.
     line: u64,
     column: u64,
 }
@@ -164,7 +165,7 @@ impl Runner<'_> {
                 );
             }
         }
-        // The last one needs no semicolon.
+        // The last statement needs no semicolon.
         self.statement()?;
         match self.nesting.begun() {
             Some(line) => Err(ScriptError::CutOff { line }),
@@ -172,7 +173,7 @@ impl Runner<'_> {
         }
     }
 
-    /// Runs what was read.
+    /// Runs the buffered statement.
     fn statement(&mut self) -> Result<(), ScriptError> {
         // A short statement may end before SQLite calls the progress handler.
         if let Some(why) = self.stop.reason() {
@@ -208,7 +209,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Dumps mention `sqlite_sequence` even if the last table with AUTOINCREMENT was dropped. Then it is
+    /// Dumps mention `sqlite_sequence` even if the last table with AUTOINCREMENT was dropped. In that case the table is
     /// created, empty, and the statement runs again.
     fn retry_with_sequence_table(&self, sql: &std::ffi::CStr, failed: Failed) -> Result<(), Failed> {
         const CREATE_SEQUENCE_TABLE: &str =
@@ -222,7 +223,7 @@ impl Runner<'_> {
         execute(self.connection, sql)
     }
 
-    /// Line and column of a byte, or else of the first one that isn't white space.
+    /// The line and column of the byte at offset `at`; by default, of the first byte that isn't whitespace.
     fn position(&self, at: Option<usize>) -> (u64, u64) {
         let before = &self.text[..at.unwrap_or_else(|| self.start_offset()).min(self.text.len())];
         let lines = before.iter().filter(|byte| **byte == b'\n').count();
@@ -259,8 +260,8 @@ impl Runner<'_> {
     }
 }
 
-/// A second barrier beside the authorizer: no file can be attached, created or written. Returns the earlier
-/// limit of attached files.
+/// A second safeguard besides the authorizer: no file can be attached, created or written. Returns the previous limit
+/// on attached databases.
 fn forbid_attach(connection: &Connection) -> rusqlite::Result<i32> {
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_CREATE, false)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_WRITE, false)?;
@@ -269,11 +270,11 @@ fn forbid_attach(connection: &Connection) -> rusqlite::Result<i32> {
     Ok(attached)
 }
 
-/// What a script may do.
+/// Decides whether a script may perform an action.
 fn authorize_action(action: &AuthAction<'_>, log: &mut AuthorizerLog) -> Authorization {
     let why;
     let refusal = match action {
-        // These statements are replaced, as the script's transactions are savepoints of one.
+        // Transaction statements are ignored here, and emulated with savepoints in the enclosing transaction.
         AuthAction::Transaction { operation } => {
             log.steps.extend(TxnEffect::of(*operation, None));
             return Authorization::Ignore;
@@ -285,7 +286,7 @@ fn authorize_action(action: &AuthAction<'_>, log: &mut AuthorizerLog) -> Authori
             log.steps.extend(TxnEffect::of(*operation, Some(savepoint_name)));
             return Authorization::Ignore;
         }
-        // SQLite doesn't report a name that isn't a literal, and rusqlite doesn't know the action then.
+        // If the file name isn't a literal, SQLite omits it, and rusqlite reports the action as `Unknown`.
         AuthAction::Attach { .. }
         | AuthAction::Detach { .. }
         | AuthAction::Unknown { code: ffi::SQLITE_ATTACH | ffi::SQLITE_DETACH, .. } => {
@@ -296,7 +297,7 @@ fn authorize_action(action: &AuthAction<'_>, log: &mut AuthorizerLog) -> Authori
         }
         AuthAction::Pragma { pragma_name, pragma_value } => {
             let is = |list: &[&str]| list.iter().any(|known| known.eq_ignore_ascii_case(pragma_name));
-            // Modules such as rtree read some of them.
+            // Reading these pragmas is allowed, as modules such as rtree need some of them.
             if is(&IGNORED_PRAGMAS) && (pragma_value.is_some() || is(&["wal_checkpoint"])) {
                 return Authorization::Ignore;
             }
@@ -365,7 +366,7 @@ mod tests {
         rows.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
     }
 
-    /// Half a dump replaced a good database.
+    /// Regression: a truncated dump replaced a valid database.
     #[test]
     fn a_script_that_is_cut_off_within_a_transaction_is_refused() {
         let dump = "PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\nINSERT INTO t VALUES('a');\nCOMMIT;\n";
@@ -375,7 +376,7 @@ mod tests {
         assert!(rows_after("SAVEPOINT s; INSERT INTO t VALUES('a')").unwrap_err().contains("line 1"));
     }
 
-    /// Such a script was loaded without an error, and nothing of it was there.
+    /// Regression: a script with CR line endings loaded without an error, but had no effect.
     #[test]
     fn line_ends_of_old_macs_hide_nothing() {
         assert_eq!(rows_after("INSERT INTO t\rVALUES(1);\rINSERT INTO t VALUES(2);\r").unwrap(), ["1", "2"]);
@@ -396,7 +397,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Transactions and savepoints leave what they leave in SQLite, statement by statement, as its shell runs them.
+        /// Transactions and savepoints give the same result as when SQLite's shell runs the statements one by one.
         #[test]
         fn transactions_mean_what_they_mean_in_sqlite(steps in proptest::collection::vec(proptest::sample::select(vec![
             "INSERT INTO t VALUES({})", "INSERT INTO t VALUES({})", "DELETE FROM t WHERE x % 3 = 0", "BEGIN", "COMMIT",
@@ -419,7 +420,7 @@ mod tests {
         }
     }
 
-    /// A statement that never ends is not collected for ever.
+    /// An unterminated statement is not buffered without limit.
     #[test]
     fn statement_length_is_limited() {
         let mut connection = Connection::open_in_memory().unwrap();
@@ -431,7 +432,7 @@ mod tests {
         );
     }
 
-    /// Whatever the name of a file is made from, a script can't attach it.
+    /// A script can't attach a file, whichever expression gives the file's name.
     #[test]
     fn a_script_reaches_no_other_file() {
         let dir = tempfile::tempdir().unwrap();
@@ -459,7 +460,7 @@ mod tests {
             assert!(why.contains("other databases"), "{attach}: {why}");
             assert!(!other.exists(), "{attach}");
         }
-        // Nor without the authorizer.
+        // ATTACH also fails without the authorizer.
         let connection = Connection::open(dir.path().join("db")).unwrap();
         forbid_attach(&connection).unwrap();
         assert!(connection.execute("ATTACH ? AS x", [name]).is_err());
@@ -501,12 +502,12 @@ mod tests {
         is("encoding", "UTF-16le");
         is("page_size", "4096");
         is("hard_heap_limit", "0");
-        // The module has learned the page size.
+        // The rtree module was able to read the page size.
         let node = connection.query_row("SELECT length(data) FROM r_node", [], |row| row.get::<_, u32>(0));
         assert!(node.unwrap() > 512);
     }
 
-    /// A script that never ends is ended, within a statement and between two, and leaves nothing.
+    /// An endless script can be cancelled within a statement or between statements, and has no effect.
     #[test]
     fn a_script_can_be_cancelled() {
         const FOREVER: &str =

@@ -5,7 +5,7 @@ use quire_node_archive::history::diff::Cancelled;
 use rusqlite::{Connection, ErrorCode};
 use std::time::{Duration, Instant};
 
-/// Instructions of SQLite's virtual machine between two checks.
+/// The number of SQLite VM instructions between checks for cancellation.
 const PROGRESS_INTERVAL: i32 = 2000;
 
 /// A deadline and a cancellation flag for blocking work.
@@ -16,7 +16,7 @@ pub struct Stop {
 }
 
 impl Stop {
-    /// For work that may take this long.
+    /// Creates a `Stop` whose deadline is `time` from now.
     pub fn after(time: Duration) -> Stop {
         Stop { deadline: Instant::now() + time, cancellation: Cancellation::default() }
     }
@@ -26,7 +26,7 @@ impl Stop {
         self.cancellation.cancel_on_drop()
     }
 
-    /// Why the work has to end, if it has to.
+    /// Why the work must stop, or `None` if it may continue.
     pub fn reason(&self) -> Option<&'static str> {
         if self.cancellation.is_cancelled() {
             return Some("the client is gone");
@@ -34,18 +34,18 @@ impl Stop {
         (Instant::now() >= self.deadline).then_some("it takes longer than its timeout")
     }
 
-    /// Fails with that reason, if there is one.
+    /// Fails if the work was cancelled or has timed out.
     pub(crate) fn check_cancelled(&self) -> Result<(), Cancelled> {
         self.reason().map_or(Ok(()), |why| Err(Cancelled::new(why)))
     }
 
-    /// Interrupts the connection's statements in time.
+    /// Installs a progress handler that interrupts the connection's statements on cancellation or timeout.
     pub(crate) fn watch(&self, connection: &mut Connection) -> rusqlite::Result<()> {
         let stop = self.clone();
         connection.progress_handler(PROGRESS_INTERVAL, Some(move || stop.reason().is_some()))
     }
 
-    /// Why a statement was interrupted, if this is its error.
+    /// The reason for stopping, if `error` means that the statement was interrupted.
     pub(crate) fn interrupted(&self, error: &rusqlite::Error) -> Option<&'static str> {
         let interrupted = error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted);
         if interrupted { self.reason() } else { None }

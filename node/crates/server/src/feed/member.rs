@@ -43,7 +43,7 @@ const RECORDS: u8 = 7;
 const END: u8 = 8;
 const REFUSED: u8 = 5;
 const VERSION: u8 = 1;
-/// Approximate bytes of a chunk, and of a frame.
+/// The approximate size of a chunk, and the maximum size of a frame's records.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Timeout for connecting to a member. A reader may wait this long if the member is down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,11 +91,11 @@ struct FetchRequest {
     after: u64,
     upto: u64,
     bookmark: Bookmark,
-    /// The newest version of records that the client reads.
+    /// The newest record format version that the client can read.
     records: u8,
 }
 
-/// Complete records, and the position of the next ones, if there are any.
+/// Complete records, and the position of the next record, if more follow.
 #[derive(Debug)]
 struct Chunk {
     records: Vec<u8>,

@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 #[derive(Debug)]
 pub(super) struct FeedProducer {
     pub(super) cursor: Cursor,
-    /// Changes up to this entry are written already, or unknown.
+    /// Changes up to this entry are skipped: they are already stored, or precede the start of the feed.
     skip_through: u64,
     before: PreImages,
     changed: ChangeTracker,
@@ -96,7 +96,8 @@ impl FeedProducer {
         writer.commit(index, *time).map_err(FeedError::Write)
     }
 
-    /// Evicts pages that have been checkpointed. Returns whether none are left.
+    /// Evicts pages that have been checkpointed. Returns true if the producer holds no more pages and no unfinished
+    /// transaction.
     pub(super) fn evict_durable(&mut self, durable: u64) -> bool {
         self.before.advance_durable(durable);
         self.before.is_empty() && self.cursor.needs().is_none()

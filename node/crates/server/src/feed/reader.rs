@@ -1,7 +1,7 @@
 //! Reads this node's Raft log for all feeds, a few milliseconds after each commit. Commits never wait for it, but
 //! checkpoints do ([`quire_node_engine::db::storage::feed_watermark`]).
 //!
-//! Like the replay after a restart, it starts at the durable position, and it skips changes that are already
+//! Like the replay after a restart, the reader starts at the durable position, and skips changes that are already
 //! stored. A feed with a gap ends, and after a backoff the reader restarts for all feeds.
 
 use super::error::FeedError;
@@ -28,7 +28,7 @@ use tracing::warn;
 
 /// How long new entries accumulate before the log is read, while a feed has readers.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// The same delay while no feed has readers.
+/// The batch delay while no feed has readers.
 const IDLE_BATCH_DELAY: Duration = Duration::from_millis(100);
 /// How often changes are synced, and old pages evicted.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -84,7 +84,7 @@ fn apply_setting(node: &Node, feeds: &Feeds) {
 
 /// Removes the feeds of databases that were dropped while the node was down.
 async fn sweep(node: Arc<Node>, feeds: Arc<Feeds>) {
-    // Until then, the log may still create other databases.
+    // Until the node is ready, replaying the log may still create databases.
     node.wait_ready().await;
     let _ = spawn_blocking(move || feeds.sweep(|id| node.registry().contains(id))).await;
 }
@@ -232,7 +232,7 @@ impl Reader {
             }
             Command::DropDatabase { database } => {
                 if let Some(mut producer) = self.producers.remove(&database) {
-                    // Its readers may still receive the buffered changes.
+                    // The feed's readers may still receive the buffered changes.
                     let _ = producer.writer.flush();
                 }
                 self.feeds.dropped(database, position.index);
@@ -283,7 +283,7 @@ impl Reader {
         }
     }
 
-    /// Opens a database that has a feed. `None`: it has none, or was dropped.
+    /// Opens a database that has a feed. Returns `None` if the database has no feed, or was dropped.
     fn database(
         &mut self,
         id: DbId,

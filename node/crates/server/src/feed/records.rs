@@ -1,7 +1,8 @@
 //! Collects the events of a transaction in records.
 //!
-//! A reader that follows only one of the two names of a renamed table sees it dropped, or created with all its
-//! rows. The feed can't read those rows later, so each rename is also stored in these two views.
+//! A reader that follows only one of the two names of a renamed table sees it dropped, or created with all its rows.
+//! The feed can't read those rows later, so each rename is also stored in both forms, as a drop and as a creation (its
+//! "views").
 
 use super::event;
 use super::segment::{FeedRecord, RecordKind};
@@ -23,7 +24,7 @@ pub(crate) struct Events {
     /// The record that is being built, without its events.
     record: FeedRecord,
     events: Json,
-    /// Bytes of events in the records before it.
+    /// The bytes of events in the records that were already delivered.
     delivered: usize,
 }
 
@@ -125,7 +126,7 @@ impl Events {
         if (record.kind, &*record.table, &*record.other) != (kind, table, other)
             || self.events.out.len() >= RECORD_BYTES
         {
-            // The first byte is the bracket.
+            // The buffer always begins with `[`.
             if self.events.out.len() > 1 || record.kind == RecordKind::Truncated {
                 self.deliver(true, take)?;
             }

@@ -33,10 +33,10 @@ const MORE: u8 = 1;
 /// The longest record whose length fits in the prefix.
 const MAX_RECORD_BYTES: usize = u32::MAX as usize;
 
-/// What a record holds, and for which readers.
+/// What a record holds, and which readers receive it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum RecordKind {
-    /// Changes without value types, column lists and views.
+    /// Changes in format version 1, which has no value types, column lists or rename views.
     Version1 = 0,
     #[default]
     Changes = 1,
@@ -44,7 +44,7 @@ pub(crate) enum RecordKind {
     Renamed = 2,
     /// A rename as a drop or a creation, for readers of `table` who don't read `other`.
     View = 3,
-    /// The view before it lacks rows.
+    /// Marks the preceding `View` records as incomplete: rows are missing.
     Truncated = 4,
 }
 
@@ -53,9 +53,9 @@ pub(crate) enum RecordKind {
 pub(crate) struct FeedRecord {
     /// The transaction's entry.
     pub(crate) index: u64,
-    /// When it was committed, in milliseconds since 1970.
+    /// The commit time, in milliseconds since 1970.
     pub(crate) time: u64,
-    /// Another part follows.
+    /// Whether more records of the transaction follow.
     pub(crate) more: bool,
     /// The table; empty if no row has changed.
     pub(crate) table: String,

@@ -10,7 +10,7 @@ use std::io;
 /// What a reader has requested.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FeedFilter {
-    /// All tables if empty.
+    /// The selected tables; empty selects all tables.
     pub(crate) tables: Vec<String>,
     pub(crate) values: ValueFormat,
 }
@@ -31,7 +31,7 @@ impl FeedFilter {
         self.tables.is_empty() || self.tables.iter().any(|name| name.eq_ignore_ascii_case(table))
     }
 
-    /// The reader's events of a record, as JSON with commas between them; often none.
+    /// The record's events that pass the filter, as comma-separated JSON; often empty.
     pub(crate) fn events<'r>(&self, record: &'r FeedRecord) -> Result<Cow<'r, [u8]>, SelectError> {
         let FeedRecord { index, table, other, .. } = record;
         let renamed = |old: &str| SelectError::Renamed { index: *index, old: old.into(), new: table.clone() };
@@ -56,7 +56,7 @@ impl FeedFilter {
     }
 }
 
-/// A table's name before the schema change in a version 1 record, which has the name only in its SQL.
+/// A table's name before a schema change. A version 1 record has that name only in its SQL text.
 fn old_name(record: &FeedRecord) -> Option<String> {
     #[derive(Deserialize)]
     struct Schema {

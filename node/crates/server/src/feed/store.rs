@@ -105,14 +105,14 @@ pub(crate) struct FeedStatus {
     pub(crate) newest: Option<u64>,
     pub(crate) bytes: u64,
     pub(crate) readers: usize,
-    /// How often it has restarted after a gap.
+    /// How often the feed has restarted after a gap.
     pub(crate) gaps: u64,
     /// Why there is no feed now.
     pub(crate) trouble: Option<String>,
 }
 
 impl Feeds {
-    /// The feeds of a data directory, with at most this many bytes.
+    /// Creates the feeds of a data directory, with a total size limit of `max_bytes`.
     pub(crate) fn new(data_dir: &Path, max_bytes: u64) -> Feeds {
         let (all, position) = (Mutex::default(), watch::Sender::default());
         let segment = AtomicU64::new(segment(max_bytes));
@@ -139,7 +139,8 @@ impl Feeds {
         *last = index.max(*last);
     }
 
-    /// Opens the feed of a database whose durable state is `stored`. Fails until the restart after a gap. Blocks.
+    /// Opens the feed of a database whose durable state is `stored`. After a gap, fails until the feed may restart.
+    /// Blocks.
     pub(crate) fn open(&self, id: DbId, stored: &Durable) -> Result<Arc<FeedLog>, FeedGap> {
         let mut all = lock(&self.all);
         if let Some(why) = all.errors.get(&id) {
@@ -149,7 +150,7 @@ impl Feeds {
         let from = stored.target.max(stored.position.index);
         let has_all = |log: &FeedLog| log.end().index >= from;
         if let Some(log) = all.logs.get(&id) {
-            // Its writer has yet to notice.
+            // The feed has ended, but its writer hasn't noticed yet.
             if log.end().reason.is_some() {
                 return Err(FeedGap(GAP_MESSAGE.into()));
             }
@@ -170,8 +171,8 @@ impl Feeds {
                     *all.gaps.entry(id).or_default() += 1;
                     warn!(%id, from, "{GAP_MESSAGE} in the change feed: it restarts");
                 }
-                // After a gap, the feed may have skipped the transactions that were read since. Other entries
-                // don't count: a reader that has the last transaction has missed nothing.
+                // After a gap, the feed may have skipped the transactions that were read since. Entries of other
+                // databases don't count: a reader that has the last transaction has missed nothing.
                 let has_skipped = all.gaps.contains_key(&id) || all.switched.contains(&id);
                 let read = all.last_read.get(&id).copied().unwrap_or_default().max(all.purged);
                 FeedLog::begin(id, &directory, if has_skipped { from.max(read) } else { from })
@@ -275,7 +276,8 @@ impl Feeds {
         free.map_or(self.max_bytes, |free| self.max_bytes.min(free / LOW_DISK_DIVISOR))
     }
 
-    /// Bytes for the rows of the tables that a transaction renames. They must not displace most of the changes.
+    /// The size limit for the rows of the tables that a transaction renames. These rows must not displace most of the
+    /// stored changes.
     pub(super) fn view_limit(&self) -> usize {
         (self.capacity() / 4).min(MAX_VIEW_BYTES) as usize
     }
@@ -466,7 +468,7 @@ mod tests {
         assert!(writer.sync().is_err() && feeds.open(ID, &stored(4)).is_err());
         assert_eq!(feeds.lost(), [ID]);
         feeds.record_read(ID, 8);
-        // A transaction of another database is not a gap for this one's readers.
+        // A transaction of another database is not a gap for this feed's readers.
         feeds.record_read(DbId(5), 9);
         feeds.advance_to(9);
         feeds.gap(ID, GAP_MESSAGE);

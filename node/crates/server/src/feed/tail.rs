@@ -18,7 +18,7 @@ use tokio::task::spawn_blocking;
 pub(crate) struct Tail {
     log: Arc<FeedLog>,
     end: watch::Receiver<FeedEnd>,
-    /// The entry after which it continues.
+    /// The entry after which the tail continues.
     index: u64,
     /// The open file, identified by the entry after which it begins. `at` is the read offset in it.
     file: Option<(u64, BufReader<Take<File>>)>,
@@ -30,7 +30,7 @@ pub(crate) struct Tail {
 pub(super) struct Bookmark {
     /// The file, by the entry after which it begins.
     pub(super) file: u64,
-    /// The offset up to which it was read; 0: nothing yet.
+    /// The offset up to which the file was read; 0 if nothing was read yet.
     pub(super) offset: u64,
 }
 
@@ -60,8 +60,8 @@ impl Tail {
         Tail { end: log.watch(), log, index, file: None, at: 0 }
     }
 
-    /// Reads a node's stored changes of a database after an entry. `None`: there is no such database. Fails
-    /// if none are stored now.
+    /// Opens a tail on a database's stored changes after an entry. Returns `None` if there is no such database. Fails
+    /// if this node can't serve the feed now.
     pub(crate) async fn open(
         node: &Node,
         feeds: &Arc<Feeds>,
@@ -76,7 +76,7 @@ impl Tail {
         }
         let (feeds, fenced) = (feeds.clone(), database.fenced());
         let log = spawn_blocking(move || feeds.open(id, &database.stored())).await??;
-        // A feed begins with the replica's state. If that lacks commits, the log may lack them, too.
+        // A feed begins with the replica's state. If the replica lacks commits, the feed may lack them too.
         let is_behind = node.context().heads().get(id).is_some_and(|head| log.end().index < head.last);
         if let Some(why) = fenced.filter(|_| is_behind) {
             return Err(TailError::Fenced(why));
@@ -164,7 +164,7 @@ impl Tail {
     /// Resumes at the bookmark of an earlier tail that stopped after the same entry.
     pub(super) fn seek(&mut self, bookmark: Bookmark) -> io::Result<()> {
         let FeedLookup::In(segment, _) = self.log.after(self.index) else { return Ok(()) };
-        // Otherwise the last transaction was the last one of its file, or nothing was read yet.
+        // The bookmark doesn't apply if the last transaction ended its file, or if nothing was read yet.
         if bookmark.file == segment.first && bookmark.offset >= HEADER {
             let file = open(&self.log, segment, bookmark.offset)?;
             (self.file, self.at) = (Some((segment.first, file)), bookmark.offset);
@@ -172,7 +172,7 @@ impl Tail {
         Ok(())
     }
 
-    /// The entry after which it continues.
+    /// The entry after which the tail continues.
     pub(crate) fn index(&self) -> u64 {
         self.index
     }

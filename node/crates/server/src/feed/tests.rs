@@ -1,5 +1,5 @@
 //! Readers that parse no SQL apply the events by the rules of docs/changes.md, and must end up with the database's
-//! content after each transaction. `PROPTEST_CASES=20000` runs the long form.
+//! content after each transaction. `PROPTEST_CASES=20000` runs more cases.
 
 mod model;
 mod random;
@@ -47,7 +47,8 @@ fn select(records: &[FeedRecord], filter: &FeedFilter) -> Result<String, SelectE
     Ok(format!("[{}]", String::from_utf8(all.join(&b',')).unwrap()))
 }
 
-/// A database with three readers: of the feed, and of the table `a` in the feed and in the history.
+/// A database with three readers: one follows the entire feed, one the table `a` in the feed, and one the table `a` in
+/// the history.
 struct Followed {
     db: Connection,
     file: NamedTempFile,

@@ -8,8 +8,8 @@
 //! 5. Record that entry as the archive's last one.
 //! 6. Install the files as a Raft snapshot at that entry. Other members fetch it as they do any snapshot.
 //!
-//! The directory counts as empty until step 6, so a restart after a crash repeats the steps. `--restore-from` skips
-//! those that write to the archive.
+//! The directory counts as empty until step 6, so a restart after a crash repeats the steps. `--restore-from` skips the
+//! steps that write to the archive.
 
 use super::lineage::writer;
 use super::upload::Batch;
@@ -71,7 +71,7 @@ pub(crate) enum BootstrapError {
 #[derive(Clone)]
 struct Source {
     url: String,
-    /// Whether the new cluster continues it.
+    /// Whether the new cluster takes the archive over and appends to it.
     takes_over: bool,
     /// The number of voters in the new cluster.
     voters: usize,
@@ -84,7 +84,7 @@ struct Restoration {
     databases: Vec<(Described, RestoredFile)>,
 }
 
-/// Starts a cluster of these voters from their archive, or else from that of `--restore-from`. Returns false if
+/// Starts a cluster of these voters from their archive, or else from the archive in `--restore-from`. Returns false if
 /// there is nothing to restore.
 pub(crate) async fn restore_cluster(
     node: &Arc<Node>,
@@ -130,7 +130,7 @@ async fn restore_with_retries(
     let url = &source.url;
     loop {
         let (owned_node, owned_source) = (node.clone(), source.clone());
-        // On a thread of its own, as a restore blocks.
+        // Use a separate thread, as a restore blocks.
         let mut attempt = spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| ArchiveError::Node(error.to_string()))?;
@@ -283,7 +283,7 @@ async fn renew_lease(archive: &Archive, manifest: &ArchiveManifest) -> Result<()
     archive.write_manifest(&ArchiveManifest { writer, ..manifest.clone() }, false).await
 }
 
-/// Keeps renewing the lease, so that other empty nodes wait. Returns the error that ended it.
+/// Keeps renewing the lease, so that other empty nodes wait. Returns only when a renewal fails.
 async fn hold_lease(archive: &Archive, manifest: &ArchiveManifest) -> ArchiveError {
     loop {
         sleep(MANIFEST_REFRESH_INTERVAL / 2).await;

@@ -20,7 +20,7 @@ use quire_vfs::format::checksum::DbChecksum;
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-/// Timeout for a new leader to apply what earlier ones have committed.
+/// Timeout for a new leader to apply what earlier leaders have committed.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many databases are compared concurrently.
 const MAX_CONCURRENT_CHECKS: usize = 16;
@@ -74,8 +74,8 @@ pub(super) async fn verify_files(node: &Node, archive: &Archive) -> Result<(), A
         .await
 }
 
-/// Marks an archive of this cluster as replaced by another one, or by none. Otherwise a node with an outdated flag
-/// and a new disk would restore an outdated state.
+/// Marks an archive of this cluster as superseded: the cluster has switched to another archive, or turned archiving
+/// off. Otherwise a node with an outdated flag and a new disk would restore an outdated state.
 pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -> Result<(), ArchiveError> {
     let is_ours = |epoch: &Epoch| node.settings().cluster().borrow().epochs.contains(epoch);
     match archive.manifest().await? {
@@ -133,8 +133,8 @@ pub(super) fn check_manifest(node: &Node, manifest: &ArchiveManifest) -> Result<
     }
 }
 
-/// Whether historical reads may use the archive: not until the cluster has continued it in its current epoch. Fails
-/// if it never will.
+/// Whether historical reads may use the archive: not until the cluster has continued it in its current epoch. Fails if
+/// the archive has another history.
 pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, ArchiveError> {
     if node.archive().status().is_some_and(|status| status.foreign) {
         let why = node.archive().fault().unwrap_or_default();
@@ -151,7 +151,7 @@ fn has_other_term(node: &Node, manifest: &ArchiveManifest) -> bool {
     node.raft().term_at(manifest.index).is_some_and(|term| term != manifest.term)
 }
 
-/// The last entry of the archive's epoch that the cluster has kept. Fails if it never had that epoch.
+/// The last entry of the archive's epoch that the cluster has kept. Fails if the cluster never had that epoch.
 fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Result<u64, ArchiveError> {
     let Some(theirs) = manifest.epochs.last() else { return Ok(u64::MAX) };
     if let Some(at) = settings.epochs.iter().position(|epoch| epoch == theirs) {
@@ -168,7 +168,7 @@ fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Resul
     )))
 }
 
-/// Fails while another process with the id of this lone node may be running.
+/// In a single-node cluster, fails while another process with this node's id may be writing the archive.
 fn check_writer(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
     let is_alone = node.raft_status().voters == [node.id()].into();
     let is_other = |other: &&ArchiveWriter| {
@@ -198,7 +198,7 @@ pub(super) async fn check_files(
 
 async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), ArchiveError> {
     if file.max > node.dispatched_index() {
-        // A follower that stops may not know of the last commits.
+        // A follower that uploads during shutdown may not know of the last commits.
         return if is_leader(node) { Err(lost_transactions(file.max)) } else { Ok(()) };
     }
     let state = match file.level {
@@ -221,7 +221,7 @@ async fn check_file(node: &Node, folder: Folder, file: File) -> Result<(), Archi
 }
 
 /// Whether the database's head and the log are consistent with this state. The log is purged only up to what the
-/// archive had at an earlier verification, unless it has outgrown its limit.
+/// archive had at an earlier verification, unless the log has outgrown its limit.
 async fn is_consistent(
     node: &Node,
     name: &str,

@@ -11,9 +11,9 @@ use quire_raft::{Committed, Payload};
 use quire_vfs::format::transaction::Transaction;
 use std::sync::Arc;
 
-/// Limit for the log that one request reads.
+/// The maximum number of log bytes that one request reads.
 const MAX_LOG_BYTES: u64 = 32 << 20;
-/// Limit for the page hashes that one view keeps, which take 16 MiB.
+/// The maximum number of page hashes that one view keeps (16 MiB).
 const MAX_HASHED_PAGES: u32 = 1 << 20;
 
 fn failed(index: u64) -> impl Fn(&dyn std::fmt::Display) -> ArchiveError {
@@ -33,9 +33,9 @@ pub(crate) async fn part(node: &Node, index: u64) -> Result<Bytes, ArchiveError>
     }
 }
 
-/// Applies the log's transactions up to entry `through` to a view. It reads the log after entry `recorded`, which
-/// the manifest had before the view was looked up. Returns false if the log lacks some; the caller must then wait
-/// for the archive.
+/// Applies the log's transactions up to entry `through` to a view. Reads the log after entry `recorded`, the manifest's
+/// index before the view was looked up. Returns false if the log can't supply all of the transactions; the caller must
+/// then wait for the archive.
 pub(super) async fn add_recent(
     view: &mut HistoricalView,
     node: &Node,

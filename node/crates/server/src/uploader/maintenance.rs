@@ -16,11 +16,11 @@ use tracing::{info, warn};
 /// The interval between surveys: of a directory, and of an object store, which may charge for listings.
 const DIRECTORY_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 const STORE_SURVEY_INTERVAL: Duration = Duration::from_secs(300);
-/// The interval is at least this multiple of the last survey's duration.
+/// The survey interval is at least this multiple of the last survey's duration.
 const SURVEY_INTERVAL_FACTOR: u32 = 20;
 /// The manifest is written early after this many bytes of log.
 const MANIFEST_AFTER_BYTES: u64 = 16 << 20;
-/// Retention ignores forward steps of the clock beyond this while the node runs, as they would expire states too early.
+/// While the node runs, retention ignores forward clock jumps larger than this, as they would expire states too early.
 const MAX_CLOCK_STEP_MS: u64 = 3_600_000;
 
 impl Uploader<'_> {
@@ -66,7 +66,7 @@ impl Uploader<'_> {
     fn is_manifest_due(&self) -> bool {
         let (elapsed, written) =
             (self.manifest_checked_at.elapsed(), self.written.as_ref().map_or(0, |manifest| manifest.index));
-        // The log must retain all later entries, up to a limit, and historical reads replay them.
+        // The log must retain all entries after the manifest's index, up to a limit, and historical reads replay them.
         let max_bytes = MANIFEST_AFTER_BYTES.min(self.node.config().archive_log_bytes / 4);
         let is_urgent =
             || self.node.archive().awaited() > written || self.node.raft().bytes_after(written) > max_bytes;
@@ -78,7 +78,7 @@ impl Uploader<'_> {
         self.manifest_checked_at = Instant::now();
         let found = self.archive.manifest().await?;
         if found != self.written {
-            // A new leader has continued the archive, or it was replaced by an older copy.
+            // A new leader has continued the archive, or the archive was replaced by an older copy.
             observe(self.node, found.as_ref())?;
             return Err(ArchiveError::ManifestChanged);
         }
@@ -103,7 +103,7 @@ impl Uploader<'_> {
     pub(super) fn build_manifest(&self) -> ArchiveManifest {
         let now = self.node.machine().commit_clock().now();
         let dispatched = self.node.dispatched_index();
-        // An unfinished large transaction needs its first part again.
+        // The next leader must reread an unfinished large transaction from its first part.
         let needed = self.states.values().filter_map(|state| state.cursor.needs()).min();
         let missing = self.first_missing();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
@@ -188,7 +188,7 @@ impl Uploader<'_> {
                 Err(why) => warn!("failed to list the archive's files: {why}"),
             }
         }
-        // The first files of a new archive may have been written since.
+        // The first files of a new archive may have been written since the last survey.
         let is_new = self.node.archive().status().is_none_or(|status| status.oldest.is_none());
         let is_due = Instant::now() >= self.next_survey_at
             || is_new && self.maintained_at >= self.surveyed_at + MANIFEST_INTERVAL;
@@ -216,7 +216,7 @@ impl Uploader<'_> {
             Err(ArchiveError::Diverged(_)) => return Err(ArchiveError::ManifestChanged),
             checked => checked?,
         }
-        // If that upload was a snapshot, only a newer one keeps Litestream from starting with it.
+        // If such a late upload was a snapshot, Litestream would restore from it until a newer snapshot exists.
         let cluster = self.node.settings().cluster().borrow().clone();
         let restored =
             cluster.epochs.iter().rfind(|epoch| epoch.is_restored()).map_or(0, |epoch| epoch.first);

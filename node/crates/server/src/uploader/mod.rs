@@ -77,7 +77,7 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
         // The archive may have entries that this node doesn't know to be committed yet.
         return Ok(true);
     }
-    // After a recovery, the new epoch comes first.
+    // After a recovery, wait until the cluster has started a new epoch.
     let recovered = node.raft().recovered_at();
     let _ = node.settings().cluster().wait_for(|it| it.epochs.is_empty() || !it.needs_epoch(recovered)).await;
     node.archive().take_over(node.dispatched_index());
@@ -125,14 +125,14 @@ struct DatabaseState {
     is_uploading: bool,
     /// Whether the archive was checked for uploads by an earlier leader that the manifest doesn't list.
     is_checked: bool,
-    /// False while the first snapshot is still being uploaded.
+    /// Whether the database's first snapshot is in the archive; false while it is still being uploaded.
     has_base: bool,
     /// Whether a new snapshot is due, and whether one is being uploaded.
     needs_snapshot: bool,
     is_uploading_snapshot: bool,
     /// Surveys that started before this time can't request a snapshot.
     snapshot_not_before: Instant,
-    /// The index and time of the last queued transaction. Later ones never get an earlier time.
+    /// The index and time of the last queued transaction. Later transactions never get an earlier time.
     newest: (u64, u64),
     /// The number of gaps that the last survey found.
     holes: Option<usize>,
@@ -152,7 +152,7 @@ struct Uploader<'a> {
     /// The size of all queued transactions.
     queued_bytes: usize,
     uploads: JoinSet<Result<FinishedUpload, ArchiveError>>,
-    /// When the uploader started, also by the node's clock in milliseconds since 1970, and when maintenance last ran.
+    /// When the uploader started: as an `Instant`, and by the node's clock in milliseconds since 1970.
     began: (Instant, u64),
     maintained_at: Instant,
     /// The manifest as last read or written, when it was last checked, and when it was last written.
@@ -253,7 +253,7 @@ impl<'a> Uploader<'a> {
             }
             Some(manifest) => {
                 lineage::verify(node, archive, &manifest).await?;
-                // Claim it at once, to fence a previous writer.
+                // Claim the archive at once, to fence a previous writer.
                 let mut claimed = manifest.clone();
                 claimed.claim(node.settings().cluster().borrow().epochs.clone(), lineage::writer(node));
                 if claimed.without_times() == manifest.without_times() {
@@ -270,13 +270,13 @@ impl<'a> Uploader<'a> {
                 for (id, archived) in manifest.databases {
                     let state = DatabaseState {
                         is_checked: false,
-                        // Before its first transaction, the last entry is its creation.
+                        // Before a database's first transaction, its last entry is its creation.
                         ..DatabaseState::new(&archived.name, archived.last.max(id), archived.last)
                     };
                     uploader.states.insert(DbId(id), state);
                 }
                 let known = node.registry().known().into_iter();
-                // The log has the entries that create later databases.
+                // Databases created after the manifest's index will be found in the log.
                 let missing: Vec<_> = known
                     .map(|known| (known.database.id, known.database.name))
                     .filter(|(id, _)| id.0 <= manifest.index && !uploader.states.contains_key(id))
@@ -417,8 +417,8 @@ impl<'a> Uploader<'a> {
             compaction::remove_truncated(&folder, &mut files, state.archived).await?;
         }
         let newest = files.newest().unwrap_or_default();
-        // Files up to its creation are of an earlier database of that name. A transaction has two files, and the
-        // second may be missing.
+        // Files up to the database's creation belong to an earlier database of that name. An upload has two files, and
+        // the second may be missing.
         let complete = files.complete_after(state.archived, id.0);
         if complete > state.archived.max(id.0) {
             state.cursor = Cursor::new(complete);

@@ -1,6 +1,6 @@
 //! Compares the manifest with this node's log, and transfers leadership to a node that can continue the archive.
 //!
-//! It runs independently of requests to the store, so that a request that hangs is also reported.
+//! The monitor runs independently of requests to the store, so that a request that hangs is also reported.
 
 use super::{MANIFEST_INTERVAL, STORE_UPLOAD_INTERVAL, is_uploader};
 use futures_util::future::join_all;
@@ -19,13 +19,13 @@ use tracing::warn;
 
 /// Timeout for the leader's last attempt to read the manifest before it hands over.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a voter that has the needed entries to reach the archive. After an outage, it may be in its longest
-/// backoff.
+/// Timeout for a voter that has the needed entries to reach the archive. After an outage, that voter may be in its
+/// longest backoff.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The clock counts as set back if a commit's time is this far ahead of it, in milliseconds. Clocks of nodes differ by less.
 const CLOCK_SETBACK_THRESHOLD_MS: u64 = 2000;
 
-/// Never returns.
+/// Runs the periodic checks. Never returns.
 pub(super) async fn run(node: &Arc<Node>) {
     node.wait_ready().await;
     let audits = async {
@@ -83,8 +83,8 @@ fn audit(node: &Node) {
         .update(|status| status.audit(archived, missing, 2 * MANIFEST_REFRESH_INTERVAL + 3 * interval));
 }
 
-/// After the leader's clock was set back, records the times that it passes twice: from the last check until well
-/// after the next.
+/// If the leader's clock was set back, records the period that the clock repeats as uncertain: from the last check
+/// until well after the next check.
 fn check_clock(node: &Node, since_last: Duration) {
     let commit_clock = node.machine().commit_clock();
     // After a clean stop, only the archive has the time of the last commit.
@@ -98,8 +98,8 @@ fn check_clock(node: &Node, since_last: Duration) {
     }
 }
 
-/// Transfers leadership if this node can't read the manifest, both before and after another voter could. So an
-/// outage of the store causes no leader change.
+/// Transfers leadership if this node can't read the manifest, both before and after another voter could. An outage of
+/// the store therefore causes no leader change.
 async fn hand_over_if_cut_off(node: &Arc<Node>) {
     let Some(status) = node.archive().status() else { return };
     let Some(since) = status.failing_since().filter(|_| is_leading(node)) else { return };
@@ -151,8 +151,8 @@ async fn transfer(node: &Node, to: NodeId, why: &str) -> bool {
     done.inspect_err(|why| warn!("the leadership was not transferred: {why}")).is_ok()
 }
 
-/// The other voters that could upload from this entry on, each with the time since it last read the manifest;
-/// `None` if it can't read it now.
+/// The other voters that could upload from this entry on, each with the time since it last read the manifest; the time
+/// is `None` if that voter can't read the manifest now.
 async fn readers(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
     let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
     let responses = others.map(async |id| {

@@ -18,7 +18,7 @@ const MAX_STORE_UPLOADS: usize = 32;
 #[derive(Debug)]
 pub(super) struct PendingUpload {
     database: DbId,
-    /// When the first was committed, in milliseconds since 1970, and when it was queued.
+    /// The first transaction's commit time, in milliseconds since 1970, and when it was queued.
     pub(super) time: u64,
     since: Instant,
 }
@@ -45,7 +45,7 @@ impl Uploader<'_> {
         state.queued.push((record, body.clone()));
     }
 
-    /// Starts the uploads that are due, awaited or `is_urgent`, oldest first. Returns when the next one is due,
+    /// Starts the uploads that are due, awaited or `is_urgent`, oldest first. Returns when the next upload is due,
     /// unless all upload slots are taken.
     pub(super) fn start_uploads(&mut self, is_urgent: impl Fn(DbId) -> bool) -> Option<Instant> {
         let max_uploads = if self.archive.is_directory() { MAX_DIRECTORY_UPLOADS } else { MAX_STORE_UPLOADS };
@@ -118,7 +118,7 @@ impl Uploader<'_> {
         let Some(state) = self.states.get_mut(&head.database) else { return Ok(()) };
         let min = std::mem::replace(&mut state.sent, index) + 1;
         state.is_uploading = true;
-        // The log must keep its parts until the upload ends.
+        // The log must keep the transaction's parts until the upload ends.
         let first = parts.first().copied().unwrap_or(index);
         let waiting = PendingUpload { database: head.database, time: record.time, since: Instant::now() };
         self.waiting.insert(first, waiting);

@@ -1,4 +1,5 @@
-//! Resolves a request's point in time to a historical view, and waits until the archive has all of it.
+//! Resolves a request's point in time to a historical view, and waits until the archive has the entries that the view
+//! needs.
 
 use super::lineage::is_readable;
 use super::log::{add_recent, local_pages};
@@ -115,7 +116,8 @@ impl ViewResolver {
         Ok(view)
     }
 
-    /// A database's transactions after `from` up to `to`; or at most the `last` ones up to `to`.
+    /// A database's transactions after `from` up to `to`; or if `last` is given, at most that many of the latest
+    /// transactions up to `to`.
     pub(crate) async fn changes(
         &self,
         node: &Arc<Node>,
@@ -130,7 +132,7 @@ impl ViewResolver {
         let from = resolve(node, from)?;
         let through = through(node, &folder, to, deadline).await?;
         if let (PointInTime::Entry(index), None) = (from, last) {
-            // A reader that continues from there into the next epoch may keep rows that the cluster has lost.
+            // A reader that continues from this entry into the next epoch may keep rows that the cluster has lost.
             let cluster = node.settings().cluster().borrow().clone();
             if let Some(why) = cluster.lost(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN) {
                 return Err(ArchiveError::Missing(why));

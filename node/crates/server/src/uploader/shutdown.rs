@@ -1,6 +1,5 @@
-//! Completes the archive when a node stops. If other nodes continue, the next leader uploads the rest. The
-//! last node to stop uploads it itself, for a bounded time; what is left then is uploaded after the next
-//! start.
+//! Completes the archive when a node stops. If other nodes continue, the next leader uploads the rest. The last node to
+//! stop uploads the rest itself, for a bounded time; anything still left is uploaded after the next start.
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};

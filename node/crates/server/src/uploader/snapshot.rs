@@ -1,7 +1,7 @@
 //! Uploads full snapshots: when the archive starts, after a gap, and when much has changed.
 //!
-//! A database that is unreadable, because it is corrupt or a stalled app blocks it, doesn't delay the others. It is
-//! retried later. Until then its log entries are skipped, as the snapshot will contain them.
+//! A database that is unreadable, because it is corrupt or a stalled app blocks it, doesn't delay the others. Its
+//! snapshot is retried later. Until then its log entries are skipped, as the snapshot will contain them.
 
 use super::upload::upload_snapshot;
 use super::{DatabaseState, Uploader};
@@ -149,7 +149,7 @@ impl Uploader<'_> {
         });
     }
 
-    /// Handles finished snapshot uploads, and retries a deferred one that is due.
+    /// Handles finished snapshot uploads, and retries a deferred snapshot that is due.
     pub(super) async fn poll_snapshot_uploads(&mut self) -> Result<(), ArchiveError> {
         while let Some(done) = self.snapshots.try_join_next() {
             let SnapshotUpload { id, index, done } = done?;
@@ -183,8 +183,8 @@ impl Uploader<'_> {
         Ok(())
     }
 
-    /// Starts a new snapshot of a database that has changed much, so that a restore needs few files, or whose old
-    /// states must expire.
+    /// Starts a new snapshot of a database that needs one: after many changes, so that a restore needs few files, or so
+    /// that old states can expire.
     pub(super) async fn start_due_snapshot(&mut self) {
         if !self.snapshots.is_empty() {
             return;
@@ -196,7 +196,7 @@ impl Uploader<'_> {
         match self.view(id).await {
             Ok(Some((database, view))) => self.spawn_snapshot_upload(id, &database, view),
             Ok(None) => {}
-            // Its files are complete, so this can wait.
+            // The database's archived files are complete, so the snapshot can wait.
             Err(_) => {
                 let state = self.states.get_mut(&id).into_iter();
                 state.for_each(|state| {
@@ -208,7 +208,7 @@ impl Uploader<'_> {
 
     /// Uploads tombstones for databases that the cluster no longer has, so that their files can expire.
     pub(super) async fn record_dropped(&mut self, names: Vec<String>) {
-        // Read the index first: a database created from now on has a higher one.
+        // Read the index first: a database created from now on has a higher index.
         let index = self.node.dispatched_index();
         let (Some(_), false) = (self.node.settings().get(|shared| shared.archive_keep), names.is_empty())
         else {

@@ -39,7 +39,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             () = monitor::run(&node), if url.is_some() => return,
             switched = switched => match switched {
                 Ok(next) => {
-                    // The cluster may return to an archive.
+                    // The cluster may switch back to a former archive, which must then not be marked as superseded.
                     next.iter().filter_map(|next| superseding.remove(next)).for_each(|task| task.abort());
                     if let Some(url) = url {
                         let task = tokio::spawn(supersede(node.clone(), url.clone(), next.clone().unwrap_or_default()));
@@ -74,7 +74,8 @@ async fn supersede(node: Arc<Node>, url: String, successor: String) {
 /// Keeps one archive complete until the node stops. A store that is unavailable at startup may come back.
 async fn maintain(node: Arc<Node>, url: String) {
     node.wait_ready().await;
-    // Until then, the node may still restore the archive, or get another one from the cluster.
+    // Until the cluster has voters, the node may still restore the archive, or get another archive's URL from the
+    // cluster.
     let _ = node.consensus().watch().wait_for(|status| !status.voters.is_empty()).await;
     let mut backoff = MIN_BACKOFF;
     loop {
@@ -92,7 +93,7 @@ async fn maintain(node: Arc<Node>, url: String) {
                     false => follow(&node, &archive).await,
                 }
             };
-            // The uploader blocks while the store is unavailable, so watch for other events beside it.
+            // The uploader blocks while the store is unavailable, so watch for other events concurrently.
             tokio::select! {
                 done = work => done,
                 () = role_changed(&node, was_uploader) => Ok(false),
@@ -205,7 +206,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
         });
         let next = async {
             sleep(MANIFEST_INTERVAL).await;
-            // A client waits for transactions that aren't archived yet.
+            // Poll early if a client waits for transactions that aren't archived yet.
             let awaited = awaited.wait_for(|awaited| *awaited > index.unwrap_or_default());
             let _ = timeout(interval.saturating_sub(MANIFEST_INTERVAL), awaited).await;
         };

@@ -61,7 +61,7 @@ impl Batch {
         self.transactions.last().map_or(self.min, |(record, _)| record.index)
     }
 
-    /// Uploads both files, and returns their size.
+    /// Uploads the journal and the LTX file, and returns their total size.
     pub(super) async fn upload(self, archive: &Archive) -> Result<u64, ArchiveError> {
         let (name, min) = (self.name.clone(), self.min);
         let encoded = spawn_blocking(move || self.encode()).await?;
@@ -100,7 +100,7 @@ pub(super) struct LargeUpload {
     /// The first entry that the files cover.
     pub(super) min: u64,
     pub(super) record: journal::JournalRecord,
-    /// The entries of its parts, except for the last one.
+    /// The entries of the transaction's parts, except for the last part.
     pub(super) parts: Vec<u64>,
     pub(super) last: Bytes,
 }
@@ -112,7 +112,7 @@ struct Encoders {
 }
 
 impl Encoders {
-    /// Returns the next bytes for both files.
+    /// Encodes a part, and returns the next bytes of the journal and of the LTX file.
     fn part(&mut self, body: &Bytes) -> Result<(Vec<u8>, Vec<u8>), EncodeError> {
         self.journal.piece(body)?;
         for (page, image) in Transaction::decode(body)?.pages() {
@@ -123,7 +123,7 @@ impl Encoders {
 }
 
 impl LargeUpload {
-    /// Uploads both files, and returns their size.
+    /// Uploads the journal and the LTX file, and returns their total size.
     pub(super) async fn upload(self, archive: &Archive, node: &Node) -> Result<u64, ArchiveError> {
         let LargeUpload { name, min, record, parts, last } = self;
         let failed = |why: &dyn std::fmt::Display| {

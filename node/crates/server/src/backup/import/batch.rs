@@ -1,24 +1,23 @@
-//! Inserts rows in batches. A statement costs the node more than a row, and other writers wait until the end,
-//! so many rows share a statement.
+//! Inserts rows in batches. Many rows share one INSERT, as each statement has an overhead and other writers wait until
+//! the import ends.
 
 use super::{ImportTarget, failed};
 use crate::backup::input::Input;
 use serde_json::Value;
 
-/// Parameters of a statement, if it has more than one row.
+/// The maximum number of parameters in a multi-row statement.
 const MAX_PARAMETERS: usize = 1000;
-/// Rows in one request.
+/// The maximum number of rows in one request.
 const MAX_ROWS: usize = 5000;
-/// Bytes of texts in one request.
+/// A request is sent once it has this many bytes of text.
 const MAX_BYTES: usize = 1 << 20;
 
-/// A text that the node would convert to a BLOB. It gets another character in front, which the statement
-/// removes.
+/// Escapes a string that the node would otherwise convert to a BLOB: prepends a character, which the statement removes.
 pub(super) fn escape_blob_literal(text: &str) -> Value {
     Value::from(vec![format!("-{text}")])
 }
 
-/// The placeholders of a row with escaped values; `None` if it has none.
+/// The placeholders of a row with escaped values; `None` if no value is escaped.
 fn placeholders(row: &[Value]) -> Option<String> {
     let placeholder = |value: &Value| if value.is_array() { "substr(?,2)" } else { "?" };
     let is_plain = !row.iter().any(Value::is_array);
@@ -28,7 +27,7 @@ fn placeholders(row: &[Value]) -> Option<String> {
 /// The rows of the next request.
 #[derive(Debug)]
 pub(super) struct RowBatch {
-    /// An INSERT up to its values.
+    /// The INSERT statement, up to and including `VALUES`.
     insert: String,
     width: usize,
     rows: Vec<(u64, Vec<Value>)>,
@@ -36,7 +35,7 @@ pub(super) struct RowBatch {
 }
 
 impl RowBatch {
-    /// Begins without rows, for these columns.
+    /// Creates an empty batch for these columns.
     pub(super) fn new(table: &str, columns: &[String]) -> RowBatch {
         let insert = format!("INSERT INTO {table}({}) VALUES", columns.join(","));
         RowBatch { insert, width: columns.len(), rows: Vec::new(), bytes: 0 }
@@ -62,7 +61,7 @@ impl RowBatch {
         std::iter::once(Value::from(sql)).chain(values).collect()
     }
 
-    /// Inserts the batch, and returns its number of rows. A row that doesn't fit ends the import.
+    /// Inserts the batch, and returns its number of rows. A row that is rejected fails the import.
     pub(super) fn send<T: ImportTarget>(&mut self, target: &mut T, input: &Input) -> Result<u64, T::Error> {
         if self.rows.is_empty() {
             return Ok(0);
@@ -71,7 +70,7 @@ impl RowBatch {
         let statements: Vec<Value> =
             self.rows.chunks(rows_per_statement).map(|rows| self.statement(rows)).collect();
         if let Some((at, why)) = target.run(&statements)? {
-            // The statement had no effect. To find the wrong row, each is inserted by itself.
+            // The failed statement had no effect. To find the offending row, insert its rows one by one.
             let rows = self.rows.chunks(rows_per_statement).nth(at).unwrap_or_default();
             let single_rows: Vec<Value> =
                 rows.iter().map(|row| self.statement(std::slice::from_ref(row))).collect();

@@ -1,8 +1,8 @@
 //! Derives the columns of a new table: their names from the headings, and their types from all values.
 //!
-//! A column gets a numeric type only if nothing is lost: each value is printed as it is written, or all have
-//! the same number of decimals, like amounts. `007`, `1e5`, and numbers of more digits than SQLite keeps are
-//! texts.
+//! A column gets a numeric type only if nothing is lost: either SQLite prints each value exactly as the file has it, or
+//! all values have the same number of decimals, like prices. `007`, `1e5`, and numbers with more digits than SQLite
+//! keeps remain text.
 
 use super::rows::TextRow;
 use std::collections::{HashMap, HashSet};
@@ -13,20 +13,20 @@ pub(super) struct ValueStats {
     /// Whether any value was non-empty.
     pub(super) is_used: bool,
     has_texts: bool,
-    /// With a decimal point.
+    /// Whether any number has a decimal point.
     has_reals: bool,
     has_integers: bool,
-    /// The number of decimals, if all have the same.
+    /// The number of decimals, if it is the same in all values.
     decimals: Option<usize>,
-    /// Whether one ends with a 0 that SQLite omits.
+    /// Whether any number has a trailing 0 that SQLite omits.
     is_padded: bool,
-    /// Whether one is like `2.0`, which only a REAL column keeps.
+    /// Whether any number is like `2.0`, which only a REAL column preserves.
     has_integral_real: bool,
 }
 
 impl ValueStats {
     pub(super) fn observe(&mut self, text: &str) {
-        // SQLite takes numbers with spaces around them.
+        // SQLite accepts numbers with surrounding spaces.
         let text = text.trim_matches(' ');
         if text.is_empty() {
             return;
@@ -51,7 +51,7 @@ impl ValueStats {
         }
     }
 
-    /// The column type for these numbers.
+    /// The type to declare for a column with these values.
     pub(super) fn declared(&self) -> &'static str {
         match (self.has_integers, self.has_reals) {
             _ if self.has_texts || !self.is_used => "TEXT",
@@ -63,7 +63,7 @@ impl ValueStats {
     }
 }
 
-/// The decimals of a number; `None` if the text isn't a number, or SQLite can't keep it exactly.
+/// Counts the decimals of a number; `None` if the text isn't a number, or SQLite can't keep it exactly.
 fn decimals(text: &str) -> Option<usize> {
     /// Significant digits that SQLite keeps of a number with decimals.
     const MAX_DIGITS: usize = 15;
@@ -80,7 +80,7 @@ fn decimals(text: &str) -> Option<usize> {
     }
     match rest {
         None => text.parse::<i64>().ok().map(|_| 0),
-        // Smaller ones are written with an exponent.
+        // SQLite prints numbers below 0.0001 with an exponent.
         Some(rest) => {
             let is_kept = all_digits(rest)
                 && integer.len() + rest.len() <= MAX_DIGITS
@@ -90,13 +90,13 @@ fn decimals(text: &str) -> Option<usize> {
     }
 }
 
-/// A heading in one line, without the spaces around it.
+/// Normalizes a heading: trims it, and collapses whitespace to single spaces.
 pub(super) fn heading(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// The names of columns with these headings. A column without a heading is named by its position, and equal
-/// headings get a number.
+/// The names of columns with these headings. A column without a heading is named by its position, and duplicate
+/// headings get a numeric suffix.
 pub(super) fn names(header: &TextRow) -> Vec<String> {
     let headings: Vec<String> = header.fields.iter().map(|field| heading(&field.text)).collect();
     let last: HashMap<_, _> = headings.iter().map(|heading| heading.to_ascii_lowercase()).zip(0..).collect();
@@ -159,7 +159,8 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// In a column of its type, a value comes back as it is written, but for the decimals that all have.
+        /// A value round-trips through a column of the inferred type, except for padding to a common number of
+        /// decimals.
         #[test]
         fn a_type_loses_nothing(values in proptest::collection::vec("-?[0-9]{1,3}([.e][0-9]{1,5})?|-?[0-9]{14,20}", 1..4)) {
             let mut seen = ValueStats::default();

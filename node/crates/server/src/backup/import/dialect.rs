@@ -1,20 +1,20 @@
-//! Detects how the rows of a text are written: the separator of columns, and the end of rows. A first line
-//! `sep=;`, as for spreadsheets, names the separator; otherwise it is the one with which all rows have the
+//! Detects the column separator and the row terminator of delimited text. A first line such as `sep=;`, which
+//! spreadsheets understand, declares the separator. Otherwise the separator is the candidate that gives all rows the
 //! same number of columns.
 
 use super::rows::TextRows;
 
-/// Separators that are detected.
+/// The candidate separators.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
-/// Rows in the sample.
+/// The maximum number of rows that are sampled.
 const MAX_SAMPLE_ROWS: usize = 500;
 
-/// How rows are written.
+/// The column separator and row terminator of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TextDialect {
     /// An ASCII character that is neither a quote nor a line end.
     pub(super) separator: u8,
-    /// `\n`, optionally preceded by `\r`, or `\r` alone, as old Macs have it.
+    /// The row terminator: `\n`, optionally preceded by `\r`, or `\r` alone, as in classic Mac OS.
     pub(super) end: u8,
 }
 
@@ -26,14 +26,14 @@ pub(super) struct TextSample {
     pub(super) is_complete: bool,
 }
 
-/// The result for a sample.
+/// The result of detecting the separator in a sample.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Separator {
-    /// All rows have the same number of columns with this one alone.
+    /// Only this separator gives all rows the same number of columns.
     Sure(u8),
-    /// Most rows have the same number of columns with this one.
+    /// No separator fits all rows; this separator fits the most.
     Likely(u8),
-    /// All rows have the same number of columns with either of them.
+    /// Both separators give all rows the same number of columns.
     Either(u8, u8),
     /// There is one column.
     None,
@@ -59,7 +59,7 @@ impl TextSample {
         });
         let rest = &self.text[first.unwrap_or(self.text.len())..];
         let next = rest.iter().find(|byte| **byte != b'\r');
-        // The sample may be cut off between the two.
+        // The sample may end between `\r` and `\n`.
         let is_alone = next.map_or(self.is_complete, |next| *next != b'\n');
         if rest.first() == Some(&b'\r') && is_alone { b'\r' } else { b'\n' }
     }
@@ -70,7 +70,7 @@ impl TextSample {
         let (mut sure, mut likely) = (Vec::new(), (0, 0, 0));
         for separator in SEPARATORS {
             let counts = self.counts(TextDialect { separator, end }, skip);
-            // A row that can't be read has none.
+            // A row that can't be parsed counts as 0 columns.
             let most = counts.iter().copied().filter(|columns| *columns > 1);
             let Some((rows, columns)) =
                 most.map(|n| (counts.iter().filter(|other| **other == n).count(), n)).max()
@@ -90,7 +90,7 @@ impl TextSample {
         }
     }
 
-    /// How many columns the rows have.
+    /// The number of columns in each sampled row.
     fn counts(&self, dialect: TextDialect, skip: u64) -> Vec<usize> {
         let mut rows = TextRows::new(&self.text[..], dialect);
         let mut counts = Vec::new();
@@ -110,7 +110,7 @@ impl TextSample {
                 }
             }
         }
-        // The last one may be cut off.
+        // The sample's last row may be truncated.
         if !self.is_complete && counts.len() < MAX_SAMPLE_ROWS && counts.len() > 1 {
             counts.pop();
         }

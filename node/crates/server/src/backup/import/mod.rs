@@ -1,10 +1,9 @@
-//! Imports text files such as CSV as rows of a table, all or none, for `.import`, `quire db import` and the
-//! console.
+//! Imports text files such as CSV into a table, atomically, for `.import`, `quire db import` and the console.
 //!
-//! The file is read twice. The first time detects its format and its columns, and checks that all rows fit
-//! ([`Plan::new`]), while other writers continue. The second time inserts the rows, some thousands at a time
-//! ([`Plan::load`]). The text for NULL in printed results also means NULL here, unless it is quoted, so that
-//! a table that was printed as CSV is read back unchanged.
+//! The file is read twice. The first pass detects its format and its columns, and checks that all rows fit
+//! ([`Plan::new`]), while other writers continue. The second pass inserts the rows, a few thousand at a time
+//! ([`Plan::load`]). The text for NULL in printed results also means NULL here, unless it is quoted, so that a table
+//! that was printed as CSV is read back unchanged.
 
 mod batch;
 mod columns;
@@ -43,36 +42,37 @@ impl ImportError {
     }
 }
 
-/// A transaction that takes rows.
+/// The transaction into which rows are imported.
 pub trait ImportTarget {
-    /// The target's error, which also carries those of the import.
+    /// The target's error type, which can also hold an [`ImportError`].
     type Error: From<ImportError>;
 
-    /// Runs statements with their values. If one fails, returns its index and error; it has changed nothing.
+    /// Runs statements with their parameters. If a statement fails, it has no effect, and its index and error are
+    /// returned.
     fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, Self::Error>;
 }
 
 /// The user's options for a file.
 #[derive(Debug, Default)]
 pub struct ImportOptions {
-    /// The table for its rows.
+    /// The destination table.
     pub table: String,
-    /// The separator of its columns; detected if not given.
+    /// The column separator; detected if not given.
     pub separator: Option<u8>,
-    /// Whether its first row has headings; detected if not given.
+    /// Whether the first row has headings; detected if not given.
     pub has_header: Option<bool>,
     /// Rows to skip at the beginning.
     pub skip: u64,
-    /// UTF-8, if not given, or UTF-16.
+    /// The file's encoding; if not given, UTF-8 or UTF-16 is detected.
     pub encoding: Option<&'static Encoding>,
-    /// The meaning of commas in its numbers; detected if not given.
+    /// The meaning of commas in numbers; detected if not given.
     pub commas: Option<Commas>,
-    /// The text for NULL, unless it is quoted.
+    /// The text that means NULL when it is unquoted.
     pub null: String,
-    /// Whether to delete the table's present rows.
+    /// Whether to delete the table's existing rows first.
     pub does_replace: bool,
-    /// Works like `.import`: the first row of a new table names its columns, whatever it contains, and all
-    /// are TEXT; an empty text in quotes stays one in any column.
+    /// Whether to behave like `.import`: the first row always names the columns of a new table, all of these columns
+    /// are TEXT, and a quoted empty string stays an empty string in any column.
     pub is_literal: bool,
 }
 
@@ -96,7 +96,7 @@ pub fn separator(given: &str) -> Result<u8, ImportOptionError> {
     }
 }
 
-/// An encoding by one of its names.
+/// Looks up an encoding by name.
 pub fn encoding(name: &str) -> Result<&'static Encoding, ImportOptionError> {
     let found = Encoding::for_label(name.as_bytes());
     found.ok_or_else(|| ImportOptionError::Encoding(name.to_owned()))
@@ -107,14 +107,14 @@ pub fn encoding(name: &str) -> Result<&'static Encoding, ImportOptionError> {
 pub struct ImportColumn {
     /// The name, without quotes.
     pub name: String,
-    /// As declared.
+    /// The column's declared type.
     pub kind: String,
-    /// The meaning of commas in its numbers, if they have any.
+    /// The meaning of commas in the column's numbers, if they contain commas.
     pub commas: Option<Commas>,
 }
 
 impl ImportColumn {
-    /// Whether it converts texts to numbers, by SQLite's rules of affinity.
+    /// Whether the column converts text to numbers, by SQLite's affinity rules.
     fn is_number(&self) -> bool {
         let kind = self.kind.to_ascii_uppercase();
         let has = |words: &[&str]| words.iter().any(|word| kind.contains(word));
@@ -131,7 +131,7 @@ fn next(input: &Input, rows: &mut TextRows<impl BufRead>) -> Result<Option<TextR
 }
 
 impl Plan<'_> {
-    /// Inserts all rows, and reports their number after each batch. Returns the total.
+    /// Inserts all rows, and reports the size of each batch to `progress`. Returns the total.
     pub fn load<T: ImportTarget>(&self, target: &mut T, progress: &dyn Fn(u64)) -> Result<u64, T::Error> {
         let table = quoted(&self.options.table);
         let mut first = Vec::new();
@@ -167,7 +167,7 @@ impl Plan<'_> {
             let row = next(self.input, &mut rows)?;
             let is_end = row.is_none();
             if let Some(row) = row.filter(|row| !self.width.skips(row)) {
-                // The file may have changed meanwhile.
+                // The file may have changed since the first pass.
                 self.width.check(&row).map_err(|why| failed(self.input, row.line, &why))?;
                 batch.push(row.line, self.values(row));
             }
@@ -182,7 +182,7 @@ impl Plan<'_> {
         }
     }
 
-    /// The values of a row for the columns.
+    /// Converts a row's fields to the values of the table's columns.
     fn values(&self, mut row: TextRow) -> Vec<Value> {
         let value = |(at, column): &(usize, ImportColumn)| match row.fields.get_mut(*at) {
             Some(field) => self.value(*at, field, column),
@@ -200,12 +200,12 @@ impl Plan<'_> {
         if let Some(number) = column.commas.and_then(|commas| commas.read(&text)) {
             return Value::String(number);
         }
-        // A column of numbers has no empty text.
+        // In a numeric column, an empty field means NULL.
         let is_missing = text.is_empty() && !self.options.is_literal && column.is_number();
         if is_missing || (!is_quoted && text == self.options.null) {
             Value::Null
         } else if field.is_quoted && blob_literal(&text).is_some() {
-            // The node would convert it to a BLOB, as it does without quotes.
+            // Unescaped, this string would become a BLOB on the node, like an unquoted BLOB literal.
             batch::escape_blob_literal(&text)
         } else {
             Value::String(text)

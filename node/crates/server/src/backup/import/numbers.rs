@@ -1,5 +1,5 @@
-//! Reads numbers as spreadsheets write them: `1.234,50` in most of Europe, `1,234.50` in English. For SQLite
-//! these are texts, whose sum would be wrong.
+//! Reads numbers as spreadsheets write them: `1.234,50` in most of Europe, `1,234.50` in English. SQLite treats these
+//! as text, so their sum would be wrong.
 
 use super::columns::ValueStats;
 
@@ -20,7 +20,7 @@ impl Commas {
         }
     }
 
-    /// Separators of thousands, which may also be one of three spaces, or an apostrophe, as in Switzerland.
+    /// The accepted thousands separators, including three kinds of space and the Swiss apostrophe.
     fn groups(self) -> &'static [char] {
         match self {
             Commas::Decimal => &['.', ' ', '\u{a0}', '\u{202f}'],
@@ -28,7 +28,7 @@ impl Commas {
         }
     }
 
-    /// A number without its sign: the digits before the decimals in their groups, and those behind.
+    /// Splits a number into the digit groups of its integer part, and its decimals. Ignores the sign.
     fn parts(self, text: &str) -> Option<(Vec<&str>, Option<&str>)> {
         let digits = text.strip_prefix('-').unwrap_or(text);
         let split = digits.split_once(self.point());
@@ -40,7 +40,7 @@ impl Commas {
         (are_thousands && groups.iter().chain(&decimals).all(is_number)).then_some((groups, decimals))
     }
 
-    /// The number in SQL; `None` if the text isn't such a number.
+    /// Converts a number to SQL notation; `None` if the text isn't a number in this notation.
     pub(super) fn read(self, text: &str) -> Option<String> {
         let text = text.trim_matches(' ');
         let (groups, decimals) = self.parts(text)?;
@@ -54,11 +54,11 @@ impl Commas {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NumberStats {
     pub(super) commas: Commas,
-    /// The numbers in SQL.
+    /// Statistics of the numbers after conversion to SQL notation.
     pub(super) values: ValueStats,
     has_others: bool,
     has_groups: bool,
-    /// Whether one is unambiguous: `1,234` has two meanings.
+    /// Whether any number is unambiguous. `1,234` is ambiguous: its comma can have either meaning.
     is_unambiguous: bool,
 }
 
@@ -92,18 +92,17 @@ impl NumberStats {
     /// Whether the column uses this notation. If the user chose it (`is_explicit`), ambiguous numbers count
     /// too.
     pub(super) fn are_used(&self, is_explicit: bool) -> bool {
-        // Without groups, SQLite reads a number with a point as it is.
+        // Without thousands separators, a number with a decimal point needs no conversion.
         let is_other = self.has_groups || self.commas == Commas::Decimal;
         !self.has_others && self.values.is_used && is_other && (self.is_unambiguous || is_explicit)
     }
 }
 
-/// Values such as `n/a`, `$4.50` or `(3.25)` in a column of numbers. They turn it into a column of texts,
-/// whose sum is wrong.
+/// Values such as `n/a`, `$4.50` or `(3.25)` in a column of numbers. They make it a TEXT column, whose sum is wrong.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Outliers {
     numbers: u64,
-    /// With a currency or a percent sign.
+    /// The number of values with a currency or percent sign.
     amounts: u64,
     others: u64,
     first: Option<(u64, String)>,

@@ -11,11 +11,11 @@ use crate::sql::words::{Word, words};
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
 use std::io::Read;
 
-/// Bytes from which a file's format is detected.
+/// The size of the sample from which a file's format is detected.
 const SAMPLE_BYTES: u64 = 256 << 10;
 /// How errors name the row that defines the columns.
 const FIRST_ROW: &str = "the first row";
-/// Rows between two checks whether to continue.
+/// The number of rows between checks for cancellation.
 const CANCEL_CHECK_ROWS: u64 = 10_000;
 
 /// Why a row doesn't fit the table.
@@ -45,16 +45,16 @@ pub struct Plan<'a> {
     pub(super) options: &'a ImportOptions,
     pub(super) encoding: &'static Encoding,
     pub(super) dialect: TextDialect,
-    /// Rows before the first that goes into the table.
+    /// The number of rows before the first data row.
     pub(super) leading_rows: u64,
     /// The number of columns in the file.
     pub(super) width: Width,
     pub(super) style: FieldStyle,
-    /// The table's column for each value of a row.
+    /// Each imported field's position in a row, with its destination column.
     pub columns: Vec<(usize, ImportColumn)>,
     /// Whether the table has to be created.
     pub is_new: bool,
-    /// Rows to insert.
+    /// The number of rows to insert.
     pub rows: u64,
     /// Warnings about the columns.
     pub warnings: Vec<String>,
@@ -81,7 +81,7 @@ impl FieldStyle {
 #[derive(Clone, Debug)]
 struct ColumnStats {
     values: ValueStats,
-    /// With either meaning of commas.
+    /// Statistics for each of the two meanings of commas.
     numbers: [NumberStats; 2],
     outliers: Outliers,
 }
@@ -98,7 +98,7 @@ impl ColumnStats {
         self.outliers.observe(line, text);
     }
 
-    /// The numbers with commas that the column has.
+    /// The statistics of the comma notation that the column uses, if any.
     fn with_commas(&self, options: &ImportOptions, separator: u8) -> Option<&NumberStats> {
         let is_candidate = |numbers: &&NumberStats| match options.commas {
             Some(chosen) => numbers.commas == chosen,
@@ -129,12 +129,12 @@ impl ColumnStats {
 /// How many columns a row has.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Width {
-    /// Without trailing columns that have no heading.
+    /// The width without trailing columns that have no heading.
     min: usize,
     max: usize,
     /// What defines the columns, for error messages.
     source: &'static str,
-    /// Skips rows without values, as spreadsheets end with some.
+    /// Whether to skip rows whose fields are all empty, as spreadsheet exports often end with such rows.
     skips_empty: bool,
 }
 
@@ -157,7 +157,7 @@ impl Width {
 }
 
 impl<'a> Plan<'a> {
-    /// Reads the file for a table that has these columns, or that doesn't exist.
+    /// Runs the first pass. `table_columns` are the columns of the destination table; empty if it doesn't exist.
     pub fn new(
         should_continue: &dyn Fn() -> bool,
         input: &'a Input,
@@ -191,7 +191,7 @@ impl<'a> Plan<'a> {
             first = next(input, &mut rows)?;
         }
         let Some(first) = first else {
-            // A failed export must not replace anything.
+            // An empty file may come from a failed export, and must not replace a table's rows.
             if known.is_empty() || !options.is_literal {
                 let missing = format!(", and there is no table {}", options.table);
                 let missing = if known.is_empty() { &*missing } else { "" };
@@ -297,7 +297,7 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Whether a file without options has rows with several columns, and isn't an SQL script.
+/// Whether a file looks like delimited text with several columns, and not like an SQL script.
 pub fn looks_like_rows(input: &Input, encoding: Option<&'static Encoding>) -> std::io::Result<bool> {
     let encoding = match encoding {
         Some(encoding) => encoding,
@@ -316,7 +316,7 @@ fn is_script(text: &str) -> bool {
     first.is_none_or(|first| first == Word::Symbol(b'.') || BEGIN.split(' ').any(|word| first.is(word)))
 }
 
-/// The beginning of a text.
+/// Reads a sample from the beginning of a text.
 fn head(from: impl Read) -> std::io::Result<TextSample> {
     let mut text = Vec::new();
     from.take(SAMPLE_BYTES).read_to_end(&mut text)?;
@@ -324,7 +324,7 @@ fn head(from: impl Read) -> std::io::Result<TextSample> {
     Ok(TextSample { text, is_complete })
 }
 
-/// Detects the encoding of a text: UTF-16 without a mark has zeros beside its ASCII characters.
+/// Detects the encoding of a text: UTF-16 without a byte-order mark has a zero byte beside each ASCII character.
 fn detect_encoding(head: &[u8]) -> &'static Encoding {
     let zeros = |at| head.iter().skip(at).step_by(2).filter(|byte| **byte == 0).count();
     match (zeros(0), zeros(1)) {
@@ -391,7 +391,7 @@ fn new_columns(
     options: &ImportOptions,
 ) -> Result<Vec<(usize, ImportColumn)>, RowError> {
     let has_heading = |at: usize| !heading(&header.fields[at].text).is_empty();
-    // A first column without heading has the names of the rows.
+    // The first column needs no heading, as it may hold row labels.
     let nameless = (1..values.len()).find(|at| !has_heading(*at) && values[*at].values.is_used);
     if let Some(at) = nameless.filter(|_| !options.is_literal && options.has_header.is_none()) {
         return Err(RowError::MissingHeading(at + 1));
@@ -401,7 +401,7 @@ fn new_columns(
     Ok(kept.map(|(at, (name, values))| (at, column(name, values, options))).collect())
 }
 
-/// The columns of a table with these headings.
+/// Matches the headings to the columns of an existing table.
 fn match_columns(
     header: &TextRow,
     values: &[ColumnStats],

@@ -9,12 +9,12 @@ use crate::backup::script::MAX_STATEMENT;
 use std::io::{self, BufRead, ErrorKind, Read};
 use std::str::Utf8Error;
 
-/// The width of a spreadsheet, which may export empty columns. A table takes 2000 at most.
+/// The maximum width of a spreadsheet, whose export may include empty columns. A table has at most 2000 columns.
 const MAX_FIELDS: usize = 16_384;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TextRow {
-    /// The line where it begins, from 1.
+    /// The line on which the row begins, counted from 1.
     pub(super) line: u64,
     pub(super) fields: Vec<Field>,
 }
@@ -27,14 +27,14 @@ pub(super) struct Field {
 }
 
 impl Field {
-    /// Whether it is empty and has no quotes.
+    /// Whether the field is empty and unquoted.
     pub(super) fn is_empty(&self) -> bool {
         self.text.is_empty() && !self.is_quoted
     }
 }
 
 impl TextRow {
-    /// Whether its line has only spaces.
+    /// Whether the row's line contains only whitespace.
     pub(super) fn is_blank(&self) -> bool {
         matches!(&self.fields[..], [only] if only.text.trim().is_empty() && !only.is_quoted)
     }

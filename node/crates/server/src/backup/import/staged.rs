@@ -15,19 +15,19 @@ use serde_json::Value;
 #[derive(Debug)]
 pub(crate) struct ImportJob {
     pub options: ImportOptions,
-    /// Only returns the plan, without a change.
+    /// Whether to return only the plan, and change nothing.
     pub is_preview: bool,
-    /// Enforces foreign keys.
+    /// Whether to enforce foreign keys.
     pub foreign_keys: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Imported {
     pub rows: u64,
-    /// Whether the table was created for them.
+    /// Whether the import created the table.
     pub is_new: bool,
     pub columns: Vec<ImportColumn>,
-    /// Warnings about them.
+    /// Warnings about the columns.
     pub warnings: Vec<String>,
 }
 
@@ -95,7 +95,7 @@ pub(crate) fn import(
     Ok(Imported { rows: plan.rows, is_new: plan.is_new, columns, warnings: plan.warnings })
 }
 
-/// The columns of a table that rows can be put into; none if there is no such table.
+/// The insertable columns of a table; empty if there is no such table.
 fn columns(connection: &Connection, table: &str) -> rusqlite::Result<Vec<ImportColumn>> {
     let mut find = connection.prepare("SELECT name, type FROM pragma_table_info(?)")?;
     let found = find

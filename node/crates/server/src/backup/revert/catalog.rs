@@ -44,18 +44,18 @@ pub(super) struct SchemaObject {
     pub(super) kind: String,
     pub(super) name: String,
     pub(super) table: String,
-    /// It needn't be valid UTF-8.
+    /// The object's definition, which may not be valid UTF-8.
     pub(super) sql: Vec<u8>,
     pub(super) is_virtual: bool,
 }
 
 impl SchemaObject {
-    /// Whether both have the same kind and name.
+    /// Whether both objects have the same kind and name.
     pub(super) fn is(&self, other: &SchemaObject) -> bool {
         self.kind == other.kind && self.name.eq_ignore_ascii_case(&other.name)
     }
 
-    /// Creates it in the main schema.
+    /// Creates the object in the main schema.
     pub(super) fn create(&self, db: &Connection) -> Result<()> {
         let sql = CString::new(self.sql.clone()).map_err(Error::NulError)?;
         execute(db, &sql).map_err(|failed| failed.error)
@@ -91,9 +91,9 @@ pub(super) fn relation<'o>(objects: &'o [SchemaObject], name: &str) -> Option<&'
 #[derive(Debug, Default)]
 pub(super) struct Columns {
     pub(super) all: Vec<String>,
-    /// Those in the record. Reading the others may need the app's functions.
+    /// The columns that are stored in the record. Reading virtual columns may need the app's functions.
     pub(super) stored: Vec<String>,
-    /// Those that aren't generated.
+    /// The columns that aren't generated.
     pub(super) writable: Vec<String>,
     pub(super) primary_key: Vec<String>,
     /// A name of the rowid, if there is one that no column hides.
@@ -128,7 +128,7 @@ impl Columns {
     }
 }
 
-/// `t.a, t.b` for the prefix `t.`.
+/// Formats a list of columns, such as `t.a, t.b` for the prefix `t.`.
 pub(super) fn column_list(prefix: &str, columns: &[String]) -> String {
     columns.iter().map(|column| format!("{prefix}{}", identifier(column))).collect::<Vec<_>>().join(", ")
 }
@@ -137,7 +137,7 @@ pub(super) fn values(row: &rusqlite::Row<'_>, columns: Range<usize>) -> Result<V
     columns.map(|at| row.get_ref(at).map(value)).collect()
 }
 
-/// A key for a message.
+/// Formats a key for a message.
 pub(super) fn display_key(key: &[Value]) -> String {
     let literal = |value: &Value| match value {
         Value::Null => "NULL".to_owned(),

@@ -1,4 +1,5 @@
-//! Checks what depends on some tables, before and after these change.
+//! Checks the foreign keys, views, triggers and full-text indexes that depend on a set of tables, before and after the
+//! tables change.
 
 use super::catalog::TableNames;
 use super::foreign_keys::References;
@@ -7,7 +8,7 @@ use super::{MAIN, Policy, RevertError, triggers};
 use rusqlite::Connection;
 use std::collections::BTreeMap;
 
-/// The state before the change. What was already wrong then is no reason to refuse.
+/// The results of the checks before the change. Problems that already existed don't cause a refusal.
 pub(super) struct Checks<'p> {
     policy: &'p Policy,
     references: Option<References>,
@@ -37,8 +38,8 @@ impl<'p> Checks<'p> {
 
     /// Verifies the result, and rebuilds stale full-text indexes.
     ///
-    /// An index that never matched its content, such as one of published posts only, would become another index
-    /// by a rebuild. It is accepted if it is among the `maintained` ones, which the change has updated itself.
+    /// A rebuild would add rows to an index that never matched its content, such as an index of published posts only.
+    /// Such an index is accepted if it is in `maintained`, the indexes that the change has updated itself.
     pub(super) fn finish(
         self,
         db: &mut Connection,

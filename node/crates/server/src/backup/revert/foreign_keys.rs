@@ -1,11 +1,11 @@
 //! Checks that a change leaves every row with its parent.
 //!
-//! **Orphans.** A row without a parent is accepted only if that very row had none before the change, or in the
+//! **Orphans.** A row without a parent is accepted only if that same row had no parent before the change, or in the
 //! earlier state. Foreign keys are off by default in SQLite, so many databases have some.
 //!
-//! **Reused keys.** A key may name different rows in the earlier state and now: user 1 was deleted, and a new user
-//! got the id. Rows of one time must then not refer to the parent of the other. The two states alone can't
-//! distinguish that from an update of the parent, so the check takes three steps, each for fewer keys:
+//! **Reused keys.** A key may name different rows in the earlier state and now: user 1 was deleted, and a new user got
+//! the id. Rows from one state must then not refer to the parent from the other state. The two states alone can't
+//! distinguish such reuse from an update of the parent, so the check takes three steps, each for fewer keys:
 //!
 //! 1. the keys whose parent rows differ between the states,
 //! 2. of those, the keys whose children after the change aren't the children that this version of the parent had,
@@ -19,7 +19,8 @@ use rusqlite::{Connection, Result};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-/// The most orphans, changed parents or vacated keys that are held in memory. Beyond it, the checks refuse.
+/// The maximum number of orphans, changed parents or vacated keys held in memory. Above it, the checks refuse the
+/// change.
 const MAX_TRACKED: usize = 4_000_000;
 
 fn hash(value: impl Hash) -> u64 {
@@ -66,7 +67,7 @@ impl KeyHistory {
         self.0.keys().map(|key| key.table.clone()).collect()
     }
 
-    /// Records a changed row, or without one a changed definition.
+    /// Records a changed row, or a changed table definition if `change` is `None`.
     pub(crate) fn record(&mut self, pair: &Pair, change: Option<&Change>) {
         let Some(old) = &pair.old else { return };
         for (key, vacated) in self.0.iter_mut().filter(|(key, _)| key.table.eq_ignore_ascii_case(&old.name)) {
@@ -127,14 +128,15 @@ impl ForeignKey {
         Ok(keys)
     }
 
-    /// The parent's columns, if it has those that the key refers to.
+    /// The parent table's columns, if they include all columns that the key refers to.
     fn parent_columns(&self, db: &Connection, schema: &str) -> Result<Option<Columns>> {
         let columns = Columns::of(db, schema, &self.parent.table)?;
         let key = &self.parent.columns;
         Ok((key.len() == self.columns.len() && key.iter().all(|name| columns.has(name))).then_some(columns))
     }
 
-    /// Matches `p` with these columns of `c`, by the affinity and collation of `p`, as SQLite does for foreign keys.
+    /// The condition that joins the parent `p` to these columns of the child `c`. Like SQLite's foreign keys, it uses
+    /// the parent's affinity and collation.
     fn join(&self, columns: &[String]) -> String {
         let term = |(parent, child): (&String, &String)| {
             format!("p.{} = +c.{}", identifier(parent), identifier(child))
@@ -186,7 +188,7 @@ impl ForeignKey {
         Ok(())
     }
 
-    /// For each of these keys that has children in a schema, a digest of them that ignores their order.
+    /// For each of these keys that has children in a schema, an order-independent digest of those children.
     fn children(&self, db: &Connection, schema: &str, keys: &HashSet<u64>) -> Result<HashMap<u64, u64>> {
         let (child, mut digests) = (Columns::of(db, schema, &self.child)?, HashMap::<u64, u64>::new());
         if keys.is_empty() || !self.columns.iter().all(|name| child.has(name)) {
@@ -229,7 +231,7 @@ impl ForeignKey {
 struct Suspects {
     foreign_key: ForeignKey,
     keys: HashSet<u64>,
-    /// The children that they had then.
+    /// The digest of each key's children before the change.
     children: HashMap<u64, u64>,
 }
 
@@ -258,7 +260,7 @@ impl Suspects {
     }
 }
 
-/// The references from and to some tables, before these change.
+/// The references from and to some tables, as recorded before the tables change.
 pub(super) struct References {
     tables: TableNames,
     orphans: HashSet<u64>,
@@ -311,7 +313,7 @@ impl References {
     pub(super) fn verify_orphans(&mut self, db: &Connection) -> Result<(), RevertError> {
         let keys = ForeignKey::related(db, MAIN, &self.tables)?;
         match self.check_orphans(db, &keys) {
-            // The earlier state is slower to read, and mostly not needed.
+            // The earlier state is slower to read, and usually not needed.
             Err(RevertError::Orphans { .. }) => {
                 self.accept_orphans(db, EARLIER, &ForeignKey::related(db, EARLIER, &self.tables)?)?;
                 self.check_orphans(db, &keys)
@@ -320,7 +322,7 @@ impl References {
         }
     }
 
-    /// Checks after the change that no row has got another parent, and returns notes.
+    /// Checks after the change that no row refers to a different parent, and returns notes.
     pub(super) fn verify_parents(
         &self,
         db: &Connection,

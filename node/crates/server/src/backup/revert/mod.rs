@@ -1,4 +1,4 @@
-//! Takes part of a database back in time: [`undo()`] reverses the changes between two states and keeps later
+//! Restores part of a database to an earlier state: [`undo()`] reverses the changes between two states and keeps later
 //! ones, and [`revert_tables`] restores entire tables.
 //!
 //! Both run inside the caller's write transaction, with foreign keys off, and with the earlier state attached
@@ -41,16 +41,17 @@ pub(crate) const EARLIER: &str = "was";
 pub(crate) const UNTIL: &str = "until";
 const MAIN: &str = "main";
 
-/// What the checks accept.
+/// Determines which changes the checks accept.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Policy {
-    /// Accepts what [`RevertError::can_force`] names.
+    /// Whether to override the errors for which [`RevertError::can_force`] is true.
     pub force: bool,
     pub history: KeyHistory,
 }
 
 impl Policy {
-    /// Passes on the result of a check. A failure that is forced becomes a note, so that forcing one check hides no other.
+    /// Passes on the result of a check. An overridden failure becomes a note, so that `force` hides no problem from the
+    /// user.
     fn check<T>(
         &self,
         result: Result<T, RevertError>,
@@ -68,7 +69,7 @@ impl Policy {
     }
 }
 
-/// What was done.
+/// The result of an undo or a revert.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RevertReport<T> {
     pub tables: Vec<T>,
@@ -171,7 +172,7 @@ pub(crate) enum RevertError {
 }
 
 impl RevertError {
-    /// Whether [`Policy::force`] overrides it.
+    /// Whether [`Policy::force`] overrides this error.
     pub(crate) fn can_force(&self) -> bool {
         self.is_foreign_key()
             || matches!(self, Self::Maintained(_) | Self::PartialIndex(_) | Self::Broken { .. })

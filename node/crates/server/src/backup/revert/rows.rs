@@ -1,8 +1,9 @@
 //! Undoes the changes of one table's rows.
 //!
-//! A row is identified by its primary key, or by its rowid if it has none. An inserted or updated row is undone only
-//! if it still has exactly the values that the change gave it, and a deleted row only if its key is free. All others
-//! are skipped. Every changed row is removed before any is restored, so rows may have exchanged unique values.
+//! A row is identified by its primary key, or by its rowid if it has none. An inserted or updated row is undone only if
+//! it still has exactly the values that the change gave it, and a deleted row only if its key is free. All other rows
+//! are skipped. Every changed row is removed before any is restored, so the undo works even if rows have swapped unique
+//! values.
 
 use super::catalog::{Columns, column_list, display_key, values};
 use super::{EARLIER, MAIN, RevertError, UNTIL};
@@ -16,7 +17,7 @@ use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 
-/// The most skipped rows of a table that are listed.
+/// The maximum number of skipped rows that are listed for a table.
 const MAX_LISTED: usize = 1000;
 
 /// The result for a table.
@@ -27,7 +28,7 @@ pub(crate) struct Undone {
     pub rows: u64,
     /// The number of rows that stay as they are.
     pub skipped: u64,
-    /// The first of those.
+    /// The keys of the first skipped rows, each with the reason.
     pub skipped_rows: Vec<(Vec<Value>, SkipReason)>,
 }
 
@@ -50,16 +51,16 @@ impl fmt::Display for SkipReason {
     }
 }
 
-/// What a change needs next. Each step is a pass over the changes of all tables, in this order.
+/// The next step in undoing a change. Each step is a pass over the changes of all tables, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UndoStep {
-    /// Compares the row with the present one, before any trigger can change that.
+    /// Compares the changed row with the current row, before any trigger can modify it.
     Compare,
     Delete,
     /// Changes the row in place, as triggers expect.
     Update,
     Insert,
-    /// Inserts a row whose rowid is taken. That comes last, as SQLite might assign a rowid that another row needs.
+    /// Inserts a row whose rowid is taken. This step comes last, as SQLite might assign a rowid that another row needs.
     Relocate,
     Done,
 }
@@ -76,14 +77,14 @@ pub(super) struct UndoTarget {
     position: usize,
     /// Hashes of this target's own writes, if triggers write the table, too.
     own_writes: Option<(RandomState, HashSet<u64>)>,
-    /// The number of rows that got another rowid.
+    /// The number of rows that were restored with a new rowid.
     pub(super) relocated: u64,
     pub(super) undone: Undone,
     pub(super) insertions: UndoProgress,
     pub(super) deletions: UndoProgress,
 }
 
-/// How the undo of a table's insertions, or of its deletions, went.
+/// The outcome of undoing a table's insertions, or its deletions.
 #[derive(Default)]
 pub(super) struct UndoProgress {
     pub(super) is_any_undone: bool,
@@ -99,13 +100,13 @@ struct Statements {
     delete: String,
     by_key: String,
     by_rowid: String,
-    /// Takes the rowid first, unless a column is the rowid or there is none.
+    /// The first parameter is the rowid, unless a column is the rowid's alias or the table has no rowid.
     insert: String,
     insert_with_new_rowid: String,
 }
 
 impl UndoTarget {
-    /// `has_triggers`: triggers of the table will fire. `is_logged`: a `TriggerLog` watches it.
+    /// `has_triggers` is true if the table's triggers will fire, and `is_logged` if a `TriggerLog` watches the table.
     pub(super) fn new(
         db: &Connection,
         table: Arc<Table>,
@@ -164,8 +165,8 @@ impl UndoTarget {
         })
     }
 
-    /// Whether rows that only their rowids identify may have got other ones since. `VACUUM` renumbers those of a table
-    /// without indexes, and leaves no trace but a new schema version.
+    /// Whether a table without a primary key may have had its rowids changed since. `VACUUM` renumbers the rows of a
+    /// table without indexes, and its only trace is a new schema version.
     pub(super) fn may_be_renumbered(&self, db: &Connection) -> rusqlite::Result<bool> {
         let version = |schema: &str| {
             db.query_row(&format!("PRAGMA {schema}.schema_version"), [], |row| row.get::<_, i64>(0))
@@ -196,7 +197,7 @@ impl UndoTarget {
         step == UndoStep::Compare || self.steps.contains(&step)
     }
 
-    /// Takes the next change through this step, if it needs it.
+    /// Runs `step` for the next change, if that change is due for it.
     pub(super) fn apply(
         &mut self,
         db: &Connection,
@@ -261,7 +262,7 @@ impl UndoTarget {
             (UndoStep::Delete, _) => {
                 let (condition, key) = self.condition(last);
                 let sql = format!("{} WHERE {condition}", self.sql.delete);
-                // A trigger may have deleted it already.
+                // A trigger may have deleted the row already.
                 if self.write(db, "delete", &sql, key, last)? == 0 && self.find(db, last)?.is_some() {
                     return Err(self.prevented(last));
                 }
@@ -354,7 +355,7 @@ impl UndoTarget {
         Ok(written)
     }
 
-    /// Whether the undo itself made a logged change. True once for each write.
+    /// Whether the undo itself made a logged change. Returns true only once for each write.
     pub(super) fn take_own_write(&mut self, action: &str, key: &[Value]) -> bool {
         self.own_writes
             .as_mut()
@@ -365,7 +366,7 @@ impl UndoTarget {
         RevertError::Prevented { table: self.table.name.clone(), key: display_key(&self.key(row)) }
     }
 
-    /// The present row with this one's identity.
+    /// The current row with the same key or rowid as `row`.
     fn find(&self, db: &Connection, row: &Row) -> rusqlite::Result<Option<Vec<Value>>> {
         let (condition, key) = self.condition(row);
         self.select(db, condition, &key)
@@ -388,12 +389,12 @@ impl UndoTarget {
         }
     }
 
-    /// The primary key, if it identifies the row: SQLite lets several rows have NULL in it.
+    /// The primary key, if it identifies the row: SQLite allows several rows to have NULL in the key.
     fn primary_key(&self, row: &Row) -> Option<Vec<Value>> {
         Some(self.key(row)).filter(|key| !self.table.key.is_empty() && !key.contains(&Value::Null))
     }
 
-    /// What names a row for the user.
+    /// The primary key or rowid that identifies a row in messages.
     fn key(&self, row: &Row) -> Vec<Value> {
         match self.table.key.as_slice() {
             [] => vec![Value::Integer(row.rowid)],

@@ -14,7 +14,7 @@ use rusqlite::Connection;
 pub(crate) struct Reverted {
     pub name: String,
     pub rows: usize,
-    /// Its number of rows before; `None` if there was no such table.
+    /// The table's row count before the revert; `None` if there was no such table.
     pub before: Option<i64>,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn find(db: &Connection, name: &str) -> Result<SchemaObject, RevertEr
         .ok_or_else(|| RevertError::NoTable(name.to_owned()))
 }
 
-/// Replaces a table by that of the earlier state.
+/// Replaces a table with its version from the earlier state.
 pub(super) fn recreate(db: &Connection, table: &SchemaObject) -> Result<Reverted, RevertError> {
     let (name, quoted) = (&table.name, identifier(&table.name));
     let exists = catalog::relation(&catalog::objects(db, MAIN)?, name).is_some();
@@ -84,7 +84,7 @@ pub(super) fn recreate(db: &Connection, table: &SchemaObject) -> Result<Reverted
         &format!("INSERT OR ABORT INTO {MAIN}.{quoted}({columns}) SELECT {columns} FROM {EARLIER}.{quoted}"),
         [],
     )?;
-    // After the rows: indexes are built faster then, and triggers don't fire.
+    // Create indexes and triggers after the rows: indexes are built faster, and triggers don't fire.
     for object in catalog::objects(db, EARLIER)? {
         if object.kind != "table" && object.table.eq_ignore_ascii_case(name) {
             object.create(db).map_err(|error| RevertError::Object {
@@ -94,7 +94,7 @@ pub(super) fn recreate(db: &Connection, table: &SchemaObject) -> Result<Reverted
             })?;
         }
     }
-    // Numbers that were used since aren't used again.
+    // AUTOINCREMENT must not reuse the numbers that it has assigned since the earlier state.
     if let Some(sequence) = sequence
         && has_sequences(db, MAIN)?
         && db

@@ -31,7 +31,7 @@ struct History {
 }
 
 impl History {
-    /// Its first state is that after `setup`.
+    /// State 0 is the database after `setup`.
     fn new(setup: &str) -> History {
         let dir = tempfile::tempdir().unwrap();
         let db = History::connect(&dir);

@@ -13,7 +13,7 @@ use rusqlite::{Connection, Result};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::{Arc, Mutex};
 
-/// The most rows that a note names.
+/// The maximum number of rows that a note lists.
 const MAX_NAMED: usize = 1000;
 
 /// The tables that some statements use.
@@ -61,7 +61,7 @@ impl Usage {
         Usage::of(db, &[format!("SELECT * FROM {MAIN}.{}", identifier(table))])
     }
 
-    /// Of any write to those of these tables that have triggers.
+    /// The tables used by an INSERT, UPDATE or DELETE on each of `tables` that has triggers.
     pub(super) fn of_writing(db: &mut Connection, tables: &TableNames) -> Result<Usage> {
         let objects = catalog::objects(db, MAIN)?;
         let triggers =
@@ -80,8 +80,8 @@ impl Usage {
     }
 }
 
-/// The views and triggers that don't compile, with SQLite's error. Those that only lack something that the app
-/// registers aren't broken.
+/// The views and triggers that don't compile, with SQLite's error. An object doesn't count as broken if it only lacks a
+/// function, collation or module that the app registers.
 pub(super) fn broken(db: &mut Connection) -> Result<BTreeMap<String, String>> {
     const FROM_THE_APP: [&str; 5] =
         ["function", "no such collation", "no such module", "tokenizer", "no query solution"];
@@ -155,7 +155,8 @@ impl TriggerLog {
         Ok(TriggerLog { tables })
     }
 
-    /// Describes what triggers did. `is_own` is called once for each logged change, and returns whether the undo made it itself.
+    /// Describes what triggers did. `is_own` is called once for each logged change, and returns whether the undo itself
+    /// made that change.
     pub(super) fn finish(
         self,
         db: &Connection,

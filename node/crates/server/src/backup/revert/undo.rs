@@ -3,8 +3,8 @@
 //! **Triggers.** An undo of entire commits includes what their triggers did, so none fires. An undo of selected
 //! tables or rows fires them as any write does, and reports the rows that they change.
 //!
-//! **The schema.** Dropped tables are restored with their rows, and dropped or changed indexes, views and triggers
-//! with their definitions. What was created stays. An altered table can only be reverted.
+//! **The schema.** Dropped tables are restored with their rows, and dropped or changed indexes, views and triggers with
+//! their definitions. Newly created objects stay. An altered table can only be reverted.
 
 use super::catalog::{self, SchemaObject, TableNames};
 use super::checks::Checks;
@@ -19,17 +19,17 @@ use rusqlite::config::DbConfig;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Delivers the changes between the two states, in the same order each time: a table without a change if its
-/// definition differs, then its rows. [`ScanControl::Stop`] skips the rest of a table.
+/// Delivers the changes between the two states, in the same order each time: for each table, first `None` if its
+/// definition differs, then its changed rows. [`ScanControl::Stop`] skips the rest of a table.
 pub(crate) type ChangeSource<'a> =
     &'a dyn Fn(&mut dyn FnMut(&Pair, Option<&Change>) -> ScanControl) -> Result<(), RowsError>;
 
 /// Selects some of the changes.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Selection<'a> {
-    /// Empty: all tables.
+    /// The selected tables; empty selects all tables.
     pub tables: &'a [String],
-    /// `None`: all rows.
+    /// Selects rows; `None` selects all rows.
     pub rows: Option<RowFilter<'a>>,
 }
 
@@ -65,7 +65,8 @@ pub(crate) fn undo(
     let written = if fires { usage.written_by_triggers.clone() } else { TableNames::default() };
     let checks = Checks::begin(db, &names.iter().chain(written.iter()).collect(), policy)?;
 
-    // The virtual tables whose shadow tables can be undone row by row, and the others.
+    // `unchanged` lists the virtual tables whose shadow tables can be undone row by row, and `diverged` those that have
+    // changed since.
     let (mut unchanged, mut diverged, mut notes) = (Vec::new(), Vec::new(), Vec::new());
     for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires) {
         let is_old = catalog::relation(&undo.earlier, &table.name).is_some();
@@ -127,7 +128,7 @@ pub(crate) fn undo(
         }
     }
     if !fires && !is_exact {
-        // Its rows are undone, but not all of those that they mirror.
+        // The virtual table's changes are undone, but not all changes of the rows that it mirrors.
         for stale in unchanged.iter().chain(&diverged).filter(|table| table.is_written(&usage)) {
             policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
         }
@@ -163,14 +164,14 @@ pub(crate) fn undo(
         false => unchanged.iter().filter(|_| is_exact).map(|table| &table.name).collect(),
     };
     notes.extend(checks.finish(db, &maintained)?);
-    // Last, as it is only a suspicion, and a reused key is the more exact reason.
+    // This check comes last, as it reports only a suspicion, and a reused key is the more precise reason.
     policy.check(moves, &mut notes)?;
     Ok(RevertReport { tables, notes, has_changes })
 }
 
-/// A moved row, or one with a changed key, appears as a deletion and an insertion, and nothing links the two. So no
-/// insertion is undone while a deleted row can't return, and no row returns while an inserted one stays changed, or is
-/// gone from the same table.
+/// Refuses to undo half of a move. A moved row, or a row whose key changed, appears as an unrelated deletion and
+/// insertion. So no insertion is undone if a deleted row can't be restored. Nor is a deleted row restored if an
+/// inserted row has been changed since, or has been deleted from the same table.
 fn check_moved_rows(targets: &[&UndoTarget]) -> Result<(), RevertError> {
     let removes_rows = targets.iter().any(|target| target.insertions.is_any_undone);
     let returns_rows = targets.iter().any(|target| target.deletions.is_any_undone);
@@ -213,7 +214,7 @@ impl Undo<'_> {
 
     fn find_tables(&self, db: &Connection) -> Result<ChangedTables, RevertError> {
         let (virtual_tables, mut dropped) = (VirtualTable::list(db, EARLIER)?, Vec::new());
-        // A part of a virtual table can't be undone. Triggers update it instead.
+        // A partial undo skips shadow tables; triggers update the virtual table instead.
         let is_selected = |name: &str| {
             self.selection.has_table(name)
                 && !(self.selection.is_partial() && virtual_tables.iter().any(|table| table.owns(name)))
@@ -248,7 +249,7 @@ impl Undo<'_> {
         Ok(ChangedTables { changed, dropped })
     }
 
-    /// Refuses what would hit the wrong rows, or only a part of a change.
+    /// Refuses an undo that would affect the wrong rows, or undo only part of a change.
     fn check_targets(
         &self,
         db: &mut Connection,
@@ -268,8 +269,9 @@ impl Undo<'_> {
         if self.selection.rows.is_some() { self.check_selected_keys() } else { Ok(()) }
     }
 
-    /// Refuses a selection that may have a row's old key or its new one, but not both. An insertion, whose undo would lose
-    /// the row, may belong to any deletion of its table; a deletion belongs to an insertion with the same other values.
+    /// Refuses a selection that may include only one half of a key change. A selected insertion, whose undo would lose
+    /// the row, may pair with any deletion in its table. A selected deletion pairs with an insertion that has the same
+    /// non-key values.
     fn check_selected_keys(&self) -> Result<(), RevertError> {
         let (mut halves, mut found) = (BTreeSet::new(), None);
         for is_first_pass in [true, false] {

@@ -17,7 +17,7 @@ pub(super) enum Content {
     Own,
     /// From this table or view; `None` if its name contains quotes.
     External(Option<String>),
-    /// It keeps none, or isn't a full-text index. So it can't be rebuilt.
+    /// The table is contentless, or isn't a full-text index, so it can't be rebuilt.
     None,
 }
 
@@ -63,7 +63,7 @@ impl VirtualTable {
         matches!(self.content, Content::External(_))
     }
 
-    /// Whether triggers may write it, and nothing can tell afterwards if it is stale.
+    /// Whether triggers may write this table, and no later check can detect that it is stale.
     pub(super) fn is_written(&self, usage: &Usage) -> bool {
         let has_data = self.shadows.iter().next().is_some();
         !self.is_external()
@@ -79,7 +79,7 @@ impl VirtualTable {
         self.content == Content::Own && table.eq_ignore_ascii_case(&format!("{}_content", self.name))
     }
 
-    /// Whether it is a full-text index of any of these tables.
+    /// Whether this table is a full-text index of any of these tables.
     pub(super) fn indexes(&self, db: &mut Connection, tables: &TableNames) -> Result<bool> {
         match &self.content {
             Content::External(Some(content)) => {
@@ -93,7 +93,7 @@ impl VirtualTable {
         }
     }
 
-    /// Whether its definition and shadow tables are now as they were after the changes that are undone.
+    /// Whether the table's definition and shadow tables are now as they were after the changes that are undone.
     pub(super) fn is_unchanged(&self, db: &Connection) -> Result<bool> {
         let [until, now] = [catalog::objects(db, UNTIL)?, catalog::objects(db, MAIN)?];
         let is_same = |name: &str| catalog::relation(&until, name) == catalog::relation(&now, name);
@@ -117,10 +117,10 @@ impl VirtualTable {
         Ok(true)
     }
 
-    /// Whether a full-text index has exactly the rows of its content. False if that can't be checked.
+    /// Whether a full-text index has exactly the rows of its content. Returns false if that can't be checked.
     pub(super) fn matches_content(&self, db: &Connection) -> Result<bool> {
         let name = identifier(&self.name);
-        // Only with this rank does FTS5 read an external content table.
+        // FTS5 checks an external content table only if `rank` is 1.
         let (column, rank) = if self.is_fts5 { (", rank", ", 1") } else { ("", "") };
         db.execute_batch("SAVEPOINT integrity_check")?;
         let checked = db.execute_batch(&format!(

@@ -24,7 +24,7 @@ use tracing::warn;
 /// The progress of a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FeedEnd {
-    /// Its last transaction, or the entry after which it begins.
+    /// The entry of the feed's last transaction, or the entry after which an empty feed begins.
     pub(crate) index: u64,
     /// The time of that transaction, in milliseconds since 1970.
     pub(crate) time: u64,
@@ -37,16 +37,16 @@ pub(crate) struct FeedEnd {
 pub(crate) enum EndReason {
     /// The database was dropped by this entry.
     Dropped(u64),
-    /// Changes after this entry are missing.
+    /// Changes after the feed's last transaction are missing.
     Gap,
 }
 
 /// A file of a feed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::feed) struct Segment {
-    /// The entry after which it begins.
+    /// The entry after which the file begins.
     pub(in crate::feed) first: u64,
-    /// Its size, up to the end of the last transaction.
+    /// The file's size, up to the end of its last complete transaction.
     pub(in crate::feed) bytes: u64,
 }
 
@@ -63,11 +63,11 @@ pub(crate) struct FeedLog {
 /// Where the changes after an entry are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::feed) enum FeedLookup {
-    /// They begin in this file; `true` for the last file.
+    /// The changes begin in this file. The flag is true if it is the feed's last file.
     In(Segment, bool),
-    /// There are none yet.
+    /// No changes are stored yet.
     Nowhere,
-    /// They were removed. The oldest stored changes are those after this entry.
+    /// The changes were removed. The oldest stored changes are those after this entry.
     Gone(u64),
 }
 
@@ -151,8 +151,8 @@ impl FeedLog {
         true
     }
 
-    /// Removes a missing or corrupt file from the feed, with all before it. If it was the last one, the feed
-    /// restarts.
+    /// Removes a missing or corrupt file from the feed, together with all earlier files. If that file is the last one,
+    /// the feed restarts.
     pub(in crate::feed) fn discard_through(&self, first: u64, why: &dyn Display) {
         let mut files = lock(&self.files);
         // A file that isn't listed has been trimmed already.
@@ -195,7 +195,7 @@ pub(super) fn path(directory: &Path, first: u64) -> PathBuf {
     directory.join(format!("{first:016x}"))
 }
 
-/// Truncates an incomplete transaction in a feed's last file, and returns the file's state.
+/// Truncates an incomplete transaction in a feed's last file, and returns the feed's end and the file's new length.
 fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> {
     let file = File::options().read(true).write(true).open(path)?;
     let length = file.metadata()?.len();
@@ -203,7 +203,7 @@ fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> 
     let mut from = BufReader::new(&file);
     let mut head = vec![0; HEADER as usize];
     if length < HEADER {
-        // It was just created.
+        // The node stopped before it had written the new file's header.
         (&file).write_all(&header(id.0, first))?;
         return Ok(end);
     }

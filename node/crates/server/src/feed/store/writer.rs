@@ -29,7 +29,7 @@ pub(in crate::feed) struct FeedWriter {
     at: u64,
     committed: u64,
     is_dirty: bool,
-    /// Whether the file's name may not be durable.
+    /// Whether the file's directory entry still has to be synced.
     is_new: bool,
 }
 
@@ -55,7 +55,7 @@ impl FeedWriter {
         if self.buffer.len() >= self.block { self.flush() } else { Ok(()) }
     }
 
-    /// Ends the transaction, which readers can get once it is written.
+    /// Ends the transaction, which readers can get once it is flushed.
     pub(in crate::feed) fn commit(&mut self, index: u64, time: u64) -> io::Result<()> {
         self.last = Some((index, time, self.buffer.len()));
         if self.buffer.len() >= self.block { self.flush() } else { Ok(()) }
@@ -67,7 +67,7 @@ impl FeedWriter {
             return Ok(());
         }
         self.check()?;
-        // A file begins between two transactions.
+        // A new file can begin only at a transaction boundary.
         if self.at == self.committed {
             let (last, segment) = (self.last_file(), self.feeds.segment.load(Ordering::Relaxed));
             let is_last = |(first, _): &(u64, File)| last.is_some_and(|last| last.first == *first);

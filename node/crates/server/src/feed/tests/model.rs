@@ -29,7 +29,7 @@ struct Definition {
     generated: bool,
 }
 
-/// Kept as text: a parser of general JSON rejects `9e999`.
+/// Kept as text: a general JSON parser rejects `9e999`.
 type Object<'a> = BTreeMap<String, &'a RawValue>;
 
 fn parse<'a, T: Deserialize<'a>>(raw: &'a RawValue) -> T {

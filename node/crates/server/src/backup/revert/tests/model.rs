@@ -1,7 +1,8 @@
-//! Random schemas, commits and later writes. Each undo or revert must give what a model of rows gives, name exactly
-//! the rows that the model skips, and pass SQLite's own checks; or be refused for a reason that the test confirms.
+//! Tests with random schemas, commits and later writes. Each undo or revert must match a model of the rows, report
+//! exactly the rows that the model skips, and pass SQLite's own checks; or else be refused for a reason that the test
+//! confirms.
 //!
-//! `QUIRE_UNDO_CASES=20000` runs more cases, and `UNDO_CASE=N` the one that a failure names.
+//! `QUIRE_UNDO_CASES=20000` runs more cases, and `UNDO_CASE=N` reruns the case that a failure names.
 
 use super::*;
 use quire_raft::rng::{Rng, seed};
@@ -206,7 +207,7 @@ impl Case {
 
     /// Statements that fail are part of the test.
     fn commit(&mut self, statements: Vec<String>) {
-        // With this, REPLACE fires the triggers that keep the full-text index right.
+        // With this pragma, REPLACE fires the triggers that maintain the full-text index.
         self.history.db.execute_batch("PRAGMA recursive_triggers = ON").unwrap();
         for sql in statements {
             let result = self.history.db.execute_batch(&sql);
@@ -261,7 +262,8 @@ impl Case {
         (restored, skipped)
     }
 
-    /// Each child with the tag of its parent, or NULL, if there is a foreign key; by SQLite's own check for the orphans.
+    /// Each child with the tag of its parent, or NULL for an orphan; empty without a foreign key. The number of orphans
+    /// is compared with SQLite's own check.
     fn links(&self) -> BTreeSet<Vec<Value>> {
         let links = self.history.rows(
             "SELECT c.k, c.u, c.v, p.tag FROM c LEFT JOIN p ON p.k = +c.u WHERE EXISTS (SELECT 1 FROM pragma_foreign_key_list('c'))",
@@ -271,7 +273,8 @@ impl Case {
         links.into_iter().collect()
     }
 
-    /// Whether one commit has replaced a parent by another one with the same key, which nothing can tell from an update.
+    /// Whether one commit has replaced a parent by another one with the same key, which is indistinguishable from an
+    /// update.
     fn has_replaced_parent(&self) -> bool {
         let is_replaced = |old: &Rows, new: &Rows| {
             old.iter().any(|(id, row)| new.get(id).is_some_and(|new| new[TAG] != row[TAG]))
@@ -367,7 +370,7 @@ fn run(rng: &mut Rng, log: &mut Vec<String>) -> String {
                 expected[0].0.iter().map(|row| &row[1]).collect::<BTreeSet<_>>().len() < expected[0].0.len();
             let is_entire_tail = later == 0 && !fires && !is_revert;
             match &refusal {
-                // In place, rows can't exchange unique values.
+                // Rows that are updated in place can't swap unique values.
                 RevertError::Conflict { .. } | RevertError::Object { .. } => assert!(has_duplicates || fires),
                 RevertError::HalfMove { .. } => {
                     assert!(only.is_some() || expected.iter().any(|(_, skipped)| !skipped.is_empty()));

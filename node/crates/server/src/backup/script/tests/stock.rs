@@ -1,4 +1,4 @@
-//! Scripts that are made up, with everything that scripts have, leave what they leave in the `sqlite3` of this machine.
+//! Random scripts must produce the same database as they do in the installed `sqlite3` shell.
 
 use crate::backup::script::run;
 use crate::backup::stop::Stop;
@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Texts that could be taken for something else.
+/// Strings that could be mistaken for SQL syntax.
 const TEXTS: [&str; 14] = [
     "",
     "it''s",
@@ -26,7 +26,7 @@ const TEXTS: [&str; 14] = [
     "x'00'",
     "\u{feff}",
 ];
-/// Between two statements.
+/// Separators between statements.
 const GAPS: [&str; 6] =
     [";\n", ";", " ; ;\n\n", "; -- it's; a comment\n", ";\n/* BEGIN; 'x */\n", " /* \" */ ;\r\n"];
 
@@ -79,7 +79,7 @@ fn statement() -> impl Strategy<Value = String> {
     ]
 }
 
-/// All that is in a database.
+/// The entire content of a database.
 fn contents(path: &Path) -> Vec<String> {
     let connection = Connection::open(path).unwrap();
     let mut found = Vec::new();
@@ -98,13 +98,13 @@ fn contents(path: &Path) -> Vec<String> {
     found
 }
 
-/// Runs a script as people do; false if it reports an error.
+/// Pipes a script into `sqlite3`. Returns false if the shell reports an error.
 fn sqlite3(path: &Path, script: &str) -> bool {
     let mut command = Command::new("sqlite3");
     let command = command.args(["-bail", "-batch"]).arg(path);
     let command = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut child = command.spawn().unwrap();
-    // After an error it reads no further.
+    // After an error, the shell stops reading its input.
     let _ = child.stdin.take().unwrap().write_all(script.as_bytes());
     child.wait().unwrap().success()
 }
@@ -117,24 +117,24 @@ fn scripts_leave_what_they_leave_in_sqlite3() {
         return;
     }
     const SETUP: &str = "CREATE TABLE t(x); CREATE TABLE seen(x); CREATE TABLE u(x INTEGER PRIMARY KEY);\n";
-    // In memory, as each case would wait for the disk.
+    // Use a memory file system, so that cases don't wait for the disk.
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let step = (statement(), proptest::sample::select(GAPS.to_vec()));
     let taken = std::cell::Cell::new(0);
     let mut runner = proptest::test_runner::TestRunner::default();
     let ran = runner.run(&proptest::collection::vec(step, 0..14), |steps| {
-        // What would end with an error, or within a transaction, is found out first: there `sqlite3` keeps a part.
+        // First detect scripts that fail or end inside a transaction: `sqlite3` applies those partially.
         let model = Connection::open_in_memory().unwrap();
         model.execute_batch(SETUP).unwrap();
         let mut script = SETUP.to_owned();
         let mut all_succeeded = true;
         for (sql, gap) in &steps {
             let ends = sql == "COMMIT" || sql.starts_with("END");
-            // Outside a transaction it is an error there, which dumps of some programs have.
+            // `sqlite3` rejects a COMMIT outside a transaction. Quire accepts it, as some programs' dumps have one.
             if ends && model.is_autocommit() {
                 continue;
             }
-            // A comment at its end would hide the semicolon.
+            // A comment at the end of the statement would hide the semicolon.
             let sql = format!("{sql}{}", if sql.contains("-- the end") { "\n" } else { "" });
             all_succeeded &= model.execute_batch(&sql).is_ok();
             script += &sql;
