@@ -21,7 +21,7 @@ const PATHS: [&str; 11] = [
     "/rotate-key",
 ];
 
-/// A request's line in the log. It is written on drop, so also if the client leaves before the response.
+/// A request's line in the log. It is written on drop, so that it is logged even if the client disconnects first.
 pub(super) struct AuditRecord {
     /// Set only if the password was correct.
     user: Option<String>,
@@ -32,7 +32,7 @@ pub(super) struct AuditRecord {
 }
 
 impl AuditRecord {
-    /// `None` for requests that aren't logged.
+    /// Starts a record, or returns `None` for requests that aren't audited.
     pub(super) async fn begin(auth: Option<&Auth>, request: &Parts) -> Option<AuditRecord> {
         let path = PATHS.into_iter().find(|path| *path == request.uri.path())?;
         if matches!(request.method, Method::GET | Method::HEAD) {
@@ -55,7 +55,7 @@ impl AuditRecord {
 impl Drop for AuditRecord {
     fn drop(&mut self) {
         let AuditRecord { user, from, path, database, status } = &*self;
-        // The target is documented, and filters name it.
+        // Don't change the target: it is documented, and users' log filters depend on it.
         info!(target: "quire_node::api::audit", user, %from, path, database, status = status.map(|status| status.as_u16()), "audit");
     }
 }

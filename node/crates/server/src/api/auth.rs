@@ -1,5 +1,5 @@
-//! Checks users, passwords and permissions before every request. They come from a file (`api/users.rs`), as
-//! in rqlite.
+//! Checks users, passwords and permissions before every request. Users are defined in a file
+//! (`api/users.rs`), as in rqlite.
 //!
 //! - Passwords are compared as keyed digests, so that timing reveals nothing about them. If any user has a
 //!   hashed password, every failed login costs one hash check, so that unknown names and wrong passwords take
@@ -26,9 +26,9 @@ use tokio::sync::{Semaphore, watch};
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// Size of the cache of verified passwords.
 const MAX_CACHED: usize = 1024;
-/// Hashes that are checked at the same time.
+/// The maximum number of concurrent hash checks.
 const MAX_CONCURRENT_HASHES: usize = 2;
-/// Hash checks that are running or waiting.
+/// The maximum number of hash checks that are running or waiting.
 const MAX_PENDING_HASHES: usize = 64;
 
 /// Why the file of users can't be loaded.
@@ -47,7 +47,7 @@ pub enum AuthError {
     TooLarge {
         /// The file.
         path: PathBuf,
-        /// Its size in bytes.
+        /// The file's size in bytes.
         size: u64,
     },
     /// The file is not a valid list of users.
@@ -55,7 +55,7 @@ pub enum AuthError {
     Invalid {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The validation error.
         error: UsersError,
     },
 }
@@ -64,9 +64,9 @@ pub enum AuthError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Authorization {
     Allowed,
-    /// It has no name and password, or wrong ones.
+    /// The credentials are missing or wrong, or the user lacks a required permission.
     Denied,
-    /// Nothing was checked. It may be repeated after this many seconds.
+    /// The credentials were not checked. The client may retry after this many seconds.
     Later(u64),
 }
 
@@ -114,7 +114,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Changes with each [`Auth::reload`].
+    /// Returns a receiver that is notified of each [`Auth::reload`].
     pub(super) fn reloads(&self) -> watch::Receiver<()> {
         self.reloads.subscribe()
     }

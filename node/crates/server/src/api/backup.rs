@@ -1,6 +1,6 @@
 //! `GET /db/backup`: a database as a file, or as an SQL script, while apps read and write. Any node sends it
-//! from its own replica, once that has everything that was committed before the request (`noleader`: at
-//! once).
+//! from its own replica, once the replica has everything that was committed before the request (`noleader`:
+//! at once).
 //!
 //! `docs/http.md` has the parameters.
 //!
@@ -80,7 +80,7 @@ impl From<BackupError> for Refused {
         let status = match error {
             BackupError::NoSuchTable(_) => StatusCode::BAD_REQUEST,
             BackupError::NoSpace { .. } => StatusCode::INSUFFICIENT_STORAGE,
-            // The others may be transient.
+            // All other errors may be transient.
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
         Refused(status, error.to_string())
@@ -251,7 +251,7 @@ fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
     Err(BackupError::NoSpace { need, free })
 }
 
-/// Takes the snapshot, and returns its description.
+/// Takes the snapshot to send, and returns it with the response headers that describe it.
 fn open(
     origin: &Origin,
     options: &BackupOptions,
@@ -289,7 +289,7 @@ fn open(
             let path = dir.path().join("packed");
             let mut connection = origin.connect()?;
             stop.watch(&mut connection).map_err(BackupError::Vacuum)?;
-            // Uses the default VFS, as ours would consider it a replicated database.
+            // Uses the default VFS, as Quire's VFS would treat the copy as a replicated database.
             let into = format!("file:{}?vfs=unix", quire_node_util::files::uri_path(&path));
             connection.execute("VACUUM INTO ?", [into]).map_err(BackupError::Vacuum)?;
             let file = File::open(&path)?;

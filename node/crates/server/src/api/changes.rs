@@ -3,7 +3,7 @@
 //!
 //! Without `to`, the response doesn't end. `last=50`, instead of `from`, begins with the last 50
 //! transactions, at most 1000. `counts` returns the number of rows for each table, instead of the rows
-//! ([`super::tally`]). `timeout` is for how long the client may read slower than 64 KiB/s.
+//! ([`super::tally`]). `timeout` limits how long the client may read slower than 64 KiB/s.
 //!
 //! Each line is one transaction, in the shape of rqlite's change data capture:
 //!
@@ -13,9 +13,9 @@
 //! ```
 //!
 //! `op` is `INSERT`, `UPDATE`, `DELETE`, or `SCHEMA` with the table's SQL and columns before and after. A
-//! line of more than 1 MiB is divided: all parts but the last have `"more":true`. The last line of all names
-//! the entry up to which everything was read, or the `error` that ended it. With `last`, it also has `from`,
-//! the entry after which they begin: pass it as `to` for the previous page.
+//! line of more than 1 MiB is divided: all parts but the last have `"more":true`. The final line has the
+//! index up to which everything was read, or the `error` that ended the response. With `last`, it also has
+//! `from`, the entry after which the returned transactions begin: pass it as `to` for the previous page.
 
 use super::common::{self, ARCHIVE_TIMEOUT, Api, ApiState};
 use super::refused::Refused;
@@ -40,11 +40,11 @@ use std::time::{Duration, Instant};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// Approximate bytes of a line.
+/// The approximate maximum size of a line.
 const MAX_LINE_BYTES: usize = 1 << 20;
 /// Limit for the parameter `last`.
 const MAX_LAST: usize = 1000;
-/// Lines that took longer than this are sent at once; others are sent together.
+/// A line that took longer than this to produce is flushed at once; faster lines are buffered.
 const FLUSH_THRESHOLD: Duration = Duration::from_millis(100);
 
 pub(super) async fn changes(State(api): ApiState, params: Params, headers: HeaderMap) -> Response {
@@ -96,7 +96,7 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
 
 #[derive(Clone, Copy)]
 struct OutputOptions {
-    /// The number of rows, instead of the rows.
+    /// Whether to send row counts instead of the rows.
     counts: bool,
     /// Whether the last line reports the entry after which the changes begin.
     reports_start: bool,
@@ -160,7 +160,7 @@ impl Lines {
         Ok(())
     }
 
-    /// Ends the line, with a mark as [`event::end_line`] has it.
+    /// Ends the current line. See [`event::end_line`] for `mark`.
     fn close(&mut self, mark: Option<&str>) -> io::Result<()> {
         if let Some(line) = self.tally.as_mut().and_then(Tally::end) {
             self.write(line)?;

@@ -26,9 +26,9 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::error;
 
-/// Backups that a node sends at once.
+/// The maximum number of concurrent backups on a node.
 const MAX_BACKUPS: usize = 8;
-/// Loads that it handles at once.
+/// The maximum number of concurrent loads on a node.
 const MAX_LOADS: usize = 4;
 /// How long to wait for the archive to have a requested state or transaction.
 pub(super) const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,7 +52,7 @@ pub(super) type ApiState = State<Arc<Api>>;
 impl Api {
     pub(super) fn new(node: Arc<Node>, sql: Arc<Service>, feeds: Arc<Feeds>, auth: Option<Arc<Auth>>) -> Api {
         let staging = crate::backup::load::staging(&node.config().data_dir).unwrap_or_else(|why| {
-            // The requests that need it return the error again.
+            // Requests that need the directory will fail with their own error.
             error!("the staging directory can't be used: {why}");
             node.config().data_dir.join("staging")
         });
@@ -68,17 +68,17 @@ impl Api {
         self.sql.views.get(&self.node, database, point, ARCHIVE_TIMEOUT).await
     }
 
-    /// Permits a backup, unless too many are running.
+    /// Acquires a permit for a backup, unless too many are running.
     pub(super) fn backup_permit(&self) -> Result<OwnedSemaphorePermit, Refused> {
         try_acquire(&self.backups, "backups")
     }
 
-    /// Permits a comparison of two points in time, which counts as a backup.
+    /// Acquires a permit to compare two points in time. Comparisons count against the limit for backups.
     pub(super) fn compare_permit(&self) -> Result<OwnedSemaphorePermit, Refused> {
         try_acquire(&self.backups, "backups and comparisons")
     }
 
-    /// Permits a load, unless too many are running.
+    /// Acquires a permit for a load, unless too many are running.
     pub(super) fn load_permit(&self) -> Result<LoadPermit, Refused> {
         Ok(LoadPermit::new(try_acquire(&self.loads, "loads")?, self.node.clone()))
     }

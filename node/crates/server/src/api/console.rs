@@ -5,16 +5,17 @@
 //! **What a page may do** is in its Content-Security-Policy: scripts and styles of this node alone, none of them inline, no
 //! text that becomes markup (`trusted-types 'none'`), no frames, no forms. Pictures may also come from the page itself (`blob:`).
 //!
-//! **When the node dies**, the page continues at another one. It can't just send its requests there: for a
-//! browser, that is another site, so nodes would have to accept pages of other addresses with the user's
-//! password, and whoever gets the address of a former member could use all databases. So the page only finds
-//! out which member still responds: it may only request `/console/` there, without a password, and can't read
-//! the response. Then it opens that node's own console, and passes texts in the address behind `#`, which
-//! browsers don't send. The other console takes them only as text in an editor, and asks first unless they
-//! come from a member (`console/failover.js`).
+//! **When the node dies**, the page continues at another one. It can't just send its requests to that node:
+//! to a browser it is another origin, so nodes would have to accept cross-origin requests with the user's
+//! password, and anyone who obtained the address of a former member could use all databases. So the page only
+//! finds out which member still responds: it may only request `/console/` there, without a password, and
+//! can't read the response. Then it opens that node's own console, and passes the editor's contents in the
+//! URL fragment, which browsers don't send. The other console takes them only as text in an editor, and asks
+//! first unless they come from a member (`console/failover.js`).
 //!
-//! **A refused request** of the page gets no `WWW-Authenticate` if it came with a password: the browser would ask for
-//! another one each time that a user lacks a permission. `/console/session` tells the page what the user may do.
+//! **A refused request** of the page gets no `WWW-Authenticate` if it came with a password: the browser would
+//! prompt for a new password each time that a user lacks a permission. `/console/session` tells the page what
+//! the user may do.
 
 use super::auth::Authorization;
 use super::common::ApiState;
@@ -44,7 +45,7 @@ files! {
     "watch.js"
 }
 
-/// Whether a request is the console's, and has a name and a password.
+/// Whether a request comes from the console and carries credentials.
 pub(super) fn sent(headers: &HeaderMap) -> bool {
     headers.contains_key("x-quire-console") && headers.contains_key(header::AUTHORIZATION)
 }
@@ -66,7 +67,7 @@ pub(super) async fn page(State(api): ApiState) -> Response {
     response
 }
 
-/// A script, the style sheet, the icon.
+/// Serves a script, the style sheet or the icon.
 pub(super) async fn file(Path(name): Path<String>) -> Response {
     let Some((name, text)) = FILES.iter().find(|(known, _)| *known == name) else {
         return error(StatusCode::NOT_FOUND, &format!("the console has no file {name}"));
@@ -89,7 +90,7 @@ fn static_file(kind: &str, text: &'static str) -> Response {
 }
 
 /// The user of the page, their permissions, and the other nodes' addresses. `login` makes the browser ask for
-/// a name and a password, if everybody may see the page.
+/// a name and a password, even if the page needs no login.
 pub(super) async fn session(State(api): ApiState, params: Params, request: Request) -> Response {
     let (node, auth) = (&api.node, &api.auth);
     let (user, permissions) = match auth {
@@ -125,7 +126,7 @@ fn addresses(node: &Node) -> Vec<String> {
     node.raft_status().peers.values().map(|peer| format!("{scheme}://{}", peer.http_addr)).collect()
 }
 
-/// `/` leads there.
+/// Redirects `/` and `/console` to `/console/`.
 pub(super) async fn root() -> Response {
     Redirect::to("/console/").into_response()
 }
@@ -135,10 +136,10 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// A file that isn't listed would be missing in the browser alone.
+    /// A file that isn't listed would only be noticed as missing in a browser.
     #[test]
     fn all_files_are_listed() {
-        // Tests run in their package.
+        // Tests run in their package's directory.
         let there = std::fs::read_dir("../../console")
             .unwrap()
             .map(|file| file.unwrap().file_name().into_string().unwrap());

@@ -24,7 +24,7 @@ pub(super) fn add(path: &str) {
     }
 }
 
-/// Path, rqlite's name, and how many requests there were.
+/// Returns each path with rqlite's name for its counter, and its number of requests.
 pub(super) fn all() -> impl Iterator<Item = (&'static str, &'static str, u64)> {
     PATHS.iter().zip(&COUNTS).map(|((path, name), count)| (*path, *name, count.load(Relaxed)))
 }

@@ -52,7 +52,7 @@ pub(super) async fn create(State(api): ApiState, params: Params) -> HttpResult {
         return Err(Refused(StatusCode::CONFLICT, format!("there is a database {name} already")));
     }
     let created = catalog::create(&api.node, &name, page_size).await.map_err(|why| match why {
-        // Another client was just creating it.
+        // Another client created the database concurrently.
         OpenError::Invalid(_) if api.node.registry().id_of(&name).is_some() => {
             Refused(StatusCode::CONFLICT, why.to_string())
         }

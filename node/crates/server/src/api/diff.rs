@@ -1,7 +1,8 @@
 //! `GET /db/diff`: what differs between two points in time of a database, from the archive.
 //!
 //! `limit=1000`: the limit of rows for each table; one extra row signals that there are more. `paired`: each
-//! changed row once, with its values before and after, see [`Diff::paired`]; `tables` and `key` go with that.
+//! changed row once, with its values before and after, see [`Diff::paired`]; `tables` and `key` apply only
+//! with `paired`.
 //!
 //! The response is `{"differences": [{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}, {KIND: NAME,
 //! "was": SQL, "is": SQL}]}`: rows with their values as SQL writes them, and each table, index, view and
@@ -19,7 +20,7 @@ use quire_node_archive::history::view::HistoricalView;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
-/// Rows of each table: by default, and at most.
+/// The default and the maximum limit for the rows returned per table.
 const DEFAULT_LIMIT: usize = 1000;
 const MAX_LIMIT: usize = 1_000_000;
 

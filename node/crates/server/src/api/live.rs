@@ -1,21 +1,22 @@
-//! `GET /db/changes` without `to`: the rows that transactions change, as it happens. The node needs a feed of
-//! the database (`--changes`).
+//! `GET /db/changes` without `to`: the rows that transactions change, as it happens. The node needs a change
+//! feed of the database (`--changes`).
 //!
 //! `from=INDEX` is the last entry that the reader has, 0 if it has none; without it, the response begins with
-//! the next change. The header `x-quire-epoch` names the history; a reader gives it back as `epoch`
-//! ([`super::position`]).
+//! the next change. The header `x-quire-epoch` identifies the cluster's history; a reader sends it back as
+//! `epoch` ([`super::position`]).
 //!
-//! The lines are those of [`super::changes`]. A line with `index` alone means that there is nothing more up to
-//! that entry. It comes when a reader has caught up after changes of other tables, and every ten seconds.
-//! With `Accept: text/event-stream` each is an event, whose `id` browsers send back as `Last-Event-ID`.
-//! Removed changes come from a member that still has them, or from the archive (`older`). If neither has
-//! them, the response is 410 with the entry after which all changes are stored: `{"oldest":900,"error":"…"}`.
+//! The lines are those of [`super::changes`]. A line with `index` alone means that there is nothing more up
+//! to that entry. Such a line is sent when a reader has caught up after changes of other tables, and every
+//! ten seconds. With `Accept: text/event-stream` each line is an event, whose `id` browsers send back as
+//! `Last-Event-ID`. Changes that this node no longer retains come from a member that still has them, or from
+//! the archive (`older`). If neither has them, the response is 410 with the entry after which all changes are
+//! stored: `{"oldest":900,"error":"…"}`.
 //!
 //! A line with `error` and `status` ends a stream that no node can continue: 400 for a table that doesn't exist, 410
 //! for a transaction that only the archive can give as requested ([`crate::feed::select`]).
 //!
-//! Readers don't delay the node, as each reads files. The connection of one that reads nothing for 30 s is
-//! closed.
+//! Readers don't delay the node, as they read from the feed's files. The connection of a reader that reads
+//! nothing for 30 s is closed.
 
 use super::Params;
 use super::common::{self, Api};
@@ -51,11 +52,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// An idle stream gets a line with only an index this often.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// The same, while there are changes that the reader's filter skips.
+/// The heartbeat interval while the reader's filter is skipping changes.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// How long lines wait until this node's own readers see their changes.
+/// How long to hold back lines until their changes are visible to queries on this node.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Approximate bytes that are sent at once, and of a line.
+/// The approximate size of a chunk, and the approximate maximum size of a line.
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_LINE_BYTES: usize = 1 << 20;
 
@@ -82,7 +83,7 @@ pub(super) async fn follow(
     };
     let (from, mut older) = (tail.index(), None);
     if let Some(oldest) = tail.gone() {
-        // Earlier entries can only be of another database with that name.
+        // Entries before this database's creation can only belong to an earlier database with the same name.
         let found = match from < id.0 {
             true => Err(OlderError::NoSource),
             false => Older::find(&api, (&name, id), (from, oldest)).await,
@@ -146,7 +147,7 @@ async fn missing_tables(
     if params.get("from").is_none() {
         return Err(missing::message(name, table).into());
     }
-    // The feed must have the drop of such a table before the reader reaches its end.
+    // If such a table was dropped, the feed must contain the drop before the reader reaches the end of the feed.
     let (now, mut position) = (api.node.dispatched_index(), feeds.position());
     if !timeout(VISIBILITY_TIMEOUT, position.wait_for(|at| *at >= now)).await.is_ok_and(|read| read.is_ok()) {
         return Err(Refused::unavailable(format!("the feed has yet to read entry {now}")));
@@ -217,7 +218,7 @@ struct Lines {
     out: Vec<u8>,
     /// The last entry that the reader knows of.
     sent: u64,
-    /// Whether the filter has skipped changes since.
+    /// Whether the filter has skipped changes since `sent`.
     has_skipped: bool,
     /// Whether the current transaction has more parts.
     in_transaction: bool,
@@ -262,13 +263,13 @@ impl Lines {
         Ok(())
     }
 
-    /// Ends a line: the last one of the transaction in this entry, or one before it.
+    /// Ends a line. `index` is set for a transaction's last line, and is `None` if more lines follow.
     fn close(&mut self, mut line: Vec<u8>, index: Option<u64>) -> io::Result<()> {
         line.extend_from_slice(if index.is_some() { b"]}" } else { b"],\"more\":true}" });
         self.send(&line, index)
     }
 
-    /// Ends the lines with an error that a retry would get again.
+    /// Ends the stream with an error that a retry would get again.
     fn fail(&mut self, status: StatusCode, why: &str) -> io::Result<()> {
         self.send(json!({ "error": why, "status": status.as_u16() }).to_string().as_bytes(), None)?;
         self.has_failed = true;
@@ -300,7 +301,7 @@ impl Lines {
         self.send(format!("{{\"index\":{}}}", self.sent).as_bytes(), Some(self.sent))
     }
 
-    /// Ends the lines, as the feed has ended for this reader.
+    /// Writes the final line, which reports why the feed has ended for this reader.
     fn end(&mut self, reason: EndReason) -> io::Result<()> {
         let (line, index) = match reason {
             EndReason::Dropped(index) => {
@@ -317,12 +318,12 @@ struct Follower {
     feeds: Arc<Feeds>,
     name: String,
     id: DbId,
-    /// Changes before those of `tail`.
+    /// The source of changes that precede those of `tail`.
     older: Option<Older>,
     tail: Tail,
     lines: Lines,
     chunks: mpsc::Sender<io::Result<Bytes>>,
-    /// The last transaction that was read.
+    /// The log index of the last transaction that was read.
     last: u64,
     /// When something was last sent.
     last_sent_at: Option<Instant>,
@@ -379,7 +380,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Sends the present changes, and waits for more. `None`: there will be no more.
+    /// Sends the available changes, and waits for more. Returns `None` when the stream has ended.
     async fn poll_once(mut self) -> io::Result<Option<Follower>> {
         match self.older.take() {
             Some(Older::Member(mut member)) => {
@@ -395,7 +396,7 @@ impl Follower {
             Some(Older::Archive(older)) => return self.read_archive(older).await.map(Some),
             None => {}
         }
-        // Read first, so that the changes are complete up to there.
+        // Read the position before the changes, so that the changes are complete up to that position.
         let position = *self.feeds.position().borrow();
         let reading = spawn_blocking(move || {
             let mut follower = self;
@@ -465,7 +466,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Formats changes up to the size of a chunk. Returns why it has ended.
+    /// Formats changes up to the size of a chunk. Returns the last item that it read.
     fn read(&mut self) -> io::Result<TailItem> {
         loop {
             let step = self.tail.step()?;
@@ -478,7 +479,8 @@ impl Follower {
         }
     }
 
-    /// Sends the lines. False: they were the last ones, or the client is gone or doesn't read.
+    /// Sends the buffered lines. Returns false if they ended with an error, or if the client has disconnected
+    /// or stalled.
     async fn send(&mut self) -> io::Result<bool> {
         if self.lines.out.is_empty() {
             return Ok(true);

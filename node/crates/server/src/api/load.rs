@@ -1,13 +1,13 @@
 //! `POST /db/load`: a SQLite file or an SQL script, of any size, becomes the content of a database, in one
-//! transaction, on any node. It may be compressed by gzip. Its first bytes show what it is.
+//! transaction, on any node. It may be compressed by gzip. The format is detected from the first bytes.
 //!
 //! `docs/http.md` has the parameters. `redirect` is accepted and ignored, as any node can write.
 //!
 //! The response is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
-//! committed; the results are rqlite's: for a script what its last statement that writes did, for a file
-//! none. Earlier failures change nothing. With `replace`, a database that is corrupt on all nodes is dropped
-//! and created again. 504 means that the outcome is unknown. A database that doesn't exist is created once the
-//! file was checked. The load is cancelled if the client disconnects before the commit. With `Expect:
+//! committed; `results` has rqlite's form: the result of a script's last writing statement, and empty for a
+//! file. Earlier failures change nothing. With `replace`, a database that is corrupt on all nodes is dropped
+//! and created again. 504 means that the outcome is unknown. A database that doesn't exist is created once
+//! the file was checked. The load is cancelled if the client disconnects before the commit. With `Expect:
 //! 100-continue`, a client needn't send a body that is refused.
 
 use super::common::{self, Api, ApiState};
@@ -31,17 +31,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-/// How long a load waits for the repair of a fenced database, before it replaces that.
+/// How long a load waits for the repair of a fenced database, before it replaces the database.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeout for dropping that database.
+/// Timeout for dropping a database that could not be repaired.
 const DROP_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn load(State(api): ApiState, params: Params, request: Request) -> HttpResult {
     serve(api, params, request, false).await
 }
 
-/// `POST /boot`: in rqlite, a SQLite file for a cluster with one node. Here it works like any load of a file.
+/// `POST /boot`: in rqlite, a SQLite file for a cluster with one node. In Quire it works like any load of a file.
 pub(super) async fn boot(State(api): ApiState, params: Params, request: Request) -> HttpResult {
     let members = api.node.raft_status().peers.len();
     if members > 1 {
@@ -69,7 +69,7 @@ async fn serve(api: Arc<Api>, params: Params, request: Request, is_boot: bool) -
     }
 }
 
-/// A database that couldn't be repaired, for this reason, and that the load drops and recreates.
+/// The id of a database that could not be repaired, and its fault. The load drops and recreates it.
 type Unrepairable = (DbId, String);
 
 /// Finds the existing database of this name, if any.
@@ -137,7 +137,7 @@ async fn run_load(
             dropped.map_err(|error| Refused::unavailable(error.to_string()))?;
         }
         let database = catalog::open(node, name, true, Some(ready.page_size)).await?;
-        // Another client may have replaced it meanwhile.
+        // Another client may have written to the database meanwhile.
         if (found.is_none() || params.flag("noreplace")) && database.pages() > 1 {
             return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
         }
@@ -146,7 +146,7 @@ async fn run_load(
         let replaced = permit.blocking(move || load::replace(&ready, &target, &stop)).await?;
         replaced.map_err(|error| match (&error, &found) {
             (LoadError::Unknown(_), _) | (_, Some(_)) => error.into(),
-            // Not dropped: an app may have opened it by now, and be writing.
+            // Don't drop the new database: an app may have opened it by now, and be writing.
             (_, None) => {
                 let Refused(code, why) = error.into();
                 Refused(

@@ -23,7 +23,7 @@ struct Family {
     name: &'static str,
     help: &'static str,
     kind: &'static str,
-    /// Suffix of the name, labels, value.
+    /// Each sample's name suffix, labels and value.
     samples: Vec<(&'static str, String, f64)>,
 }
 
@@ -58,9 +58,10 @@ pub(super) async fn vars(State(api): ApiState, params: Params) -> Response {
     body(&Value::Object(all), params.flag("pretty"))
 }
 
-/// An argument without invitations, which hold the cluster key, and without the credentials in a URL.
+/// Redacts a command-line argument: removes invitations, which hold the cluster key, and credentials in URLs.
 fn redacted(arg: &str) -> String {
-    /// The key alone takes more characters. Shorter words may be names, such as `quire-data`.
+    /// An invitation has at least this many characters, as it holds the key. Shorter words may be names, such
+    /// as `quire-data`.
     const INVITATION_MIN: usize = 43;
     let flag = arg.find('=').filter(|_| arg.starts_with("--")).map_or(0, |at| at + 1);
     let value = without_credentials(&arg[flag..]);

@@ -78,8 +78,7 @@ impl Middleware {
     /// The response, if the request must not reach its route: a rejection, or the reply to OPTIONS.
     async fn intercept(&self, request: &Parts, is_allowed: bool) -> Option<Response> {
         let Parts { method, uri, headers, extensions, .. } = request;
-        // Pages of other sites can't change anything, whichever user is logged in, nor use DNS rebinding on a
-        // node without users.
+        // Reject DNS rebinding on a node without users, and cross-site writes whichever user is logged in.
         let is_rebound = || origin::is_rebound(uri, headers, |name| self.is_own_host(name));
         if !is_allowed && !self.is_rebinding_safe && is_rebound() {
             return Some(error(StatusCode::FORBIDDEN, origin::UNKNOWN_HOST));
@@ -98,7 +97,7 @@ impl Middleware {
                 StatusCode::UNAUTHORIZED,
                 "this user may not do that, or the password has changed",
             )),
-            // No body, as rqlite has it.
+            // The response has no body, as in rqlite.
             Authorization::Denied => Some(
                 (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")])
                     .into_response(),
@@ -110,7 +109,7 @@ impl Middleware {
     }
 
     async fn dispatch(&self, request: Request) -> Response {
-        // These have deadlines of their own, as a write must not be cancelled before its outcome is known.
+        // These routes have deadlines of their own, as a write must not be cancelled before its outcome is known.
         let has_deadline = ["/db/", "/tx", "/boot"].iter().any(|path| request.uri().path().starts_with(path));
         let call = self.routes.call(request);
         let result = match has_deadline {
@@ -140,7 +139,7 @@ fn strip_trailing_slash(request: &mut Request) {
         return;
     };
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
-    // The rest is still a valid path.
+    // Without its trailing slash, the path is still valid.
     let shorter = format!("{path}{query}").parse().ok();
     let mut parts = request.uri().clone().into_parts();
     parts.path_and_query = shorter;

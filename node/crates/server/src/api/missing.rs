@@ -14,7 +14,7 @@ pub(super) async fn tables(api: &Api, database: &str, names: &[String]) -> Resul
     query(api, database, names, "weak").await
 }
 
-/// The error for such a name.
+/// The error message for a table that doesn't exist.
 pub(super) fn message(database: &str, table: &str) -> String {
     format!(
         "there is no table {table} in {database}: check the name (views and virtual tables have no changes of their \

@@ -10,7 +10,7 @@
 //! | `/status` | GET | JSON; `key=a.b` selects, `{}` if it isn't there; `pretty` indents |
 //! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds the state of each member's databases |
 //! | `/leader` | GET | the leader, as one of `/nodes`; 503 while there is none |
-//! | `/leader` | POST | makes it step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
+//! | `/leader` | POST | makes the leader step down; body `{"id":"2"}` names a successor; `wait`, `timeout=10s` |
 //! | `/remove` | DELETE | removes the member of the body, `{"id":"2"}`; `timeout=30s` |
 //! | `/rotate-key` | POST | gives all members a new cluster key |
 //! | `/config` | GET, POST | the cluster's settings, see `settings` |
@@ -143,7 +143,7 @@ fn error(code: StatusCode, message: &str) -> Response {
     (code, Json(json!({ "error": message }))).into_response()
 }
 
-/// JSON, indented on request.
+/// A JSON response, indented if `pretty` is set.
 fn body(value: &Value, pretty: bool) -> Response {
     let text = if pretty { serde_json::to_string_pretty(value) } else { serde_json::to_string(value) };
     let kind = [(header::CONTENT_TYPE, "application/json; charset=utf-8")];

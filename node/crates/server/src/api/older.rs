@@ -14,7 +14,7 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Why removed changes can't be fetched.
+/// Why changes that the feed no longer retains can't be fetched.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum OlderError {
     #[error("no member has them, and there is no archive")]
@@ -33,7 +33,7 @@ pub(super) enum Older {
 }
 
 impl Older {
-    /// Finds a database's changes after one entry, up to another one.
+    /// Finds a database's changes after the first entry of `range`, up to and including the second.
     pub(super) async fn find(
         api: &Arc<Api>,
         (name, id): (&str, DbId),

@@ -2,12 +2,12 @@
 //! password to the requests of any page. So requests that may change something are checked for the page that
 //! has sent them.
 //!
-//! Browsers send that in `Sec-Fetch-Site`, older ones in `Origin`, and pages can't set either. Other clients
-//! send neither.
+//! Browsers identify that page's site in `Sec-Fetch-Site`, older ones in `Origin`, and pages can't set
+//! either. Other clients send neither.
 //!
 //! A page can also make its own name resolve to the node's address (DNS rebinding), which turns it into a
-//! page of this node for the browser. It has no password then, but a node without users needs none. So such a
-//! node also checks the host name in requests of browsers, even for GET. Pages of the sites that
+//! page of this node for the browser. Such a page has no password, but a node without users needs none. So
+//! such a node also checks the host name in requests of browsers, even for GET. Pages of the sites that
 //! `--http-allow-origin` names are treated as the node's own. Names that nobody can own on the internet are
 //! accepted; other clients may use any name.
 
@@ -21,8 +21,8 @@ pub(super) const CROSS_SITE: &str = "a page of another site sent this request; o
 pub(super) const UNKNOWN_HOST: &str = "this node has no users (--auth), and so serves pages only under its own names: use its IP \
      address, localhost, or the host of --http-adv-addr";
 
-/// Whether a browser uses a host name that somebody else may own. `is_own` knows the names of the cluster's
-/// nodes.
+/// Whether a browser uses a host name that a third party may control. `is_own` recognizes the names of the
+/// cluster's nodes.
 pub(super) fn is_rebound(uri: &Uri, headers: &HeaderMap, is_own: impl Fn(&str) -> bool) -> bool {
     if !is_browser(headers) {
         return false;
@@ -30,7 +30,7 @@ pub(super) fn is_rebound(uri: &Uri, headers: &HeaderMap, is_own: impl Fn(&str) -
     let Some(host) = host(uri, headers) else { return true };
     let name = host_name(host).trim_end_matches('.').to_ascii_lowercase();
     let is_local = |name: &str| {
-        // The last ones are reserved for private networks.
+        // These suffixes are reserved for the local machine and for private networks.
         let reserved = [".localhost", ".local", ".internal", ".home.arpa"];
         !name.contains('.') || reserved.iter().any(|end| name.ends_with(end))
     };
@@ -39,14 +39,14 @@ pub(super) fn is_rebound(uri: &Uri, headers: &HeaderMap, is_own: impl Fn(&str) -
     !(is_address || is_local(&name) || is_own(&name))
 }
 
-/// The site of the page that sent a request, if it is one of these.
+/// The site of the page that sent a request, if it is listed in `sites`.
 pub(super) fn allowed<'a>(headers: &'a HeaderMap, sites: &[String]) -> Option<&'a HeaderValue> {
     let site = headers.get(header::ORIGIN)?;
     let text = site.to_str().ok()?;
     sites.iter().any(|known| known.eq_ignore_ascii_case(text)).then_some(site)
 }
 
-/// Permits a page of this site to read the response, and to send its request.
+/// Adds the CORS headers that let a page of `site` send its request and read the response.
 pub(super) fn allow(site: HeaderValue, response: &mut HeaderMap) {
     response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, site);
     response.append(header::VARY, HeaderValue::from_static("origin"));
@@ -67,8 +67,9 @@ pub(super) fn host_name(authority: &str) -> &str {
     &authority[..end.unwrap_or(authority.len())]
 }
 
-/// Every browser sends one of these with each request, and pages can't prevent that: the first over a secure
-/// connection, the others over plain HTTP. Node.js sends a mode without a site, which no browser does.
+/// Whether a browser sent the request. Browsers send `Sec-Fetch-Site` over a secure connection, and `Origin`
+/// or `Accept-Language` over plain HTTP; pages can't prevent that. Node.js sends `Sec-Fetch-Mode` without
+/// `Sec-Fetch-Site`, which no browser does.
 fn is_browser(headers: &HeaderMap) -> bool {
     let has = |name: &str| headers.contains_key(name);
     has("sec-fetch-site") || !has("sec-fetch-mode") && (has("origin") || has("accept-language"))
@@ -77,7 +78,7 @@ fn is_browser(headers: &HeaderMap) -> bool {
 /// The requested host.
 fn host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Option<&'a str> {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    // HTTP/2 has it in the URI.
+    // HTTP/2 puts the host in the URI.
     host.or(uri.authority().map(|authority| authority.as_str()))
 }
 

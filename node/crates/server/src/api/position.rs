@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout_at};
 /// Timeout for the leader to confirm a position that this node has yet to reach.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The id of the present epoch, if the history has one.
+/// The id of the current epoch, if the history has one.
 pub(super) fn epoch(node: &Node) -> Result<Option<String>, Refused> {
     let settings = node.settings().cluster().borrow().clone();
     let Some(last) = settings.epochs.last() else { return Ok(None) };
@@ -21,7 +21,8 @@ pub(super) fn epoch(node: &Node) -> Result<Option<String>, Refused> {
     Ok(Some(last.id.clone()))
 }
 
-/// Refuses a position of another history: its reader would skip commits, or keep lost ones.
+/// Rejects a position from a different history of the log. Its reader would skip commits, or keep commits
+/// that the cluster has lost.
 pub(super) async fn check(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> Result<(), Refused> {
     if from > node.dispatched_index() {
         let newest = newest(node, Instant::now() + CONFIRM_TIMEOUT).await?;

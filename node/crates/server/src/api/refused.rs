@@ -12,7 +12,7 @@ use quire_node_engine::cluster::LeaderError;
 use quire_node_engine::cluster::catalog::OpenError;
 use tokio::task::JoinError;
 
-/// Status and reason of a refusal. A reason without a status means an invalid request.
+/// Status and reason of a refusal. A plain string converts to status 400.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{1}")]
 pub(crate) struct Refused(pub StatusCode, pub String);

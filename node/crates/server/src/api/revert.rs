@@ -1,7 +1,7 @@
 //! `POST /db/revert`: a historical state becomes the content of a database, in one new transaction. So the archive
 //! keeps the states in between, and the change can be reverted, too.
 //!
-//! `to=NAME` makes this new database of the state, and leaves the other one as it is.
+//! `to=NAME` creates a new database from the state, and leaves the original unchanged.
 //!
 //! The response is `{"database", "pages", "index", "commit", "at": {"index", "time"}}`.
 //!
@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use tracing::info;
 
-/// Reverts a database, or makes another one from a historical state.
+/// Reverts a database, or creates a new database from a historical state.
 pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     let name = common::database_name(&params)?;
     let (at, timeout) = (common::point_in_time(&params, "at")?, common::operation_timeout(&params)?);

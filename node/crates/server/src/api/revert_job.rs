@@ -1,7 +1,7 @@
-//! What the undo of rows and the revert of tables share: attempts, and refusals.
+//! The retry loop and the error responses that `/db/revert/rows` and `/db/revert/tables` share.
 //!
-//! A refusal is 409 with `{"error", "can_force"}`. `"code":"foreign_key"` marks those about references, and
-//! `"code":"altered"` with `"table"` those that a revert of that table avoids.
+//! A refusal is 409 with `{"error", "can_force"}`. `"code":"foreign_key"` marks refusals caused by foreign
+//! keys, and `"code":"altered"` with `"table"` marks refusals that reverting that table would avoid.
 
 use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
@@ -32,7 +32,7 @@ impl IntoResponse for RevertError {
     }
 }
 
-/// Runs a job, and again whenever its checks need the history of more keys. Also returns the index of its commit.
+/// Runs a job, and reruns it whenever its checks need the history of more keys. Also returns the index of its commit.
 pub(super) async fn run<T: Send + 'static>(
     api: &Api,
     permit: &LoadPermit,

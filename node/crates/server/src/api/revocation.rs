@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// What it takes to check a request again.
+/// The parts of a request that are needed to authorize it again.
 pub(super) struct Credentials {
     auth: Arc<Auth>,
     reloads: watch::Receiver<()>,
@@ -34,7 +34,8 @@ impl Credentials {
         }
     }
 
-    /// Has a body fail once these credentials are revoked, so that the client doesn't take it for complete.
+    /// Makes a streamed body fail once these credentials are revoked, so that the client doesn't mistake it
+    /// for a complete response.
     pub(super) fn guard(self, response: Response) -> Response {
         if response.body().size_hint().exact().is_some() {
             return response;

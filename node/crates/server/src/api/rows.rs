@@ -23,7 +23,7 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
     let name = common::database_name(&params)?;
     let node = &api.node;
     let is_preview = params.flag("preview");
-    // Refuses a request that can't be written before its body is sent.
+    // Without a leader, reject the request before the client sends the body.
     if !is_preview && leader::is_given_up(node) {
         return Err(Refused::unavailable("leader not found"));
     }

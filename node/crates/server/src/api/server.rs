@@ -28,9 +28,9 @@ use tracing::{debug, info, warn};
 const MAX_CONNECTIONS: usize = 8192;
 /// A TLS handshake must be over within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The head of a request must be there within this time, counted from the end of the last one.
+/// A request's headers must arrive within this time, counted from the end of the previous request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(300);
-/// How often the files are checked.
+/// How often the certificate, key and users files are checked for changes.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a file has no valid certificate or key.
@@ -141,7 +141,7 @@ fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
 /// The number of connections that leaves enough descriptors for the log, databases and other nodes.
 fn connection_limit() -> usize {
     const RESERVED_FDS: u64 = 512;
-    // At most half of what is left: a reader or a writer may need files for its request.
+    // Use at most half of the remaining descriptors: a reader or a writer may need files for its request.
     let connections = quire_node_util::limits::open_files().saturating_sub(RESERVED_FDS) / 2;
     usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(64, MAX_CONNECTIONS)
 }
@@ -172,7 +172,7 @@ pub(crate) async fn serve(
         };
         let _ = stream.set_nodelay(true);
         let (middleware, acceptor) = (middleware.clone(), tls.as_ref().map(|tls| tls.acceptor()));
-        // It moves to the runtime of its thread.
+        // Detach the socket from this runtime, so that the serving thread's runtime can register it.
         let Ok(stream) = stream.into_std() else { continue };
         sql.threads.spawn(async move {
             let stream = match TcpStream::from_std(stream) {
@@ -222,7 +222,7 @@ fn log_reload(what: &str, result: Result<(), impl std::fmt::Display>) {
     }
 }
 
-/// Reads the files again when they change.
+/// Reloads the users, the certificate and the key when their files change, or on SIGHUP.
 pub(crate) async fn watch(auth: Option<Arc<Auth>>, tls: Option<Arc<Tls>>) {
     if auth.is_none() && tls.is_none() {
         return;

@@ -22,7 +22,7 @@ use tracing::info;
 #[serde(deny_unknown_fields)]
 struct Request {
     key: String,
-    /// Required, so that a request without it unsets nothing.
+    /// Required, so that omitting `value` can't unset a setting by accident.
     #[serde(deserialize_with = "Option::deserialize")]
     value: Option<String>,
 }

@@ -42,7 +42,7 @@ pub(super) struct BodySink {
     sent: u64,
 }
 
-/// A body and its source. To be called on the runtime that sends it.
+/// Creates a response body and the sink that feeds it. Call this on the runtime that sends the response.
 pub(super) fn sink(grace: Duration) -> (BodySink, Body) {
     let (frames, ready) = mpsc::channel(MAX_BUFFERED_CHUNKS);
     let buffer = BytesMut::with_capacity(CHUNK_BYTES);
@@ -93,7 +93,7 @@ impl BodySink {
         Ok(())
     }
 
-    /// Whether the client is gone, even while nothing is sent.
+    /// Returns a function that reports whether the client has disconnected, even while nothing is being sent.
     pub(super) fn is_gone(&self) -> impl Fn() -> bool + use<> {
         let frames = self.frames.clone();
         move || frames.is_closed()

@@ -1,7 +1,7 @@
 //! `POST /snapshot`: checkpoints all databases of this node, and purges log entries that aren't needed any
 //! more. `trailing_logs=N` keeps N more entries. 204 if there is nothing to purge.
 //!
-//! `POST /reap` deletes old snapshots in rqlite. Here there are none.
+//! `POST /reap` deletes old snapshots in rqlite. Quire has none to delete.
 
 use super::Params;
 use super::common::ApiState;

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 /// A body must be complete within this time.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bodies that are being received or handled, in KiB.
+/// The memory budget for all bodies that are being received or handled, in KiB.
 const MAX_BODIES_KIB: usize = 256 << 10;
 static BODY_MEMORY: Semaphore = Semaphore::const_new(MAX_BODIES_KIB);
 
@@ -48,8 +48,8 @@ pub(super) async fn serve(State(api): ApiState, kind: Kind, request: Request) ->
     response
 }
 
-/// Whether SQL from a URL is valid UTF-8. Invalid bytes were replaced by U+FFFD, which may also have been
-/// sent.
+/// Whether SQL from a URL is valid UTF-8. Decoding replaces invalid bytes with U+FFFD, so that character is
+/// accepted only if the raw query contains it.
 fn was_valid_utf8(sql: &str, query: &str) -> bool {
     const REPLACEMENT: char = '\u{fffd}';
     !sql.contains(REPLACEMENT)
@@ -118,7 +118,7 @@ async fn receive(body: Body, declared: usize, permit: &mut BodyPermit) -> Result
     })
 }
 
-/// An error in rqlite's form: its text.
+/// An error response in rqlite's form: the message as plain text.
 fn failed(status: StatusCode, message: &str, retry: bool) -> Response {
     let mut response = (status, format!("{message}\n")).into_response();
     if retry && status == StatusCode::SERVICE_UNAVAILABLE {

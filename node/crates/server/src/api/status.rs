@@ -115,7 +115,8 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     if let Some(why) = node.disk_full().or_else(|| Some(format!("is stalled: {}", node.disk_stalled()?))) {
         line("disk", Some(why));
     }
-    // The node still serves, so a load balancer must not remove it, and all others with the same problem.
+    // The node still serves, so an archive fault must not fail the check: a load balancer would remove every
+    // node with the same fault.
     if let Some(archive) = node.archive().status() {
         let unverified = archive.complete_until.is_none().then(|| "is not verified yet".to_owned());
         let fault = node.archive().fault().or(unverified);
@@ -144,7 +145,7 @@ async fn confirmed(
 /// Waits until this node has applied everything up to an entry.
 async fn wait_in_sync(node: &Arc<Node>, index: u64) -> Result<(), OpenFailed> {
     node.wait_dispatched(index).await;
-    // A closed database has all its entries.
+    // A closed database has already applied all its entries.
     for id in node.registry().in_use() {
         if let Some(database) = node.registry().open(id).await? {
             database.caught_up().await;
@@ -177,7 +178,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
     let databases = node.registry().statuses();
     let main = databases.iter().find(|db| db.name == "main");
     let (awaited, arriving) = report::awaited(node);
-    // Texts, as in rqlite, empty if there is none.
+    // The leader's id and address are strings, as in rqlite, and are empty if there is no leader.
     let leader = leader::current(node).map(|(id, peer)| (id.to_string(), peer.raft_addr)).unwrap_or_default();
     let nodes: Vec<Value> = status
         .peers
@@ -306,7 +307,7 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     Ok(body(&value, params.flag("pretty")))
 }
 
-/// The apps in the members' details. Those of earlier versions have none.
+/// The apps in the members' details. Members that run earlier versions report no apps.
 fn app_statuses(members: &[Value]) -> Vec<AppStatus> {
     let report = |member: &Value| {
         let apps: NodeApps = serde_json::from_value(member["details"].get("apps")?.clone()).ok()?;
@@ -343,15 +344,15 @@ pub(super) async fn probe(
     entry
 }
 
-/// Checks that a member responds, and that its HTTP port accepts a connection. The latter isn't enough, as
-/// the kernel accepts connections for a stalled process.
+/// Checks that a member responds, and that its HTTP port accepts a connection. The connection alone proves
+/// too little, as the kernel accepts connections for a stalled process.
 async fn check_reachable(
     node: &Arc<Node>,
     id: NodeId,
     peer: &Peer,
     timeout: Duration,
 ) -> Result<(), ProbeError> {
-    // Each machine has a 127.0.0.1 of its own.
+    // With an address such as 127.0.0.1, the probe would reach this node instead of the member.
     if peer.http_addr == node.peer.http_addr {
         return Err(ProbeError::OwnAddress { address: peer.http_addr.clone(), id });
     }

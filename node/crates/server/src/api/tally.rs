@@ -4,8 +4,8 @@
 //! {"index":1207,"commit_timestamp":1777630830123,"tables":[{"table":"orders","inserted":0,"updated":2,"deleted":40}]}
 //! ```
 //!
-//! A table whose SQL has changed also has `"schema"`: `created`, `altered` or `dropped`. With the last
-//! transaction of a database comes `"dropped":true`.
+//! A table whose SQL has changed also has `"schema"`: `created`, `altered` or `dropped`. The line for the
+//! drop of the database has `"dropped":true`.
 
 use quire_node_archive::history::changes::{At, Event};
 use quire_node_archive::history::paired::name;
@@ -13,7 +13,7 @@ use quire_node_rowdiff::Pair;
 use serde::Serialize;
 use serde_json::json;
 
-/// Counts one transaction after the other.
+/// The row counts of the current transaction.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     at: Option<At>,
@@ -32,7 +32,7 @@ struct Table {
 }
 
 impl Tally {
-    /// Counts a change. Returns the line of the previous transaction, if this one is new.
+    /// Counts a change. Returns the line of the previous transaction, if the change begins a new transaction.
     pub(super) fn take(&mut self, at: At, event: &Event<'_>) -> Option<Vec<u8>> {
         let before = if self.at == Some(at) { None } else { self.end() };
         self.at = Some(at);
@@ -58,7 +58,7 @@ impl Tally {
         before
     }
 
-    /// Rows arrive grouped by table.
+    /// Returns the counts of a table. Rows arrive grouped by table, so only the last entry can match.
     fn table(&mut self, pair: &Pair) -> &mut Table {
         let name = name(pair);
         if self.tables.last().is_none_or(|last| last.table != name) {
@@ -68,7 +68,7 @@ impl Tally {
         &mut self.tables[last]
     }
 
-    /// The line of the transaction that was counted.
+    /// Ends the current transaction, and returns its line.
     pub(super) fn end(&mut self) -> Option<Vec<u8>> {
         let at = self.at.take()?;
         let tables = std::mem::take(&mut self.tables);

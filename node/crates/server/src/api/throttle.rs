@@ -1,19 +1,19 @@
 //! Slows down clients that send wrong passwords. Sans-io: the time is an argument.
 //!
 //! Each pair of an address and a name has an allowance of failures that recovers with time, and so has each
-//! address for all names together. When one is used up, no password is checked until it has recovered by one.
-//! A pair's failures don't affect other users at the same address, or the same user elsewhere.
+//! address for all names together. When an allowance is used up, no password is checked until it permits one
+//! more failure. A pair's failures don't affect other users at the same address, or the same user elsewhere.
 //!
 //! An address is an IPv4 address or an IPv6 network of 64 bits. Memory is bounded: if there are too many
-//! entries, the recovered ones are removed, and then all.
+//! entries, the fully recovered entries are removed, and if that is not enough, all entries.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-/// The allowance of one user at one address, and how soon it recovers by one.
+/// The failures allowed for one user at one address.
 const PER_USER: Allowance = Allowance { burst: 10, refill_interval: Duration::from_secs(1) };
-/// The same for one address.
+/// The failures allowed for all users at one address together.
 const PER_ADDRESS: Allowance = Allowance { burst: 100, refill_interval: Duration::from_millis(100) };
 const MAX_ENTRIES: usize = 16_384;
 
@@ -23,7 +23,7 @@ struct Allowance {
     refill_interval: Duration,
 }
 
-/// A name's digest; `None` for the whole address.
+/// An address, and the digest of a user name, or `None` for all names at that address.
 type Key = (u64, Option<[u8; 32]>);
 
 /// Recent failures.
@@ -67,7 +67,7 @@ impl Throttle {
         let network = network(from);
         for (key, allowance) in [((network, Some(name_digest)), PER_USER), ((network, None), PER_ADDRESS)] {
             let refilled_at = self.refilled_at.entry(key).or_insert(now);
-            // Checks that were running when it was used up don't count further.
+            // Checks that were running when the allowance was used up don't count further.
             let limit = now + allowance.refill_interval * allowance.burst;
             *refilled_at = ((*refilled_at).max(now) + allowance.refill_interval).min(limit);
         }

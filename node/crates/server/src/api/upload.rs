@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, timeout};
 
-/// Default idle timeout. An idle client holds a permit that others may need.
+/// Default idle timeout. An idle client holds a permit that other loads may need.
 const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle timeout.
 const MAX_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -116,7 +116,7 @@ pub(super) async fn receive(
     let staged = permit.blocking(move || load::stage(&staging, ChunkReader { ready, chunk: Bytes::new() }));
     let mut body = request.into_body().into_data_stream();
     let incomplete = |code, why: &str| Err(Refused(code, format!("the upload was not completed: {why}")));
-    // The disk's time doesn't count.
+    // Count only the time spent waiting for the client, not for the disk.
     let (mut waited, mut sent) = (Duration::ZERO, 0);
     loop {
         let Some(time_limit) = next_chunk_timeout(idle, waited, sent) else {

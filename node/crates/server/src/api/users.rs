@@ -104,7 +104,7 @@ pub enum UsersError {
     NoPassword(String),
 }
 
-/// Reads the file; `key` is that of [`digest`].
+/// Parses the users file. `key` is the key for [`digest`].
 pub(crate) fn parse(text: &str, key: &[u8; 32]) -> Result<Users, UsersError> {
     // Windows' editors begin a file with a byte-order mark.
     let entries: Vec<Entry> =

@@ -9,13 +9,13 @@ use rusqlite::ErrorCode;
 /// How a run in autocommit mode ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AutocommitResult {
-    /// It has a result, which may be an SQL error.
+    /// The SQL has a result, which may be an SQL error. Holds the log index if it committed.
     Done(Option<u64>),
-    /// Some statements committed, the last at this index, and then one failed.
+    /// Some statements committed, the last at this index, and then a statement failed.
     Partial(u64, String),
-    /// It had no effect; another attempt may succeed.
+    /// The SQL had no effect; another attempt may succeed.
     NoEffect(String),
-    /// It has no result.
+    /// The SQL has no result: this node is not the leader, or the outcome is unknown.
     Failed(WriteError),
 }
 

@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 struct BatchItem {
     job: Job,
-    /// Whether it has started, so that its client can't cancel it any more.
+    /// Whether the writer has claimed the request, so that the client can no longer withdraw it.
     has_started: bool,
     began: Instant,
     json: Json,
@@ -40,9 +40,9 @@ struct BatchItem {
     error: Option<RequestFailure>,
     /// Statements that aborted a transaction, by index, with their errors. Retries skip them.
     aborted_statements: Vec<(usize, String)>,
-    /// Whether it is a failed request with `transaction`, which retries skip.
+    /// Whether the request has the `transaction` option and aborted the transaction. Retries skip it.
     is_final: bool,
-    /// If it still runs at this time, it is moved to a transaction of its own.
+    /// If the request is still running at this time, it is moved to a transaction of its own.
     split_deadline: Option<Instant>,
 }
 
@@ -60,13 +60,13 @@ impl BatchItem {
         }
     }
 
-    /// Claims the request for the writer. False if its client has cancelled it first.
+    /// Claims the request for the writer. Returns false if the client has already cancelled it.
     fn start(&mut self) -> bool {
         self.has_started = self.has_started || self.job.start.claim();
         self.has_started
     }
 
-    /// The deadline of its statements.
+    /// The deadline for the request's statements.
     fn deadline(&self) -> Instant {
         let deadline = self.job.request.db_timeout.map(|timeout| Instant::now() + timeout);
         [deadline, self.split_deadline].into_iter().flatten().fold(self.job.deadline, Instant::min)
@@ -83,12 +83,12 @@ impl BatchItem {
         LocalResults { json, output, began: self.began, error, index }
     }
 
-    /// The node that must consent before a part of it commits; the results aren't known yet.
+    /// The node that must consent before any part of the request commits. The results aren't known yet.
     fn consent_without_results(&self) -> Option<(Origin, Option<LocalResults>)> {
         self.job.origin.map(|origin| (origin, None))
     }
 
-    /// The node that must consent before it commits, and its results if they are small.
+    /// The node that must consent before the request commits, with the results if they are small enough to send.
     fn consent_with_results(&self) -> Option<(Origin, Option<LocalResults>)> {
         if !self.has_started {
             return None;
@@ -97,7 +97,7 @@ impl BatchItem {
         Some((self.job.origin?, fits.then(|| self.results(self.json.clone(), None))))
     }
 
-    /// Fails a request that its node no longer waits for.
+    /// Fails a request that its originating node no longer waits for.
     fn abandon(self) {
         self.fail(abandoned_error());
     }
@@ -111,13 +111,13 @@ impl BatchItem {
 struct TransactionAborted;
 
 pub(super) enum CommitResult {
-    /// At this index; none if nothing changed.
+    /// The log index of the commit, or `None` if the transaction changed nothing.
     Committed(Option<u64>),
-    /// It isn't committed; another attempt may succeed.
+    /// The transaction did not commit; another attempt may succeed.
     Retryable(String),
-    /// It isn't committed, and another attempt would fail, too.
+    /// The transaction did not commit, and another attempt would fail, too.
     Rejected(String),
-    /// It may be committed.
+    /// The transaction may have committed.
     Unknown(String),
 }
 
@@ -126,21 +126,21 @@ pub(super) struct WriteConnection {
     pub(super) connection: Connection,
     guard: Guard,
     gate_log: GateLog,
-    /// The transactions of the client's SQL.
+    /// The transactions and savepoints that the client's SQL has opened.
     nesting: RefCell<Nesting>,
 }
 
 /// The state of a writer's thread.
 pub(super) struct BatchRunner<'a> {
     writer: &'a Writer,
-    /// Its connection, if it has one.
+    /// The write connection, if one is open.
     pub(super) open: Option<WriteConnection>,
-    /// The transaction size limit when the connection was opened. A connection learns it only then.
+    /// The transaction size limit when the connection was opened. A connection reads the limit only on open.
     max_transaction: Option<u64>,
 }
 
 impl<'a> BatchRunner<'a> {
-    /// Begins without a connection.
+    /// Creates a runner, which opens its connection on first use.
     pub(super) fn new(writer: &'a Writer) -> BatchRunner<'a> {
         BatchRunner { writer, open: None, max_transaction: None }
     }
@@ -192,7 +192,7 @@ impl<'a> BatchRunner<'a> {
                 let (aborted_count, is_final) = (item.aborted_statements.len(), item.is_final);
                 let ended = open.run_request(item);
                 if item.split_deadline.is_some_and(|split_deadline| Instant::now() >= split_deadline) {
-                    // The others are committed without it.
+                    // This request is slow: commit the earlier requests without it.
                     item.aborted_statements.truncate(aborted_count);
                     item.is_final = is_final;
                     open.rollback();
@@ -247,7 +247,8 @@ impl<'a> BatchRunner<'a> {
         }
     }
 
-    /// Begins a transaction for a batch, and removes requests that have timed out. False if none are left.
+    /// Begins a transaction for a batch, and removes requests that have timed out. Returns false if no
+    /// requests are left.
     fn begin(&mut self, batch: &mut Vec<BatchItem>) -> bool {
         let mut why = String::from("the database is busy");
         loop {
@@ -459,7 +460,7 @@ impl<'a> ConsentHook<'a> {
         hook
     }
 
-    /// Removes the hook, and returns the requests that nobody waits for.
+    /// Removes the hook, and returns the requests that their originating nodes have abandoned.
     fn finish(self) -> Vec<Origin> {
         std::mem::take(&mut *lock(&self.abandoned))
     }
@@ -516,7 +517,7 @@ impl WriteConnection {
             Err(failure) if failure.written => self.execute_internal("ROLLBACK TO results"),
             _ => Ok(()),
         };
-        // Without a transaction around it, this commits.
+        // Outside a transaction, releasing the savepoint commits.
         let ended = undone.and_then(|()| self.execute_internal("RELEASE results"));
         match (ran, ended) {
             (Ok(()), Err(error)) => {
@@ -617,7 +618,7 @@ impl WriteConnection {
                 ran = Err(why.into());
             }
             if self.connection.is_autocommit() {
-                // Only a failure can have ended it.
+                // Only a failed statement can have ended the transaction.
                 let message =
                     ran.err().map_or_else(|| "the transaction ended".into(), |failure| failure.message);
                 item.is_final = request.transaction;

@@ -8,10 +8,11 @@
 //! ```
 //!
 //! - A transaction is proposed only with the consent of each node that has requests in it. If a node refuses,
-//!   the others' requests run again without its own.
-//! - A node that gets no response first revokes its consent: from then on it refuses for that request. If it
-//!   never consented, the request has no effect, and can be sent again. If it did, it knows the ids of the
-//!   transactions and their results, and the log shows which one committed (`cluster/outcome.rs`).
+//!   the transaction runs again without that node's requests.
+//! - A node that gets no response first revokes its consent: from then on it refuses consent for that
+//!   request. If it never consented, the request has no effect, and can be sent again. If it did, it knows
+//!   the ids of the transactions and their results, and the log shows which one committed
+//!   (`cluster/outcome.rs`).
 //!
 //! So a write takes effect at most once. Its outcome is unknown only if no leader is elected in time, or this
 //! node lacks the entries. The leader's own requests take the same path.
@@ -48,7 +49,7 @@ pub(super) const MAX_INLINE_RESULT_BYTES: usize = 4 << 10;
 pub(crate) struct Origin {
     /// That node's id.
     pub node: NodeId,
-    /// The request's number there.
+    /// The number that the originating node gave the request.
     pub number: u64,
 }
 
@@ -61,7 +62,7 @@ pub(crate) struct PendingRequests {
 
 #[derive(Debug)]
 struct Record {
-    /// The node that runs it; only that node may request consent.
+    /// The node that runs the request; only that node may request consent.
     leader: NodeId,
     consents: Consents,
 }
@@ -69,9 +70,10 @@ struct Record {
 /// A node's consents for one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Consents {
-    /// The transactions; there are several if the leader had to try again, or the request needs several.
+    /// The transactions that the node consented to. There are several if the leader had to try again, or the
+    /// request needs several.
     pub transactions: Vec<TxnId>,
-    /// The results if the last one commits.
+    /// The request's results if the last of these transactions commits.
     pub results: Option<WriteResults>,
 }
 
@@ -90,8 +92,8 @@ impl PendingRequests {
         PendingRequest { pending: self.clone(), number }
     }
 
-    /// Consents to a transaction that the leader is about to propose. Returns the numbers of requests that
-    /// nobody waits for any more.
+    /// Consents to a transaction that the leader is about to propose. Returns the numbers of the requests
+    /// that this node no longer waits for.
     pub(crate) fn consent(&self, leader: NodeId, consent_request: ConsentRequest) -> Vec<u64> {
         let ConsentRequest { id, requests } = consent_request;
         self.record_consent(leader, id, requests, WriteResults::Remote)
@@ -137,8 +139,8 @@ impl Drop for PendingRequest {
     }
 }
 
-/// Requests consent for transaction `id` from the originating nodes, before it is proposed. Returns the
-/// requests that nobody waits for. Blocks.
+/// Requests consent for transaction `id` from the originating nodes, before it is proposed. Blocks until they
+/// respond or time out, and returns the requests that got no consent.
 pub(super) fn request_consent(
     node: &Arc<Node>,
     (runtime, pending): (&Handle, &PendingRequests),
@@ -174,11 +176,11 @@ pub(super) fn request_consent(
 /// The outcome of a request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RequestOutcome {
-    /// It was committed at this index, with these results, if known.
+    /// The request committed at this log index. Holds its results, if they are known.
     Committed(u64, Option<WriteResults>),
-    /// A part of it was committed, at this index.
+    /// At least a part of the request committed, at this log index.
     Partial(u64),
-    /// It has no effect, and never will.
+    /// The request did not commit, and never will.
     NotCommitted,
     /// The outcome is unknown.
     Unknown(String),
@@ -189,7 +191,7 @@ pub(super) enum RequestOutcome {
 pub(super) struct LogSearch {
     /// The database; `None` if this node didn't know it when it sent the request.
     pub database: Option<DbId>,
-    /// The last entry of this node's log before it sent the request.
+    /// The index of the last entry that this node had dispatched before it sent the request.
     pub since: u64,
 }
 
@@ -233,7 +235,7 @@ pub(super) async fn resolve_outcome(
     RequestOutcome::NotCommitted
 }
 
-/// Whether a request can't be committed in parts.
+/// Whether a request runs in a single transaction, and so commits entirely or not at all.
 fn is_one_transaction(request: &Request) -> bool {
     let has_own = request.statements.iter().any(|statement| needs_own_connection(&statement.sql));
     request.transaction || !has_own || matches!(&request.statements[..], [one] if is_single(&one.sql))

@@ -24,7 +24,7 @@ impl FastReads {
     fn slot(&self, request: &Request) -> (&AtomicU64, u64) {
         let mut hasher = DefaultHasher::new();
         request.statements.iter().for_each(|statement| statement.sql.hash(&mut hasher));
-        let hash = hasher.finish() | 1; // 0 is none.
+        let hash = hasher.finish() | 1; // 0 marks an empty slot.
         (&self.0[(hash >> 32) as usize % SLOTS], hash)
     }
 

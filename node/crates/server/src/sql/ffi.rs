@@ -4,7 +4,7 @@ use rusqlite::{Connection, Error, ffi};
 use std::ffi::{CStr, c_int};
 use std::ptr;
 
-/// A statement of a text failed.
+/// The error of a statement that [`execute`] ran.
 #[derive(Debug)]
 pub(crate) struct Failed {
     pub(crate) error: Error,
@@ -12,7 +12,7 @@ pub(crate) struct Failed {
     pub(crate) offset: Option<usize>,
 }
 
-/// Runs the statements of a text, whatever its encoding; their rows are discarded.
+/// Runs the statements in `sql`, which need not be valid UTF-8, and discards their rows.
 pub(crate) fn execute(connection: &Connection, sql: &CStr) -> Result<(), Failed> {
     let mut at = 0;
     while let Some(left) = sql.to_bytes_with_nul().get(at..).filter(|left| left.len() > 1) {

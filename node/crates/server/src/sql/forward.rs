@@ -20,14 +20,15 @@ use quire_raft::Message;
 use quire_vfs::format::transaction::TxnId;
 use std::time::Duration;
 
-/// Neither JSON nor what [`quire_node_engine::cluster::leases`] sends begins with one of these bytes.
+/// The first byte of each message type. No JSON message and no message of
+/// [`quire_node_engine::cluster::leases`] begins with one of these bytes.
 const PLAIN: u8 = 0x10;
 const NUMBERED: u8 = 0x11;
 const CONSENT: u8 = 0x12;
-/// Stands for the length of omitted results.
+/// The value of the length field when the results are omitted.
 const OMITTED: u32 = u32::MAX;
 
-/// Whether a message of another node is a request.
+/// Whether a message from another node is a forwarded SQL request.
 pub(crate) fn is_request(bytes: &[u8]) -> bool {
     matches!(bytes, [PLAIN | NUMBERED, ..])
 }
@@ -52,9 +53,9 @@ pub(crate) struct Forward {
 /// The leader's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ForwardResponse {
-    /// It isn't the leader; nothing was done.
+    /// The receiving node is not the leader, and did not run the request.
     NotLeader(String),
-    /// It may have been committed. Only for a request with a number.
+    /// The request may have committed. Sent only for numbered requests.
     Unknown(String),
     /// The response for the client.
     Response {
@@ -89,7 +90,7 @@ impl Forward {
         out.freeze()
     }
 
-    /// Decodes it; `None` if the bytes are malformed.
+    /// Decodes the message, or returns `None` if it is malformed.
     pub(crate) fn decode(bytes: &Bytes) -> Option<Forward> {
         let (head, rest) = bytes.split_at_checked(11)?;
         let (request_number, start) = match head[0] {
@@ -131,7 +132,7 @@ impl ForwardResponse {
         out.freeze()
     }
 
-    /// Decodes it; `None` if the bytes are malformed.
+    /// Decodes the message, or returns `None` if it is malformed.
     pub(crate) fn decode(bytes: &Bytes) -> Option<ForwardResponse> {
         let head = bytes.first_chunk::<3>()?;
         let status = u16::from_le_bytes([head[0], head[1]]);
@@ -149,7 +150,7 @@ impl ForwardResponse {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ConsentRequest {
     pub id: TxnId,
-    /// The requests, by their numbers, with their results if they commit, unless these are too long.
+    /// Each request's number, and the results that it has if the transaction commits. Large results are omitted.
     pub requests: Vec<(u64, Option<Bytes>)>,
 }
 
@@ -167,7 +168,7 @@ impl ConsentRequest {
         out.freeze()
     }
 
-    /// Decodes it; `None` if the bytes are malformed.
+    /// Decodes the message, or returns `None` if it is malformed.
     pub(crate) fn decode(bytes: &Bytes) -> Option<ConsentRequest> {
         let mut rest = bytes.clone();
         let [CONSENT, id @ ..] = *rest.first_chunk::<17>()? else { return None };
@@ -186,7 +187,7 @@ impl ConsentRequest {
     }
 }
 
-/// Encodes the response to a consent request: the requests that nobody waits for any more.
+/// Encodes the response to a consent request: the numbers of the requests that this node no longer waits for.
 pub(crate) fn encode_consent(abandoned: &[u64]) -> Bytes {
     let mut out = BytesMut::with_capacity(1 + 8 * abandoned.len());
     out.put_u8(CONSENT);
@@ -194,7 +195,7 @@ pub(crate) fn encode_consent(abandoned: &[u64]) -> Bytes {
     out.freeze()
 }
 
-/// Decodes it; `None` if the bytes are malformed.
+/// Decodes the message, or returns `None` if it is malformed.
 pub(crate) fn decode_consent(bytes: &[u8]) -> Option<Vec<u64>> {
     let (&CONSENT, numbers) = bytes.split_first()? else { return None };
     let (numbers, []) = numbers.as_chunks::<8>() else { return None };

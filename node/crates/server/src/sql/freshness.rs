@@ -13,7 +13,7 @@ use quire_node_engine::node::leader;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The database of requests that name none. It exists implicitly, as rqlite's clients expect.
+/// The database for requests without a `db` parameter. It exists implicitly, as rqlite's clients expect.
 const DEFAULT: &str = "main";
 
 /// Why the index that a read must wait for is unknown.
@@ -30,7 +30,7 @@ pub(super) async fn open(node: &Arc<Node>, name: &str, deadline: Instant) -> Res
     open_or_create(node, name, name == DEFAULT, deadline).await
 }
 
-/// Opens the database of a read. `None`: it is `main`, which nobody has written yet, and so reads as empty.
+/// Opens the database of a read. Returns `None` for `main` before its first write, when it reads as empty.
 pub(super) async fn open_to_read(
     node: &Arc<Node>,
     name: &str,
@@ -82,7 +82,7 @@ pub(super) async fn wait_until_fresh(
     if matches!(level, Level::None | Level::Auto) {
         return check_staleness(node, database, options).await;
     }
-    // Also on the leader, which may not have applied an app's commit on another node yet.
+    // The leader must wait too: it may not yet have applied a commit that an app made on another node.
     if level == Level::Weak && node.leadership().leading().is_ok() {
         return wait_applied(context, database, node.raft().announced_commit()).await;
     }
@@ -118,7 +118,7 @@ pub(super) async fn wait_until_fresh(
     wait_applied(context, database, index).await
 }
 
-/// Waits until readers here see everything up to an entry.
+/// Waits until readers on this node see all commits up to log index `index`.
 async fn wait_applied(
     context: RequestContext<'_>,
     database: &Arc<Database>,

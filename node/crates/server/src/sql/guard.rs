@@ -1,6 +1,6 @@
-//! Limits what a client's SQL may do on a connection, and for how long. SQLite calls the authorizer before it compiles each
-//! action (`sqlite3_set_authorizer`), and every few thousand instructions whether to continue
-//! (`sqlite3_progress_handler`).
+//! Limits what a client's SQL may do on a connection, and for how long. SQLite calls the authorizer before it
+//! compiles each action (`sqlite3_set_authorizer`), and calls the progress handler every few thousand
+//! instructions to check whether to continue (`sqlite3_progress_handler`).
 //!
 //! Only the node begins and ends transactions, as it groups requests into them. No client may use other
 //! files, extensions, or settings of the process. A setting of the connection would affect later requests, so
@@ -29,22 +29,22 @@ pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The origin of SQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SqlOrigin {
-    /// The node's own.
+    /// SQL that the node itself runs.
     Internal,
-    /// A client's, in a transaction with others.
+    /// A client's SQL, on a connection that other requests also use.
     Shared,
-    /// A client's, on a connection that is closed after it.
+    /// A client's SQL, on a connection that is closed after the request.
     Exclusive,
     /// A client's VACUUM, which internally begins a transaction and attaches a temporary file.
     Vacuum,
 }
 
-/// A flag that is set once nobody waits for a result. Clones share it.
+/// A flag that is set once the caller stops waiting for a result. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cancellation(Arc<AtomicBool>);
 
 impl Cancellation {
-    /// Returns a guard that the waiting caller holds.
+    /// Returns a guard that sets the flag when dropped. The caller holds it while waiting.
     pub(crate) fn cancel_on_drop(&self) -> CancelOnDrop {
         CancelOnDrop(self.clone())
     }
@@ -69,7 +69,7 @@ impl Drop for CancelOnDrop {
 struct State {
     began: Instant,
     mode: Mutex<SqlOrigin>,
-    /// Nanoseconds after `began` at which to stop.
+    /// When to interrupt the statement, in nanoseconds after `began`.
     deadline: AtomicU64,
     /// Interrupts the connection's current statement when set.
     cancelled: Arc<AtomicBool>,
@@ -79,11 +79,11 @@ struct State {
     denial: Mutex<Option<String>>,
     /// Whether a new connection enforces foreign keys.
     foreign_keys: bool,
-    /// Whether the open transaction, if any, enforces them. SQLite ignores changes within a transaction.
+    /// Whether the open transaction, if any, enforces foreign keys. SQLite ignores changes within a transaction.
     pinned_foreign_keys: Mutex<Option<bool>>,
     /// The value of `foreign_keys` that the last statement tried to set, if that was denied.
     denied_foreign_keys: Mutex<Option<bool>>,
-    /// The switch that the last statement sets, with its value.
+    /// The pragma from `SWITCHES` that the last statement set, with its value.
     switched: Mutex<Option<(String, bool)>>,
 }
 
@@ -140,14 +140,15 @@ impl Guard {
         lock(&self.0.denied_foreign_keys).take()
     }
 
-    /// Records that the node has set `foreign_keys` on behalf of that statement.
+    /// Records that the node has set `foreign_keys` on behalf of a denied `PRAGMA foreign_keys`.
     pub(crate) fn record_foreign_keys_set(&self, on: bool) {
         let _ = self.take_denial();
         self.pin_foreign_keys(Some(on));
         *lock(&self.0.switched) = Some((FOREIGN_KEYS.into(), on));
     }
 
-    /// An error if the last statement on a connection sets a switch, which then has nothing to affect.
+    /// Returns an error message if the last statement set a pragma from `SWITCHES` to a non-default value. At
+    /// the end of a request, no statement is left for the pragma to affect.
     pub(crate) fn ineffective_pragma(&self) -> Option<String> {
         let switched = lock(&self.0.switched).take();
         let (name, _) = switched.filter(|(name, on)| *on != self.default_value(name))?;
@@ -177,7 +178,7 @@ impl Guard {
         self.enter(SqlOrigin::Internal, None);
     }
 
-    /// The value of a switch on a new connection.
+    /// The value that a pragma from `SWITCHES` has on a new connection.
     fn default_value(&self, switch: &str) -> bool {
         self.0.foreign_keys && switch == FOREIGN_KEYS
     }
@@ -186,8 +187,8 @@ impl Guard {
         self.0.began.elapsed().as_nanos() as u64 > self.0.deadline.load(Relaxed)
     }
 
-    /// Whether the running statement has timed out or is cancelled. The progress handler polls this, but very
-    /// short statements never invoke it.
+    /// Whether the running statement has timed out or is cancelled. The progress handler calls this, but very
+    /// short statements finish before the handler runs.
     pub(crate) fn should_interrupt(&self) -> bool {
         let is_cancelled = || lock(&self.0.cancellation).as_ref().is_some_and(Cancellation::is_cancelled);
         self.0.cancelled.load(Relaxed) || is_cancelled() || self.is_timed_out()
@@ -256,7 +257,7 @@ fn switch(action: &AuthAction<'_>) -> Option<(String, bool)> {
     Some(((*name).to_owned(), is_on(value)))
 }
 
-/// Parses the value as SQLite does.
+/// Parses a boolean pragma value as SQLite does.
 fn is_on(value: &str) -> bool {
     match value.bytes().next() {
         Some(b'0'..=b'9') => value.bytes().take_while(u8::is_ascii_digit).any(|digit| digit != b'0'),
@@ -319,7 +320,7 @@ fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorizatio
         AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("load_extension") => {
             Err(Denial::LoadExtension)
         }
-        // SQLite disables it except with bound arguments, with which it leaks and accepts raw pointers.
+        // SQLite still allows `fts3_tokenizer` with bound arguments, and it then returns and accepts raw pointers.
         AuthAction::Function { function_name } if function_name.eq_ignore_ascii_case("fts3_tokenizer") => {
             Err(Denial::Fts3Tokenizer)
         }
@@ -430,14 +431,14 @@ fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorizat
     Err(Denial::SharedSetting { name: name.to_owned(), hint })
 }
 
-/// Whether it is a pragma that changes how the connection works.
+/// Whether `name` is a pragma that changes how the connection works.
 pub fn is_setting(name: &str) -> bool {
     SETTINGS.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// Whether it is a pragma that reads or changes only the connection and its database.
+/// Whether `name` is a pragma that reads or changes only the connection and its database.
 pub(crate) fn is_harmless(name: &str) -> bool {
-    // It would give the schema of a foreign file more rights than it should have.
+    // `trusted_schema` would let the schema of an untrusted file call unsafe functions.
     let is_trust = name.eq_ignore_ascii_case("trusted_schema");
     !is_trust && STATELESS.iter().chain(&SETTINGS).any(|known| known.eq_ignore_ascii_case(name))
 }
@@ -557,7 +558,7 @@ mod tests {
         }
     }
 
-    /// Otherwise apps that set them on connect could not start.
+    /// Otherwise apps that set these pragmas on connect could not start.
     #[test]
     fn tuning_and_no_op_pragmas_are_ignored() {
         for (mode, enforced) in

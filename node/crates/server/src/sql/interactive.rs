@@ -1,6 +1,6 @@
 //! Runs transactions over several requests. Each one has a thread and a connection. While it is open, it
 //! holds the database's lease, like an app between `BEGIN IMMEDIATE` and `COMMIT`, so all other writers wait.
-//! So it is rolled back after an idle timeout, and at a deadline.
+//! To bound that wait, a transaction is rolled back after an idle timeout, or at its deadline.
 
 use super::batch::{BeginError, CommitResult, WriteConnection};
 use super::ffi;
@@ -24,7 +24,7 @@ const MAX_OPEN: usize = 64;
 /// Delay between attempts to begin.
 const BEGIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// A request within a transaction, or its end.
+/// A command for a transaction's thread.
 #[derive(Debug)]
 enum Command {
     Run(Arc<Request>, Cancellation, oneshot::Sender<Result<Vec<u8>, EndError>>),
@@ -58,7 +58,7 @@ pub(crate) struct Transactions(Mutex<HashMap<String, SyncSender<Command>>>);
 /// How long a transaction may last.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timeouts {
-    /// Its deadline.
+    /// The deadline of the entire transaction.
     pub until: Instant,
     /// Timeout between two requests.
     pub idle: Duration,
@@ -218,7 +218,7 @@ fn serve(open: &WriteConnection, commands: &Receiver<Command>, timeouts: Timeout
                 let _ = reply.send(Ok(None));
                 return;
             }
-            // Explicit, though dropping the connection rolls back, too.
+            // Roll back explicitly, although dropping the connection would also do so.
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => return open.rollback(),
         }
     }
@@ -248,7 +248,7 @@ fn run_statements(
 mod tests {
     use super::*;
 
-    /// A transaction whose thread does this with its first command, and ends.
+    /// Registers a transaction whose thread passes its first command to `thread`, and then exits.
     fn transactions(thread: impl FnOnce(Command) + Send + 'static) -> Transactions {
         let (commands, received) = sync_channel(1);
         std::thread::spawn(move || thread(received.recv().unwrap()));

@@ -158,7 +158,7 @@ impl Json {
         let _ = serde_json::to_writer(&mut self.out, &value);
     }
 
-    /// A number. JSON has no infinities; they are written as SQLite writes them.
+    /// Writes a floating-point number. JSON has no infinities; they are written as SQLite writes them.
     pub(crate) fn real(&mut self, value: f64) {
         self.separate();
         match infinity(value) {
@@ -168,7 +168,7 @@ impl Json {
         }
     }
 
-    /// Writes a value of SQLite.
+    /// Writes an SQLite value.
     pub fn value(&mut self, value: ValueRef<'_>, blob_array: bool) {
         let result: Result<(), Infallible> = self.value_in_chunks(value, blob_array, |_| Ok(()));
         result.unwrap_or_else(|never| match never {});
@@ -228,7 +228,7 @@ impl Json {
         Ok(())
     }
 
-    /// A part of a string, without quotation marks.
+    /// Writes a part of a string, escaped but without quotation marks.
     fn contents(&mut self, text: &str) {
         struct Bare;
         impl serde_json::ser::Formatter for Bare {
@@ -242,7 +242,7 @@ impl Json {
         let _ = text.serialize(&mut serde_json::Serializer::with_formatter(&mut self.out, Bare));
     }
 
-    /// `"error":message`
+    /// Writes `"error":message`.
     pub(super) fn error(&mut self, message: &str) {
         self.first_error.get_or_insert_with(|| (self.out.len(), message.to_owned()));
         self.key("error");
@@ -254,13 +254,13 @@ impl Json {
         self.first_error.as_ref().map(|(_, message)| message.as_str())
     }
 
-    /// `"key":seconds`
+    /// Writes `"key":seconds`.
     pub(crate) fn seconds(&mut self, key: &str, time: std::time::Duration) {
         self.key(key);
         self.real(time.as_secs_f64());
     }
 
-    /// `"key":n`, unless it is 0.
+    /// Writes `"key":n`, unless `n` is 0.
     pub(crate) fn count(&mut self, key: &str, n: u64) {
         if n != 0 {
             self.key(key);
@@ -270,7 +270,7 @@ impl Json {
     }
 }
 
-/// SQLite's literal of an infinite value.
+/// SQLite's literal for `value` if it is infinite.
 pub(crate) fn infinity(value: f64) -> Option<&'static str> {
     let text = if value > 0.0 { "9e999" } else { "-9e999" };
     value.is_infinite().then_some(text)
@@ -280,7 +280,7 @@ pub(crate) fn infinity(value: f64) -> Option<&'static str> {
 pub fn base64(bytes: &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + bytes.len().div_ceil(3) * 4, 0);
-    // It fits.
+    // This can't fail, as `out` was just resized to fit.
     let _ = STANDARD.encode_slice(bytes, &mut out[start..]);
 }
 

@@ -1,6 +1,6 @@
 //! SQLite's keywords, and the quoting of identifiers.
 
-/// Sorted.
+/// SQLite's keywords, in alphabetical order.
 #[rustfmt::skip]
 pub const KEYWORDS: [&str; 147] = [
     "ABORT", "ACTION", "ADD", "AFTER", "ALL", "ALTER", "ALWAYS", "ANALYZE", "AND", "AS", "ASC", "ATTACH",
@@ -43,13 +43,13 @@ mod tests {
     fn keywords_match_sqlite() {
         let name = |n| {
             let (mut start, mut len) = (std::ptr::null(), 0);
-            // SAFETY: both pointers are of live variables; what comes back is a static text of that length.
+            // SAFETY: both pointers are of live variables; SQLite returns a static string of length `len`.
             unsafe {
                 assert_eq!(ffi::sqlite3_keyword_name(n, &mut start, &mut len), ffi::SQLITE_OK);
                 std::str::from_utf8(std::slice::from_raw_parts(start.cast::<u8>(), len as usize)).unwrap()
             }
         };
-        // SAFETY: it takes nothing.
+        // SAFETY: the function has no arguments and no preconditions.
         let count = unsafe { ffi::sqlite3_keyword_count() };
         let mut all: Vec<&str> = (0..count).map(name).collect();
         all.sort_unstable();

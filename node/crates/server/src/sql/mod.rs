@@ -18,7 +18,7 @@
 //! | `reader_pool` | the thread pool for reads |
 //! | `fast_reads` | predicts which reads can run inline |
 //! | [`interactive`] | transactions over several requests |
-//! | `queue` | writes that nobody waits for |
+//! | `queue` | queued writes, which are acknowledged before they run |
 //! | `run` | one statement, and its result |
 //! | `results` | the results of a write, from this node or a remote leader |
 //! | [`splitter`] | where a statement of a text ends |

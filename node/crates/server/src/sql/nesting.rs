@@ -1,8 +1,9 @@
 //! Handles transactions that a client's SQL begins and ends, in a script or a request.
 //!
-//! Both run within a transaction of the node's, which a request may even share with others. There `BEGIN` is
-//! a savepoint, `COMMIT` releases it, and `ROLLBACK` undoes what came after it. So the result is the same as
-//! with real transactions in SQLite's shell. SQLite itself only gets the node's savepoints.
+//! Scripts and requests run inside a transaction that the node opens, and that several requests may share. A
+//! client's `BEGIN` therefore becomes a savepoint, `COMMIT` releases it, and `ROLLBACK` rolls back to it. So
+//! the result is the same as with real transactions in SQLite's shell. SQLite itself only gets the node's
+//! savepoints.
 
 use super::request::Statement;
 use super::run::is_single;
@@ -29,9 +30,9 @@ pub(crate) enum TxnEffect {
 }
 
 impl TxnEffect {
-    /// Reads it from SQLite's authorizer, with the name of a savepoint.
+    /// Converts an operation that SQLite's authorizer reports. `name` is the savepoint's name, if any.
     pub(crate) fn of(operation: TransactionOperation, name: Option<&str>) -> Option<TxnEffect> {
-        // SQLite reports "COMMIT" for it, which rusqlite doesn't know.
+        // rusqlite has no variant for the operation "COMMIT", so the wildcard arm matches it.
         Some(match (operation, name.map(str::to_owned)) {
             (TransactionOperation::Begin, None) => TxnEffect::Begin,
             (TransactionOperation::Rollback, None) => TxnEffect::Rollback,
@@ -87,7 +88,7 @@ struct OpenTransaction {
 #[derive(Debug, Default)]
 pub(crate) struct Nesting {
     open: Vec<OpenTransaction>,
-    /// The outermost one, if SQLite rolled it back before the client ended it.
+    /// The outermost transaction, if SQLite rolled it back before the client ended it.
     aborted: Option<OpenTransaction>,
 }
 
@@ -105,7 +106,7 @@ pub(crate) enum NestingError {
 }
 
 impl Nesting {
-    /// The line of the outermost one.
+    /// The line on which the outermost open transaction began.
     pub(crate) fn begun(&self) -> Option<u64> {
         self.open.first().map(|begun| begun.line)
     }
@@ -180,7 +181,7 @@ impl Nesting {
         Ok(format!("SAVEPOINT \"{SAVEPOINT_PREFIX}{}\"", self.open.len() - 1))
     }
 
-    /// Ends all except for the outermost `depth`, and returns the SQL that undoes them.
+    /// Ends all but the outermost `depth` transactions, and returns the SQL that rolls back the ended ones.
     pub(super) fn undo(&mut self, depth: usize) -> String {
         if self.open.len() <= depth {
             return String::new();
@@ -229,7 +230,7 @@ pub(super) fn is_balanced(statements: &[Statement]) -> bool {
         let (mut own, is_within) = (Nesting::default(), nesting.depth() > 0);
         let ends =
             |sql| is_within && matches!(TxnEffect::read(sql), Some(TxnEffect::Commit | TxnEffect::Rollback));
-        // A text without them is not parsed twice.
+        // A text without transaction control statements is not parsed twice.
         !has_transaction_control(sql)
             || split(sql).all(|sql| !ends(sql) && fits(&mut own, sql)) && own.depth() == 0
     });
@@ -243,7 +244,7 @@ mod tests {
     use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
     use std::sync::{Arc, Mutex};
 
-    /// What SQLite makes of a statement.
+    /// The effect that SQLite's authorizer reports for a statement.
     fn authorizer_effect(sql: &str) -> Option<TxnEffect> {
         let mut connection = Connection::open_in_memory().unwrap();
         let reported: Arc<Mutex<Option<TxnEffect>>> = Arc::default();

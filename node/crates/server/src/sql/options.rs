@@ -21,9 +21,9 @@ pub(crate) enum Level {
     Weak,
     /// The leader's state, after a quorum has confirmed it.
     Linearizable,
-    /// The state after a new log entry.
+    /// The state after a barrier entry has been committed to the log.
     Strong,
-    /// None on a read replica, else weak.
+    /// `None` on a read replica, `Weak` on a voter.
     Auto,
 }
 
@@ -31,7 +31,7 @@ pub(crate) enum Level {
 pub(crate) struct Options {
     /// The result format.
     pub output: Output,
-    /// All or nothing.
+    /// Run all statements in one transaction.
     pub transaction: bool,
     /// Respond at once, write later.
     pub queue: bool,
@@ -39,17 +39,17 @@ pub(crate) struct Options {
     pub wait: bool,
     /// Timeout of the entire request.
     pub timeout: Duration,
-    /// Timeout of its statements.
+    /// Timeout of the request's statements.
     pub db_timeout: Option<Duration>,
-    /// How often to retry; by default as often as the time allows.
+    /// The maximum number of retries. By default, only the timeout limits them.
     pub retries: Option<u32>,
     /// Redirect to the leader instead of forwarding.
     pub redirect: bool,
     /// How fresh a read must be.
     pub level: Level,
-    /// Longest time since this node last heard from the leader.
+    /// At level `none`, fail the read if this node last heard from the leader longer ago than this.
     pub freshness: Option<Duration>,
-    /// Also requires that this node has applied everything that it knows to be committed.
+    /// With `freshness`: also require that this node has applied everything that it knows to be committed.
     pub freshness_strict: bool,
     /// Timeout for a quorum to confirm the leader.
     pub linearizable_timeout: Duration,

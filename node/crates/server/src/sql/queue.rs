@@ -1,5 +1,6 @@
-//! Queued writes: the client gets a number as soon as the request is queued. They are written in order, many
-//! at a time. The queue is only in this node's memory, and is lost if the node ends; errors go to the log.
+//! Queued writes: the client gets a sequence number as soon as its request is queued. Requests are written in
+//! order, in batches. The queue is only in this node's memory, and is lost if the node stops; errors go to
+//! the log.
 //!
 //! Several requests are first tried as one transaction. If that succeeds, each has the effect that it would
 //! have alone. Otherwise nothing was changed, and they are retried one by one.
@@ -21,15 +22,15 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tracing::warn;
 
-/// Requests that may wait for one database.
+/// The maximum number of queued requests per database.
 const MAX_QUEUE: usize = 1024;
-/// Bytes of all requests that may wait, in KiB.
+/// The maximum total size of all queued requests, in KiB.
 const MAX_QUEUED_KIB: usize = 64 << 10;
-/// Requests that are taken from the queue at once.
+/// The maximum number of requests taken from the queue at once.
 const MAX_BATCH: usize = 128;
-/// Bytes of requests that are written as one.
+/// The maximum size of the requests merged into one transaction.
 const MAX_BYTES: usize = 512 << 10;
-/// Statements of requests that are written as one.
+/// The maximum number of statements merged into one transaction.
 const MAX_STATEMENTS: usize = 1024;
 /// Timeout of one attempt to write.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -50,7 +51,7 @@ pub(crate) struct Queues {
     by_database: Mutex<HashMap<String, mpsc::Sender<Queued>>>,
     capacity_kib: Arc<Semaphore>,
     last: AtomicU64,
-    /// The number of the last request that was written, by database.
+    /// The sequence number of the last request that was written, by database.
     written: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -107,8 +108,8 @@ impl Queues {
         Reply::Results(json.out.into())
     }
 
-    /// The number of the last request that was written, by database: clients poll it to learn that theirs
-    /// was.
+    /// The sequence number of the last request that was written, by database. Clients poll it to learn
+    /// whether their own request has been written.
     pub(crate) fn written(&self) -> BTreeMap<String, u64> {
         lock(&self.written).clone()
     }
@@ -124,13 +125,13 @@ impl Queues {
 #[derive(Debug, PartialEq, Eq)]
 enum WriteStatus {
     Done,
-    /// There was an error. If the request was all or nothing, nothing was changed.
+    /// The write failed. If it ran with the `transaction` option, nothing was changed.
     Error(String),
     /// Nothing was changed within [`ATTEMPT_TIMEOUT`].
     TimedOut(String),
     /// Nothing was changed; a later attempt may succeed.
     Retryable(String),
-    /// It may have been written, so it must not be repeated.
+    /// The write may have committed, so it must not be retried.
     Unknown(String),
 }
 
@@ -174,7 +175,7 @@ fn batch_len<'a>(requests: impl Iterator<Item = &'a Request>) -> usize {
     requests.take_while(fits).count().max(1)
 }
 
-/// Tries to write requests as one.
+/// Merges `requests` into one request, and makes one attempt to write it.
 async fn attempt(
     service: &Arc<Service>,
     node: &Arc<Node>,
@@ -189,7 +190,7 @@ async fn attempt(
         [one] => (one.transaction, one.db_timeout.unwrap_or(DEFAULT_DB_TIMEOUT)),
         _ => (true, DEFAULT_DB_TIMEOUT),
     };
-    // `exact`, as the parameters are converted already.
+    // Set `exact`, as BLOB literals in the parameters have already been converted.
     let (output, db_timeout) = (Output { exact: true, ..Output::default() }, Some(db_timeout));
     let options =
         Options { database: database.to_owned(), output, transaction, db_timeout, ..Options::default() };
@@ -199,7 +200,7 @@ async fn attempt(
     service.write(context).await.0.into()
 }
 
-/// Writes the queue of a database.
+/// Drains a database's queue, and writes its requests in order.
 async fn write(
     service: std::sync::Weak<Service>,
     node: Arc<Node>,
@@ -208,7 +209,7 @@ async fn write(
 ) {
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
-        // Requests from the front that have to be written one by one.
+        // How many requests at the front of the batch must be written one by one.
         let mut single = 0;
         while !batch.is_empty() {
             let Some(service) = service.upgrade() else { return };

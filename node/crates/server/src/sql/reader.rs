@@ -33,15 +33,15 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Connections of one database that read at the same time.
+/// The maximum number of concurrent reads per database.
 const MAX_READERS: usize = 16;
-/// Further connections that wait for their clients.
+/// The maximum number of additional reads that are blocked on slow clients.
 const MAX_SLOW_READERS: usize = 64;
-/// A read that has waited for its client for this long releases its permit to another one.
+/// A read that has waited for its client for this long releases its permit, so that another read can start.
 const SLOW_CLIENT_THRESHOLD: Duration = Duration::from_millis(100);
 /// How long a client may read nothing.
 const CLIENT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Requests that may wait for a connection.
+/// The maximum number of requests that wait for a connection.
 const MAX_WAITING: usize = 4096;
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,7 +62,7 @@ pub(crate) enum ReadError {
     Open(#[from] ConnectError),
     #[error("can't start a thread for a read: {0}")]
     Thread(#[from] std::io::Error),
-    /// A statement would write; for [`super::request::Kind::Request`] alone.
+    /// A statement would write. Returned only for [`super::request::Kind::Request`].
     #[error("a statement writes")]
     Writes,
     #[error("internal error; see the node's log")]
@@ -72,24 +72,24 @@ pub(crate) enum ReadError {
 struct PooledConnection {
     connection: Connection,
     guard: Guard,
-    /// The transactions of the client's SQL.
+    /// The transactions and savepoints that the client's SQL has opened.
     nesting: RefCell<Nesting>,
     used: Instant,
     /// The last entry of the source when the connection was last checked.
     checked_index: u64,
 }
 
-/// What is read.
+/// The data that a read runs against.
 pub(super) enum Source {
     Database(Arc<Database>),
-    /// A historical state, and another one to compare with.
+    /// A historical state, and optionally a second state to compare it with.
     Historical(Arc<HistoricalView>, Option<Arc<HistoricalView>>),
     /// Stands in for `main` until its first write.
     Empty,
 }
 
 impl Source {
-    /// Its last entry; historical states don't change.
+    /// The index of the last processed entry, or 0 for a source that never changes.
     fn index(&self) -> u64 {
         match self {
             Source::Database(database) => database.processed_index(),
@@ -116,9 +116,9 @@ pub(crate) struct Truncated;
 
 #[derive(Debug)]
 pub(crate) enum Results {
-    /// The document.
+    /// The entire JSON response.
     Complete(Bytes),
-    /// Its first chunk, and the others.
+    /// The first chunk of the response, and a stream of the remaining chunks.
     Stream(Bytes, ChunkStream),
 }
 
@@ -156,8 +156,8 @@ struct ReadState {
 
 type Shared = Arc<Mutex<ReadState>>;
 
-/// Arranges for `stop` to be set when the client disconnects. False if it has already, so that nothing must
-/// run.
+/// Arranges for `stop` to be set when the client disconnects. Returns false if the client has already
+/// disconnected, in which case the read must not start.
 fn attach_stop(shared: &Shared, stop: &Arc<AtomicBool>) -> bool {
     let mut course = lock(shared);
     stop.store(false, Relaxed);
@@ -181,17 +181,17 @@ impl Drop for Cancel {
 
 /// Sends chunks to the client.
 struct Stream {
-    /// The receiver of the first chunk, until that is sent.
+    /// The channel for the first chunk; `None` once that chunk is sent.
     first: Option<oneshot::Sender<Result<FirstChunk, ReadError>>>,
     /// The channel for the other chunks.
     chunks: Option<mpsc::Sender<Bytes>>,
     is_complete: Arc<AtomicBool>,
     runtime: Handle,
     guard: Guard,
-    /// Its permit to read, or to wait for its client.
+    /// The read permit, or the slow-reader permit that replaced it.
     permit: OwnedSemaphorePermit,
     slow: Arc<Semaphore>,
-    /// How long it has waited for the client.
+    /// The total time spent waiting for the client.
     waited: Duration,
 }
 
@@ -326,7 +326,7 @@ impl Readers {
         let pooled = self.idle_connection()?;
         pooled.guard.cancelled().store(false, Relaxed);
         let began = Instant::now();
-        // Nothing here waits for memory, nor for a writer.
+        // An inline read must not wait for memory or for a writer.
         let _turns = memory::take_turns(|| true);
         pooled.connection.busy_timeout(Duration::ZERO).ok()?;
         let mut json = run::begin(&request.output);
@@ -553,7 +553,7 @@ mod tests {
 
     #[test]
     fn a_client_that_leaves_stops_its_read_and_no_other() {
-        // The connection's flag may still be set by the client before.
+        // The connection's flag may still be set from the previous client's read.
         let (shared, stop) = (Shared::default(), Arc::new(AtomicBool::new(true)));
         let cancel = Cancel(shared.clone());
         assert!(attach_stop(&shared, &stop) && !stop.load(Relaxed));

@@ -44,7 +44,7 @@ struct Shared {
 pub(super) struct ReaderPool(Arc<Shared>);
 
 impl ReaderPool {
-    /// Begins without threads. `runtime` runs the task that monitors the backlog.
+    /// Creates a pool without threads. `runtime` runs the task that monitors the backlog.
     pub(super) fn new(runtime: Handle) -> ReaderPool {
         ReaderPool(Arc::new(Shared { state: Mutex::default(), wake: Condvar::new(), runtime }))
     }
@@ -72,7 +72,7 @@ impl ReaderPool {
         }
         let added = self.0.add_worker(&mut state);
         if added.is_err() && !state.working.is_empty() {
-            // A busy thread takes it later.
+            // A busy thread will take the job later.
             return Ok(());
         }
         if added.is_err() {
@@ -103,12 +103,12 @@ impl Shared {
         state.threads += 1;
         let (shared, number) = (self.clone(), state.threads);
         std::thread::Builder::new().name(super::THREAD.to_owned()).spawn(move || shared.work(number))?;
-        // It counts as busy from now on, so that `submit` doesn't start a second thread for this job.
+        // The new thread counts as busy from now on, so that `submit` doesn't start a second thread for this job.
         state.working.push((number, Instant::now()));
         Ok(())
     }
 
-    /// Starts a thread for a job that has waited too long. False if none is waiting.
+    /// Starts a thread for a job that has waited too long. Returns false if the queue is empty.
     fn check_backlog(self: &Arc<Self>) -> bool {
         let mut state = lock(&self.state);
         let Some((since, _)) = state.jobs.front() else {
@@ -200,7 +200,7 @@ mod tests {
         let threads = reader_pool.0.clone();
         drop(reader_pool);
         tokio::task::spawn_blocking(move || {
-            // All of them end.
+            // Wait until all of the pool's threads have exited.
             while Arc::strong_count(&threads) > 1 {
                 std::thread::yield_now();
             }

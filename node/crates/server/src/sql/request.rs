@@ -45,7 +45,7 @@ pub struct Statement {
 /// A value for a statement, positional or named.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Param {
-    /// Its name, without `:`, `@` or `$`.
+    /// The parameter's name, without `:`, `@` or `$`.
     pub(crate) name: Option<String>,
     /// The value to bind.
     pub value: Value,
@@ -63,7 +63,7 @@ impl Param {
     }
 }
 
-/// The BLOB whose literal this is, such as `x'6869'`.
+/// Parses a BLOB literal, such as `x'6869'`.
 pub fn blob_literal(text: &str) -> Option<Vec<u8>> {
     let digits = text.trim().strip_prefix(['x', 'X'])?.strip_prefix('\'')?.strip_suffix('\'')?;
     let digit = |byte: u8| char::from(byte).to_digit(16).map(|digit| digit as u8);
@@ -75,17 +75,17 @@ pub fn blob_literal(text: &str) -> Option<Vec<u8>> {
 /// The result format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Output {
-    /// Indented.
+    /// Indents the JSON.
     pub pretty: bool,
     /// Includes the time in seconds.
     pub timings: bool,
-    /// Rows as objects.
+    /// Returns rows as objects.
     pub associative: bool,
-    /// BLOBs as arrays of bytes.
+    /// Returns BLOBs as arrays of bytes.
     pub blob_array: bool,
     /// Returns values as stored, whatever type their columns declare.
     pub exact: bool,
-    /// Columns named `table.column`, where they are a table's.
+    /// Names columns that come from a table `table.column`.
     pub qualify_columns: bool,
     /// Includes the log index.
     pub raft_index: bool,
@@ -94,11 +94,11 @@ pub(crate) struct Output {
 /// Statements with their options.
 #[derive(Clone, Debug)]
 pub(crate) struct Request {
-    /// Its endpoint.
+    /// The endpoint that received the request.
     pub kind: Kind,
     /// The statements, in order.
     pub statements: Vec<Statement>,
-    /// All or nothing.
+    /// Whether all statements run in one transaction.
     pub transaction: bool,
     /// The result format.
     pub output: Output,
@@ -113,7 +113,7 @@ impl Request {
         Request { kind, statements, transaction: false, output, db_timeout: None }
     }
 
-    /// Its approximate size in memory.
+    /// The request's approximate size in memory.
     pub(crate) fn size(&self) -> usize {
         let param = |p: &Param| {
             let value = match &p.value {
@@ -129,7 +129,7 @@ impl Request {
     }
 }
 
-/// The error for an invalid body. Its first words are rqlite's.
+/// The error for an invalid body. Each message begins like rqlite's.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum ParseError {
     /// The body is not valid JSON.
@@ -161,7 +161,7 @@ pub fn parse_json(body: &[u8]) -> Result<Vec<Statement>, ParseError> {
 }
 
 /// Parses a plain-text body. With `split`, each statement gets its own result; otherwise the text counts as
-/// one statement, whose result is that of its last.
+/// one statement, and only the last result is returned.
 pub(crate) fn parse_text(body: &[u8], split: bool) -> Result<Vec<Statement>, ParseError> {
     let sql = std::str::from_utf8(body)
         .map_err(|why| ParseError::Invalid(format!("the SQL is not UTF-8: {why}")))?;
@@ -190,7 +190,7 @@ enum SqlTextError {
 }
 
 fn check_sql(sql: &str) -> Result<(), SqlTextError> {
-    // SQLite would end the text there.
+    // SQLite would ignore everything after a NUL.
     if sql.contains('\0') {
         return Err(SqlTextError::Nul);
     }
@@ -350,7 +350,7 @@ mod tests {
         assert_eq!(both[1].params.len(), 1);
     }
 
-    /// Some numbers of 17 digits were stored as their neighbours.
+    /// Regression: some 17-digit numbers were parsed as an adjacent floating-point value.
     #[test]
     fn numbers_are_read_to_the_last_digit() {
         for number in [1.596_291_052_516_957_6e41, 1.795_198_493_216_395, f64::MIN_POSITIVE, f64::MAX, 0.1] {
@@ -358,7 +358,7 @@ mod tests {
         }
     }
 
-    /// `9e999` was in results and couldn't be sent back; `-0` became a REAL.
+    /// Regression: `9e999` appeared in results but was rejected as a parameter; `-0` became a REAL.
     #[test]
     fn numbers_are_those_of_sql() {
         for (text, value) in [
@@ -490,7 +490,7 @@ mod tests {
         assert!(parse_json(statements.as_bytes()).is_err());
     }
 
-    /// A list of 10 MB took 1 GiB before SQLite gave up.
+    /// Regression: a list of 10 MB took 1 GiB before SQLite gave up.
     #[test]
     fn a_huge_in_list_is_refused_before_sqlite_parses_it() {
         let items = |n: usize| format!("f(1,2){}", ",1".repeat(n - 1));

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use std::time::Instant;
 
-/// Stands for the log index in results that are sent to another node before the commit.
+/// A placeholder for the log index in results that are sent to another node before the commit.
 const INDEX_PLACEHOLDER: u64 = u64::MAX;
 
 /// The results of a request that ran on this node.
@@ -36,7 +36,7 @@ pub(crate) enum WriteResults {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RequestFailure {
     Error(String),
-    /// It may have been committed.
+    /// The request may have committed.
     Unknown(String),
 }
 
@@ -46,7 +46,7 @@ impl LocalResults {
         let LocalResults { mut json, output, began, error, index } = self;
         let error = error.map(|(RequestFailure::Error(why) | RequestFailure::Unknown(why))| why);
         if let Some(error) = &error {
-            // Repeated among the results, as some clients read only those.
+            // Repeat the error in `results`, as some clients look only there.
             run::write_error(&mut json, error);
         }
         run::end(&mut json, &output, error.as_deref(), began, index);

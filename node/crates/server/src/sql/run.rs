@@ -1,8 +1,8 @@
 //! Runs a statement and writes its result, row by row, as it comes out of SQLite.
 //!
-//! A write's result is `{"last_insert_id":1,"rows_affected":1}` without what is 0; a query's is `columns`,
-//! `types`, `values`, or with `associative` `types` as a map and `rows` as objects. An error replaces the
-//! result; after the first row, it follows the rows.
+//! A write's result is `{"last_insert_id":1,"rows_affected":1}` with zero counts omitted; a query's is
+//! `columns`, `types`, `values`, or with `associative` `types` as a map and `rows` as objects. An error
+//! replaces the result; after the first row, it follows the rows.
 
 use super::MAX_RESULT_BYTES;
 use super::ffi;
@@ -54,7 +54,7 @@ impl Sink for BoundedSink {
 
 /// SQLite's message.
 pub(super) const FOREIGN_KEY_ERROR: &str = "FOREIGN KEY constraint failed";
-/// A request begins a transaction without ending it, or vice versa.
+/// The error for a request that begins a transaction without ending it, or vice versa.
 pub(super) const UNBALANCED_TRANSACTION: &str = "transactions can't be begun or ended by a statement unless its request has both ends: \
                                     use the parameter transaction, or POST /tx";
 
@@ -72,7 +72,7 @@ pub(crate) struct Failure {
 pub(crate) struct Runner<'a> {
     pub connection: &'a Connection,
     pub guard: &'a Guard,
-    /// The transactions of the client's SQL.
+    /// The transactions and savepoints that the client's SQL has opened.
     pub(super) nesting: &'a RefCell<Nesting>,
     /// The endpoint of the request.
     pub kind: Kind,
@@ -126,12 +126,12 @@ struct Column {
     name: String,
     kind: ColumnKind,
     declared: String,
-    /// Whether a later column has the same name. Objects only have the last one.
+    /// Whether a later column has the same name. Associative output includes only the last such column.
     hidden: bool,
 }
 
 impl Runner<'_> {
-    /// Runs a statement and writes its result. An error has been written when it is returned.
+    /// Runs a statement and writes its result. A returned error has already been written to `json`.
     pub(crate) fn statement(
         &self,
         statement: &Statement,
@@ -147,7 +147,7 @@ impl Runner<'_> {
             // Results that may be undone must not be sent yet.
             let sink = &mut BoundedSink(MAX_RESULT_BYTES);
             let ran = self.run_multiple(statement, &mut Out { json, sink, began });
-            // The rest of the text doesn't run, so its open transactions don't end.
+            // The rest of the text doesn't run, so roll back the transactions that the text has opened.
             if ran.is_err() {
                 let undo = self.nesting.borrow_mut().undo(depth);
                 // SQLite may have ended the whole transaction.
@@ -188,7 +188,7 @@ impl Runner<'_> {
     }
 
     /// If the denied statement sets `foreign_keys`, sets it on its behalf and returns true. SQLite ignores
-    /// the pragma within a transaction, even if that is the node's and the client has begun none.
+    /// the pragma within a transaction, even if only the node has begun one.
     fn try_switch_foreign_keys(&self) -> bool {
         let Some(on) = self.guard.take_denied_foreign_keys() else { return false };
         let may_switch =
@@ -201,12 +201,12 @@ impl Runner<'_> {
         is_done
     }
 
-    /// Runs several statements in one text, and returns the result of the last one. SQLite gets each by
-    /// itself, as it would copy the rest of the text for each.
+    /// Runs several statements in one text, and returns the result of the last one. The statements are passed
+    /// to SQLite one at a time, as it would otherwise copy the remaining text for each of them.
     fn run_multiple(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
         self.nesting.borrow().check()?;
         let mut used = 0;
-        // The next statement can only be parsed after this one has run, so the last one isn't known before.
+        // The next statement can only be parsed after this one has run, so any statement may turn out to be the last.
         let start = out.json.mark();
         out.json.begin_object();
         out.json.end_object();
@@ -235,7 +235,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Begins or ends a transaction of the client's.
+    /// Begins or ends a client's transaction or savepoint.
     fn apply_effect(&self, effect: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
         let mut nesting = self.nesting.borrow_mut();
         if nesting.check().is_ok()
@@ -275,12 +275,12 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Writes the result of a statement without rows. `before` is the connection's earlier number of changed
-    /// rows.
+    /// Writes the result of a statement without rows. `before` is the connection's `total_changes` before the
+    /// statement.
     fn write_changes(&self, before: Option<u64>, Out { json, began, .. }: &mut Out<'_>) {
         json.begin_object();
         if before.is_some_and(|before| self.connection.total_changes() != before) {
-            // Written even if it is 0, as clients consider a result without it one that changed nothing.
+            // Written even if it is 0, as clients take a missing `last_insert_id` to mean that nothing changed.
             json.key("last_insert_id");
             json.integer(self.connection.last_insert_rowid());
             json.count("rows_affected", self.connection.changes());

@@ -67,7 +67,7 @@ fn writes() {
     let returning = r#"["INSERT INTO foo(name) VALUES('r') RETURNING id, name"]"#;
     let expected = r#"{"results":[{"columns":["id","name"],"types":["integer","text"],"values":[[4,"r"]]}]}"#;
     assert_eq!(fixture.execute(returning), expected);
-    // The word alone makes no RETURNING.
+    // RETURNING inside a string literal is not a RETURNING clause.
     let word = r#"["INSERT INTO foo(name) VALUES(' RETURNING id')"]"#;
     assert_eq!(fixture.execute(word), r#"{"results":[{"last_insert_id":5,"rows_affected":1}]}"#);
     for nothing in [r#"[""]"#, r#"["-- nothing"]"#, r#"[";"]"#] {
@@ -214,7 +214,7 @@ fn several_statements_in_one_text() {
     assert!(refused.contains("transactions can't be begun"), "{refused}");
 }
 
-/// BEGIN was refused, and what came before the ROLLBACK stayed.
+/// Regression: BEGIN was refused, so the changes before the ROLLBACK were kept.
 #[test]
 fn a_request_can_roll_back_its_own_transaction() {
     let fixture = Fixture::new();
@@ -226,7 +226,7 @@ fn a_request_can_roll_back_its_own_transaction() {
     let response = fixture.execute(&format!(r#"["BEGIN",{requests_mix_reads_and_writes},"ROLLBACK"]"#));
     assert!(response.contains("CHECK constraint failed") && response.ends_with("},{}]}"), "{response}");
     count(300);
-    // In one text, all of it ends at the error.
+    // When the statements are in one text, the error stops the entire text.
     let response = fixture.execute(&format!(
         "[\"BEGIN;{};COMMIT\",\"SELECT 1\"]",
         requests_mix_reads_and_writes.replace("\",\"", ";").replace('"', "")

@@ -41,7 +41,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::debug;
 
-/// Unused connections to a database are closed after this time, or earlier if its files are.
+/// Unused connections to a database are closed after this time, or earlier if the node closes idle databases sooner.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a short request to the leader, long enough for an election.
 pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,7 +72,8 @@ pub(crate) enum InvalidCall {
 }
 
 impl Call {
-    /// Encodes a queued write for a remote leader. Its parameters are converted already, hence `exact`.
+    /// Encodes a queued write for a remote leader. Sets `exact`, as BLOB literals in the parameters have
+    /// already been converted.
     fn from_queued(database: &str, request: &Request) -> Call {
         let timeout = request.db_timeout.unwrap_or_default().as_nanos();
         let transaction = if request.transaction { "&transaction" } else { "" };
@@ -83,11 +84,11 @@ impl Call {
 
 #[derive(Debug)]
 pub(crate) enum Reply {
-    /// Results, complete.
+    /// The complete results.
     Results(Bytes),
     /// The first chunk of results, and a stream of the rest.
     Stream(Bytes, ChunkStream),
-    /// No results.
+    /// An HTTP error, without results.
     Failed {
         status: u16,
         message: String,
@@ -133,11 +134,11 @@ pub(crate) struct Served {
 /// How a write request ended.
 #[derive(Debug)]
 pub(super) enum WriteOutcome {
-    /// It ran; its statements may have failed.
+    /// The request ran; some of its statements may have failed.
     AutocommitResult(WriteResults),
     /// Nothing was changed, and a retry would fail too.
     Refused(String),
-    /// It is committed, or may be, and so must not run again.
+    /// The request committed or may have committed, so it must not run again.
     InDoubt(String),
     /// An HTTP error or a redirect.
     Other(Reply),
@@ -158,9 +159,9 @@ impl WriteOutcome {
 /// The result of one attempt to run a write on the leader.
 enum Attempt {
     Final(WriteOutcome),
-    /// Nothing was done, so it can be retried.
+    /// The request had no effect, so it can be retried.
     NotLeader(String),
-    /// It may have been committed.
+    /// The request may have committed.
     Unknown(String),
 }
 
@@ -211,14 +212,14 @@ pub(crate) struct Service {
     /// Connections to a database that is not in use are closed after this time.
     idle: Duration,
     databases: Mutex<HashMap<DbId, Entry>>,
-    /// The queue of writes.
+    /// The queued writes of each database.
     pub queues: Queues,
     /// Transactions over several requests.
     pub transactions: Arc<Transactions>,
     /// Historical views, if the node has an archive.
     pub views: ViewResolver,
     reader_pool: Arc<ReaderPool>,
-    /// Where requests run.
+    /// The threads that serve requests.
     pub threads: HttpThreads,
 }
 
@@ -266,7 +267,7 @@ impl Service {
         &self.settings.stats
     }
 
-    /// Requests that wait to be written, by database.
+    /// The number of requests that wait to be written, by database.
     pub(crate) fn waiting(&self) -> Vec<(DbId, usize)> {
         lock(&self.databases).iter().map(|(id, entry)| (*id, entry.writer.queue.waiting())).collect()
     }
@@ -291,7 +292,7 @@ impl Service {
         let unused = databases.iter().filter(|(_, entry)| entry.is_unused());
         let oldest = unused.min_by_key(|(_, entry)| entry.used).map(|(id, _)| *id);
         if let Some(entry) = oldest.and_then(|id| databases.remove(&id)) {
-            // Closing connections takes long.
+            // Closing connections can block, so do it on another thread.
             self.runtime().spawn_blocking(move || entry.close());
         }
     }
@@ -331,7 +332,7 @@ impl Service {
         let is_queued = options.queue && call.kind == Kind::Execute;
         let request = match request(&call, &options) {
             Ok(request) => Arc::new(request),
-            // An empty request waits for the queue.
+            // An empty request with `wait` returns once the earlier queued writes have run.
             Err(ParseError::Empty) if is_queued && options.wait => Arc::new(Request::empty(call.kind)),
             // An empty text has no results.
             Err(ParseError::Empty) if call.text && !is_queued => {
@@ -526,8 +527,8 @@ impl Service {
         }
     }
 
-    /// Forwards a request to the leader. `None` if the leader is too old for numbered requests; nothing was
-    /// done then.
+    /// Forwards a request to the leader. `None` if the leader is too old for numbered requests, in which case
+    /// the request did not run.
     async fn forward(
         &self,
         context: RequestContext<'_>,
@@ -576,7 +577,7 @@ impl Service {
         })
     }
 
-    /// Runs a request on this node, which should lead.
+    /// Runs a request on this node, which is expected to be the leader.
     async fn write_here(&self, context: RequestContext<'_>, origin: Option<Origin>) -> Attempt {
         let RequestContext { node, options, deadline, .. } = context;
         let request = context.request.clone();
@@ -598,7 +599,7 @@ impl Service {
             Err(error) => Err(error),
             Ok(()) => await_results(response, deadline, &start).await,
         };
-        // The writer can't report a stalled disk, as it is blocked by it.
+        // The writer can't report a stalled disk, as the stall blocks the writer itself.
         let stalled = || Some(format!("the disk of node {} is stalled: {}", node.id(), node.disk_stalled()?));
         let written = written.map_err(|error| match error {
             WriteError::TimedOut(why) => WriteError::TimedOut(stalled().unwrap_or(why)),
@@ -736,7 +737,8 @@ fn request(call: &Call, options: &Options) -> Result<Request, ParseError> {
     Ok(Request { kind: call.kind, statements, transaction, output, db_timeout })
 }
 
-/// Statements that begin with these words write; for others, SQLite has to parse them.
+/// Whether the first keyword shows that a statement writes. Other statements may write too, which only SQLite
+/// can determine.
 fn certainly_writes(sql: &str) -> bool {
     const WORDS: [&str; 7] = ["insert", "update", "delete", "replace", "create", "drop", "alter"];
     let sql = sql.trim_start();

@@ -18,13 +18,13 @@ enum Lex {
     Word,
     /// A `-`, which may begin a comment.
     Dash,
-    /// A `/`, likewise.
+    /// A `/`, which may begin a comment.
     Slash,
     /// In a comment that ends with the line; true after a `\r`, which doesn't end it.
     Line(bool),
     /// Inside `/* */`; true after a `*`.
     Block(bool),
-    /// Until this byte. A doubled one ends the token and begins it again.
+    /// In a quoted token that ends with this byte. A doubled quote ends the token and begins a new one.
     Quote(u8),
 }
 
@@ -36,7 +36,7 @@ enum Syntax {
     Create,
     /// In a trigger, whose statements have semicolons of their own.
     Trigger,
-    /// After one of these.
+    /// After a semicolon in a trigger's body.
     Semicolon,
     /// After `; END`.
     End,
@@ -113,8 +113,8 @@ impl Splitter {
         false
     }
 
-    /// Whether a comment between two statements contains a `\r`. For the text's author, that may have ended
-    /// the line, and statements may follow.
+    /// Whether a comment between two statements contains a `\r`. The author may have meant it as a line
+    /// break, in which case the comment hides the statements after it.
     pub(crate) fn may_hide_statements(&self) -> bool {
         self.has_bare_cr
     }
@@ -145,7 +145,7 @@ impl Splitter {
         }
     }
 
-    /// The table of `sqlite3_complete` (complete.c), but for semicolons and white space.
+    /// The table of `sqlite3_complete` (complete.c), except for semicolons and white space.
     fn token(&mut self, word: &[u8]) {
         self.syntax = match (self.syntax, word) {
             (Syntax::Nothing, b"explain") => Syntax::Explain,

@@ -10,9 +10,9 @@ pub(crate) const BATCH_BOUNDS: [u64; 10] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 51
 /// Counters of a node's writers.
 #[derive(Debug)]
 pub(crate) struct Stats {
-    /// Microseconds of a transaction, from its first statement to its outcome.
+    /// Transaction latency in microseconds, from its first statement to its outcome.
     pub commit_micros: Latencies,
-    /// Requests in a transaction.
+    /// The number of requests per transaction.
     pub batch: Histogram<10>,
     /// Transactions that changed nothing.
     pub empty: AtomicU64,

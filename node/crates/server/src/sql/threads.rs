@@ -1,7 +1,7 @@
 //! The threads that serve HTTP, each with a runtime of its own. A connection stays on one of them.
 //!
 //! In a runtime of several threads, a response from Raft or a writer wakes one thread, which wakes another
-//! one to look for work. That costs about as much as a read.
+//! one to look for work. That hand-off costs about as much as a read.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +18,8 @@ pub(crate) struct HttpThreads {
     others: Vec<Handle>,
 }
 
-/// Keeps a timer ahead of all timeouts of requests. Tokio makes two system calls for each new timer that is the earliest.
+/// Keeps a timer pending that expires before the timeouts of requests. Tokio makes two system calls whenever
+/// a new timer is the earliest, and this avoids them.
 async fn tick() {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -33,7 +34,7 @@ fn start_one() -> io::Result<Handle> {
 }
 
 impl HttpThreads {
-    /// Starts this many, and at least one.
+    /// Starts `count` threads: at least one, and at most [`MAX_THREADS`].
     pub(crate) fn start(count: usize) -> io::Result<HttpThreads> {
         let others = (1..count.min(MAX_THREADS)).map(|_| start_one()).collect::<io::Result<_>>()?;
         Ok(HttpThreads { first: start_one()?, others })
@@ -44,7 +45,7 @@ impl HttpThreads {
         &self.first
     }
 
-    /// Starts a task on the thread that has the fewest.
+    /// Starts a task on the thread that has the fewest tasks.
     pub(crate) fn spawn<T: Send + 'static>(
         &self,
         task: impl Future<Output = T> + Send + 'static,

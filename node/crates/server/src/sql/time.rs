@@ -24,7 +24,8 @@ pub(crate) fn normalize(text: &str) -> Option<String> {
     Some(format!("{date}T{clock}{seconds}{dot}{fraction}{zone}"))
 }
 
-/// Unix time: in seconds, or in milliseconds where it has more than twelve digits. `None` before year 0 and after 9999.
+/// Converts a Unix time to RFC 3339. The value is in seconds, or in milliseconds if its magnitude exceeds
+/// 10^12. Returns `None` outside the years 0 to 9999.
 pub(crate) fn from_unix(value: i64) -> Option<String> {
     let (seconds, millis) = match value {
         -1_000_000_000_000..=1_000_000_000_000 => (value, 0),

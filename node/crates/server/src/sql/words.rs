@@ -17,7 +17,7 @@ impl Word<'_> {
         matches!(self, Word::Plain(plain) if plain.eq_ignore_ascii_case(word.as_bytes()))
     }
 
-    /// Whether a statement that begins with it begins or ends transactions.
+    /// Whether this word starts a transaction control statement, such as `BEGIN` or `RELEASE`.
     pub(super) fn is_transaction_control(self) -> bool {
         const WORDS: [&str; 6] = ["begin", "commit", "end", "rollback", "savepoint", "release"];
         WORDS.iter().any(|word| self.is(word))
@@ -29,7 +29,7 @@ impl Word<'_> {
         String::from_utf8_lossy(name).into_owned()
     }
 
-    /// Whether it names something, with quotes or without.
+    /// Whether this word is `name`, quoted or not, ignoring ASCII case.
     fn names(self, name: &str) -> bool {
         self.is(name) || matches!(self, Word::Quoted(quoted) if quoted.eq_ignore_ascii_case(name.as_bytes()))
     }
@@ -66,8 +66,8 @@ impl<'a> Iterator for Words<'a> {
                     let end = find(text.get(2..).unwrap_or_default(), b"*/");
                     self.advance(end.map_or(text.len(), |end| end + 4));
                 }
-                // A doubled quote splits a name into pieces, which match none of the names that are searched
-                // here.
+                // A doubled quote splits a name into pieces, which match none of the names that this module
+                // looks for.
                 [quote @ (b'\'' | b'"' | b'`' | b'['), ref rest @ ..] => {
                     let quote = if quote == b'[' { b']' } else { quote };
                     let end = rest.iter().position(|&byte| byte == quote).unwrap_or(rest.len());
@@ -129,7 +129,7 @@ pub(super) fn exceeds_in_list_limit(sql: &str, max: usize) -> bool {
     false
 }
 
-/// Whether it is `PRAGMA journal_mode` without a value, which SQLite counts as a write.
+/// Whether `sql` is `PRAGMA journal_mode` without a value, which SQLite counts as a write.
 pub(super) fn queries_journal_mode(sql: &str) -> bool {
     let words: Vec<_> = words(sql).take(5).collect();
     match words.as_slice() {

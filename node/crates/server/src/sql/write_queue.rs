@@ -6,20 +6,21 @@ use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Requests that may wait for one database.
+/// The maximum number of waiting requests per database.
 const MAX_WAITING: usize = 8192;
-/// Bytes of requests that may wait for one database.
+/// The maximum total size of the waiting requests per database.
 const MAX_WAITING_BYTES: usize = 128 << 20;
-/// Requests in one transaction.
+/// The maximum number of requests in one transaction.
 const MAX_BATCH: usize = 512;
-/// Bytes of requests in one transaction.
+/// The maximum total size of the requests in one transaction.
 const MAX_BATCH_BYTES: usize = 2 << 20;
 /// The shortest and the longest wait for the next request of clients that have just received a response.
 const MIN_GAP: Duration = Duration::from_micros(100);
 const MAX_GAP: Duration = Duration::from_millis(2);
-/// The longest wait for all of them.
+/// The longest total wait for the clients of the last batch.
 const MAX_WAIT: Duration = Duration::from_millis(10);
-/// After this many wasted waits in a row, the thread waits after one batch in `2.pow(MAX_WASTED_WAITS)`.
+/// After this many wasted waits in a row, the backoff stops growing: the thread waits only once every
+/// `2.pow(MAX_WASTED_WAITS)` batches.
 const MAX_WASTED_WAITS: u32 = 6;
 /// How long an idle thread keeps its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,11 +34,11 @@ pub(super) struct WriteQueue {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Each with its size.
+    /// The waiting requests, each with its size in bytes.
     jobs: VecDeque<(Job, usize)>,
     bytes: usize,
     is_running: bool,
-    /// How many requests the thread waits for.
+    /// The queue length at which to wake the thread; `None` while the thread is not waiting.
     wake_at: Option<usize>,
     /// The last batch that was responded to.
     last_batch: LastBatch,
@@ -51,7 +52,7 @@ struct State {
 #[derive(Clone, Copy, Debug, Default)]
 struct LastBatch {
     requests: usize,
-    /// Requests that were queued at that time.
+    /// The queue's length when the responses were sent.
     already_queued: usize,
 }
 
@@ -61,7 +62,7 @@ struct LastBatch {
 struct WaitBackoff {
     /// Wasted waits in a row, up to [`MAX_WASTED_WAITS`].
     wasted_waits: u32,
-    /// How many more batches to skip waiting after.
+    /// The number of upcoming batches after which the thread will not wait.
     skips: u32,
 }
 
@@ -259,7 +260,7 @@ mod tests {
         assert_eq!((queue.waiting(), queue.idle_threads()), (0, Some(0)));
     }
 
-    /// After how many of `batches` the thread waits, if `returned` of 10 clients return.
+    /// Counts how often the thread waits during `batches` batches, if `returned` of 10 clients return.
     fn waits(backoff: &mut WaitBackoff, batches: usize, returned: usize) -> usize {
         let mut waits = 0;
         for _ in 0..batches {

@@ -12,7 +12,7 @@
 //! - Some failures end the whole transaction: an interrupt at `db_timeout`, a full disk, `ON CONFLICT
 //!   ROLLBACK`. No client has a response by then. So the batch restarts, without the statement that failed,
 //!   whose error is known.
-//! - If nobody waits for a request any more, it is interrupted in the same way, and doesn't run again.
+//! - If a client stops waiting for its request, the request is interrupted in the same way, and doesn't run again.
 //! - A statement that can't run in a transaction, or would affect later requests, gets a connection of its
 //!   own, which is closed after it.
 //! - Clients get responses only after the outcome is known. If the commit was refused, nothing has changed,
@@ -40,22 +40,22 @@ use tracing::error;
 #[derive(Debug)]
 pub(crate) struct Job {
     pub request: Arc<Request>,
-    /// Whether it needs a connection of its own.
+    /// Whether the request needs a connection of its own.
     pub exclusive: bool,
     /// When the request times out.
     pub deadline: Instant,
-    /// The node that must consent before it is committed.
+    /// The node that must consent before the request commits.
     pub origin: Option<Origin>,
-    /// Set once nobody waits for it.
+    /// Set once the client stops waiting for the request.
     pub cancellation: Cancellation,
-    /// Whether it has begun to run, or never will.
+    /// Claimed by the writer when the request starts, or by the client when it times out first.
     pub start: StartClaim,
     pub reply: oneshot::Sender<Result<LocalResults, WriteError>>,
 }
 
-/// Decides the race between starting a request and timing it out. The writer claims it before it runs the
-/// request, and the client at its deadline. So a request behind a long transaction fails on time, and never
-/// runs later. Clones share it.
+/// Decides the race between starting a request and timing it out. The writer calls `claim` before it runs the
+/// request, the client calls it at the deadline, and the first call wins. So a request behind a long
+/// transaction fails on time, and never runs later. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StartClaim(Arc<ClaimState>);
 
@@ -67,7 +67,7 @@ struct ClaimState {
 }
 
 impl StartClaim {
-    /// True only for the first caller.
+    /// Returns true only for the first caller.
     pub(crate) fn claim(&self) -> bool {
         !self.0.is_claimed.swap(true, AcqRel)
     }
@@ -127,19 +127,19 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// A writer; its thread starts with the first request.
+    /// Creates a writer. Its thread starts with the first request.
     pub(crate) fn new(database: Arc<Database>, settings: WriterSettings) -> Arc<Writer> {
         Arc::new(Writer { database, settings, queue: WriteQueue::default() })
     }
 
-    /// Whether it writes to this database, and not to an earlier one with the same name.
+    /// Whether this writer belongs to `database`, and not to an earlier database with the same name.
     pub(crate) fn is_of(&self, database: &Arc<Database>) -> bool {
         Arc::ptr_eq(&self.database, database)
     }
 
-    /// Whether only the caller and its idle thread have a reference to it.
+    /// Whether the writer is idle, and only the caller and the writer's own thread hold references to it.
     pub(crate) fn is_unused(self: &Arc<Self>) -> bool {
-        // Checked first, as a caller with a reference may still submit a request.
+        // Count the references first, as a caller with a reference may still submit a request.
         let references = Arc::strong_count(self);
         self.queue.idle_threads().is_some_and(|threads| references == 1 + threads)
     }

@@ -21,7 +21,7 @@ pub fn run(data: &[u8]) {
     let statements = match parse_json(body) {
         Ok(statements) => statements,
         Err(error) => {
-            // Deep nesting is refused by both; of what is left, only the form may be wrong.
+            // Both parsers reject deep nesting. Any other valid JSON may be rejected only for its form.
             if let Ok(tree) = &tree {
                 assert!(!matches!(error, ParseError::Json(_)), "{error} though it is JSON");
                 assert!(form(tree).is_none(), "{error} though it is of the form");
@@ -58,7 +58,7 @@ fn text(body: &[u8]) {
         match parse_text(body, split) {
             Ok(statements) => {
                 assert!(split || statements.len() == 1 && statements[0].sql.as_bytes() == body);
-                // Between two of them there is nothing but white space.
+                // Splitting drops nothing but white space.
                 let text = std::str::from_utf8(body).unwrap();
                 let is_solid = |c: &char| !c.is_whitespace();
                 let parts = statements.iter().flat_map(|statement| statement.sql.chars());
@@ -80,14 +80,14 @@ fn has_duplicates(params: &[Param]) -> bool {
     names.windows(2).any(|two| two[0] == two[1])
 }
 
-/// A tree forgets the order of names, and whether `-0` is a REAL.
+/// Normalizes what a JSON tree doesn't preserve: the order of names, and whether `-0` is a REAL.
 fn sort(statement: &mut Statement) {
     let zeros = statement.params.iter_mut().filter(|param| param.value == Value::Real(0.0));
     zeros.for_each(|param| param.value = Value::Integer(0));
     statement.params.sort_by(|a, b| a.name.cmp(&b.name));
 }
 
-/// The statements of a tree, if it is of the form.
+/// The statements of a tree, if it has the documented form.
 fn form(tree: &Json) -> Option<Vec<Statement>> {
     let items = tree.as_array().filter(|items| !items.is_empty() && items.len() <= MAX_STATEMENTS)?;
     items.iter().map(statement).collect()
