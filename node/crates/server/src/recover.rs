@@ -42,7 +42,7 @@ impl Survivor {
     pub async fn open(dir: &Path, node_id: Option<u64>) -> Result<Survivor, RecoveryError> {
         let identity = dir.join("identity");
         // Read the identity before locking, so that no lock file is created in an unrelated directory.
-        let found = match std::fs::read_to_string(&identity) {
+        let stored_identity = match std::fs::read_to_string(&identity) {
             Ok(text) => Identity::decode(&text)
                 .map_err(|why| RecoveryError::Directory(format!("{}: {why}", identity.display())))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -53,14 +53,14 @@ impl Survivor {
             }
             Err(error) => return Err(NodeError::Io { path: identity, error }.into()),
         };
-        let Identity { cluster, node } = found;
+        let Identity { cluster, node } = stored_identity;
         if let Some(expected) = node_id.filter(|&id| id != node) {
             return Err(RecoveryError::Directory(format!(
                 "{} belongs to node {node}, not to node {expected}",
                 dir.display()
             )));
         }
-        let held = lock(&dir.join("lock")).map_err(|error| match error {
+        let dir_lock = lock(&dir.join("lock")).map_err(|error| match error {
             NodeError::Locked(_) => RecoveryError::Directory(format!(
                 "a node is running on {}; stop it first. If it still responds, check with `quire status` \
                  whether recovery is needed",
@@ -74,6 +74,6 @@ impl Survivor {
         let membership = (!manifest.membership.is_empty()).then(|| manifest.membership.into());
         let applied = AppliedState { position: manifest.position, membership, ahead: manifest.ahead };
         let recovery = Recovery::open(&dir.join("raft"), cluster, node, &applied).await?;
-        Ok(Survivor { cluster_id: found.cluster_id(), recovery, _lock: held })
+        Ok(Survivor { cluster_id: stored_identity.cluster_id(), recovery, _lock: dir_lock })
     }
 }

@@ -16,7 +16,7 @@ use std::io::{self, Write};
 #[derive(Debug, thiserror::Error)]
 pub enum DumpError {
     /// Reading the database failed.
-    #[error("reading it: {0}")]
+    #[error("reading the database: {0}")]
     Sqlite(#[from] rusqlite::Error),
     /// Writing the dump failed.
     #[error("{0}")]
@@ -57,9 +57,9 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
     }
     let mut writable = false;
     // `sqlite_sequence` comes last, as inserts into the other tables would change it.
-    let order = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql IS NOT NULL \
+    let tables_in_order = "SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql IS NOT NULL \
                  ORDER BY tbl_name = 'sqlite_sequence', rowid";
-    for (name, sql) in pairs(connection, order)? {
+    for (name, sql) in names_and_sql(connection, tables_in_order)? {
         if !is_selected(&name) {
             continue;
         }
@@ -95,10 +95,10 @@ pub fn dump(connection: &Connection, tables: &[String], out: &mut impl Write) ->
         }
         rows(connection, &name, out)?;
     }
-    let rest = "SELECT CASE type WHEN 'view' THEN name ELSE tbl_name END, sql FROM sqlite_schema \
+    let other_objects = "SELECT CASE type WHEN 'view' THEN name ELSE tbl_name END, sql FROM sqlite_schema \
                 WHERE type IN ('index', 'trigger', 'view') AND sql IS NOT NULL \
                 ORDER BY CASE type WHEN 'view' THEN 0 WHEN 'index' THEN 1 ELSE 2 END, rowid";
-    for (name, sql) in pairs(connection, rest)? {
+    for (name, sql) in names_and_sql(connection, other_objects)? {
         if is_selected(&name) {
             statement(&sql, out)?;
         }
@@ -118,8 +118,8 @@ fn shadows(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<S
     let all: Vec<(String, String)> = all.collect::<Result<_, _>>()?;
     let (shadows, virtuals): (Vec<_>, Vec<_>) = all.into_iter().partition(|(_, kind)| kind == "shadow");
     let belongs = |shadow: &str, name: &str| {
-        let (start, rest) = shadow.split_at_checked(name.len()).unwrap_or_default();
-        start.eq_ignore_ascii_case(name) && rest.starts_with('_')
+        let (start, suffix) = shadow.split_at_checked(name.len()).unwrap_or_default();
+        start.eq_ignore_ascii_case(name) && suffix.starts_with('_')
     };
     // With virtual tables `a` and `a_b`, `a_b_data` belongs to `a_b`.
     let owner = |shadow: &str| {
@@ -133,7 +133,7 @@ fn shadows(connection: &Connection, tables: &[String]) -> rusqlite::Result<Vec<S
 }
 
 /// Reads a name and a statement from each row. The statement may have text in any encoding.
-fn pairs(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<(String, Vec<u8>)>> {
+fn names_and_sql(connection: &Connection, sql: &str) -> rusqlite::Result<Vec<(String, Vec<u8>)>> {
     let mut statement = connection.prepare(sql)?;
     let pair = |row: &Row<'_>| Ok((row.get(0)?, row.get_ref(1)?.as_bytes()?.to_vec()));
     statement.query_map([], pair)?.collect()

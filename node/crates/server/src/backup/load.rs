@@ -58,9 +58,9 @@ pub enum LoadError {
          up space, or load something smaller"
     )]
     NoSpace {
-        /// Bytes.
+        /// The bytes needed.
         need: u64,
-        /// Bytes.
+        /// The bytes available.
         free: u64,
     },
     /// The content is neither a database nor a script. The text is a hint that is appended to the message.
@@ -76,21 +76,21 @@ pub enum LoadError {
     #[error("{0}")]
     Rows(String),
     /// The request was cancelled or timed out before the commit.
-    #[error("it was cancelled, and nothing was changed: {0}")]
+    #[error("the operation was cancelled, and nothing was changed: {0}")]
     Stopped(String),
     /// The transaction was not committed.
-    #[error("it could not be written, and nothing was changed: {0}")]
+    #[error("the data could not be written, and nothing was changed: {0}")]
     Refused(String),
     /// The transaction may or may not have been committed.
     #[error(
-        "its outcome is unknown: it may or may not have been written; check before you load it again: {0}"
+        "the outcome is unknown: the data may or may not have been written; check before you load it again: {0}"
     )]
     Unknown(String),
     /// The node's replica is unavailable.
     #[error(transparent)]
     Database(#[from] DbError),
     /// Staging the file failed.
-    #[error("staging it: {0}")]
+    #[error("staging the file: {0}")]
     Io(#[from] io::Error),
     /// A call to SQLite failed.
     #[error("{what}: {error}")]
@@ -272,7 +272,7 @@ pub(crate) struct ScriptResult {
 }
 
 impl ScriptResult {
-    fn by(connection: &Connection) -> ScriptResult {
+    fn of(connection: &Connection) -> ScriptResult {
         ScriptResult { last_insert_id: connection.last_insert_rowid(), rows: connection.changes() }
     }
 }
@@ -291,11 +291,11 @@ pub(crate) struct Ready {
 pub(crate) fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) -> Result<Ready, LoadError> {
     let kind = staged.kind()?;
     let Staged { dir, path, bytes } = staged;
-    let (path, found, written) = match kind {
+    let (path, source_size, written) = match kind {
         UploadKind::File => {
-            let found = check_header(&path, bytes)?;
+            let source_size = check_header(&path, bytes)?;
             check_pages(&mut open_staged(&path)?, stop)?;
-            (path, found, None)
+            (path, source_size, None)
         }
         UploadKind::Script => {
             let size = page_size.unwrap_or(PageSize::DEFAULT);
@@ -304,22 +304,22 @@ pub(crate) fn prepare(staged: Staged, page_size: Option<PageSize>, stop: &Stop) 
             (built, size, Some(written))
         }
     };
-    let target_size = page_size.unwrap_or(found);
-    if target_size == found {
-        return Ok(Ready { _dir: dir, path, page_size: found, written });
+    let target_size = page_size.unwrap_or(source_size);
+    if target_size == source_size {
+        return Ok(Ready { _dir: dir, path, page_size: source_size, written });
     }
     check_space(dir.path(), (SPACE_FACTOR + 1) * bytes)?;
     let converted = dir.path().join("converted");
     let mut from = open_staged(&path)?;
-    stop.watch(&mut from).map_err(sqlite("converting it"))?;
+    stop.watch(&mut from).map_err(sqlite("converting the file"))?;
     convert(&from, target_size, &converted, stop)?;
     Ok(Ready { _dir: dir, path: converted, page_size: target_size, written })
 }
 
 /// Writes a database to a new file with this page size.
 pub fn convert(from: &Connection, target_size: PageSize, into: &Path, stop: &Stop) -> Result<(), LoadError> {
-    from.pragma_update(None, "page_size", target_size.get()).map_err(sqlite("converting it"))?;
-    let what = "converting it to the database's page size";
+    from.pragma_update(None, "page_size", target_size.get()).map_err(sqlite("converting the file"))?;
+    let what = "converting the file to the database's page size";
     from.execute("VACUUM INTO ?", [into.to_string_lossy()]).map_err(sqlite_or_stopped(what, stop))?;
     Ok(())
 }
@@ -328,9 +328,9 @@ pub fn convert(from: &Connection, target_size: PageSize, into: &Path, stop: &Sto
 fn open_staged(path: &Path) -> Result<Connection, LoadError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE;
     let connection = Connection::open_with_flags(path, flags | OpenFlags::SQLITE_OPEN_NO_MUTEX);
-    let connection = connection.map_err(sqlite("opening it"))?;
+    let connection = connection.map_err(sqlite("opening the file"))?;
     // The file's schema is untrusted, and must not call functions with side effects.
-    connection.pragma_update(None, "trusted_schema", false).map_err(sqlite("opening it"))?;
+    connection.pragma_update(None, "trusted_schema", false).map_err(sqlite("opening the file"))?;
     Ok(connection)
 }
 
@@ -367,18 +367,18 @@ fn check_header(path: &Path, bytes: u64) -> Result<PageSize, LoadError> {
 
 /// Runs `PRAGMA quick_check` on a file.
 pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadError> {
-    stop.watch(connection).map_err(sqlite("checking it"))?;
+    stop.watch(connection).map_err(sqlite("checking the file"))?;
     // CHECK constraints may need functions of the app.
     let ignore = connection.pragma_update(None, "ignore_check_constraints", true);
-    ignore.map_err(sqlite("checking it"))?;
-    let found = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
-    match found {
-        Ok(found) if found == "ok" => Ok(()),
-        Ok(found) => {
+    ignore.map_err(sqlite("checking the file"))?;
+    let result = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get::<_, String>(0));
+    match result {
+        Ok(result) if result == "ok" => Ok(()),
+        Ok(result) => {
             // Unreferenced pages don't mean that rows are lost.
             let hint =
-                if found.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
-            Err(LoadError::Corrupt(format!("corrupt: {}{hint}", found.replace('\n', " "))))
+                if result.contains("never used") { "; VACUUM in SQLite's shell repairs it" } else { "" };
+            Err(LoadError::Corrupt(format!("corrupt: {}{hint}", result.replace('\n', " "))))
         }
         Err(error) => match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
@@ -386,10 +386,10 @@ pub fn check_pages(connection: &mut Connection, stop: &Stop) -> Result<(), LoadE
             }
             // The schema needs functions, collations or modules of the app.
             Some(ErrorCode::Unknown) => {
-                tracing::warn!("a file that is loaded can't be checked completely: {error}");
+                tracing::warn!("the file being loaded can't be checked completely: {error}");
                 Ok(())
             }
-            _ => Err(sqlite_or_stopped("checking it", stop)(error)),
+            _ => Err(sqlite_or_stopped("checking the file", stop)(error)),
         },
     }
 }
@@ -410,7 +410,7 @@ fn build_from_script(
     connection.execute_batch(&setup).map_err(sqlite("preparing a file"))?;
     let script = BufReader::new(File::open(script)?);
     script::run(&mut connection, script, stop).map_err(script_error)?;
-    let written = ScriptResult::by(&connection);
+    let written = ScriptResult::of(&connection);
     stop.watch(&mut connection).map_err(sqlite("writing a file"))?;
     // If the script created no table, the file is still empty; VACUUM writes its first page.
     connection
@@ -472,7 +472,7 @@ pub(crate) fn add(staged: &Staged, at: &WriteTarget, stop: &Stop) -> Result<Scri
         },
         other => script_error(other),
     })?;
-    Ok(ScriptResult::by(&to))
+    Ok(ScriptResult::of(&to))
 }
 
 /// The outcome of a transaction that has failed with this error.

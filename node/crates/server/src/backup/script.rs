@@ -184,13 +184,13 @@ impl Runner<'_> {
             Err(error) => {
                 let at = error.nul_position();
                 self.text = error.into_vec();
-                return Err(self.error(Some(at), "there is a NUL in the text".into()));
+                return Err(self.error(Some(at), "the script contains a NUL character".into()));
             }
         };
-        let ran =
+        let result =
             execute(self.connection, &sql).or_else(|failed| self.retry_with_sequence_table(&sql, failed));
         self.text = sql.into_bytes();
-        if let Err(Failed { error, offset }) = ran {
+        if let Err(Failed { error, offset }) = result {
             if let Some(why) = self.stop.interrupted(&error) {
                 return Err(self.stopped(why));
             }
@@ -200,8 +200,9 @@ impl Runner<'_> {
         let (line, _) = self.position(None);
         let steps = std::mem::take(&mut lock(self.log).steps);
         for step in steps {
-            let todo = self.nesting.take(step, line).map_err(|why| self.error(None, why.to_string()))?;
-            let done = self.connection.execute_batch(&todo);
+            let savepoint_sql =
+                self.nesting.take(step, line).map_err(|why| self.error(None, why.to_string()))?;
+            let done = self.connection.execute_batch(&savepoint_sql);
             done.map_err(|error| self.error(None, error.to_string()))?;
         }
         (self.line, self.column) = self.position(Some(self.text.len()));

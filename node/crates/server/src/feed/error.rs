@@ -26,7 +26,7 @@ pub(super) enum FeedError {
     Part(#[from] ArchiveError),
     #[error(transparent)]
     Rows(#[from] RowsError),
-    #[error("can't write its files: {0}")]
+    #[error("can't write the feed's files: {0}")]
     Write(io::Error),
     #[error("the feed is missing earlier entries")]
     MissingEntries,

@@ -57,7 +57,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 enum FetchError {
     #[error(transparent)]
     Request(#[from] RequestError),
-    #[error("it sent a malformed {0}")]
+    #[error("the response has a malformed {0}")]
     Malformed(&'static str),
     /// The member's message.
     #[error("{0}")]
@@ -75,7 +75,7 @@ enum ServeError {
     NoDatabase,
     #[error("the database has no change feed")]
     NoFeed,
-    #[error("the feed has yet to read entry {0}")]
+    #[error("the feed has not read entry {0} yet")]
     Behind(u64),
     #[error("the node is stopping")]
     Stopping,

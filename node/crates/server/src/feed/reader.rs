@@ -46,8 +46,8 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
     tokio::spawn(sweep(node.clone(), feeds.clone()));
     let mut backoff = MIN_RESTART_BACKOFF;
     loop {
-        let (ours, theirs) = (node.clone(), feeds.clone());
-        let _ = spawn_blocking(move || apply_setting(&ours, &theirs)).await;
+        let (owned_node, owned_feeds) = (node.clone(), feeds.clone());
+        let _ = spawn_blocking(move || apply_setting(&owned_node, &owned_feeds)).await;
         let began = Instant::now();
         let reader = Reader::new(node.clone(), feeds.clone(), backoff);
         if let Err(error) = reader.run().await {
@@ -101,7 +101,7 @@ struct Reader {
     synced: Instant,
     /// The current backoff, and when to restart if a feed has a gap.
     backoff: Duration,
-    retry: Option<Instant>,
+    restart_at: Option<Instant>,
 }
 
 impl Reader {
@@ -121,7 +121,7 @@ impl Reader {
             images: BTreeMap::new(),
             synced: Instant::now(),
             backoff,
-            retry: None,
+            restart_at: None,
         }
     }
 
@@ -131,7 +131,7 @@ impl Reader {
         let Some(watermark) = node.context().fed.get() else { return Ok(()) };
         let mut is_sync_requested = false;
         let is_current = || node.settings().get(|shared| shared.changes == watermark.names());
-        while self.retry.is_none_or(|at| Instant::now() < at) && is_current() {
+        while self.restart_at.is_none_or(|at| Instant::now() < at) && is_current() {
             let end = node.dispatched_index() + 1;
             let entries = match self.next < end {
                 true => node.raft().entries(self.next, end).await?,
@@ -142,9 +142,9 @@ impl Reader {
             if first > self.next {
                 self.skip_purged(first).await?;
             }
-            let is_due = is_sync_requested || self.synced.elapsed() >= SYNC_INTERVAL;
+            let is_sync_due = is_sync_requested || self.synced.elapsed() >= SYNC_INTERVAL;
             let processing = spawn_blocking(move || {
-                let read = self.process(entries, is_due);
+                let read = self.process(entries, is_sync_due);
                 (self, read)
             });
             let read;
@@ -181,7 +181,7 @@ impl Reader {
     }
 
     /// Processes entries, and syncs their changes if that is due.
-    fn process(&mut self, entries: Vec<Committed>, is_due: bool) -> io::Result<()> {
+    fn process(&mut self, entries: Vec<Committed>, is_sync_due: bool) -> io::Result<()> {
         // Hold databases only for this batch, so that idle ones can be closed.
         let mut open = BTreeMap::new();
         for entry in entries {
@@ -192,7 +192,7 @@ impl Reader {
         self.for_each_producer(|producer| producer.writer.flush());
         fault::point("feed.read");
         self.feeds.advance_to(self.next - 1);
-        if is_due {
+        if is_sync_due {
             self.sync();
         }
         Ok(())
@@ -271,7 +271,7 @@ impl Reader {
         self.producers.remove(&id);
         self.disabled.insert(id);
         self.feeds.gap(id, why);
-        self.retry.get_or_insert(Instant::now() + self.backoff);
+        self.restart_at.get_or_insert(Instant::now() + self.backoff);
     }
 
     /// Calls `act` for each producer. An error ends that feed.

@@ -51,7 +51,7 @@ impl Events {
         changed: &mut ChangeTracker,
         (before, after, written): (&dyn Pages, &dyn Pages, &[u32]),
         view_limit: impl FnOnce() -> usize,
-        take: TakeRecord<'_>,
+        sink: TakeRecord<'_>,
     ) -> Result<(), RowsError> {
         let mut renamed = Vec::new();
         changed.compare((before, after), written, &mut schema::tables, &mut |pair, change| {
@@ -60,7 +60,7 @@ impl Events {
             {
                 renamed.push(pair.clone());
             }
-            self.add(pair, change, take)
+            self.add(pair, change, sink)
         })?;
         if renamed.is_empty() {
             return Ok(());
@@ -69,19 +69,19 @@ impl Events {
         for pair in renamed {
             let (Some(old), Some(new)) = (pair.old, pair.new) else { continue };
             let dropped = Pair::new(Some(old.clone()), None);
-            event::schema(self.next(RecordKind::View, &old.name, &new.name, take)?, &dropped);
+            event::schema(self.next(RecordKind::View, &old.name, &new.name, sink)?, &dropped);
             let created = Pair::new(None, Some(new.clone()));
-            event::schema(self.next(RecordKind::View, &new.name, &old.name, take)?, &created);
+            event::schema(self.next(RecordKind::View, &new.name, &old.name, sink)?, &created);
             let read = side.rows(&new, |row| {
                 if self.size() + row.size() > limit {
                     return Ok(ScanControl::Stop);
                 }
-                let events = self.next(RecordKind::View, &new.name, &old.name, take)?;
+                let events = self.next(RecordKind::View, &new.name, &old.name, sink)?;
                 event::row(events, &created, &Change { before: None, after: Some(row) });
                 Ok(ScanControl::Continue)
             })?;
             if read == ScanControl::Stop {
-                self.next(RecordKind::Truncated, &new.name, &old.name, take)?;
+                self.next(RecordKind::Truncated, &new.name, &old.name, sink)?;
             }
         }
         Ok(())
@@ -92,11 +92,11 @@ impl Events {
         &mut self,
         pair: &Pair,
         change: Option<&Change>,
-        take: TakeRecord<'_>,
+        sink: TakeRecord<'_>,
     ) -> io::Result<()> {
         let events = match pair.renamed_from() {
-            Some(old) => self.next(RecordKind::Renamed, name(pair), old, take)?,
-            None => self.next(RecordKind::Changes, name(pair), "", take)?,
+            Some(old) => self.next(RecordKind::Renamed, name(pair), old, sink)?,
+            None => self.next(RecordKind::Changes, name(pair), "", sink)?,
         };
         match change {
             Some(change) => event::row(events, pair, change),
@@ -106,8 +106,8 @@ impl Events {
     }
 
     /// Ends the transaction.
-    pub(crate) fn end(mut self, take: TakeRecord<'_>) -> io::Result<()> {
-        self.deliver(false, take)
+    pub(crate) fn end(mut self, sink: TakeRecord<'_>) -> io::Result<()> {
+        self.deliver(false, sink)
     }
 
     fn size(&self) -> usize {
@@ -120,7 +120,7 @@ impl Events {
         kind: RecordKind,
         table: &str,
         other: &str,
-        take: TakeRecord<'_>,
+        sink: TakeRecord<'_>,
     ) -> io::Result<&mut Json> {
         let record = &self.record;
         if (record.kind, &*record.table, &*record.other) != (kind, table, other)
@@ -128,18 +128,18 @@ impl Events {
         {
             // The buffer always begins with `[`.
             if self.events.out.len() > 1 || record.kind == RecordKind::Truncated {
-                self.deliver(true, take)?;
+                self.deliver(true, sink)?;
             }
             (self.record.kind, self.record.table, self.record.other) = (kind, table.into(), other.into());
         }
         Ok(&mut self.events)
     }
 
-    fn deliver(&mut self, more: bool, take: TakeRecord<'_>) -> io::Result<()> {
+    fn deliver(&mut self, more: bool, sink: TakeRecord<'_>) -> io::Result<()> {
         self.record.events = std::mem::replace(&mut self.events, events()).out;
         self.record.events.remove(0);
         self.record.more = more;
         self.delivered += self.record.events.len();
-        take(&self.record)
+        sink(&self.record)
     }
 }

@@ -148,28 +148,28 @@ impl Feeds {
         }
         // The feed must reach the database file's position: earlier entries may be purged from the Raft log.
         let from = stored.target.max(stored.position.index);
-        let has_all = |log: &FeedLog| log.end().index >= from;
+        let is_up_to_date = |log: &FeedLog| log.end().index >= from;
         if let Some(log) = all.logs.get(&id) {
             // The feed has ended, but its writer hasn't noticed yet.
             if log.end().reason.is_some() {
                 return Err(FeedGap(GAP_MESSAGE.into()));
             }
-            if has_all(log) {
+            if is_up_to_date(log) {
                 return Ok(log.clone());
             }
             log.end_with(EndReason::Gap);
         }
         let directory = self.directory.join(id.to_string());
-        let found = FeedLog::open(id, &directory).unwrap_or_else(|error| {
+        let existing = FeedLog::open(id, &directory).unwrap_or_else(|error| {
             warn!("{}: {error}", directory.display());
             None
         });
-        let log = match found {
-            Some(log) if has_all(&log) => log,
-            found => {
-                if found.is_some() {
+        let log = match existing {
+            Some(log) if is_up_to_date(&log) => log,
+            existing => {
+                if existing.is_some() {
                     *all.gaps.entry(id).or_default() += 1;
-                    warn!(%id, from, "{GAP_MESSAGE} in the change feed: it restarts");
+                    warn!(%id, from, "{GAP_MESSAGE} in the change feed; restarting the feed");
                 }
                 // After a gap, the feed may have skipped the transactions that were read since. Entries of other
                 // databases don't count: a reader that has the last transaction has missed nothing.
@@ -291,9 +291,9 @@ impl Feeds {
     /// `unfinished` transaction. Returns false if that transaction is too large.
     fn make_space(&self, unfinished: Option<(DbId, u64)>) -> bool {
         let all: Vec<_> = lock(&self.all).logs.values().cloned().collect();
-        let (writes, unfinished) = unfinished.map_or((None, 0), |(id, bytes)| (Some(id), bytes));
+        let (writing_database, unfinished) = unfinished.map_or((None, 0), |(id, bytes)| (Some(id), bytes));
         // Keep the last file, which holds the unfinished transaction.
-        let is_spared = |log: &FeedLog| writes == Some(log.id) && lock(&log.files).all.len() < 2;
+        let is_spared = |log: &FeedLog| writing_database == Some(log.id) && lock(&log.files).all.len() < 2;
         loop {
             let capacity = self.capacity();
             self.segment.store(segment(capacity), Ordering::Relaxed);

@@ -145,11 +145,11 @@ impl Tail {
                 }
             };
             self.at += length;
-            let is_known = record.index <= self.index;
+            let is_already_read = record.index <= self.index;
             if !record.more {
                 self.index = self.index.max(record.index);
             }
-            if !is_known {
+            if !is_already_read {
                 return Ok(TailItem::Record(record));
             }
         }

@@ -165,12 +165,12 @@ async fn restore_with_retries(
 async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
     let &Source { ref url, takes_over, voters } = source;
     let archive = Archive::open(url, takes_over)?;
-    let found = archive.manifest().await?;
+    let stored_manifest = archive.manifest().await?;
     // The listing also distinguishes a missing bucket from a missing manifest.
-    let mut last = found.as_ref().map(|manifest| manifest.index);
+    let mut last = stored_manifest.as_ref().map(|manifest| manifest.index);
     archive.list_all(|_, files| last = last.max(files.last_file().map(|file| file.max))).await?;
     let Some(last) = last else { return Ok(None) };
-    let old = found.clone().unwrap_or_default();
+    let old = stored_manifest.clone().unwrap_or_default();
     if takes_over {
         check_current(url, &old)?;
         check_lease(node, &old, voters)?;
@@ -197,12 +197,12 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
 
     let mut manifest = old.clone();
     // Until the restore is complete, the old cluster may still return.
-    let before = old.writer.as_ref().map_or(voters, |writer| writer.voters);
-    manifest.claim(epochs.clone(), ArchiveWriter { voters: before, ..writer(node) });
-    if archive.manifest().await? != found {
+    let old_voters = old.writer.as_ref().map_or(voters, |writer| writer.voters);
+    manifest.claim(epochs.clone(), ArchiveWriter { voters: old_voters, ..writer(node) });
+    if archive.manifest().await? != stored_manifest {
         return Err(ArchiveError::ManifestChanged);
     }
-    archive.write_manifest(&manifest, found.is_none()).await?;
+    archive.write_manifest(&manifest, stored_manifest.is_none()).await?;
     fault::point("restore.claimed");
     let work = async {
         let databases = restore_all(node, &archive, &old, position).await?;
@@ -245,7 +245,7 @@ fn check_current(url: &str, manifest: &ArchiveManifest) -> Result<(), ArchiveErr
         successor => format!("continued in {successor}: use that for --archive"),
     };
     Err(ArchiveError::Diverged(format!(
-        "the archive {url} is out of date, as its cluster {why}. To start from it all the same, use --restore-from {url}"
+        "the archive {url} is out of date, as its cluster {why}. To start from it anyway, use --restore-from {url}"
     )))
 }
 
@@ -254,12 +254,16 @@ fn check_lease(node: &Node, manifest: &ArchiveManifest, voters: usize) -> Result
     if node.config().archive_takeover {
         return Ok(());
     }
-    if let Some(before) =
-        manifest.writer.as_ref().map(|writer| writer.voters).filter(|before| voters == 1 && *before > 1)
+    if let Some(old_voters) = manifest
+        .writer
+        .as_ref()
+        .map(|writer| writer.voters)
+        .filter(|old_voters| voters == 1 && *old_voters > 1)
     {
         return Err(ArchiveError::Node(format!(
-            "its cluster has {before} voters, and the others may still have their disks. Start this node with --join \
-             and a new --node-id. If all disks are lost, use --archive-takeover, or --bootstrap-expect on all nodes"
+            "its cluster has {old_voters} voters, and the others may still have their disks. Start this node \
+             with --join and a new --node-id. If all disks are lost, use --archive-takeover, or --bootstrap-expect on \
+             all nodes"
         )));
     }
     let is_own = manifest.writer.as_ref().is_some_and(|other| other.instance == writer(node).instance);
@@ -315,11 +319,15 @@ async fn restore_all(
         restored.push((restore(&archive.of(name), PointInTime::Newest, &file, &progress).await?, file));
     }
     // A database keeps its id, unless it was created after the manifest was written.
-    let known: BTreeSet<_> = manifest.databases.keys().collect();
-    let mut unused = (manifest.index + 1..).filter(|id| !known.contains(id));
+    let used_ids: BTreeSet<_> = manifest.databases.keys().collect();
+    let mut unused = (manifest.index + 1..).filter(|id| !used_ids.contains(id));
     let mut databases = Vec::new();
     for (name, (state, file)) in names.into_iter().zip(restored) {
-        let id = manifest.databases.iter().filter(|(_, it)| it.name == name).max_by_key(|(_, it)| it.last);
+        let id = manifest
+            .databases
+            .iter()
+            .filter(|(_, archived)| archived.name == name)
+            .max_by_key(|(_, archived)| archived.last);
         let id = DbId(id.map(|(id, _)| *id).or_else(|| unused.next()).unwrap_or(position.index));
         let database = Described { id, name, page_size: state.page_size };
         let imported = import_file(&file, node.registry().directory(), &database, position, state.checksum);

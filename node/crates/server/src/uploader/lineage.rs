@@ -59,7 +59,7 @@ pub(super) async fn verify(
             // A new leader may not have applied all that is committed.
             let index = node.consensus().read_barrier(BARRIER_TIMEOUT).await;
             let unconfirmed =
-                |why| ArchiveError::Node(format!("it can't be compared with the log now: {why}"));
+                |why| ArchiveError::Node(format!("the archive can't be compared with the log now: {why}"));
             node.wait_dispatched(index.map_err(unconfirmed)?).await;
             check(node, archive, manifest).await
         }
@@ -77,9 +77,11 @@ pub(super) async fn verify_files(node: &Node, archive: &Archive) -> Result<(), A
 /// Marks an archive of this cluster as superseded: the cluster has switched to another archive, or turned archiving
 /// off. Otherwise a node with an outdated flag and a new disk would restore an outdated state.
 pub(super) async fn supersede(node: &Node, archive: &Archive, successor: &str) -> Result<(), ArchiveError> {
-    let is_ours = |epoch: &Epoch| node.settings().cluster().borrow().epochs.contains(epoch);
+    let is_cluster_epoch = |epoch: &Epoch| node.settings().cluster().borrow().epochs.contains(epoch);
     match archive.manifest().await? {
-        Some(manifest) if manifest.successor.is_none() && manifest.epochs.last().is_some_and(is_ours) => {
+        Some(manifest)
+            if manifest.successor.is_none() && manifest.epochs.last().is_some_and(is_cluster_epoch) =>
+        {
             archive
                 .write_manifest(
                     &ArchiveManifest { successor: Some(successor.to_owned()), ..manifest.clone() },
@@ -118,12 +120,12 @@ async fn check(node: &Node, archive: &Archive, manifest: &ArchiveManifest) -> Re
 /// The checks that a follower can make from the manifest alone, although its log may lag.
 pub(super) fn check_manifest(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
     let settings = node.settings().cluster().borrow().clone();
-    let (Some(ours), Some(theirs), Some(last)) =
+    let (Some(cluster_first), Some(archive_first), Some(last)) =
         (settings.epochs.first(), manifest.epochs.first(), manifest.epochs.last())
     else {
         return Ok(());
     };
-    if ours != theirs || last.is_restored() {
+    if cluster_first != archive_first || last.is_restored() {
         branch_point(&settings, manifest)?;
     }
     if manifest.index <= node.dispatched_index() && has_other_term(node, manifest) {
@@ -142,9 +144,10 @@ pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, 
             "the archive has another history, which only `quire restore --archive` reads: {why}"
         )));
     }
-    let theirs = archive.manifest().await?.map(|manifest| manifest.epochs).unwrap_or_default();
-    let ours = node.settings().cluster().borrow().clone();
-    Ok(theirs.is_empty() || theirs == ours.epochs && !ours.needs_epoch(node.raft().recovered_at()))
+    let archive_epochs = archive.manifest().await?.map(|manifest| manifest.epochs).unwrap_or_default();
+    let settings = node.settings().cluster().borrow().clone();
+    Ok(archive_epochs.is_empty()
+        || archive_epochs == settings.epochs && !settings.needs_epoch(node.raft().recovered_at()))
 }
 
 fn has_other_term(node: &Node, manifest: &ArchiveManifest) -> bool {
@@ -153,8 +156,8 @@ fn has_other_term(node: &Node, manifest: &ArchiveManifest) -> bool {
 
 /// The last entry of the archive's epoch that the cluster has kept. Fails if the cluster never had that epoch.
 fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Result<u64, ArchiveError> {
-    let Some(theirs) = manifest.epochs.last() else { return Ok(u64::MAX) };
-    if let Some(at) = settings.epochs.iter().position(|epoch| epoch == theirs) {
+    let Some(archive_epoch) = manifest.epochs.last() else { return Ok(u64::MAX) };
+    if let Some(at) = settings.epochs.iter().position(|epoch| epoch == archive_epoch) {
         return Ok(settings.epochs.get(at + 1).map_or(u64::MAX, |next| next.branch));
     }
     let is_shared = |epoch: &Epoch| manifest.epochs.contains(epoch);
@@ -170,12 +173,12 @@ fn branch_point(settings: &ClusterSettings, manifest: &ArchiveManifest) -> Resul
 
 /// In a single-node cluster, fails while another process with this node's id may be writing the archive.
 fn check_writer(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
-    let is_alone = node.raft_status().voters == [node.id()].into();
-    let is_other = |other: &&ArchiveWriter| {
+    let is_only_voter = node.raft_status().voters == [node.id()].into();
+    let is_other_process = |other: &&ArchiveWriter| {
         other.node == node.id() && !other.stopped && other.instance != writer(node).instance
     };
-    match manifest.writer.as_ref().filter(is_other) {
-        Some(other) if is_alone && now() < manifest.lease_end() && !node.config().archive_takeover => {
+    match manifest.writer.as_ref().filter(is_other_process) {
+        Some(other) if is_only_voter && now() < manifest.lease_end() && !node.config().archive_takeover => {
             Err(ArchiveError::Node(format!(
                 "{other} has written it from another directory or before a reboot. Uploads resume at {}, unless it is \
                  written again: then this node is a clone, and needs an archive of its own",
@@ -232,7 +235,9 @@ async fn is_consistent(
     let head = id.and_then(|id| node.context().heads().get(id)).filter(|head| head.is_verified());
     match head {
         Some(head) if head.last < index => return Ok(false),
-        Some(head) if head.last == index => return Ok(head.checksum.is_none_or(|ours| ours == checksum)),
+        Some(head) if head.last == index => {
+            return Ok(head.checksum.is_none_or(|head_checksum| head_checksum == checksum));
+        }
         _ => {}
     }
     if node.raft_status().purged_index >= Some(index) {

@@ -103,15 +103,15 @@ pub(super) async fn local_pages(view: &HistoricalView, node: &Node) -> Option<Lo
         return None;
     }
     database.caught_up().await;
-    let (now, hashes) =
+    let (applied_index, hashes) =
         database.with_applied(|applied| (applied.last(), applied.hashes().as_slice().to_vec()));
-    if now < view.index {
+    if applied_index < view.index {
         return None;
     }
     let mut hashes: Vec<_> = hashes.into_iter().map(Some).collect();
     let mut next = view.index + 1;
-    while next <= now {
-        let entries = node.raft().entries(next, now + 1).await.ok()?;
+    while next <= applied_index {
+        let entries = node.raft().entries(next, applied_index + 1).await.ok()?;
         if entries.first()?.position.index != next {
             return None;
         }

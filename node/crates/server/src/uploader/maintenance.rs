@@ -76,10 +76,10 @@ impl Uploader<'_> {
     /// Writes the manifest, unless another node has changed it.
     pub(super) async fn update_manifest(&mut self) -> Result<(), ArchiveError> {
         self.manifest_checked_at = Instant::now();
-        let found = self.archive.manifest().await?;
-        if found != self.written {
+        let stored_manifest = self.archive.manifest().await?;
+        if stored_manifest != self.written {
             // A new leader has continued the archive, or the archive was replaced by an older copy.
-            observe(self.node, found.as_ref())?;
+            observe(self.node, stored_manifest.as_ref())?;
             return Err(ArchiveError::ManifestChanged);
         }
         let manifest = self.build_manifest();
@@ -109,15 +109,19 @@ impl Uploader<'_> {
         let index = needed.unwrap_or(self.next).min(missing) - 1;
         let unread = (self.next <= dispatched).then(|| self.node.machine().commit_clock().time(self.next));
         let time = self.oldest().into_iter().chain(unread).min().unwrap_or(now);
-        let based = self.states.iter().filter(|(_, state)| state.has_base);
-        let databases = based
+        let with_snapshot = self.states.iter().filter(|(_, state)| state.has_base);
+        let databases = with_snapshot
             .map(|(id, state)| (id.0, Archived { name: state.name.clone(), last: state.archived }))
             // Skip a new database whose creation will be read from the log again.
             .filter(|(id, archived)| archived.last > 0 || *id <= index);
-        let unbased = self.states.iter().filter(|(_, state)| !state.has_base);
-        let unbased = unbased.map(|(id, state)| (id.0, state.name.clone()));
-        let open =
-            self.delayed.iter().map(|(id, delayed)| (id.0, delayed.name.clone())).chain(unbased).collect();
+        let without_snapshot = self.states.iter().filter(|(_, state)| !state.has_base);
+        let without_snapshot = without_snapshot.map(|(id, state)| (id.0, state.name.clone()));
+        let open = self
+            .delayed
+            .iter()
+            .map(|(id, delayed)| (id.0, delayed.name.clone()))
+            .chain(without_snapshot)
+            .collect();
         let status = self.node.archive().status().unwrap_or_default();
         let mut manifest = ArchiveManifest {
             cluster: self.node.cluster_id(),
@@ -153,9 +157,9 @@ impl Uploader<'_> {
         };
         let next = self.to_compact.iter().position(|name| !awaits_snapshot(name));
         let Some(name) = next.and_then(|next| self.to_compact.remove(next)) else { return };
-        let (archive, limit) = (self.archive.clone(), self.limit());
+        let (archive, policy) = (self.archive.clone(), self.retention());
         self.compactions.spawn(async move {
-            let done = compaction::compact(&archive.of(&name), limit.as_ref()).await;
+            let done = compaction::compact(&archive.of(&name), policy.as_ref()).await;
             let has_more = done.unwrap_or_else(|why| {
                 warn!(database = name, "archive compaction failed: {why}");
                 false
@@ -165,7 +169,7 @@ impl Uploader<'_> {
     }
 
     /// The retention policy; `None` keeps everything.
-    fn limit(&self) -> Option<Retention> {
+    fn retention(&self) -> Option<Retention> {
         let keep = self.node.settings().get(|shared| shared.archive_keep)?;
         // A clock that jumps ahead must not expire everything.
         let latest = self.began.1 + self.began.0.elapsed().as_millis() as u64 + MAX_CLOCK_STEP_MS;
@@ -202,10 +206,10 @@ impl Uploader<'_> {
         // If several databases have had one name, the last one wins.
         let expected: BTreeMap<String, u64> =
             uploaded.map(|state| (state.name.clone(), state.archived)).collect();
-        let (archive, limit) = (self.archive.clone(), self.limit());
+        let (archive, policy) = (self.archive.clone(), self.retention());
         self.surveys.spawn(async move {
             let began = Instant::now();
-            Ok((survey(&archive, &expected, limit.as_ref()).await?, began.elapsed()))
+            Ok((survey(&archive, &expected, policy.as_ref()).await?, began.elapsed()))
         });
         Ok(())
     }
@@ -229,10 +233,10 @@ impl Uploader<'_> {
             self.to_compact = found.to_compact;
         }
         self.record_dropped(found.unknown).await;
-        let mut broken: Vec<DbId> = Vec::new();
+        let mut unrestorable: Vec<DbId> = Vec::new();
         for (id, state) in &mut self.states {
-            let is_known = state.archived > 0 && state.has_base;
-            let Some(found) = found.databases.get(&state.name).filter(|_| is_known) else {
+            let is_archived = state.archived > 0 && state.has_base;
+            let Some(found) = found.databases.get(&state.name).filter(|_| is_archived) else {
                 continue;
             };
             if found.is_restorable && !found.has_ltx {
@@ -245,13 +249,13 @@ impl Uploader<'_> {
                 found.needs_snapshot || found.is_restorable && (!found.has_ltx || found.base < restored);
             state.needs_snapshot = needs_snapshot && self.surveyed_at >= state.snapshot_not_before;
             if !found.is_restorable {
-                broken.push(*id);
+                unrestorable.push(*id);
             } else if state.holes.replace(found.holes).is_some_and(|before| before < found.holes) {
                 warn!(database = state.name, "files of the archive are gone; some states can't be restored");
                 self.node.archive().update(|status| status.gaps += 1);
             }
         }
-        for id in broken {
+        for id in unrestorable {
             if let Some(state) = self.states.get(&id) {
                 warn!(
                     database = state.name,

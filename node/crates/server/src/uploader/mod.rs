@@ -72,14 +72,20 @@ pub(super) fn interval(node: &Node, archive: &Archive) -> Duration {
 
 /// Uploads for as long as this node leads. Returns true if the node is stopping and everything is archived.
 pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveError> {
-    let leads = node.raft_status().state == ServerState::Leader;
-    if !leads && archive.manifest().await?.is_some_and(|manifest| manifest.index >= node.dispatched_index()) {
+    let is_leader = node.raft_status().state == ServerState::Leader;
+    if !is_leader
+        && archive.manifest().await?.is_some_and(|manifest| manifest.index >= node.dispatched_index())
+    {
         // The archive may have entries that this node doesn't know to be committed yet.
         return Ok(true);
     }
     // After a recovery, wait until the cluster has started a new epoch.
     let recovered = node.raft().recovered_at();
-    let _ = node.settings().cluster().wait_for(|it| it.epochs.is_empty() || !it.needs_epoch(recovered)).await;
+    let _ = node
+        .settings()
+        .cluster()
+        .wait_for(|cluster| cluster.epochs.is_empty() || !cluster.needs_epoch(recovered))
+        .await;
     node.archive().take_over(node.dispatched_index());
     let mut uploader = Uploader::resume(node, archive).await?;
     let mut awaited = node.archive().watch_awaited();
@@ -154,6 +160,7 @@ struct Uploader<'a> {
     uploads: JoinSet<Result<FinishedUpload, ArchiveError>>,
     /// When the uploader started: as an `Instant`, and by the node's clock in milliseconds since 1970.
     began: (Instant, u64),
+    /// When maintenance last ran.
     maintained_at: Instant,
     /// The manifest as last read or written, when it was last checked, and when it was last written.
     written: Option<ArchiveManifest>,

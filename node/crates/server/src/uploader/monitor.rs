@@ -47,11 +47,11 @@ pub(super) async fn run(node: &Arc<Node>) {
 
 /// Records a failure, and the commit time of the oldest transaction that waits for its upload.
 pub(super) fn record_failure(node: &Node, why: &str) {
-    let (archive, taken) = (node.archive(), node.dispatched_index());
+    let (archive, dispatched) = (node.archive(), node.dispatched_index());
     let archived = archive.status().and_then(|status| status.index).unwrap_or_default();
-    let waits =
-        (is_uploader(node) && taken > archived).then(|| node.machine().commit_clock().time(archived + 1));
-    archive.failed(why.to_owned(), taken, waits);
+    let waiting_since = (is_uploader(node) && dispatched > archived)
+        .then(|| node.machine().commit_clock().time(archived + 1));
+    archive.failed(why.to_owned(), dispatched, waiting_since);
 }
 
 /// Records the manifest that was just read or written. Fails if it existed before and is missing now.
@@ -72,9 +72,9 @@ pub(super) fn observe(node: &Node, manifest: Option<&ArchiveManifest>) -> Result
 fn audit(node: &Node) {
     let recorded = node.archive().recorded();
     let archived = |id: u64| recorded.get(&id).copied().unwrap_or_default().max(id);
-    let lasts: Vec<_> =
+    let last_commits: Vec<_> =
         node.context().heads().table().heads.iter().map(|(id, head)| (*id, head.last)).collect();
-    let missing = lasts.into_iter().filter(|(id, last)| *last > archived(id.0));
+    let missing = last_commits.into_iter().filter(|(id, last)| *last > archived(id.0));
     let missing =
         missing.filter_map(|(id, last)| Some((id.0, (last, node.registry().name_of(id)?)))).collect();
     let interval = node.settings().get(|shared| shared.archive_interval).unwrap_or(STORE_UPLOAD_INTERVAL);
@@ -103,8 +103,9 @@ fn check_clock(node: &Node, since_last: Duration) {
 async fn hand_over_if_cut_off(node: &Arc<Node>) {
     let Some(status) = node.archive().status() else { return };
     let Some(since) = status.failing_since().filter(|_| is_leading(node)) else { return };
-    let (within, readers) = (since.elapsed(), readers(node, u64::MAX).await);
-    let Some(&(successor, _)) = readers.iter().find(|(_, age)| age.is_some_and(|age| age < within)) else {
+    let (failing_for, readers) = (since.elapsed(), readers(node, u64::MAX).await);
+    let Some(&(successor, _)) = readers.iter().find(|(_, age)| age.is_some_and(|age| age < failing_for))
+    else {
         return;
     };
     let mut probe = Box::pin(async {

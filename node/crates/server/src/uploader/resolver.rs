@@ -56,7 +56,7 @@ impl ViewResolver {
     async fn archive(&self, node: &Node, max_wait: Duration) -> Result<Archive, ArchiveError> {
         let missing = || {
             ArchiveError::Missing(
-                "this node knows no archive; start it with --archive, or use `quire config set archive URL`"
+                "this node has no archive configured; start it with --archive, or use `quire config set archive URL`"
                     .into(),
             )
         };
@@ -83,14 +83,14 @@ impl ViewResolver {
     ) -> Result<Arc<HistoricalView>, ArchiveError> {
         let folder = self.archive(node, max_wait).await?.of(database);
         let point = resolve(node, point)?;
-        let known =
+        let is_match =
             |(name, at, _): &&(String, PointInTime, Arc<HistoricalView>)| name == database && *at == point;
-        if let Some((_, _, view)) = lock(&self.recent).iter().find(known) {
+        if let Some((_, _, view)) = lock(&self.recent).iter().find(is_match) {
             return Ok(view.clone());
         }
         let deadline = Instant::now() + max_wait;
         await_readable(node, &folder.archive, deadline).await?;
-        let needed = needed(node, point, deadline).await?;
+        let needed = last_needed_entry(node, point, deadline).await?;
         let view = loop {
             match find(node, &folder, point, needed, deadline).await {
                 // The database is older than the archive, and its snapshot is still being uploaded.
@@ -130,7 +130,7 @@ impl ViewResolver {
             (self.archive(node, max_wait).await?.of(database), Instant::now() + max_wait);
         await_readable(node, &folder.archive, deadline).await?;
         let from = resolve(node, from)?;
-        let through = through(node, &folder, to, deadline).await?;
+        let through = last_entry_at(node, &folder, to, deadline).await?;
         if let (PointInTime::Entry(index), None) = (from, last) {
             // A reader that continues from this entry into the next epoch may keep rows that the cluster has lost.
             let cluster = node.settings().cluster().borrow().clone();
@@ -164,14 +164,14 @@ async fn await_readable(node: &Node, archive: &Archive, deadline: Instant) -> Re
 }
 
 /// The last entry at a point in time, once the archive has everything up to it.
-async fn through(
+async fn last_entry_at(
     node: &Arc<Node>,
     folder: &Folder,
     to: PointInTime,
     deadline: Instant,
 ) -> Result<u64, ArchiveError> {
     let to = resolve(node, to)?;
-    let needed = needed(node, to, deadline).await?;
+    let needed = last_needed_entry(node, to, deadline).await?;
     await_archived(node, needed, deadline).await?;
     match to {
         PointInTime::Time(_) => Ok(History::look_up(folder, to, true).await?.1.through),
@@ -191,7 +191,11 @@ fn resolve(node: &Node, point: PointInTime) -> Result<PointInTime, ArchiveError>
 }
 
 /// The last entry that a point in time may need.
-async fn needed(node: &Arc<Node>, point: PointInTime, deadline: Instant) -> Result<u64, ArchiveError> {
+async fn last_needed_entry(
+    node: &Arc<Node>,
+    point: PointInTime,
+    deadline: Instant,
+) -> Result<u64, ArchiveError> {
     let newest = async || {
         let index = confirmed::newest(node, read_index, deadline).await;
         index.map_err(|why| ArchiveError::Node(format!("{why}; an earlier point in time can be read")))

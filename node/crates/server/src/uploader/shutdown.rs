@@ -33,7 +33,7 @@ pub(crate) async fn last_node(node: &Arc<Node>, deadline: Instant) -> Option<Las
     }
     if !node.is_ready() {
         info!(
-            "stopping before it is ready: this node will upload what the archive lacks after its next start"
+            "stopping before this node is ready: it will upload what the archive lacks after its next start"
         );
         return None;
     }
@@ -76,7 +76,7 @@ impl LastNode<'_> {
         let leads = self.node.raft_status().leader == Some(self.node.id());
         let timeout = self.remaining().saturating_sub(MIN_FLUSH_TIME);
         if leads && !self.node.archive().wait_once(self.node.dispatched_index(), timeout).await {
-            info!("the archive is behind");
+            info!("the archive is behind; the remaining entries are uploaded after Raft stops");
         }
     }
 
@@ -86,7 +86,7 @@ impl LastNode<'_> {
         archive.end(Ending::Now);
         let done = archive.over(self.remaining().max(MIN_FLUSH_TIME)).await;
         let Err(why) = done else {
-            return info!("all that was committed is archived");
+            return info!("all committed transactions are archived");
         };
         // Cancels uploads that still run, so that they can be aborted.
         archive.end(Ending::Over(Err(why.clone())));

@@ -27,7 +27,7 @@ const OPTIONAL_SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Why a database can't be read for a snapshot.
 #[derive(Debug, thiserror::Error)]
 enum UnreadableError {
-    #[error("an app or the disk keeps it from being up to date")]
+    #[error("timed out waiting for the replica to catch up; an app or the disk is blocking it")]
     Timeout,
     #[error("it is being replayed from the log; archiving starts after that")]
     Replaying,
@@ -89,11 +89,11 @@ impl Uploader<'_> {
     }
 
     fn defer(&mut self, id: DbId, name: &str, why: String) {
-        let before = self.delayed.remove(&id);
-        if before.as_ref().is_none_or(|before| before.why != why) {
+        let previous = self.delayed.remove(&id);
+        if previous.as_ref().is_none_or(|previous| previous.why != why) {
             warn!(database = name, "can't read the database for a snapshot: {why}");
         }
-        let backoff = before.map_or(MIN_BACKOFF, |before| (2 * before.backoff).min(MAX_BACKOFF));
+        let backoff = previous.map_or(MIN_BACKOFF, |previous| (2 * previous.backoff).min(MAX_BACKOFF));
         let retry_at = Instant::now() + backoff;
         self.delayed.insert(id, DeferredSnapshot { name: name.to_owned(), retry_at, backoff, why });
     }

@@ -106,7 +106,7 @@ async fn maintain(node: Arc<Node>, url: String) {
         let is_foreign = matches!(done, Err(ArchiveError::Diverged(_)));
         node.archive()
             .update(|status| (status.uploads, status.foreign) = (uploads, status.foreign || is_foreign));
-        let is_changed = matches!(done, Err(ArchiveError::ManifestChanged));
+        let has_manifest_changed = matches!(done, Err(ArchiveError::ManifestChanged));
         let why = match done {
             Ok(false) => continue,
             Ok(true) => return node.archive().end(Ending::Over(Ok(()))),
@@ -114,10 +114,10 @@ async fn maintain(node: Arc<Node>, url: String) {
         };
         warn!("the archive: {why}");
         record_failure(&node, &why);
-        if ending == Ending::Now && !is_changed {
+        if ending == Ending::Now && !has_manifest_changed {
             return node.archive().end(Ending::Over(Err(FinalUploadError::Failed(why))));
         }
-        if began.elapsed() > MAX_BACKOFF || is_changed {
+        if began.elapsed() > MAX_BACKOFF || has_manifest_changed {
             backoff = MIN_BACKOFF;
         }
         // A stopping node has no time for a backoff.

@@ -68,8 +68,8 @@ fn decimals(text: &str) -> Option<usize> {
     /// Significant digits that SQLite keeps of a number with decimals.
     const MAX_DIGITS: usize = 15;
     let digits = text.strip_prefix('-').unwrap_or(text);
-    let (integer, rest) =
-        digits.split_once('.').map_or((digits, None), |(integer, rest)| (integer, Some(rest)));
+    let (integer, fraction) =
+        digits.split_once('.').map_or((digits, None), |(integer, fraction)| (integer, Some(fraction)));
     let all_digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     if !all_digits(integer) || (integer.len() > 1 && integer.starts_with('0')) {
         return None;
@@ -78,14 +78,14 @@ fn decimals(text: &str) -> Option<usize> {
     if is_zero && text.starts_with('-') {
         return None;
     }
-    match rest {
+    match fraction {
         None => text.parse::<i64>().ok().map(|_| 0),
         // SQLite prints numbers below 0.0001 with an exponent.
-        Some(rest) => {
-            let is_kept = all_digits(rest)
-                && integer.len() + rest.len() <= MAX_DIGITS
-                && (is_zero || integer != "0" || !rest.starts_with("0000"));
-            is_kept.then_some(rest.len())
+        Some(fraction) => {
+            let is_exact = all_digits(fraction)
+                && integer.len() + fraction.len() <= MAX_DIGITS
+                && (is_zero || integer != "0" || !fraction.starts_with("0000"));
+            is_exact.then_some(fraction.len())
         }
     }
 }

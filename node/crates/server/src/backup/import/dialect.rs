@@ -57,11 +57,11 @@ impl TextSample {
             is_quoted ^= *byte == b'"';
             !is_quoted && is_end(byte)
         });
-        let rest = &self.text[first.unwrap_or(self.text.len())..];
-        let next = rest.iter().find(|byte| **byte != b'\r');
+        let terminator = &self.text[first.unwrap_or(self.text.len())..];
+        let next = terminator.iter().find(|byte| **byte != b'\r');
         // The sample may end between `\r` and `\n`.
-        let is_alone = next.map_or(self.is_complete, |next| *next != b'\n');
-        if rest.first() == Some(&b'\r') && is_alone { b'\r' } else { b'\n' }
+        let is_bare_cr = next.map_or(self.is_complete, |next| *next != b'\n');
+        if terminator.first() == Some(&b'\r') && is_bare_cr { b'\r' } else { b'\n' }
     }
 
     /// Detects the column separator.
@@ -71,9 +71,9 @@ impl TextSample {
         for separator in SEPARATORS {
             let counts = self.counts(TextDialect { separator, end }, skip);
             // A row that can't be parsed counts as 0 columns.
-            let most = counts.iter().copied().filter(|columns| *columns > 1);
+            let widths = counts.iter().copied().filter(|columns| *columns > 1);
             let Some((rows, columns)) =
-                most.map(|n| (counts.iter().filter(|other| **other == n).count(), n)).max()
+                widths.map(|n| (counts.iter().filter(|other| **other == n).count(), n)).max()
             else {
                 continue;
             };

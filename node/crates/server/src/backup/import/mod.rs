@@ -134,17 +134,17 @@ impl Plan<'_> {
     /// Inserts all rows, and reports the size of each batch to `progress`. Returns the total.
     pub fn load<T: ImportTarget>(&self, target: &mut T, progress: &dyn Fn(u64)) -> Result<u64, T::Error> {
         let table = quoted(&self.options.table);
-        let mut first = Vec::new();
+        let mut setup = Vec::new();
         if self.is_new {
             let column =
                 |(_, column): &(usize, ImportColumn)| format!("{} {}", quoted(&column.name), column.kind);
             let columns: Vec<_> = self.columns.iter().map(column).collect();
-            first.push(json!(format!("CREATE TABLE {table}({})", columns.join(", "))));
+            setup.push(json!(format!("CREATE TABLE {table}({})", columns.join(", "))));
         } else if self.options.does_replace {
-            first.push(json!(format!("DELETE FROM {table}")));
+            setup.push(json!(format!("DELETE FROM {table}")));
         }
-        if !first.is_empty()
-            && let Some((_, why)) = target.run(&first)?
+        if !setup.is_empty()
+            && let Some((_, why)) = target.run(&setup)?
         {
             return Err(
                 ImportError::invalid(format!("{}: {why}; nothing is imported", self.input.name)).into()

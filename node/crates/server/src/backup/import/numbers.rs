@@ -56,7 +56,7 @@ pub(super) struct NumberStats {
     pub(super) commas: Commas,
     /// Statistics of the numbers after conversion to SQL notation.
     pub(super) values: ValueStats,
-    has_others: bool,
+    has_non_numbers: bool,
     has_groups: bool,
     /// Whether any number is unambiguous. `1,234` is ambiguous: its comma can have either meaning.
     is_unambiguous: bool,
@@ -67,7 +67,7 @@ impl NumberStats {
         NumberStats {
             commas,
             values: ValueStats::default(),
-            has_others: false,
+            has_non_numbers: false,
             has_groups: false,
             is_unambiguous: false,
         }
@@ -75,7 +75,7 @@ impl NumberStats {
 
     pub(super) fn observe(&mut self, text: &str) {
         let text = text.trim_matches(' ');
-        if self.has_others || text.is_empty() {
+        if self.has_non_numbers || text.is_empty() {
             return;
         }
         match (self.commas.read(text), self.commas.parts(text)) {
@@ -85,7 +85,7 @@ impl NumberStats {
                 self.is_unambiguous |=
                     decimals.is_some_and(|d| d.len() != 3 || groups.len() > 1 || groups[0] == "0");
             }
-            _ => self.has_others = true,
+            _ => self.has_non_numbers = true,
         }
     }
 
@@ -93,8 +93,11 @@ impl NumberStats {
     /// too.
     pub(super) fn are_used(&self, is_explicit: bool) -> bool {
         // Without thousands separators, a number with a decimal point needs no conversion.
-        let is_other = self.has_groups || self.commas == Commas::Decimal;
-        !self.has_others && self.values.is_used && is_other && (self.is_unambiguous || is_explicit)
+        let needs_conversion = self.has_groups || self.commas == Commas::Decimal;
+        !self.has_non_numbers
+            && self.values.is_used
+            && needs_conversion
+            && (self.is_unambiguous || is_explicit)
     }
 }
 
@@ -139,8 +142,8 @@ impl Outliers {
 /// Whether a text is a number with a unit, such as `1.234,50 €` or `5%`.
 fn is_amount(text: &str) -> bool {
     const SIGNS: [char; 5] = ['$', '\u{20ac}', '\u{a3}', '\u{a5}', '%'];
-    let is_of_number = |c: char| c.is_ascii_digit() || c.is_whitespace() || "+-.,'".contains(c);
-    text.contains(SIGNS) && text.chars().all(|c| SIGNS.contains(&c) || is_of_number(c))
+    let is_number_char = |c: char| c.is_ascii_digit() || c.is_whitespace() || "+-.,'".contains(c);
+    text.contains(SIGNS) && text.chars().all(|c| SIGNS.contains(&c) || is_number_char(c))
 }
 
 #[cfg(test)]

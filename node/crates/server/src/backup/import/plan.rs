@@ -26,7 +26,7 @@ pub(super) enum RowError {
     #[error("{0:?} may be a heading or a value; specify --header or --no-header")]
     AmbiguousHeader(String),
     #[error(
-        "it looks like headings, but {table} has no column {name:?}; specify --no-header if it has values"
+        "this row looks like headings, but {table} has no column {name:?}; specify --no-header if it has values"
     )]
     PartialHeader { table: String, name: String },
     #[error(
@@ -115,8 +115,9 @@ impl ColumnStats {
             return None;
         }
         let name = &column.name;
-        let may_be = |numbers: &NumberStats| numbers.are_used(true) && numbers.values.declared() != "TEXT";
-        if self.values.declared() == "TEXT" && self.numbers.iter().any(may_be) {
+        let may_be_numbers =
+            |numbers: &NumberStats| numbers.are_used(true) && numbers.values.declared() != "TEXT";
+        if self.values.declared() == "TEXT" && self.numbers.iter().any(may_be_numbers) {
             return Some(format!(
                 "texts in {name} may be numbers: --decimal-comma reads 1,234 as 1.234, --thousands-comma as 1234"
             ));
@@ -162,7 +163,7 @@ impl<'a> Plan<'a> {
         should_continue: &dyn Fn() -> bool,
         input: &'a Input,
         options: &'a ImportOptions,
-        known: &[ImportColumn],
+        table_columns: &[ImportColumn],
     ) -> Result<Plan<'a>, ImportError> {
         let read_error = |error: std::io::Error| ImportError::invalid(format!("{}: {error}", input.name));
         let encoding = match options.encoding {
@@ -186,15 +187,15 @@ impl<'a> Plan<'a> {
             }
         }
         let mut first = next(input, &mut rows)?;
-        while known.len() != 1 && first.as_ref().is_some_and(TextRow::is_blank) {
+        while table_columns.len() != 1 && first.as_ref().is_some_and(TextRow::is_blank) {
             leading_rows += 1;
             first = next(input, &mut rows)?;
         }
         let Some(first) = first else {
             // An empty file may come from a failed export, and must not replace a table's rows.
-            if known.is_empty() || !options.is_literal {
+            if table_columns.is_empty() || !options.is_literal {
                 let missing = format!(", and there is no table {}", options.table);
-                let missing = if known.is_empty() { &*missing } else { "" };
+                let missing = if table_columns.is_empty() { &*missing } else { "" };
                 return Err(ImportError::invalid(format!("{}: it has no rows{missing}", input.name)));
             }
             let width = Width { min: 0, max: 0, source: FIRST_ROW, skips_empty: true };
@@ -216,13 +217,16 @@ impl<'a> Plan<'a> {
         };
         let has_header = match options.has_header {
             Some(has_header) => has_header,
-            None => has_header(&first, options, known).map_err(|why| failed(input, first.line, &why))?,
+            None => {
+                has_header(&first, options, table_columns).map_err(|why| failed(input, first.line, &why))?
+            }
         };
-        let max = if has_header || known.is_empty() { first.fields.len() } else { known.len() };
+        let max =
+            if has_header || table_columns.is_empty() { first.fields.len() } else { table_columns.len() };
         let has_heading = |field: &Field| !has_header || !heading(&field.text).is_empty();
         let last = first.fields.iter().rposition(has_heading);
         let min = if has_header { last.map_or(max, |at| at + 1) } else { max };
-        let source = if has_header || known.is_empty() { FIRST_ROW } else { "the table" };
+        let source = if has_header || table_columns.is_empty() { FIRST_ROW } else { "the table" };
         let width = Width { min, max, source, skips_empty: !options.is_literal };
 
         let mut values = vec![ColumnStats::new(); max];
@@ -248,39 +252,39 @@ impl<'a> Plan<'a> {
         let mut columns = match &header {
             Some(header) => {
                 leading_rows += 1;
-                let columns = match known {
+                let columns = match table_columns {
                     [] => new_columns(header, &values, options),
-                    known => match_columns(header, &values, options, known),
+                    table_columns => match_columns(header, &values, options, table_columns),
                 };
                 columns.map_err(|why| failed(input, header.line, &why))?
             }
-            None if known.is_empty() => {
+            None if table_columns.is_empty() => {
                 let column = |(at, values)| (at, column(format!("column_{}", at + 1), values, options));
                 values.iter().enumerate().map(column).collect()
             }
-            None => known.iter().cloned().enumerate().collect(),
+            None => table_columns.iter().cloned().enumerate().collect(),
         };
         let mut warnings = Vec::new();
         for (at, column) in &mut columns {
             let Some(stats) = values.get(*at) else { continue };
             match stats.with_commas(options, separator) {
-                Some(_) if options.is_literal && (known.is_empty() || column.is_number()) => {
+                Some(_) if options.is_literal && (table_columns.is_empty() || column.is_number()) => {
                     let name = &column.name;
                     warnings.push(format!(
                         "{name} has numbers with commas, which SQL treats as text; quire db import reads them"
                     ));
                 }
                 Some(numbers) if !options.is_literal => {
-                    if known.is_empty() {
+                    if table_columns.is_empty() {
                         column.kind = numbers.values.declared().into();
                     }
                     column.commas = column.is_number().then_some(numbers.commas);
                 }
                 _ => {}
             }
-            warnings.extend(stats.warning(column, options, known.is_empty()));
+            warnings.extend(stats.warning(column, options, table_columns.is_empty()));
         }
-        let (is_new, rows) = (known.is_empty(), count);
+        let (is_new, rows) = (table_columns.is_empty(), count);
         Ok(Plan {
             input,
             options,
@@ -350,8 +354,12 @@ fn separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Res
 }
 
 /// Whether the first row has headings rather than values.
-fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) -> Result<bool, RowError> {
-    if known.is_empty() {
+fn has_header(
+    first: &TextRow,
+    options: &ImportOptions,
+    table_columns: &[ImportColumn],
+) -> Result<bool, RowError> {
+    if table_columns.is_empty() {
         let is_value =
             |text: &str| text.trim_start_matches(['+', '-', '.']).starts_with(|c: char| c.is_ascii_digit());
         let value = first.fields.iter().find(|field| !options.is_literal && is_value(field.text.trim()));
@@ -363,20 +371,21 @@ fn has_header(first: &TextRow, options: &ImportOptions, known: &[ImportColumn]) 
             None => Ok(true),
         };
     }
-    let mut unknown = first.fields.iter().filter(|field| position_of(known, &heading(&field.text)).is_none());
+    let mut unknown =
+        first.fields.iter().filter(|field| position_of(table_columns, &heading(&field.text)).is_none());
     let missing = unknown.next();
-    let found = first.fields.len() - usize::from(missing.is_some()) - unknown.count();
+    let matched = first.fields.len() - usize::from(missing.is_some()) - unknown.count();
     match missing {
         None => Ok(true),
-        Some(field) if !options.is_literal && 2 * found > first.fields.len() => {
+        Some(field) if !options.is_literal && 2 * matched > first.fields.len() => {
             Err(RowError::PartialHeader { table: options.table.clone(), name: field.text.clone() })
         }
         Some(_) => Ok(false),
     }
 }
 
-fn position_of(known: &[ImportColumn], name: &str) -> Option<usize> {
-    known.iter().position(|column| heading(&column.name).eq_ignore_ascii_case(name))
+fn position_of(table_columns: &[ImportColumn], name: &str) -> Option<usize> {
+    table_columns.iter().position(|column| heading(&column.name).eq_ignore_ascii_case(name))
 }
 
 fn column(name: String, values: &ColumnStats, options: &ImportOptions) -> ImportColumn {
@@ -406,20 +415,20 @@ fn match_columns(
     header: &TextRow,
     values: &[ColumnStats],
     options: &ImportOptions,
-    known: &[ImportColumn],
+    table_columns: &[ImportColumn],
 ) -> Result<Vec<(usize, ImportColumn)>, RowError> {
-    let mut found: Vec<(usize, ImportColumn)> = Vec::new();
+    let mut matched: Vec<(usize, ImportColumn)> = Vec::new();
     for (at, name) in names(header).into_iter().enumerate() {
         let text = heading(&header.fields[at].text);
-        match position_of(known, &name) {
-            Some(index) => found.push((at, known[index].clone())),
+        match position_of(table_columns, &name) {
+            Some(index) => matched.push((at, table_columns[index].clone())),
             None if text.is_empty() && !values[at].values.is_used => {}
             None => {
-                let names: Vec<_> = known.iter().map(|column| column.name.as_str()).collect();
+                let names: Vec<_> = table_columns.iter().map(|column| column.name.as_str()).collect();
                 let (table, columns) = (options.table.clone(), names.join(", "));
                 return Err(RowError::UnknownColumn { table, name, columns });
             }
         }
     }
-    Ok(found)
+    Ok(matched)
 }

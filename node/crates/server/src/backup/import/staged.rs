@@ -79,9 +79,9 @@ pub(crate) fn import(
 ) -> Result<Imported, LoadError> {
     let (mut to, gate_log) = at.connect()?;
     let begin = || sqlite("beginning to write");
-    let known = columns(&to, &options.table).map_err(sqlite("reading the table's columns"))?;
+    let table_columns = columns(&to, &options.table).map_err(sqlite("reading the table's columns"))?;
     let input = staged.input()?;
-    let plan = Plan::new(&|| stop.reason().is_none(), &input, options, &known)?;
+    let plan = Plan::new(&|| stop.reason().is_none(), &input, options, &table_columns)?;
     if !is_preview {
         to.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, *foreign_keys).map_err(begin())?;
         to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(begin())?;

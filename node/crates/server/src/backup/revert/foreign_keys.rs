@@ -228,17 +228,17 @@ impl ForeignKey {
 }
 
 /// The parents of a foreign key that differed from the earlier state before the change.
-struct Suspects {
+struct ChangedParents {
     foreign_key: ForeignKey,
     keys: HashSet<u64>,
     /// The digest of each key's children before the change.
     children: HashMap<u64, u64>,
 }
 
-impl Suspects {
+impl ChangedParents {
     /// The keys whose children now belong to the other version of their parent.
-    fn crossed(&self, db: &Connection) -> Result<HashSet<u64>> {
-        let Suspects { foreign_key, keys, children } = self;
+    fn mismatched(&self, db: &Connection) -> Result<HashSet<u64>> {
+        let ChangedParents { foreign_key, keys, children } = self;
         let mut restored = keys.clone();
         foreign_key.changed_parents(db, |key| _ = restored.remove(&hash(key)))?;
         let earlier = foreign_key.children(db, EARLIER, &restored)?;
@@ -264,7 +264,7 @@ impl Suspects {
 pub(super) struct References {
     tables: TableNames,
     orphans: HashSet<u64>,
-    suspects: Vec<Suspects>,
+    suspects: Vec<ChangedParents>,
 }
 
 impl References {
@@ -288,7 +288,7 @@ impl References {
             if !keys.is_empty() {
                 let children =
                     foreign_key.children(db, MAIN, &keys).map_err(|error| foreign_key.error(error))?;
-                references.suspects.push(Suspects { foreign_key, keys, children });
+                references.suspects.push(ChangedParents { foreign_key, keys, children });
             }
         }
         Ok(references)
@@ -332,28 +332,28 @@ impl References {
         let (mut missing, mut notes) = (Vec::new(), Vec::new());
         for suspects in self.suspects.iter().filter(|suspects| keys.contains(&suspects.foreign_key)) {
             let foreign_key = &suspects.foreign_key;
-            let mut crossed = suspects.crossed(db).map_err(|error| foreign_key.error(error))?;
+            let mut mismatched = suspects.mismatched(db).map_err(|error| foreign_key.error(error))?;
             match history.0.get(&foreign_key.parent) {
-                _ if crossed.is_empty() => {}
+                _ if mismatched.is_empty() => {}
                 None => missing.push(foreign_key.parent.clone()),
                 Some(Vacated::Unknown(why)) => {
-                    return Err(foreign_key.unknown(suspects.example(db, &crossed)?, why));
+                    return Err(foreign_key.unknown(suspects.example(db, &mismatched)?, why));
                 }
                 Some(Vacated::Known(vacated)) => {
                     let (child, parent) = (foreign_key.child.clone(), foreign_key.parent.table.clone());
-                    if crossed.iter().any(|key| vacated.contains(key)) {
-                        crossed.retain(|key| vacated.contains(key));
+                    if mismatched.iter().any(|key| vacated.contains(key)) {
+                        mismatched.retain(|key| vacated.contains(key));
                         return Err(RevertError::ReusedKey {
                             child,
                             parent,
-                            key: suspects.example(db, &crossed)?,
+                            key: suspects.example(db, &mismatched)?,
                         });
                     }
                     // A deletion and an insertion in one commit can't be distinguished from an update.
                     notes.push(format!(
                         "Rows of {child} refer to rows of {parent} whose values have changed in between, such as {}. Check \
                          that no other row has taken its key.",
-                        suspects.example(db, &crossed)?
+                        suspects.example(db, &mismatched)?
                     ));
                 }
             }

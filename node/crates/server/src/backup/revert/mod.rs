@@ -151,8 +151,8 @@ pub(crate) enum RevertError {
     Broken { object: String, error: String },
     #[error(
         "the change of row {key} of {table} would stay, and may be one half of a move or of a change of its key, \
-         so the row might be lost or duplicated; give a later row with its key another one, undo the later change first, or \
-         force the change"
+         so the row might be lost or duplicated; change the key of the later row that has this key, undo the \
+         later change first, or force the change"
     )]
     HalfMove { table: String, key: String },
     #[error(

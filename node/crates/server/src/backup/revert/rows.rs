@@ -122,16 +122,16 @@ impl UndoTarget {
         };
         // The table's own conflict clauses would replace a later row, or drop the old one. `OR ABORT` also overrides
         // the clauses of statements in triggers, so it is left out where it isn't needed.
-        let may_resolve = words(&table.sql)
+        let has_conflict_clause = words(&table.sql)
             .zip(words(&table.sql).skip(1))
             .any(|(on, conflict)| on.is("on") && conflict.is("conflict"));
-        let abort = if may_resolve { " OR ABORT" } else { "" };
-        let (name, list, marks) = (
+        let abort = if has_conflict_clause { " OR ABORT" } else { "" };
+        let (name, list, placeholders) = (
             format!("{MAIN}.{}", identifier(&table.name)),
             column_list("", &names),
             vec!["?"; names.len()].join(", "),
         );
-        let insert_with_new_rowid = format!("INSERT{abort} INTO {name}({list}) VALUES ({marks})");
+        let insert_with_new_rowid = format!("INSERT{abort} INTO {name}({list}) VALUES ({placeholders})");
         let term = |at: &usize| format!("{} = ?", identifier(&table.columns[*at].name));
         let sql = Statements {
             select: format!("SELECT {list} FROM {name}"),
@@ -143,7 +143,7 @@ impl UndoTarget {
             by_key: key_condition(db, &table)?,
             by_rowid: format!("{rowid} = ?"),
             insert: match has_hidden_rowid(&table) {
-                true => format!("INSERT{abort} INTO {name}({rowid}, {list}) VALUES (?, {marks})"),
+                true => format!("INSERT{abort} INTO {name}({rowid}, {list}) VALUES (?, {placeholders})"),
                 false => insert_with_new_rowid.clone(),
             },
             insert_with_new_rowid,

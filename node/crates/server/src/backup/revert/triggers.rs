@@ -83,7 +83,7 @@ impl Usage {
 /// The views and triggers that don't compile, with SQLite's error. An object doesn't count as broken if it only lacks a
 /// function, collation or module that the app registers.
 pub(super) fn broken(db: &mut Connection) -> Result<BTreeMap<String, String>> {
-    const FROM_THE_APP: [&str; 5] =
+    const MISSING_APP_EXTENSION_ERRORS: [&str; 5] =
         ["function", "no such collation", "no such module", "tokenizer", "no query solution"];
     let mut broken = BTreeMap::new();
     let objects = catalog::objects(db, MAIN)?;
@@ -100,7 +100,8 @@ pub(super) fn broken(db: &mut Connection) -> Result<BTreeMap<String, String>> {
             }
             _ => continue,
         };
-        let error = usage.error.filter(|error| !FROM_THE_APP.iter().any(|text| error.contains(text)));
+        let error =
+            usage.error.filter(|error| !MISSING_APP_EXTENSION_ERRORS.iter().any(|text| error.contains(text)));
         broken.extend(error.map(|error| (object, error)));
     }
     Ok(broken)
@@ -108,16 +109,16 @@ pub(super) fn broken(db: &mut Connection) -> Result<BTreeMap<String, String>> {
 
 /// Records the rows that triggers change, by temporary triggers on the tables that they write.
 pub(super) struct TriggerLog {
-    tables: Vec<Watched>,
+    tables: Vec<WatchedTable>,
 }
 
-struct Watched {
+struct WatchedTable {
     name: String,
     key_width: usize,
     rows: i64,
 }
 
-impl Watched {
+impl WatchedTable {
     fn count(db: &Connection, table: &str) -> Result<i64> {
         db.query_row(&format!("SELECT count(*) FROM {MAIN}.{}", identifier(table)), [], |row| row.get(0))
     }
@@ -146,10 +147,10 @@ impl TriggerLog {
                     column_list(row, &key)
                 ))?;
             }
-            tables.push(Watched {
+            tables.push(WatchedTable {
                 name: table.name.clone(),
                 key_width: key.len(),
-                rows: Watched::count(db, &table.name)?,
+                rows: WatchedTable::count(db, &table.name)?,
             });
         }
         Ok(TriggerLog { tables })
@@ -163,8 +164,8 @@ impl TriggerLog {
         mut is_own: impl FnMut(&str, &str, &[Value]) -> bool,
     ) -> Result<Vec<String>> {
         let mut notes = Vec::new();
-        for (n, Watched { name, key_width, rows }) in self.tables.into_iter().enumerate() {
-            let mut missing = rows - Watched::count(db, &name)?;
+        for (n, WatchedTable { name, key_width, rows }) in self.tables.into_iter().enumerate() {
+            let mut missing = rows - WatchedTable::count(db, &name)?;
             let mut select =
                 db.prepare(&format!("SELECT * FROM temp.quire_undo_log_{n} WHERE action = ?1"))?;
             for (action, added) in [("insert", 1), ("update", 0), ("delete", -1)] {

@@ -61,14 +61,14 @@ pub(crate) fn undo(
     let ChangedTables { changed, dropped } = undo.find_tables(db)?;
     let names: TableNames =
         changed.iter().map(|table| &table.name).chain(dropped.iter().map(|table| &table.name)).collect();
-    let (usage, fires) = (Usage::of_writing(db, &names)?, selection.is_partial());
-    let written = if fires { usage.written_by_triggers.clone() } else { TableNames::default() };
+    let (usage, fires_triggers) = (Usage::of_writing(db, &names)?, selection.is_partial());
+    let written = if fires_triggers { usage.written_by_triggers.clone() } else { TableNames::default() };
     let checks = Checks::begin(db, &names.iter().chain(written.iter()).collect(), policy)?;
 
     // `unchanged` lists the virtual tables whose shadow tables can be undone row by row, and `diverged` those that have
     // changed since.
     let (mut unchanged, mut diverged, mut notes) = (Vec::new(), Vec::new(), Vec::new());
-    for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires) {
+    for table in VirtualTable::list(db, MAIN)?.into_iter().filter(|_| !fires_triggers) {
         let is_old = catalog::relation(&undo.earlier, &table.name).is_some();
         if !is_old && table.is_written(&usage) {
             policy.check::<()>(Err(RevertError::Maintained(table.name.clone())), &mut notes)?;
@@ -97,13 +97,13 @@ pub(crate) fn undo(
             object.kind == "trigger" && object.table.eq_ignore_ascii_case(&table.name)
         };
         let (has_triggers, is_logged) =
-            (fires && objects.iter().any(is_trigger), written.contains(&table.name));
+            (fires_triggers && objects.iter().any(is_trigger), written.contains(&table.name));
         targets.insert(table.name.clone(), UndoTarget::new(db, table, has_triggers, is_logged)?);
     }
     policy.check(undo.check_targets(db, &targets), &mut notes)?;
 
     let log = TriggerLog::start(db, &written)?;
-    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, fires)?;
+    db.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_TRIGGER, fires_triggers)?;
     for step in [UndoStep::Compare, UndoStep::Delete, UndoStep::Update, UndoStep::Insert, UndoStep::Relocate]
     {
         undo.run_pass(db, step, &mut targets)?;
@@ -122,12 +122,12 @@ pub(crate) fn undo(
         is_exact &= undone.skipped == 0 && *relocated == 0;
         if *relocated > 0 {
             notes.push(format!(
-                "Restored rows of {} ({relocated}) get new rowids, as later rows have theirs.",
+                "Restored rows of {} ({relocated}) get new rowids, as later rows have taken their old rowids.",
                 undone.table
             ));
         }
     }
-    if !fires && !is_exact {
+    if !fires_triggers && !is_exact {
         // The virtual table's changes are undone, but not all changes of the rows that it mirrors.
         for stale in unchanged.iter().chain(&diverged).filter(|table| table.is_written(&usage)) {
             policy.check::<()>(Err(RevertError::Maintained(stale.name.clone())), &mut notes)?;
@@ -139,7 +139,10 @@ pub(crate) fn undo(
                 .any(|table| table.is_external() && table.name.eq_ignore_ascii_case(name))
         };
         for table in usage.written_by_triggers.iter().filter(|name| !is_external(name)) {
-            notes.push(format!("Triggers maintain {table} and don't fire, so it may not match the rows that stay. They fire if you select tables."));
+            notes.push(format!(
+                "Triggers maintain {table} and don't fire, so it may not match the rows that stay. Triggers fire if \
+                 you limit the undo to selected tables."
+            ));
         }
     }
     let mut tables: Vec<Undone> = targets.into_values().map(|target| target.undone).collect();
@@ -159,7 +162,7 @@ pub(crate) fn undo(
     for index in diverged.iter().filter(|table| table.content == Content::Own) {
         notes.push(index.rebuild(db)?);
     }
-    let maintained = match fires {
+    let maintained = match fires_triggers {
         true => written,
         false => unchanged.iter().filter(|_| is_exact).map(|table| &table.name).collect(),
     };
@@ -174,13 +177,13 @@ pub(crate) fn undo(
 /// inserted row has been changed since, or has been deleted from the same table.
 fn check_moved_rows(targets: &[&UndoTarget]) -> Result<(), RevertError> {
     let removes_rows = targets.iter().any(|target| target.insertions.is_any_undone);
-    let returns_rows = targets.iter().any(|target| target.deletions.is_any_undone);
+    let restores_rows = targets.iter().any(|target| target.deletions.is_any_undone);
     for UndoTarget { insertions, deletions, undone, .. } in targets {
         let lost = deletions.blocked.as_ref().filter(|_| removes_rows);
         if let Some(key) = lost.or(insertions
             .blocked
             .as_ref()
-            .filter(|_| deletions.is_any_undone || returns_rows && insertions.is_any_changed))
+            .filter(|_| deletions.is_any_undone || restores_rows && insertions.is_any_changed))
         {
             return Err(RevertError::HalfMove { table: undone.table.clone(), key: key.clone() });
         }
@@ -273,7 +276,7 @@ impl Undo<'_> {
     /// the row, may pair with any deletion in its table. A selected deletion pairs with an insertion that has the same
     /// non-key values.
     fn check_selected_keys(&self) -> Result<(), RevertError> {
-        let (mut halves, mut found) = (BTreeSet::new(), None);
+        let (mut halves, mut refusal) = (BTreeSet::new(), None);
         for is_first_pass in [true, false] {
             (self.changes)(&mut |pair, change| {
                 let (Some(table), Some(change)) = (&pair.new, change) else { return ScanControl::Stop };
@@ -294,7 +297,7 @@ impl Undo<'_> {
                     && halves.contains(&(table.name.clone(), is_insertion.then_some(values)))
                 {
                     let key: Vec<_> = table.key.iter().map(|at| row.values[*at].clone()).collect();
-                    found = Some(RevertError::HalfMove {
+                    refusal = Some(RevertError::HalfMove {
                         table: table.name.clone(),
                         key: catalog::display_key(&key),
                     });
@@ -302,7 +305,7 @@ impl Undo<'_> {
                 ScanControl::Continue
             })?;
         }
-        found.map_or(Ok(()), Err)
+        refusal.map_or(Ok(()), Err)
     }
 
     fn run_pass(

@@ -20,9 +20,9 @@ pub(in crate::feed) struct FeedWriter {
     log: Arc<FeedLog>,
     pub(in crate::feed) feeds: Arc<Feeds>,
     file: Option<(u64, File)>,
-    /// Buffered records. They are written once they reach `block` bytes.
+    /// Buffered records. They are written once they reach `flush_threshold` bytes.
     buffer: Vec<u8>,
-    block: usize,
+    flush_threshold: usize,
     /// The last complete transaction in the buffer: its entry, its time, and its end.
     last: Option<(u64, u64, usize)>,
     /// The file's length. `committed` is the end of its last complete transaction.
@@ -40,7 +40,7 @@ impl FeedWriter {
             feeds: feeds.clone(),
             file: None,
             buffer: Vec::new(),
-            block: WRITE_BUFFER_BYTES.min(segment(feeds.max_bytes) as usize),
+            flush_threshold: WRITE_BUFFER_BYTES.min(segment(feeds.max_bytes) as usize),
             last: None,
             at: 0,
             committed: 0,
@@ -52,13 +52,13 @@ impl FeedWriter {
     /// Adds a part of a transaction.
     pub(in crate::feed) fn add(&mut self, record: &FeedRecord) -> io::Result<()> {
         record.encode(&mut self.buffer)?;
-        if self.buffer.len() >= self.block { self.flush() } else { Ok(()) }
+        if self.buffer.len() >= self.flush_threshold { self.flush() } else { Ok(()) }
     }
 
     /// Ends the transaction, which readers can get once it is flushed.
     pub(in crate::feed) fn commit(&mut self, index: u64, time: u64) -> io::Result<()> {
         self.last = Some((index, time, self.buffer.len()));
-        if self.buffer.len() >= self.block { self.flush() } else { Ok(()) }
+        if self.buffer.len() >= self.flush_threshold { self.flush() } else { Ok(()) }
     }
 
     /// Writes the buffer, and makes complete transactions available to readers.
@@ -80,17 +80,17 @@ impl FeedWriter {
             None => self.at - self.committed + self.buffer.len() as u64,
         };
         if unfinished > 0 && !self.feeds.make_space(Some((self.log.id, unfinished))) {
-            let why = "a transaction has changed more than --changes-mib allows, or the free disk space";
+            let why = "a transaction's changes exceed --changes-mib or the available disk space";
             return Err(io::Error::other(why));
         }
         let Some((_, file)) = &mut self.file else { return Ok(()) };
         file.write_all(&self.buffer)?;
-        let begun = self.at;
+        let write_offset = self.at;
         self.at += self.buffer.len() as u64;
         self.buffer.clear();
         self.is_dirty = true;
         if let Some((index, time, end)) = self.last.take() {
-            self.committed = begun + end as u64;
+            self.committed = write_offset + end as u64;
             if let Some(last) = lock(&self.log.files).all.back_mut() {
                 last.bytes = self.committed;
             }

@@ -112,15 +112,15 @@ fn sqlite3(path: &Path, script: &str) -> bool {
 #[test]
 fn scripts_leave_what_they_leave_in_sqlite3() {
     if Command::new("sqlite3").arg("--version").output().is_err() {
-        assert!(std::env::var_os("CI").is_none_or(|ci| ci != "true"), "sqlite3 is not here");
-        eprintln!("skipped: sqlite3 is not here");
+        assert!(std::env::var_os("CI").is_none_or(|ci| ci != "true"), "sqlite3 is not installed");
+        eprintln!("skipped: sqlite3 is not installed");
         return;
     }
     const SETUP: &str = "CREATE TABLE t(x); CREATE TABLE seen(x); CREATE TABLE u(x INTEGER PRIMARY KEY);\n";
     // Use a memory file system, so that cases don't wait for the disk.
     let dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let step = (statement(), proptest::sample::select(GAPS.to_vec()));
-    let taken = std::cell::Cell::new(0);
+    let compared = std::cell::Cell::new(0);
     let mut runner = proptest::test_runner::TestRunner::default();
     let ran = runner.run(&proptest::collection::vec(step, 0..14), |steps| {
         // First detect scripts that fail or end inside a transaction: `sqlite3` applies those partially.
@@ -140,20 +140,20 @@ fn scripts_leave_what_they_leave_in_sqlite3() {
             script += &sql;
             script += gap;
         }
-        let (ours, stock) = (dir.path().join("ours"), dir.path().join("stock"));
-        let _ = (std::fs::remove_file(&ours), std::fs::remove_file(&stock));
+        let (quire, stock) = (dir.path().join("ours"), dir.path().join("stock"));
+        let _ = (std::fs::remove_file(&quire), std::fs::remove_file(&stock));
         let stop = Stop::after(Duration::from_secs(600));
-        let done = run(&mut Connection::open(&ours).unwrap(), script.as_bytes(), &stop);
+        let done = run(&mut Connection::open(&quire).unwrap(), script.as_bytes(), &stop);
         if !all_succeeded || !model.is_autocommit() {
             prop_assert!(done.is_err(), "{}", script);
             return Ok(());
         }
         prop_assert!(done.is_ok(), "{:?}: {}", done, script);
         prop_assert!(sqlite3(&stock, &script), "{}", script);
-        prop_assert_eq!(contents(&ours), contents(&stock), "{}", script);
-        taken.set(taken.get() + 1);
+        prop_assert_eq!(contents(&quire), contents(&stock), "{}", script);
+        compared.set(compared.get() + 1);
         Ok(())
     });
     ran.unwrap();
-    assert!(taken.get() > 20, "only {} scripts ran to their end", taken.get());
+    assert!(compared.get() > 20, "only {} scripts ran to their end", compared.get());
 }
