@@ -1,4 +1,4 @@
-//! Abridges a command: names pages that the other node has in another database instead of sending them.
+//! Abridges a command: pages that the receiving node has in another database are sent by reference.
 //!
 //! | part | |
 //! |---|---|
@@ -18,8 +18,8 @@ pub trait PageSource {
     fn read(&self, first: PageNo, out: &mut [u8]) -> bool;
 }
 
-/// Abridges a command that ends with the images of `pages`. Those marked true are the same in `database`, and are
-/// replaced by references to it.
+/// Abridges a command that ends with the images of `pages`. Pages marked `true` are identical in `database`, and are
+/// replaced by references.
 pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_size: usize) -> Bytes {
     let (head, images) = command.split_at(command.len() - pages.len() * page_size);
     let mut out = BytesMut::with_capacity(head.len() + 64);
@@ -48,8 +48,8 @@ pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_si
     out.freeze()
 }
 
-/// Restores the command, of at most `max` bytes, with the pages that `open` finds. `None`: a page is missing,
-/// or the bytes are malformed.
+/// Restores the full command, reading referenced pages through `open`. Returns `None` if a page is missing, the input
+/// is malformed, or the command would exceed `max` bytes.
 pub fn complete<P: PageSource>(
     mut abridged: Bytes,
     max: usize,

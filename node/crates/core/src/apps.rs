@@ -1,7 +1,8 @@
-//! What `quire run` and its node report to each other, and the state of the cluster's apps that follows from it.
+//! What `quire run` and its node report to each other, and the status of the cluster's apps, derived from those
+//! reports.
 //!
-//! Each `quire run` owns its [`RunReport`], and sends it to its node over the gate. The node keeps it for as long as
-//! the connection lasts, and includes it in its report to other nodes. Nothing is in the log or on the leader, so a
+//! Each `quire run` owns its [`RunReport`], and sends it to its node over the gate. The node keeps the report for as
+//! long as the connection lasts, and shares it with the other nodes. Nothing is in the log or on the leader, so a
 //! leader change loses nothing, and a restarted node has the reports again within a second.
 //!
 //! All types are JSON on the wire. Unknown keys are ignored and missing ones have defaults, so versions can differ.
@@ -16,7 +17,7 @@ pub const CRASH_LOOP_FAILURES: usize = 3;
 pub(crate) const FAILURE_WINDOW: Duration = Duration::from_secs(300);
 /// A crash loop is over once the app has run this long.
 const STABLE_UPTIME: Duration = Duration::from_secs(60);
-/// Exits that are kept per command, and shown per app.
+/// Maximum number of exits that are kept per `quire run`, and shown per app.
 const MAX_EXITS: usize = 5;
 
 /// The state of one `quire run`.
@@ -29,7 +30,7 @@ pub struct RunReport {
     pub single: bool,
     /// When the app was started, if it is running.
     pub since: Option<u64>,
-    /// Newest first.
+    /// The app's recent exits, newest first.
     pub exits: Vec<ExitRecord>,
     /// The paths that the app has changed on this machine only.
     pub unreplicated: Unreplicated,
@@ -39,13 +40,13 @@ pub struct RunReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExitRecord {
-    /// When it exited, in milliseconds since 1970.
+    /// When the process exited, in milliseconds since 1970.
     pub time: u64,
-    /// How long it had run, in milliseconds.
+    /// How long the process had run, in milliseconds.
     pub uptime_ms: u64,
-    /// False if Quire ended the app, as it had lost its claim.
+    /// Whether the app failed. False if Quire stopped the app because its claim was lost.
     pub failed: bool,
-    /// Why it exited, as shown to the user.
+    /// Why the process exited, as shown to the user.
     pub reason: String,
 }
 
@@ -55,21 +56,21 @@ pub struct ExitRecord {
 pub struct Unreplicated {
     /// SQLite databases that Quire doesn't replicate.
     pub databases: Vec<String>,
-    /// A path that ends in `/` stands for files below it.
+    /// Other changed files. A path that ends in `/` stands for files below that directory.
     pub files: Vec<String>,
-    /// Whether there are more than these.
+    /// Whether paths were omitted from either list.
     pub truncated: bool,
 }
 
-/// A claim as its node sees it. This covers commands and nodes of earlier versions, which send no report.
+/// A claim as its node sees it. It locates apps whose `quire run` or node is too old to send a [`RunReport`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClaimReport {
     /// The app's name.
     pub app: String,
-    /// The node that has the claim instead, according to the leader's last response.
+    /// The node that holds the claim, according to the leader's last response.
     pub holder: Option<u64>,
-    /// Since when this claim is held.
+    /// When this node acquired the claim, if it holds it.
     pub since: Option<u64>,
 }
 
@@ -77,7 +78,7 @@ pub struct ClaimReport {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeApps {
-    /// The node's clock.
+    /// The current time by the node's clock.
     pub time: u64,
     /// The latest report of each connected `quire run`.
     pub runs: Vec<RunReport>,
@@ -101,11 +102,12 @@ pub struct NodeSummary {
     pub archive: bool,
     /// Whether archiving is currently failing.
     pub archive_fails: bool,
-    /// Secrets that authenticate connections forwarded between machines. The first signs; all are accepted.
+    /// Secrets that authenticate connections forwarded between machines. The first key is used to sign; all keys are
+    /// accepted.
     pub forwarding_keys: Vec<String>,
 }
 
-/// An app in the cluster. One without `--single` is listed once per command.
+/// An app in the cluster. An app without `--single` is listed once per `quire run`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AppStatus {
@@ -114,15 +116,15 @@ pub struct AppStatus {
     pub(crate) single: bool,
     /// The app's health.
     pub state: AppState,
-    /// Where it runs.
+    /// The node that runs the app.
     pub node: Option<String>,
-    /// When it was started, by the clock of its node; `None` if it isn't running, or that is unknown.
+    /// When the app was started, by its node's clock; `None` if it isn't running or the time is unknown.
     pub since: Option<u64>,
-    /// The other nodes with a command for it.
+    /// The other nodes on which a `quire run` stands by for the app.
     pub standby: Vec<String>,
-    /// Newest first.
+    /// The app's recent exits, newest first.
     pub exits: Vec<OnNode<ExitRecord>>,
-    /// The paths that it has changed on one machine only, by node.
+    /// The paths that the app has changed on one machine only, by node.
     pub unreplicated: Vec<OnNode<Unreplicated>>,
 }
 
@@ -130,11 +132,11 @@ pub struct AppStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AppState {
-    /// It runs on some node.
+    /// The app runs on some node.
     Running,
-    /// It has failed repeatedly in the last minutes, and hasn't recovered.
+    /// The app has failed repeatedly in the last minutes, and hasn't recovered.
     CrashLooping,
-    /// It isn't running. Also stands for states that this version doesn't know.
+    /// The app isn't running. Also stands for states that this version doesn't know.
     #[default]
     #[serde(other)]
     Down,
@@ -167,10 +169,10 @@ fn elapsed(since: u64, now: u64) -> Duration {
     Duration::from_millis(now.saturating_sub(since))
 }
 
-/// A command with its node's id and clock.
+/// A node's id, its current time, and the report of one of its `quire run` processes.
 type Run<'a> = (u64, u64, &'a RunReport);
 
-/// The cluster's apps by name, from the nodes that have reported theirs.
+/// Derives the status of each app from the nodes' reports. The result is sorted by name.
 pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
     let runs = || nodes.iter().flat_map(|(id, node)| node.runs.iter().map(|run| (*id, node.time, run)));
     let claims = || nodes.iter().flat_map(|(id, node)| node.claims.iter().map(|claim| (*id, claim)));
@@ -179,7 +181,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
     let single = |name: &String| {
         let runs: Vec<Run<'_>> = runs().filter(|(.., run)| run.single && run.app == *name).collect();
         let claims = || claims().filter(|(_, claim)| claim.app == *name);
-        // A command's own report is more exact: it also holds the claim between two starts of the app.
+        // Prefer a `RunReport` to a claim: `quire run` also holds the claim while the app is down between restarts.
         let own = claims().filter(|(id, _)| runs.iter().all(|(other, ..)| other != id));
         let own = own.filter_map(|(id, claim)| Some((id, Some(claim.since?))));
         let silent = claims().filter_map(|(_, claim)| claim.holder).filter(|id| !nodes.contains_key(id));
@@ -190,7 +192,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
         status.standby = ids.filter(|id| status.node.as_ref() != Some(id)).collect();
         AppStatus { single: true, ..status }
     };
-    // A command that is about to start its app, or to end with it, is not an outage.
+    // Skip a `quire run` that is about to start its app, or to exit after it: that is not an outage.
     let others = runs().filter(|(.., run)| !run.single && (run.since.is_some() || !run.exits.is_empty()));
     let others = others.map(|run| status(&run.2.app, &[run], None));
     let mut all: Vec<AppStatus> = singles.into_iter().map(single).chain(others).collect();
@@ -198,7 +200,7 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
     all
 }
 
-/// `holder` is where the app runs, and since when, if none of these commands runs it.
+/// The status of one app. `holder` gives the app's node and start time if none of `runs` is running it.
 fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> AppStatus {
     let active = runs.iter().filter(|(.., run)| run.since.is_some()).max_by_key(|(.., run)| run.since);
     let location = active.map(|(id, _, run)| (*id, run.since)).or(holder);
@@ -236,7 +238,7 @@ fn status(name: &str, runs: &[Run<'_>], holder: Option<(u64, Option<u64>)>) -> A
 /// Escapes control characters, so that a name can't add lines or send commands to a terminal.
 pub fn printable(text: &str) -> String {
     let escape = |c: char| match c {
-        // The ranges change the direction of text, or break lines.
+        // The characters in these ranges change the direction of text, or break lines.
         '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => c.escape_unicode().to_string(),
         _ if c.is_control() => c.escape_debug().to_string(),
         _ => c.to_string(),
@@ -250,7 +252,7 @@ mod tests {
 
     const NOW: u64 = 1_000_000;
 
-    /// A node with one command. Times are seconds ago.
+    /// A node with one `quire run`. Times are seconds ago.
     fn node(started: Option<u64>, failures: &[u64]) -> NodeApps {
         let exit = |ago: &u64| ExitRecord { time: NOW - ago * 1000, failed: true, ..ExitRecord::default() };
         let run = RunReport {

@@ -1,4 +1,4 @@
-//! Decides which node runs an app that runs on one node at a time (`quire run --single`): the table of the leader.
+//! The leader's claim table, which decides where a single-instance app (`quire run --single`) runs.
 //!
 //! A node that runs such an app has a *claim*: a number under which the app writes. The leader grants leases to the
 //! app's connections only while their number is in this table. So an app that was suspended, partitioned or not
@@ -11,9 +11,9 @@
 //!  └───────────── released by its holder, or not renewed for `EXPIRY` ◄──────────────────┘
 //! ```
 //!
-//! The table is in memory, and belongs to one term. Holders renew their claims with the next leader at once; it gives
-//! no claim to another node before `EXPIRY` has passed. A holder whose machine was stalled for longer may be late: if
-//! an older holder was faster, the newer number takes the claim back.
+//! The table is in memory, and belongs to one term. Holders renew their claims with the next leader at once; that
+//! leader gives no claim to another node before `EXPIRY` has passed. A holder whose machine was stalled for longer may
+//! renew late. If an earlier holder renews first, the holder with the higher number takes the claim back.
 
 use super::lease::Who;
 use std::collections::BTreeMap;
@@ -25,31 +25,31 @@ pub const EXPIRY: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct Claim {
     who: Who,
-    /// `None`: it is reserved, or was released.
+    /// The claim's number; `None` if the claim is only reserved, or was released.
     number: Option<u64>,
-    /// When its holder last renewed it. `None`: it was released.
+    /// When the holder last renewed the claim; `None` once it is released.
     renewed: Option<Instant>,
     /// The app's address.
     address: String,
-    /// The previous holder, if it may still have leases.
+    /// The node of the previous holder, if it may still have leases.
     before: Option<u64>,
 }
 
 /// The table's response to a request for a claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimResponse {
-    /// The claim is reserved for it. The leases of the previous holder must end first.
+    /// The claim is reserved for the requester. The leases of the previous holder must end first.
     Reserved {
         /// The node of the previous holder, if it may still have leases.
         before: Option<u64>,
     },
-    /// It has the claim already, under this number.
+    /// The requester already holds the claim, under this number.
     Held(u64),
     /// Another session holds or has reserved the claim.
     Taken {
         /// That session's node.
         node: u64,
-        /// The app's address there.
+        /// The app's address on that node.
         address: String,
     },
     /// The term has just begun, and a holder from the last term may still renew the claim.
@@ -59,25 +59,25 @@ pub enum ClaimResponse {
 /// The result of renewing a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// It still has the claim. The leases of another node must end.
+    /// The requester still holds the claim.
     Held {
-        /// A node that had taken the claim with an older number.
+        /// A node that had taken the claim with an older number, and whose leases must now end.
         evicted: Option<u64>,
     },
-    /// The claim is no longer its own: it must stop the app.
+    /// The requester has lost the claim, and must stop the app.
     Lost,
 }
 
 /// The leader's claims, by app name.
 #[derive(Debug, Default)]
 pub struct ClaimTable {
-    /// The term, and how long holders of the last term may still renew their claims.
+    /// The current term, and the deadline for holders from the previous term to renew their claims.
     term: Option<(u64, Instant)>,
     claims: BTreeMap<String, Claim>,
 }
 
 impl ClaimTable {
-    /// Begins a term that this node leads. Until `early`, claims are only for their holders in the last term.
+    /// Begins a term that this node leads. Until `grace_end`, claims are kept for their holders from the previous term.
     pub fn begin(&mut self, term: u64, early: Instant) {
         if self.term.is_none_or(|(last, _)| last < term) {
             *self = ClaimTable { term: Some((term, early)), claims: BTreeMap::new() };
@@ -115,8 +115,8 @@ impl ClaimTable {
         ClaimResponse::Reserved { before }
     }
 
-    /// Grants a reserved claim. `number` is the index of an entry that follows everything that the last holder
-    /// wrote. False if the claim is no longer reserved.
+    /// Grants a reserved claim. `number` is the index of an entry that follows everything that the last holder wrote.
+    /// Returns false if the claim is no longer reserved.
     pub fn grant(&mut self, app: &str, who: Who, number: u64, now: Instant) -> bool {
         let claim = self.claims.get_mut(app);
         let Some(claim) =
@@ -177,7 +177,7 @@ mod tests {
         Who { node, session: 100 + node }
     }
 
-    /// A table whose leader has led for long.
+    /// A table whose grace period for earlier holders is over.
     fn table(now: Instant) -> ClaimTable {
         let mut table = ClaimTable::default();
         table.begin(1, now);
@@ -237,7 +237,7 @@ mod tests {
         assert_eq!(request(&mut table, 2, now), ClaimResponse::Early);
         assert_eq!(table.renew(APP, who(1), 7, "1", now), Renewal::Held { evicted: None });
         assert_eq!(request(&mut table, 2, now), taken(1));
-        // The first one had been stalled.
+        // Node 1 had been stalled, and node 2 holds a newer number.
         assert_eq!(table.renew(APP, who(2), 9, "2", now), Renewal::Held { evicted: Some(1) });
         assert_eq!(table.renew(APP, who(1), 7, "1", now), Renewal::Lost);
         assert!(table.allows(2, 9) && !table.allows(2, 7));

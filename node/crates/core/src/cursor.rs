@@ -26,11 +26,11 @@ struct PartEntries {
 /// The effect of an entry on its database.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It was rejected, or the reader has it already.
+    /// The entry was rejected, or the reader has it already.
     Nothing,
-    /// It changes the database, together with the parts in these entries.
+    /// The entry changes the database, together with the parts in these entries.
     Change(Vec<u64>),
-    /// The reader lacks its base, or some of its parts.
+    /// The reader lacks the transaction's base, or some of its parts.
     Gap,
 }
 
@@ -67,7 +67,7 @@ impl Cursor {
         }
     }
 
-    /// Processes a transaction, or the last part of a large one. Advances if it changes the database.
+    /// Processes a transaction, or the last part of a large one. The cursor advances if the entry changes the database.
     pub fn transaction(
         &mut self,
         decision: Decision,

@@ -1,4 +1,4 @@
-//! The head of a database: its last entry, its checksum there, and its open run. It is replicated state, a
+//! The head of a database: its last entry, its checksum after that entry, and its open run. It is replicated state, a
 //! function of the log alone, and the only place where the commit rule ([`super::rule`]) and the rule of runs
 //! ([`super::run`]) are applied. A node's files are a cache of it, and never affect a decision.
 //!
@@ -17,12 +17,12 @@ use super::rule::{self, Candidate, Verdict};
 use super::run::{LastPart, Part, Runs};
 use quire_vfs::format::checksum::DbChecksum;
 
-/// What a transaction's entry, or a part's, does to its database.
+/// Whether the entry of a transaction, or of one of its parts, takes effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// The transaction is committed; the part belongs to the open run.
+    /// The transaction is committed, or the part is added to the open run.
     Accepted,
-    /// It has no effect, on any node.
+    /// The entry has no effect on any node.
     Rejected(Rejection),
     /// This node can't decide, as it had no reliable head at that entry. Its replica skips the entry.
     Unknown,
@@ -31,13 +31,13 @@ pub enum Decision {
 /// Why an entry has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
-    /// Its base is no longer the database's last entry.
+    /// The entry's base is no longer the database's last entry.
     #[error("another transaction came first")]
     Conflict,
-    /// It was appended in another term than that of its lease.
+    /// The entry was appended in a different term from that of its lease.
     #[error("the leader changed after it was written")]
     LateTerm,
-    /// It is a part of a large transaction that doesn't continue the open run.
+    /// The entry is a part of a large transaction that doesn't continue the open run.
     #[error("the parts before it are void, or it does not continue them")]
     BrokenRun,
 }
@@ -45,7 +45,7 @@ pub enum Rejection {
 /// Where a head comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HeadSource {
-    /// This node's replica. It backs no lease, fresh read or repair.
+    /// This node's replica. Such a head is not trusted for leases, fresh reads or repairs.
     Replica,
     /// The members' replicas, which were compared while there were no writes.
     Quorum,
@@ -56,15 +56,15 @@ pub(crate) enum HeadSource {
 /// The state of a database according to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
-    /// The last entry that changed it: at first, the one that created it.
+    /// The index of the last entry that changed or created the database.
     pub last: u64,
-    /// Its checksum at `last`. Only a head that comes from a replica lacks it.
+    /// The database's checksum at `last`. Only a head that comes from a replica lacks it.
     pub checksum: Option<DbChecksum>,
     /// The large transaction in progress, if there is one.
     pub runs: Runs,
     pub(crate) source: HeadSource,
-    /// The last entry of a state that other members have overruled. A replica in that state may have commits
-    /// that no other one has, so it is saved before its repair.
+    /// The last entry of a state that other members have overruled. A replica in that state may have commits that no
+    /// other replica has, so it is saved before it is repaired.
     pub overruled: Option<u64>,
 }
 
@@ -74,7 +74,7 @@ impl Head {
         Head { checksum: Some(checksum), source: HeadSource::Log, ..Head::seeded(index) }
     }
 
-    /// The head of a database of which only this node's replica is known.
+    /// An unverified head, taken from this node's replica.
     pub fn seeded(last: u64) -> Head {
         Head { last, checksum: None, runs: Runs::default(), source: HeadSource::Replica, overruled: None }
     }
@@ -84,8 +84,8 @@ impl Head {
         self.source != HeadSource::Replica
     }
 
-    /// Decides the next entry: a transaction that leads to `checksum`, or the `last` part of one. If this node
-    /// appended it (`is_own`), it proves nothing about the other members' heads.
+    /// Decides the next entry: a transaction that results in `checksum`, or its `last` part. An entry that this node
+    /// appended (`is_own`) proves nothing about the other members' heads.
     pub(crate) fn transaction(
         &mut self,
         entry: &Candidate,
@@ -136,8 +136,8 @@ impl Head {
             Verdict::Known => Err(Decision::Unknown),
             Verdict::LateTerm => Err(Decision::Rejected(Rejection::LateTerm)),
             Verdict::Conflict => Err(self.reject(Rejection::Conflict)),
-            // A leader grants leases on committed entries only, so the seed was stale, or the leader is of a
-            // version without heads. The other members follow it either way.
+            // A leader grants leases on committed entries only, so the seed was stale, or the leader is of a version
+            // without heads. The other members follow the leader either way.
             Verdict::Missing => {
                 self.overrule(entry.base);
                 Ok(())
@@ -145,8 +145,8 @@ impl Head {
         }
     }
 
-    /// Rejects an entry that doesn't fit this head. Unless the head comes from the log, the head may be what
-    /// is wrong.
+    /// Rejects an entry that doesn't fit this head. A head that doesn't come from the log may itself be wrong: it
+    /// becomes unverified, and the decision is `Unknown`.
     fn reject(&mut self, why: Rejection) -> Decision {
         if self.source == HeadSource::Log {
             return Decision::Rejected(why);

@@ -14,7 +14,7 @@
 //!     u64 index, u8 decision (0 unknown, 1 conflict, 2 late term, 3 broken run)
 //! ```
 //!
-//! Nearly all entries are accepted, so only the others are listed, for as long as the log has them.
+//! Nearly all entries are accepted, so only the exceptions are listed, for as long as the log has them.
 
 use super::command::DbId;
 use super::head::{Decision, Head, HeadSource, Rejection};
@@ -25,7 +25,7 @@ use quire_vfs::format::checksum::DbChecksum;
 use quire_vfs::format::transaction::{Before, TxnId};
 use std::collections::BTreeMap;
 
-/// The position of a value here is its code.
+/// In both arrays, a value's index is its encoding.
 const SOURCES: [HeadSource; 3] = [HeadSource::Replica, HeadSource::Quorum, HeadSource::Log];
 const EXCEPTIONS: [Decision; 4] = [
     Decision::Unknown,
@@ -86,7 +86,7 @@ impl HeadTable {
         }
     }
 
-    /// Decodes a table that fills `bytes` exactly. `None`: it is malformed.
+    /// Decodes a table that fills `bytes` exactly. Returns `None` if the input is malformed.
     pub fn decode(mut bytes: &[u8]) -> Option<HeadTable> {
         let bytes = &mut bytes;
         let (term, decided, since) = (word(bytes)?, word(bytes)?, word(bytes)?);
@@ -112,12 +112,12 @@ fn count(bytes: &mut &[u8]) -> Option<u32> {
     bytes.try_get_u32_le().ok()
 }
 
-/// Reads a value that may be absent. The outer `None`: malformed.
+/// Reads a value that may be absent. The outer `None` means that the input is malformed.
 fn optional<T>(bytes: &mut &[u8], read: fn(&mut &[u8]) -> Option<T>) -> Option<Option<T>> {
     if coded(bytes, &[false, true])? { read(bytes).map(Some) } else { Some(None) }
 }
 
-/// Reads a count, and as many items with strictly ascending keys.
+/// Reads a count, followed by that many items with strictly ascending keys.
 fn ascending<K: Ord, V>(bytes: &mut &[u8], read: fn(&mut &[u8]) -> Option<(K, V)>) -> Option<BTreeMap<K, V>> {
     let mut all = BTreeMap::new();
     for _ in 0..count(bytes)? {

@@ -5,7 +5,7 @@
 //! So after a restart or a snapshot the heads are ahead of the log for a while. The entries in between are
 //! *replayed*: they get their recorded decisions, and don't move a head.
 //!
-//! To report outcomes, each database also remembers the transactions that this process has read last.
+//! To report outcomes, each database also remembers the latest transactions that this process has read from the log.
 
 use super::command::{DbId, TransactionHead};
 use super::head::{Decision, Head};
@@ -23,15 +23,15 @@ pub(crate) const MAX_RECENT: usize = 4096;
 /// What the log shows about a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It was committed at this index.
+    /// The transaction was committed at this index.
     Committed(u64),
-    /// It is in the log, at this index, and has no effect.
+    /// The transaction is in the log at this index, but has no effect.
     Refused(u64),
-    /// The log doesn't have it from this index on. Earlier entries are unknown; without an index, all are.
+    /// The transaction is not in the log from this index on. Earlier entries are unknown; with `None`, all entries are.
     Absent(Option<u64>),
 }
 
-/// A head, and an entry up to which it is the database's head.
+/// A database's head as of a log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeadAt {
     /// The database's head.
@@ -51,7 +51,7 @@ struct Decided {
 /// The transactions of one database that this process remembers.
 #[derive(Debug, Default)]
 struct Recent {
-    /// All of them from the entry `since` on, oldest first.
+    /// Every transaction from the entry `since` on, oldest first.
     decided: VecDeque<Decided>,
     since: Option<u64>,
     /// All commits after this entry are remembered.
@@ -86,7 +86,7 @@ pub struct Heads {
 }
 
 impl Heads {
-    /// Continues from a table; the log continues after the entry `dispatched`.
+    /// Restores the heads from a table. The log is read on from the entry after `dispatched`.
     pub fn new(node: NodeId, table: HeadTable, dispatched: u64) -> Heads {
         let recent = |head: &Head| Recent { reach: head.last.min(dispatched), ..Recent::default() };
         let recent = table.heads.iter().map(|(id, head)| (*id, recent(head))).collect();
@@ -102,8 +102,8 @@ impl Heads {
         self.dispatched
     }
 
-    /// Whether the table was made from another log than the one with this entry. That happens if `quire
-    /// recover` discards entries that a snapshot's table has decided.
+    /// Whether the entry at `at` shows that the table was built from a different log. That happens if `quire recover`
+    /// discards entries that a snapshot's table has decided.
     pub fn is_contradicted_by(&self, at: LogPosition) -> bool {
         at.index <= self.restored && at.term > self.table.term
     }
@@ -214,7 +214,7 @@ impl Heads {
         self.table.heads.iter().filter_map(|(id, head)| Some((*id, *head.runs.open()?))).collect()
     }
 
-    /// The databases whose heads only this node's replicas vouch for.
+    /// The databases whose heads are based on this node's replicas alone.
     pub fn unverified(&self) -> Vec<DbId> {
         self.table.heads.iter().filter(|(_, head)| !head.is_verified()).map(|(id, _)| *id).collect()
     }
@@ -224,8 +224,9 @@ impl Heads {
         self.recent.get(&id).is_some_and(|recent| recent.written > index)
     }
 
-    /// Verifies a head by the state that the members' replicas had from the entry `since` on. False: an entry
-    /// after that may have changed the database, or the log hasn't reached that state yet.
+    /// Verifies a head with the state that the members' replicas had from the entry `since` on. Returns false if the
+    /// head is missing or already verified, a later entry may have changed the database, or the log hasn't reached that
+    /// state yet.
     pub fn agree(&mut self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
         let is_written = self.is_written_after(id, since);
         let Some((head, recent)) = self.table.heads.get_mut(&id).zip(self.recent.get_mut(&id)) else {
@@ -255,7 +256,7 @@ impl Heads {
         }
     }
 
-    /// Whether the recent transactions reach back far enough to include any commit on the entry `base`.
+    /// Whether the recent transactions reach back far enough to include any commit whose base is the entry `base`.
     pub fn reaches(&self, id: DbId, base: u64) -> bool {
         // An earlier base belongs to a dropped database of the same name.
         base >= id.0
@@ -265,7 +266,7 @@ impl Heads {
             })
     }
 
-    /// The outcome of a transaction. `None`: this node doesn't know whether it counts.
+    /// The outcome of a transaction. Returns `None` if this node doesn't know whether it took effect.
     pub fn fate(&self, database: DbId, id: TxnId) -> Option<Fate> {
         let recent = self.recent.get(&database)?;
         let mut fate = Some(Fate::Absent(recent.since));
@@ -284,8 +285,8 @@ impl Heads {
 mod tests;
 
 impl HeadAt {
-    /// How a replica in this state differs from the head, if it does. A replica that a snapshot has brought
-    /// ahead of the log is compared later.
+    /// Describes how a replica with this last entry and checksum differs from the head, if it does. A replica that a
+    /// snapshot has brought ahead of the log is compared later.
     pub fn difference(&self, last: u64, checksum: Option<DbChecksum>) -> Option<String> {
         let HeadAt { head, index } = self;
         if last != head.last {

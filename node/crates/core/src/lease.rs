@@ -1,26 +1,25 @@
 //! The lease table of one database, on the leader. It lets one writer at a time write in the whole cluster,
 //! first come, first served.
 //!
-//! Leases only make writers queue instead of collide. Correctness rests on the commit rule alone
-//! ([`super::rule`]), so a lease that outlives its leader, or that two writers have, does no harm.
+//! Leases only make writers queue instead of collide. Correctness rests on the commit rule alone ([`super::rule`]), so
+//! a lease that outlives its leader, or that two writers hold at once, does no harm.
 //!
 //! - Each lease has a token that no term uses twice, and is for one transaction.
-//! - The table grants only while it is *open*: this node leads, and no proposal of the database is in flight.
-//!   A lease names its *head*, the database's last entry at that time. Its writer begins once its node has
-//!   that entry.
+//! - The table grants only while it is *open*: this node leads, and no proposal of the database is in flight. A lease
+//!   names its *head*, the database's last entry at that time. The writer begins once its own node has that entry.
 //! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader sends
-//!   liveness probes to the holder's node ([`LeaseTable::suspect`]). It loses the lease after a while without a
-//!   successful liveness probe, as when its app is stopped; sooner if its node is dead. Where a limit is set
-//!   ([`LeaseTimeouts::progress`]), only progress counts. If it still sends its transaction, the token is refused.
+//!   liveness probes to the holder's node ([`LeaseTable::suspect`]). The holder loses the lease if no probe succeeds
+//!   within a timeout, as when its app is stopped, or sooner if its node is dead. Where a limit is set
+//!   ([`LeaseTimeouts::progress`]), only progress counts. If a former holder still sends its transaction, its token is
+//!   refused.
 //! - SQLite requests the lock in short attempts, with backoff between them. A writer whose attempt has ended has a
 //!   *reservation*: if it returns soon, it gets its old position in the queue.
 //! - A writer that waited has an old snapshot, if others have written meanwhile. It returns the lease unused, backs
-//!   off, and retries, and the same could happen again. So it *lingers*: no other writer gets the lease until it is
-//!   back. SQLite's backoff grows with each attempt, and so does the time that the table waits.
+//!   off, and retries, and the same could happen again. So it *lingers*: no other writer gets the lease until it
+//!   retries. SQLite's backoff grows with each attempt, and so does the time that the table waits.
 //! - The table can grant a writer its next lease before it requests one, if no other writer has the lease or waits.
-//! - Messages may be lost, duplicated or reordered. A session is queued at most once, and has a new *ticket* for
-//!   each attempt. The same ticket again gets the same lease again; another ticket from the holder means that its
-//!   lease has ended.
+//! - Messages may be lost, duplicated or reordered. A session is queued at most once, and has a new *ticket* for each
+//!   attempt. A repeated ticket gets the same lease; a new ticket from the holder means that its lease has ended.
 
 use quire_vfs::format::transaction::TxnId;
 use std::collections::VecDeque;
@@ -41,9 +40,9 @@ fn linger(attempts: u32) -> Duration {
 /// How long a writer that gets BUSY keeps its reservation: longer than the backoff of SQLite's busy handler, also on
 /// a busy machine. Otherwise the writers that were just served would always return first.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of writers of one node that may wait, and that may have a reservation.
+/// Maximum number of waiting writers per node.
 pub(crate) const MAX_WAITING_PER_NODE: usize = 1024;
-/// Maximum number of writers of all nodes that may wait, and that may have a reservation.
+/// Maximum number of waiting writers of all nodes, and also of reservations.
 pub(crate) const MAX_WAITING: usize = 4096;
 /// Maximum number of transactions that are barred under one lease; one more ends the lease.
 const MAX_BARRED: usize = 64;
@@ -54,9 +53,10 @@ pub const SLOW_WRITER_THRESHOLD: Duration = Duration::from_secs(1);
 /// How long a writer may keep others waiting.
 #[derive(Clone, Copy, Debug)]
 pub struct LeaseTimeouts {
-    /// Timeout without a successful liveness probe.
+    /// How long the holder keeps the lease without a successful liveness probe.
     pub silence: Duration,
-    /// Timeout without progress in its transaction, alive or not; none by default.
+    /// How long the holder keeps the lease without progress in its transaction, even if it is alive. Unlimited by
+    /// default.
     pub progress: Option<Duration>,
 }
 
@@ -69,29 +69,29 @@ impl Default for LeaseTimeouts {
 /// A node's reply to a liveness probe of the lease's holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbeReply {
-    /// The app's process; 0 if the node doesn't know it.
+    /// The app's process id; 0 if the node doesn't know it.
     pub pid: u32,
-    /// Whether it has the lease, and isn't stopped.
+    /// Whether the app still holds the lease, and its process isn't stopped.
     pub is_alive: bool,
 }
 
 /// Identifies a writer in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Who {
-    /// The id of its node.
+    /// The id of the writer's node.
     pub node: u64,
-    /// Its connection to that node's gate.
+    /// The writer's connection to that node's gate.
     pub session: SessionId,
 }
 
-/// The right to write, as granted.
+/// A granted right to write one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// Its fencing token.
+    /// The lease's fencing token.
     pub token: u64,
-    /// The term of the leader that granted it.
+    /// The term of the leader that granted the lease.
     pub term: u64,
-    /// The database's last entry when it was granted.
+    /// The database's last entry when the lease was granted.
     pub head: u64,
 }
 
@@ -118,7 +118,7 @@ pub enum QueueFull {
 /// A message to a writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// It has been granted the lease.
+    /// The writer has been granted the lease.
     Grant {
         /// The writer.
         who: Who,
@@ -127,9 +127,9 @@ pub enum Action {
         /// The new lease.
         lease: Lease,
     },
-    /// Its attempt has timed out.
+    /// The writer's attempt has timed out.
     Expire(Who),
-    /// It has lost the lease: it is stopped, unreachable, or was too slow.
+    /// The writer has lost the lease because it is stopped, unreachable or too slow.
     Revoked(Who),
 }
 
@@ -138,7 +138,7 @@ struct Waiter {
     who: Who,
     ticket: u64,
     deadline: Instant,
-    /// Its position in the queue.
+    /// The writer's position in the queue.
     position: u64,
     attempts: u32,
 }
@@ -150,11 +150,11 @@ struct Holder {
     lease: Lease,
     position: u64,
     attempts: u32,
-    /// When it got the lease.
+    /// When the lease was granted.
     since: Instant,
-    /// When its transaction last made progress.
+    /// When the holder's transaction last made progress.
     progress: Instant,
-    /// When its node last confirmed that it is alive, or was first probed; `None` if it was never probed.
+    /// When a liveness probe last succeeded, or when probing began; `None` if the holder was never probed.
     alive_at: Option<Instant>,
 }
 
@@ -176,7 +176,7 @@ pub struct LeaseTable {
     holder: Option<Holder>,
     /// Transactions that the holder may not send any more.
     barred: Vec<TxnId>,
-    /// Sorted by position.
+    /// The waiting writers, sorted by queue position.
     waiters: VecDeque<Waiter>,
     reservations: VecDeque<Reservation>,
     /// The lingering writer that others wait for.
@@ -194,12 +194,13 @@ impl LeaseTable {
         self.holder.map(|holder| (holder.who, holder.lease))
     }
 
-    /// Since when the holder has the lease.
+    /// When the current lease was granted.
     pub fn held_since(&self) -> Option<Instant> {
         self.holder.map(|holder| holder.since)
     }
 
-    /// The holder and its token, if a liveness probe is due: it is slow while others wait, or was probed before.
+    /// The holder and its token, if a liveness probe is due: the holder is slow while others wait, or was probed
+    /// before.
     pub fn suspect(&mut self, now: Instant) -> Option<(Who, u64)> {
         let is_waited_for = !self.waiters.is_empty();
         let holder = self.holder.as_mut().filter(|holder| {
@@ -210,7 +211,7 @@ impl LeaseTable {
         Some((holder.who, holder.lease.token))
     }
 
-    /// Notes that the holder's node has confirmed that it is alive.
+    /// Records a successful liveness probe of the holder.
     pub fn record_alive(&mut self, token: u64, now: Instant) {
         if let Some(holder) = self.holder.as_mut().filter(|holder| holder.lease.token == token) {
             holder.alive_at = Some(now);
@@ -222,8 +223,8 @@ impl LeaseTable {
         self.waiters.len()
     }
 
-    /// Queues a session that wants to write, until `deadline`. `attempts` counts its failed attempts, also at
-    /// other leaders. Returns the lease if the session has it already; fails if too many wait.
+    /// Queues a session that wants to write, until `deadline`. `attempts` counts its failed attempts, also at other
+    /// leaders. Returns the lease if the session has it already; fails if the queue is full.
     pub fn request(
         &mut self,
         who: Who,
@@ -236,7 +237,7 @@ impl LeaseTable {
             if holder.ticket == ticket {
                 return Ok(Some(holder.lease));
             }
-            // Its release was lost, or is late.
+            // The holder's release message was lost or is delayed.
             let linger = holder.lease.head == head;
             self.release(holder.lease.token, linger, now);
         }
@@ -280,8 +281,8 @@ impl LeaseTable {
         self.reservations.push_back(reservation);
     }
 
-    /// Takes a lease back; with `lingers`, because its writer's snapshot was old. False if it isn't the
-    /// current lease.
+    /// Releases a lease. `lingers` means that the writer's snapshot was stale, so the table waits for its retry.
+    /// Returns false if `token` isn't that of the current lease.
     pub fn release(&mut self, token: u64, lingers: bool, now: Instant) -> bool {
         match self.holder {
             Some(Holder { who, lease, position, attempts, .. }) if lease.token == token => {
@@ -294,8 +295,8 @@ impl LeaseTable {
         }
     }
 
-    /// Bars a transaction: its app is about to be notified that it isn't in the log, so it must not get there
-    /// later. A transaction is sent under one lease only, which was granted before its outcome could be queried.
+    /// Bars a transaction from being proposed, as its app is about to be notified that it isn't in the log. A
+    /// transaction is sent under one lease only, which was granted before its outcome could be queried.
     pub fn bar(&mut self, id: TxnId) {
         if self.barred.contains(&id) {
             return;
@@ -312,7 +313,7 @@ impl LeaseTable {
         self.barred.contains(&id)
     }
 
-    /// How long the table waits for a lingering writer, if there is one.
+    /// The deadline for the lingering writer's retry, if there is one.
     pub fn lingers_until(&self) -> Option<Instant> {
         self.linger.map(|reservation| reservation.until)
     }
@@ -324,8 +325,8 @@ impl LeaseTable {
         }
     }
 
-    /// Removes all writers for which `gone` is true, with their leases and reservations. Returns those that were
-    /// waiting.
+    /// Removes all writers for which `gone` is true, with their leases and reservations. Returns the removed writers
+    /// that were waiting.
     pub fn forget(&mut self, gone: impl Fn(Who) -> bool) -> Vec<Who> {
         self.holder = self.holder.filter(|holder| !gone(holder.who));
         self.linger = self.linger.filter(|reservation| !gone(reservation.who));
@@ -341,8 +342,8 @@ impl LeaseTable {
         self.forget(|_| true)
     }
 
-    /// Returns the messages that are due. The table grants only if `open` is set. `alive` gets the holder's node
-    /// and the time of its last progress, and returns whether that node is up.
+    /// Returns the messages that are due. The table grants only if `open` is set. `alive` is called with the holder's
+    /// node and the time of the holder's last progress, and returns whether that node is up.
     pub fn poll(
         &mut self,
         now: Instant,
@@ -351,7 +352,7 @@ impl LeaseTable {
     ) -> Vec<Action> {
         self.reservations.retain(|reservation| reservation.until > now);
         if let Some(reservation) = self.linger.take_if(|reservation| reservation.until <= now) {
-            // A lingering writer that is late, or that waits again already.
+            // The linger time is over. The writer keeps a reservation, unless it is queued again already.
             if self.waiters.iter().all(|waiter| waiter.who != reservation.who) {
                 self.keep_reservation(Reservation { until: now + RESERVATION_TIMEOUT, ..reservation });
             }
@@ -478,7 +479,7 @@ mod tests {
         })
     }
 
-    /// With a limit on progress.
+    /// A table with a progress timeout.
     fn table() -> (LeaseTable, Instant) {
         (
             LeaseTable::new(100, LeaseTimeouts { progress: Some(TIMEOUT), ..LeaseTimeouts::default() }),
@@ -533,7 +534,7 @@ mod tests {
         t.bar(id(1));
         assert!(t.is_barred(id(1)) && !t.is_barred(id(2)), "its holder may send any other");
         assert_eq!(t.holder(), Some((who(1, 1), lease)));
-        // It is not forgotten before its lease ends, however many others are barred.
+        // A barred transaction stays barred until the lease ends, however many others are barred.
         (2..=MAX_BARRED).for_each(|n| t.bar(id(n)));
         assert_eq!(t.holder(), Some((who(1, 1), lease)));
         t.bar(id(MAX_BARRED + 1));
@@ -659,7 +660,7 @@ mod tests {
             t.record_alive(lease.token, now);
             t.record_alive(lease.token + 1, now + 100 * silence);
         }
-        // Now it is stopped. Probing continues while the other writers back off.
+        // Now the holder is stopped. Probing continues while the other writers back off.
         t.forget(|who| who.node == 2);
         assert_eq!(t.suspect(now + silence), Some((who(1, 1), lease.token)), "it is still probed");
         assert!(t.poll(now + silence, open(1, 0), up).is_empty(), "no writer waits");
@@ -667,7 +668,7 @@ mod tests {
         let actions = t.poll(now + silence, open(1, 0), up);
         assert_eq!(actions[0], Action::Revoked(who(1, 1)));
         assert_eq!(granted(&actions).unwrap().0, who(2, 1));
-        // The next one has just begun.
+        // The new holder has just begun, so it isn't probed.
         t.request(who(1, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
         assert_eq!(t.suspect(now + silence), None);
     }
@@ -707,7 +708,7 @@ mod tests {
             "the response was lost"
         );
         t.request(who(2, 1), (1, 0), 5, now + 100 * MS, now).unwrap();
-        // The next attempt comes before the release of the last.
+        // The next request arrives before the release of the previous lease.
         assert_eq!(t.request(who(1, 1), (2, 0), 6, now + 100 * MS, now), Ok(None));
         assert_eq!(granted(&t.poll(now, open(1, 6), up)).unwrap().0, who(2, 1));
         assert!(!t.release(lease.token, false, now));

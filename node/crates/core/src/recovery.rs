@@ -5,18 +5,18 @@
 //! restarted, WAL and index are complete and stay. Then the node has to find out which entry they contain.
 //!
 //! Before a transaction is published, its *publication* (entry, WAL generation, last frame) is recorded in the side
-//! file, and marked once it was seen to be published; the next one can't begin before. So at most the newest record is
-//! in doubt, and the index's own header settles it.
+//! file, and marked once the node has seen it published. The next publication can't begin until then. So at most the
+//! newest record is in doubt, and the index's own header settles it.
 //!
-//! Dropping the WAL outdates these records. So they are first made *void*: they still name committed entries,
-//! which an app may have read, but not the WAL's content. Otherwise, if the node ended again before it had
-//! read its log, the next start would trust them, and consider entries published that no file contains.
+//! Dropping the WAL makes these records stale. So they are first made *void*: they still name committed entries, which
+//! an app may have read, but not the WAL's content. Otherwise, if the node stopped again before it had read its log,
+//! the next start would trust them, and consider entries published that no file contains.
 
 use quire_vfs::format::FrameNo;
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::IndexHeader;
 
-/// A publication's record, as far as it is needed here.
+/// The fields of a publication record that recovery needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publication {
     /// The log index of the transaction.
@@ -35,26 +35,26 @@ impl Publication {
         Publication { salts: Salts::default(), frame: FrameNo(u32::MAX), seen: false, ..self }
     }
 
-    /// Whether it is void.
+    /// Whether the record is void.
     pub fn is_void(&self) -> bool {
         *self == self.void()
     }
 }
 
-/// The decision about the files.
+/// What a restarted node does with the WAL and the wal-index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalPlan {
     /// Drop WAL and index: the database file has the state of the durable index.
     Rebuild,
-    /// Keep them: they contain everything up to this entry.
+    /// Keep WAL and index: they contain everything up to this entry.
     Resume {
-        /// The last entry in them.
+        /// The last entry that was published in the WAL.
         published: u64,
     },
 }
 
 /// Decides whether to keep the WAL. `attached` is true if another process has the database open, in the same boot.
-/// `header` is the index's, if valid, and `publications` are the recorded ones, in ascending order.
+/// `header` is the wal-index header, if valid. `publications` are the side file's records, in ascending order.
 pub fn plan(
     attached: bool,
     header: Option<&IndexHeader>,
@@ -71,9 +71,9 @@ pub fn plan(
     WalPlan::Resume { published: newest.map_or(durable, |p| p.index.max(durable)) }
 }
 
-/// Whether the kept files, which contain everything up to `published`, include the state of entry `index`,
-/// which another node has sent. `is_on_record` is true if its publication is still recorded; the side file keeps
-/// only the last `ring` of them.
+/// Whether the kept files, which contain everything up to `published`, include the state of entry `index`, which
+/// another node has sent. `is_on_record` is true if its publication is still recorded; the side file keeps only the
+/// last `ring` publications.
 pub fn has_state(
     published: u64,
     index: u64,
@@ -115,7 +115,7 @@ mod tests {
         let void = [publication(5, 1, 3, true).void(), publication(6, 1, 7, true).void()];
         assert!(void[0].is_void() && !publication(5, 1, 3, true).is_void());
         let resume = |published| WalPlan::Resume { published };
-        // The WAL was dropped; a reader came, and the node ended again.
+        // The WAL was dropped; then a reader attached, and the node stopped again.
         assert_eq!(
             plan(true, Some(&IndexHeader::empty()), 2, &void),
             resume(2),

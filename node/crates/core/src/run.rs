@@ -2,16 +2,17 @@
 //! last part, an ordinary transaction's entry that names the parts that must precede it. Only that entry
 //! changes the database.
 //!
-//! A database has at most one run open. It counts only if it is unbroken:
+//! A database has at most one run open. A run takes effect only if it is unbroken:
 //!
 //! - every part has the run's id, base, lease term and database size, and the sequence that is next;
 //! - every part was appended in the term of its lease, while its base was the database's last entry (the commit rule,
 //!   [`super::rule`], applied to each part as for a transaction);
 //! - pages ascend from part to part, so that each occurs once.
 //!
-//! An open run is *void* as soon as one of its own parts breaks that, another transaction is applied, another run
-//! begins, an entry of a new term has committed, or it is declared void. A last part whose run is void or incomplete is
-//! skipped, everywhere: its transaction is definitely refused. Parts that belong to no open run are skipped, too.
+//! An open run is *void* as soon as one of its own parts breaks these rules, another transaction is applied, another
+//! run begins, an entry of a new term has committed, or it is declared void. A last part whose run is void or
+//! incomplete is skipped, everywhere: its transaction is definitely refused. Parts that belong to no open run are
+//! skipped, too.
 //!
 //! The open run is part of the database's head ([`super::head`]), so every node reaches the same results, whichever
 //! parts its replica has.
@@ -27,9 +28,9 @@ pub(crate) struct Part {
     pub sequence: u32,
     /// Size of the database after the transaction, in pages.
     pub db_size: u32,
-    /// Number of its pages, fills included.
+    /// The number of pages in this part, fills included.
     pub pages: u32,
-    /// How many of them are fills.
+    /// How many of the pages are fills.
     pub fills: u32,
     pub first: PageNo,
     pub last: PageNo,
@@ -49,11 +50,11 @@ impl Part {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastPart {
     pub(crate) id: TxnId,
-    /// The parts that must have come before it.
+    /// The counts of the parts that must precede the last part.
     pub(crate) before: Before,
     /// Size of the database after the transaction, in pages.
     pub(crate) db_size: u32,
-    /// Its own first page.
+    /// The first page of the last part.
     pub(crate) first: PageNo,
 }
 
@@ -71,11 +72,11 @@ pub struct Run {
     /// The transaction's id.
     pub id: TxnId,
     pub(crate) base: u64,
-    /// The term of its lease.
+    /// The term of the transaction's lease.
     pub(crate) term: u64,
     /// Size of the database after the transaction, in pages.
     pub(crate) db_size: u32,
-    /// The last page of its newest part.
+    /// The last page of the newest part.
     pub(crate) last: PageNo,
     /// The number of parts and pages, including the newest part.
     pub before: Before,
@@ -94,7 +95,7 @@ impl From<Option<Run>> for Runs {
 }
 
 impl Run {
-    /// Whether pages from `first` on can follow in this entry.
+    /// Whether `entry`, whose pages begin at `first`, can continue this run.
     fn is_continued_by(&self, entry: &Candidate, db_size: u32, first: PageNo) -> bool {
         (self.base, self.term, self.db_size) == (entry.base, entry.lease_term, db_size) && self.last < first
     }
@@ -106,7 +107,7 @@ impl Runs {
         self.open.as_ref()
     }
 
-    /// Adds the next part in log order, which the commit rule has accepted. True if it begins a run or
+    /// Adds the next part in log order, which the commit rule has accepted. Returns true if the part begins a run or
     /// continues the open one.
     pub(crate) fn part(&mut self, entry: &Candidate, part: &Part) -> bool {
         let &Part { id, sequence, db_size, pages, fills, first, last } = part;
@@ -128,7 +129,7 @@ impl Runs {
         true
     }
 
-    /// Whether all parts before a last part are there. The commit rule has already accepted it.
+    /// Whether the open run has all the parts that must precede `last`. The commit rule has already accepted `entry`.
     pub fn is_complete(&self, entry: &Candidate, last: &LastPart) -> bool {
         self.open.is_some_and(|run| {
             (run.id, run.before) == (last.id, last.before)
@@ -136,8 +137,8 @@ impl Runs {
         })
     }
 
-    /// Notes that a transaction was applied, so that the database's last entry is `last`. A run on another
-    /// base is void then.
+    /// Notes that a transaction was applied, so that the database's last entry is `last`. A run on another base becomes
+    /// void.
     pub(crate) fn moved_to(&mut self, last: u64) {
         self.open = self.open.filter(|run| run.base == last);
     }
@@ -264,8 +265,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
 
-        /// A node that starts from the database as it was at any time, and reads the log again from any entry up to
-        /// there that is not after the first part of a run that was open, ends where one that never stopped ends.
+        /// A restarted node reaches the same state as a node that never stopped. It may start from any earlier state of
+        /// the database, and replay from any entry up to that state, as long as it skips no part of an open run.
         #[test]
         fn replay_from_anywhere_ends_in_the_same_state(
             steps in proptest::collection::vec((0u8..10, 0u8..3, 0u8..24), 0..60),
@@ -274,7 +275,7 @@ mod tests {
         ) {
             let (entries, states) = log(&steps);
             let at = at.index(states.len());
-            // Entries up to the run's base at the latest are durable where a run is open.
+            // While a run is open, the durable index is at most the run's base.
             let bound = if states[at].runs.open().is_some() { states[at].last as usize } else { at };
             let from = from.index(bound + 1);
             let mut again = Db { large: states[at].large, ..Db::new(states[at].last) };
@@ -318,7 +319,7 @@ mod tests {
         }
     }
 
-    /// The generator above does make runs that count.
+    /// The generator above does produce runs that commit.
     #[test]
     fn logs_have_large_transactions() {
         let (_, states) =

@@ -1,17 +1,18 @@
 //! The replicated settings of a cluster, and the identity of its history. Log entries change both, and the
 //! manifest stores them, as JSON.
 //!
-//! A history is a list of *epochs*. An index and a term don't identify a state, as another cluster, or the same
-//! one after a recovery, uses the same numbers. An epoch's random id does. The first epoch begins when the cluster
-//! first has an archive or a change feed, and each recovery and each restore from an archive adds one.
+//! A history is a list of *epochs*. An index and a term don't identify a state, as another cluster, or the same one
+//! after a recovery, uses the same numbers. An epoch's random id tells these histories apart. The first epoch begins
+//! when the cluster first has an archive or a change feed, and each recovery and each restore from an archive adds one.
 //!
-//! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So its entries never have the index
-//! of one that was lost, and a plain index, such as a session token or a feed position, identifies its epoch.
+//! A restored cluster continues the log at the next multiple of [`EPOCH_SPAN`]. So it never reuses the index of a lost
+//! entry, and a plain index, such as a session token or a feed position, identifies its epoch.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// More entries than a cluster commits without reaching its archive. JavaScript numbers are exact for 9,000 spans.
+/// Exceeds the number of entries that a cluster could commit without archiving them. JavaScript numbers are exact for
+/// 9,000 spans.
 pub const EPOCH_SPAN: u64 = 1_000_000_000_000;
 
 /// A part of a history without a recovery or restore.
@@ -19,37 +20,37 @@ pub const EPOCH_SPAN: u64 = 1_000_000_000_000;
 pub struct Epoch {
     /// 128 random bits, in hexadecimal.
     pub id: String,
-    /// The last entry of the previous epoch that this one is known to contain.
+    /// The last entry of the previous epoch that this epoch is known to contain.
     pub branch: u64,
-    /// Its first entry.
+    /// The epoch's first entry.
     pub first: u64,
 }
 
 impl Epoch {
-    /// Whether it began with a restore from an archive.
+    /// Whether the epoch began with a restore from an archive.
     pub fn is_restored(&self) -> bool {
         self.first.saturating_sub(self.branch) > 1
     }
 
-    /// Whether the restore that began it may have lost this entry.
+    /// Whether the restore that began this epoch may have lost the entry at `index`.
     pub fn may_have_lost(&self, index: u64) -> bool {
         // The entry just before an epoch only serves to name that epoch's first transaction.
         self.branch < index && index < self.first.saturating_sub(1)
     }
 }
 
-/// The replicated state.
+/// The replicated settings and epochs of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
-    /// The last entry that has been applied to them; 0: the log has never had such an entry.
+    /// The index of the last applied [`SettingChange`]; 0 if there has been none.
     pub index: u64,
-    /// `None`: the setting was unset, so no flag provides it.
+    /// The values by name. `None` means that the setting was explicitly unset, so no flag supplies a default.
     pub values: BTreeMap<String, Option<String>>,
-    /// Oldest first.
+    /// The epochs of the history, oldest first.
     pub epochs: Vec<Epoch>,
 }
 
-/// The content of a log entry that changes them. Each one may be applied twice.
+/// The content of a log entry that changes the settings. Applying a change twice is harmless.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SettingChange {
@@ -57,21 +58,21 @@ pub enum SettingChange {
     Set {
         /// The setting's name.
         key: String,
-        /// Its new value; `None` unsets it.
+        /// The new value; `None` unsets it.
         value: Option<String>,
     },
     /// Sets a value unless the setting was ever set or unset.
     Default {
         /// The setting's name.
         key: String,
-        /// Its initial value.
+        /// The initial value.
         value: String,
     },
     /// Begins an epoch, if [`ClusterSettings::needs_epoch`].
     Epoch {
         /// The new epoch's random id.
         id: String,
-        /// The entry of the last recovery; 0: none.
+        /// The entry of the last recovery; 0 if there has been none.
         recovered: u64,
     },
 }
@@ -134,7 +135,7 @@ mod tests {
         assert_eq!(settings.values["k"].as_deref(), Some("a"));
         settings.apply(3, SettingChange::Set { key: "k".into(), value: None });
         settings.apply(4, default("b"));
-        // A restart replays it.
+        // A restart replays an old entry.
         settings.apply(2, SettingChange::Set { key: "k".into(), value: Some("old".into()) });
         assert_eq!((settings.index, &settings.values["k"]), (4, &None));
     }

@@ -9,7 +9,7 @@ pub struct UncertainPeriod {
     pub from: u64,
     /// The end of the period.
     pub to: u64,
-    /// Why its times are ambiguous.
+    /// Why the period's times are ambiguous.
     #[serde(flatten)]
     pub cause: Uncertainty,
 }
@@ -28,7 +28,7 @@ pub enum Uncertainty {
 }
 
 impl UncertainPeriod {
-    /// Adds it to a list, as part of an overlapping period with the same cause if there is one.
+    /// Adds this period to a list, or merges it into an overlapping period with the same cause.
     pub fn add_to(self, periods: &mut Vec<UncertainPeriod>) {
         let overlaps = |other: &&mut UncertainPeriod| {
             other.cause == self.cause && other.from <= self.to && self.from <= other.to

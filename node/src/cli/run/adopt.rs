@@ -9,18 +9,18 @@
 //! | 4 | a link to `DIR/db/NAME.db` | the same |
 //! | 5 | the same | the replicated database, and `FILE.before-quire` until `--undo` |
 //!
-//! Each step is one directory change or one transaction, so a kill between two steps loses nothing. If the next
-//! start finds the import before step 4, it rolls back and starts again; the database may then have the same
-//! content already. Step 2 precedes the copy: no app can open the old file any more, and the import detects those
-//! that still have it open.
+//! Each step is one directory change or one transaction, so a kill between two steps loses nothing. If the next start
+//! finds the import before step 4, it rolls back and starts again; the database may then have the same content already.
+//! Step 2 precedes the copy: no app can open the old file any more, and the import detects apps that still have it
+//! open.
 //!
-//! SQLite names the WAL and the journal after a link's target. So an app that opens `FILE` uses those of the
-//! replicated database.
+//! SQLite names the WAL and the journal after a link's target. So an app that opens `FILE` uses the replicated
+//! database's WAL.
 //!
-//! Many apps create their tables only if `FILE` is missing, and treat an empty database as corrupt. So if the
-//! database doesn't exist yet, the link dangles until the app creates it by opening `FILE`. Until then, a guard
-//! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program
-//! copies one there, the next start imports it.
+//! Many apps create their tables only if `FILE` is missing, and treat an empty database as corrupt. So if the database
+//! doesn't exist yet, the link dangles until the app creates it by opening `FILE`. Until then, a guard
+//! ([`creation::guard`]) keeps a SQLite without the extension from using an ordinary file there. If a program copies a
+//! database file there, the next start imports that file.
 
 use super::super::display::quoted;
 use super::paths::{AppPath, IMPORT_SUFFIX, LinkTarget, follow, name_of};
@@ -64,7 +64,7 @@ pub(super) struct Databases {
     directory: PathBuf,
     /// The node's lock file.
     lock: PathBuf,
-    /// The claim under which it writes.
+    /// The number of the claim under which connections write.
     claim: Option<u64>,
 }
 
@@ -75,7 +75,7 @@ impl Databases {
         Ok(Databases { directory, lock: data_dir.join("lock"), claim: claim() })
     }
 
-    /// A copy that writes under the app's claim, if it has one.
+    /// A clone that writes under the app's claim, if it has one.
     pub(super) fn with_claim(&self, claim: Option<u64>) -> Databases {
         Databases { claim: claim.or(self.claim), ..self.clone() }
     }
@@ -89,7 +89,7 @@ impl Databases {
         self.directory.join(format!("{name}.db"))
     }
 
-    /// The database that a file is a link to.
+    /// The name of the database that `file` links to, if any.
     pub(super) fn linked(&self, file: &Path) -> Option<String> {
         let target = std::fs::read_link(file).ok()?;
         let name = target.file_stem()?.to_str()?;
@@ -119,7 +119,8 @@ impl Databases {
         Ok(sql::open(Path::new(&uri), flags, gate)?)
     }
 
-    /// Waits while the node replicates offline changes to a database file, which takes as long as writing them.
+    /// Waits while the node replicates offline changes to a database file, which takes as long as a transaction of that
+    /// size.
     fn await_offline_changes(&self, database: &Path, stop: &Stop) -> anyhow::Result<()> {
         let mut is_reported = false;
         while let Err(ClientError::Refused(refusal)) = self.gate(database, true)
@@ -177,8 +178,8 @@ impl Databases {
         Ok(())
     }
 
-    /// Warns if a file links to another database than the named one, and once if it shares its database with
-    /// another file.
+    /// Warns if `file` links to a database other than `name`. Without `name`, warns once if another file links to the
+    /// same database.
     fn warn_if_shared(&self, file: &Path, database: &Path, name: Option<&str>) {
         let Some(found) = database.file_stem().and_then(OsStr::to_str) else { return };
         let target = LinkTarget { directory: &self.directory, name: found, file };
@@ -302,14 +303,14 @@ impl Databases {
     /// Guards the path of a database that the app will create.
     pub(super) fn guard(&self, database: &Path) -> anyhow::Result<()> {
         creation::guard(database).with_context(|| database.display().to_string())?;
-        // The node may have begun to create it for another app.
+        // The node may have begun to create the database for another app.
         if self.knows(database)? {
             creation::remove_guard(database)?;
         }
         Ok(())
     }
 
-    /// Copies a file's content into a database, unless that has the same content. The file stays in place.
+    /// Copies a file's content into a database, unless the database has that content already. The file stays in place.
     pub(super) fn fill(
         &self,
         source: &mut ImportSource,
@@ -338,7 +339,8 @@ impl Databases {
         if keeps_original { keep_original(file) } else { Ok(()) }
     }
 
-    /// Opens the database that a file is to be imported into. `None` if it has the file's content already.
+    /// Opens the database that a file is to be imported into. Returns `None` if the database has the file's content
+    /// already.
     fn open_for(
         &self,
         source: &mut ImportSource,
@@ -403,7 +405,7 @@ impl Databases {
     ) -> anyhow::Result<()> {
         let writer = || anyhow::Ok(sql::writer(database, Box::new(self.gate(database, false)?))?);
         let size = page_size(found)?;
-        // An app on another machine may be writing to it.
+        // An app on another machine may be writing to the database.
         let is_empty = || match has_content(found) {
             Ok(false) => Ok(()),
             _ => Err(LoadError::Refused(
@@ -413,7 +415,7 @@ impl Databases {
         let copied = if size == source.page_size {
             load::copy_if(&source.reader, writer()?, stop, is_empty)
         } else {
-            // The database existed, and was empty.
+            // The database already existed, empty, with a different page size.
             let staging =
                 tempfile::Builder::new().prefix(".quire-").tempdir_in(self.directory.join("../staging"))?;
             let converted = staging.path().join("converted");
@@ -498,8 +500,8 @@ impl Databases {
     }
 }
 
-/// Waits until the file of an imported database has more than its first page, as some programs check its size. A
-/// node of an earlier version doesn't checkpoint for that, so after one timeout, no import waits.
+/// Waits until the file of an imported database has more than its first page, as some programs check its size. Nodes of
+/// earlier versions don't checkpoint after an import, so after the first timeout, later imports don't wait.
 fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()> {
     static HAS_TIMED_OUT: AtomicBool = AtomicBool::new(false);
     let began = Instant::now();
@@ -510,7 +512,7 @@ fn await_checkpoint(database: &Path, page_size: PageSize) -> std::io::Result<()>
     Ok(())
 }
 
-/// Whether a file is one that an import or `--undo` leaves beside the app's.
+/// Whether an import or `--undo` creates files of this name beside the app's database file.
 pub(super) fn is_own_file(file: &Path) -> bool {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let name = ["-journal", "-wal", "-shm"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
@@ -535,7 +537,7 @@ fn write(from: &Connection, file: &Path, original: &Path) -> anyhow::Result<()> 
     Ok(File::open(file)?.sync_all()?)
 }
 
-/// Removes a file with its journal, WAL and wal-index, which must not be applied to the next file there.
+/// Removes a file with its journal, WAL and wal-index, which must not be applied to the next file at that path.
 pub(super) fn remove_with_journals(file: &Path) -> std::io::Result<()> {
     ["-journal", "-wal", "-shm", ""].iter().try_for_each(|end| remove_if_there(&beside(file, end)).map(drop))
 }
@@ -549,7 +551,7 @@ pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
     linked.with_context(|| format!("can't put a link to the database at {}", file.display()))
 }
 
-/// Moves an ordinary file that was created in a node's directory to the path of the link to it.
+/// Replaces `link` with its target `created`: an ordinary file that a program has created in the node's directory.
 fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
     let journal = ImportSource::hold(created)?.journal;
     let new = beside(link, ".quire-link");
@@ -561,7 +563,8 @@ fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Completes an import by keeping the original beside the link. That of an earlier import gets a number.
+/// Completes an import by keeping the original beside the link. The original from an earlier import gets a numeric
+/// suffix.
 fn keep_original(file: &Path) -> anyhow::Result<()> {
     let kept = beside(file, ORIGINAL_SUFFIX);
     if kept.exists() {
@@ -578,12 +581,13 @@ pub(super) fn roll_back(file: &Path) -> anyhow::Result<()> {
     let importing = beside(file, IMPORT_SUFFIX);
     let renamed = std::fs::rename(&importing, file).and_then(|()| sync_dir(file));
     renamed.with_context(|| format!("can't put {} back to {}", importing.display(), file.display()))?;
-    // If both were names of one file, renaming has changed nothing.
+    // If both paths were hard links to one file, the rename was a no-op.
     remove_if_there(&importing)?;
     Ok(())
 }
 
-/// Refuses an empty database where one was imported: that one was lost with its node, or dropped.
+/// Fails if the database is empty although a file was imported earlier: the imported data was lost with its node, or
+/// dropped.
 fn check_kept(file: &Path, has_content: bool) -> anyhow::Result<()> {
     let kept = beside(file, ORIGINAL_SUFFIX);
     if kept.exists() && !has_content {

@@ -25,12 +25,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// After this uptime, the restart backoff is reset.
 const BACKOFF_RESET_UPTIME: Duration = Duration::from_secs(10);
-/// The minimum time before a command that hands its app over requests the claim again. Standbys request it twice a
-/// second.
+/// After handing its app over, `quire run` waits at least this long before it requests the claim again. Standbys
+/// request it twice a second.
 pub(super) const HANDOVER_DELAY: Duration = Duration::from_secs(2);
 
 pub(super) struct App<'a> {
-    /// Its name in the cluster.
+    /// The app's name in the cluster.
     pub name: String,
     launcher: Launcher<'a>,
     restarts: bool,
@@ -39,13 +39,13 @@ pub(super) struct App<'a> {
     files: FileMonitor,
 }
 
-/// How a run of the app ended, with its restarts.
+/// Why [`App::run`] returned.
 pub(super) enum AppExit {
-    /// It exited with this status.
+    /// The app exited with this status.
     Ended(u8),
     /// The claim is lost, for this reason.
     Moved(String),
-    /// It failed, and needs a new claim to restart: only then are all the transactions that it sent decided.
+    /// The app failed, and needs a new claim to restart, which ensures that all its earlier transactions are decided.
     Failed {
         /// How long to leave the claim to other nodes.
         backoff: Duration,
@@ -59,7 +59,7 @@ pub(super) struct Restarts {
     backoff: Duration,
 }
 
-/// Returns once a claim is lost, if the app has one.
+/// Waits until the claim is lost, and returns the reason. Never returns if the app has no claim.
 async fn lost(claim: &mut Option<&mut ClaimRequest>) -> String {
     match claim {
         Some(claim) => claim.lost().await,
@@ -75,7 +75,7 @@ async fn sleep_until_some(time: Option<Instant>) {
     }
 }
 
-/// The name of the app in the cluster: as given, or that of its database, or of its program.
+/// The name of the app in the cluster: the value of `--single`, or else the name of its database or its program.
 fn name(args: &RunArgs) -> String {
     let stem = |path: &Path| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
     let given = args.single.clone().filter(|name| !name.is_empty());
@@ -104,7 +104,7 @@ impl<'a> App<'a> {
         report::start(socket, self.report.subscribe(), Banner::new(args, &config.data_dir)).await
     }
 
-    /// Runs the app, as long as it has its claim if it needs one.
+    /// Runs the app, with restarts, until it ends or loses its claim.
     pub(super) async fn run(
         &self,
         node: &mut NodeProcess,
@@ -134,7 +134,7 @@ impl<'a> App<'a> {
                 record(false, format!("lost its claim: {why}"));
                 return Ok(AppExit::Moved(why));
             }
-            // A command with a claim outlives its app's failure, as the cluster needs its node.
+            // With a claim, `quire run` keeps running after its app fails, as the cluster needs this node.
             if was_stopped || status.success() || !self.restarts && claim.is_none() {
                 return Ok(AppExit::Ended(exit_code(status)));
             }
@@ -177,7 +177,7 @@ impl<'a> App<'a> {
         loop {
             let app = child.id();
             let signal_app = |signal| {
-                // It may have just exited.
+                // The app may have just exited.
                 let _ = app.map(|pid| kill(Pid::from_raw(pid as i32), signal));
             };
             tokio::select! {

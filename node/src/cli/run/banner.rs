@@ -31,7 +31,7 @@ impl Banner {
         Banner { is_quiet: args.quiet, databases: Some(printable(&databases)), voters: 0 }
     }
 
-    /// The lines to print for a node's summary. `None` means a node too old to send one.
+    /// The lines to print for a node's summary. `summary` is `None` if the node is too old to send one.
     pub(super) fn update(&mut self, summary: Option<&NodeSummary>) -> Vec<String> {
         let mut lines = Vec::new();
         if self.is_quiet {

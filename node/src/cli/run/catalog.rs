@@ -19,11 +19,11 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-/// The suffix that turns a directory's name into its catalog's.
+/// A catalog's name is its directory's name with this suffix.
 pub(super) const SUFFIX: &str = ".dir";
 const VERSION: u32 = 1;
 const SCHEMA: &str = "CREATE TABLE databases(name TEXT PRIMARY KEY, path TEXT UNIQUE) WITHOUT ROWID";
-/// How long a change waits for others, and for a leader.
+/// How long a change waits for other writers, and for a leader.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The names of databases, by their relative paths.
@@ -66,7 +66,7 @@ impl Catalog {
         Ok(result)
     }
 
-    /// Waits until this node has applied all earlier commits. False if the cluster can't confirm that.
+    /// Waits until this node has applied all earlier commits. Returns false if the cluster can't confirm that.
     pub(super) fn catch_up(&self) -> bool {
         self.0.pragma_query(None, "quire_barrier", |_| Ok(())).is_ok()
     }

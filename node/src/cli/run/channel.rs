@@ -1,4 +1,4 @@
-//! This command's own gate connection, for its claim or its reports.
+//! The gate connection over which `quire run` holds its claim or sends its reports.
 
 use anyhow::{Context as _, bail};
 use bytes::{Buf, BytesMut};

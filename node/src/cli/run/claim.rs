@@ -1,4 +1,4 @@
-//! The connection to the node for an app's claim, which lasts as long as the connection.
+//! Requests an app's claim from the node. The claim is held for as long as the connection stays open.
 
 use super::channel::GateChannel;
 use anyhow::bail;
@@ -39,7 +39,7 @@ impl ClaimRequest {
         }
     }
 
-    /// Returns once the app may no longer run here, and why.
+    /// Waits until the claim is lost, and returns the reason.
     pub(super) async fn lost(&mut self) -> String {
         loop {
             match self.next().await {

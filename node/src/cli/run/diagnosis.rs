@@ -1,9 +1,9 @@
 //! Explains why an unsupervised app can't write: it opens a database with a SQLite that lacks the extension.
 //!
 //! Such a SQLite is refused by the node's locks, or by the guard of a database that doesn't exist yet
-//! ([`quire_node_engine::db::storage::creation::guard`]), and neither can report it. So inotify reports when a database is opened, and
-//! the app's processes are inspected then. The extension leaves a mark in its process for each database that it
-//! opens.
+//! ([`quire_node_engine::db::storage::creation::guard`]), and neither can report the refusal. So inotify reports when a
+//! database is opened, and the app's processes are inspected then. The extension leaves a mark in its process for each
+//! database that it opens.
 
 use super::procfs;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
@@ -17,18 +17,18 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::time::{Instant, sleep_until};
 
-/// The minimum interval between inspections. It grows by a quarter with each one, within these bounds.
+/// The minimum interval between inspections. It grows by a quarter with each inspection, within these bounds.
 const MIN_INTERVAL: Duration = Duration::from_millis(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What an app is expected to use.
+/// The databases and the extension that an app is expected to use.
 #[derive(Clone, Debug)]
 pub(super) struct Expectation {
     /// The directory of the node's databases.
     pub databases: PathBuf,
-    /// The app's databases in it.
+    /// The app's own databases in that directory.
     pub own: Vec<PathBuf>,
-    /// The extension that is known to leave marks.
+    /// The path of this version's extension, which is known to leave marks.
     pub extension: PathBuf,
     /// What the user can do about a SQLite without the extension.
     pub remedy: String,
@@ -46,7 +46,7 @@ impl AsRawFd for Events {
 pub(super) struct Diagnosis {
     /// `None` if there is nothing to diagnose, or the problem was reported.
     expectation: Option<Expectation>,
-    /// Without inotify, inspections are periodic.
+    /// Reports opened files. `None` if inotify is unavailable; inspections are then periodic.
     events: Option<AsyncFd<Events>>,
     /// The files of the app's databases that were opened, by any process.
     opened: BTreeSet<PathBuf>,
@@ -94,7 +94,7 @@ impl Diagnosis {
     fn read_events(&mut self) -> bool {
         let (Some(events), Some(expectation)) = (&self.events, &self.expectation) else { return false };
         let mut was_opened = false;
-        // The kernel bounds its queue.
+        // This loop ends, as the kernel's event queue is bounded.
         while let Ok(batch) = events.get_ref().0.read_events() {
             for event in batch {
                 let file = expectation.databases.join(event.name.unwrap_or_default());
@@ -115,8 +115,8 @@ impl Diagnosis {
         let Some(expectation) = &self.expectation else { return };
         let lacks_extension = |pid: u32| {
             let open = procfs::databases(pid, &expectation.databases);
-            // Read after the descriptors, as the mark is made before they are opened. An exiting process has no
-            // mappings.
+            // Read the mappings after the descriptors, as the extension leaves its mark before it opens a database. An
+            // exiting process has no mappings.
             let maps = std::fs::read(format!("/proc/{pid}/maps")).ok().filter(|maps| !maps.is_empty())?;
             let maps = String::from_utf8_lossy(&maps);
             let found = open.into_iter().find(|database| !expectation.is_met(&maps, database))?;
@@ -131,7 +131,7 @@ impl Diagnosis {
         }
     }
 
-    /// Called when the app has ended, perhaps before it could be inspected.
+    /// Runs a final check after the app has exited, as it may have exited before any inspection.
     pub(super) fn conclude(mut self, status: ExitStatus) {
         self.read_events();
         let Some(expectation) = &self.expectation else { return };
@@ -160,7 +160,7 @@ impl Expectation {
     /// Whether a process with these mappings has opened a database through the extension.
     fn is_met(&self, maps: &str, database: &Path) -> bool {
         let own = self.extension.to_string_lossy();
-        // A copy that the app bundles may be too old to leave marks.
+        // A copy of the extension that the app bundles may be too old to leave marks.
         is_marked_in(maps, database)
             || maps.lines().any(|line| line.contains("libquire_vfs") && !line.contains(&*own))
     }

@@ -35,7 +35,7 @@ use walkdir::{DirEntry, WalkDir};
 
 /// How often the catalog is checked for changes of other machines.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Consecutive failed checks that aren't reported, as the node may only be restarting.
+/// How many consecutive polls may fail without a warning, as the node may only be restarting.
 const MAX_SILENT_FAILURES: u32 = 50;
 /// The longest name of a directory, which leaves space for its databases' names.
 const MAX_NAME_LEN: usize = 32;
@@ -46,17 +46,17 @@ pub(super) struct AppDirectory {
     root: PathBuf,
     name: String,
     ignored: Ignored,
-    /// Paths below the root that it doesn't manage: the node's directory, and the files of `--db`.
+    /// Paths below the root that are not managed: the node's directory, and the files of `--db`.
     excluded: Vec<PathBuf>,
     databases: Databases,
     links: Mutex<Links>,
 }
 
-/// The links on this machine. Its lock orders their changes.
+/// The links on this machine. The mutex around this struct serializes changes to them.
 #[derive(Default)]
 struct Links {
     layout: Layout,
-    /// A connection that reads the catalog, and the version that `layout` has.
+    /// A connection that reads the catalog, and the catalog version that `layout` reflects.
     reader: Option<(Catalog, Option<i64>)>,
 }
 
@@ -73,7 +73,7 @@ impl AppDirectory {
                 .trim_matches(['.', '-'])
                 .to_owned()
         };
-        // With `--db`, `--name` is that file's.
+        // With `--db`, `--name` applies to that file, not to the directory.
         let given = args.name.clone().filter(|_| args.db.is_empty());
         let may_share = given.is_some() || args.undo;
         let name = given.unwrap_or_else(own);
@@ -112,7 +112,7 @@ impl AppDirectory {
         self.databases.with_claim(claim).connect(&name).and_then(Catalog::new).context(name)
     }
 
-    /// Imports the existing databases, and creates the links in the catalog.
+    /// Imports the existing databases, and creates the links that the catalog lists.
     pub(super) fn prepare(&self, stop: &Stop) -> anyhow::Result<()> {
         let catalog = self.catalog(None)?;
         if !catalog.catch_up() {
@@ -188,13 +188,13 @@ impl AppDirectory {
     ) -> anyhow::Result<Option<String>> {
         let name = self.databases.resume(link, database, stop)?;
         if catalog.has(&name)? {
-            // It was dropped, and the app will create it again.
+            // If the database was dropped, the app will create it again.
             if !side_path(database).exists() && !self.databases.knows(database)? {
                 self.databases.guard(database)?;
             }
             return Ok(Some(name));
         }
-        // An earlier `--db` has made it.
+        // An earlier run with `--db` has created the link.
         if self.databases.knows(database)? {
             let path = self.relative(link);
             let added = catalog.write(|| Ok(catalog.set(&name, Some(path))?));
@@ -203,7 +203,7 @@ impl AppDirectory {
         self.check_foreign(&name).map(|()| None)
     }
 
-    /// Refuses a link to a database that the cluster doesn't have, if its name is one of this directory's.
+    /// Refuses a link to a database that the cluster doesn't have, if the database's name has this directory's prefix.
     fn check_foreign(&self, name: &str) -> anyhow::Result<()> {
         ensure!(
             !name.starts_with(&format!("{}.", self.name)),
@@ -316,7 +316,7 @@ impl AppDirectory {
     }
 
     /// Adds a database to the catalog, without a path: other machines must not find it before it has its content.
-    /// Returns its name. To be called in a transaction.
+    /// Returns the database's name. Must be called in a transaction.
     fn add(&self, catalog: &Catalog, path: &Path) -> anyhow::Result<String> {
         let base = base_name(&self.name, self.relative(path));
         let mut name = base.clone();
@@ -330,7 +330,8 @@ impl AppDirectory {
         Ok(name)
     }
 
-    /// The name of the database at a path. If there is none, the path is assigned to the one that `new` names.
+    /// Returns the name of the database at `path`. If there is none, assigns the path to the database that `new`
+    /// returns.
     fn publish(
         &self,
         catalog: &Catalog,
@@ -359,7 +360,7 @@ impl AppDirectory {
             let own = known.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
             databases.fill(source, file, &own, stop)?;
             let name = self.publish(catalog, file, || Ok(own.clone()))?;
-            // Another machine was faster, perhaps with the same file.
+            // Another machine has published this path first, perhaps with the same file.
             if name != own {
                 databases.fill(source, file, &name, stop)?;
             }
@@ -401,7 +402,7 @@ impl AppDirectory {
 
     fn replicate_file(&self, path: &Path, claim: Option<u64>) -> anyhow::Result<()> {
         let mut links = lock(&self.links);
-        // Another thread or machine may have been faster.
+        // Another thread or machine may have replicated the file already.
         if self.databases.linked(path).is_some() {
             return Ok(());
         }
@@ -422,7 +423,7 @@ impl AppDirectory {
     }
 
     /// Runs an operation at these paths. If it renames an ordinary database over a replicated one, the content is
-    /// imported first, so that all machines have one or the other at any time.
+    /// imported first, so that all machines have either the old or the new database at any time.
     fn run_change(
         &self,
         paths: &[PathBuf],
@@ -463,7 +464,7 @@ impl AppDirectory {
             let is_affected =
                 |path: &Path| paths.iter().any(|changed| self.root.join(path).starts_with(changed));
             (deleted, *layout) = std::mem::take(layout).into_iter().partition(|(path, _)| is_affected(path));
-            // A copy of a link doesn't take the database from its path.
+            // Copying a link doesn't change the database's path in the catalog.
             let mut moved: Layout = paths.iter().flat_map(|path| self.links_at(path)).collect();
             moved.retain(|_, name| !layout.values().any(|other| other == name));
             layout.extend(moved.clone());
@@ -534,12 +535,12 @@ fn create_parents(path: &Path) -> io::Result<()> {
     create_parents(parent)?;
     let template = parent.parent().unwrap_or(parent).metadata()?;
     std::fs::create_dir_all(parent)?;
-    // Only root may change the owner; any other user is the app's.
+    // Only root may change the owner; otherwise the app runs as this user anyway.
     let _ = chown(parent, Some(template.uid()), Some(template.gid()));
     std::fs::set_permissions(parent, template.permissions())
 }
 
-/// The name for a new database, unless that is taken: `data.users-ann` for `users/ann.db` in `data`.
+/// The preferred name for a new database: `data.users-ann` for `users/ann.db` in `data`.
 fn base_name(directory: &str, path: &Path) -> String {
     let mut name =
         format!("{directory}.{}", sanitize(&path.with_extension("").to_string_lossy()).replace('.', "-"));

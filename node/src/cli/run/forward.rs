@@ -1,6 +1,6 @@
-//! An address on every node that reaches the app, wherever it runs. The command that runs the app connects clients
-//! to it, and passes their addresses on. A standby forwards connections to that command ([`hop`]), which never
-//! forwards them again, so none can loop while the app moves.
+//! An address on every node that reaches the app, wherever it runs. The active `quire run` connects clients to the app,
+//! and passes their addresses on. A standby forwards connections to the active `quire run` ([`hop`]), which never
+//! forwards them again, so no connection can loop while the app moves.
 
 mod hop;
 mod http;
@@ -19,11 +19,11 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
 const MAX_CONNECTIONS: usize = 4096;
-/// Timeout of a client's first bytes.
+/// How long to wait for a client's first bytes.
 const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a connection waits while the app moves or starts.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout of a connection to another node, and of sending a refusal.
+/// Timeout for connecting to the app or another node, and for sending a 503 response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
 const UNAVAILABLE_RESPONSE: &[u8] =
@@ -35,7 +35,7 @@ const UNAVAILABLE_RESPONSE: &[u8] =
 pub(super) enum AppLocation {
     Nowhere,
     Here,
-    /// On another node, whose command listens at this address.
+    /// On another node, whose `quire run` listens at this address.
     There(String),
 }
 
@@ -54,7 +54,7 @@ struct Target {
     seen_as: &'static str,
 }
 
-/// Who has connected.
+/// The kind of peer that has connected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Caller {
     Client,
@@ -89,7 +89,7 @@ impl Forwarder {
         self.listener.local_addr()
     }
 
-    /// What the user has to know about the addresses that the app sees.
+    /// A warning for the user if the app doesn't see its clients' real addresses.
     pub(super) fn warning(&self) -> Option<String> {
         let remedy = match self.target.mode {
             ClientAddress::ProxyProtocol => return None,
@@ -129,7 +129,7 @@ impl Target {
         let mut endpoints = Endpoints::of(&client)?;
         let caller = timeout(FIRST_BYTES_TIMEOUT, identify(&mut client)).await??;
         let Ok((mut next, location)) = timeout(MOVE_TIMEOUT, self.connect(caller, endpoints)).await else {
-            // A standby that waits for its nonce responds to its client itself.
+            // A standby that gets no nonce sends the 503 response to its client itself.
             return if caller == Caller::Standby { Ok(()) } else { refuse(client).await };
         };
         if caller == Caller::Standby {
@@ -144,7 +144,8 @@ impl Target {
         };
         tokio::select! {
             relayed = relay => relayed,
-            // A machine without power closes no connection. So this side does, and the client can connect again.
+            // A machine without power closes no connection. So close this side when the app moves, and the client can
+            // reconnect.
             () = self.moved(&location) => Ok(()),
         }
     }
@@ -176,7 +177,7 @@ impl Target {
         }
     }
 
-    /// Connects to the app, or to the command that runs it, as soon as that is possible.
+    /// Connects to the app, or to the active `quire run`. Retries until it succeeds.
     async fn connect(&self, caller: Caller, endpoints: Endpoints) -> (TcpStream, AppLocation) {
         loop {
             let location = self.location.borrow().clone();
@@ -202,7 +203,7 @@ impl Target {
         }
     }
 
-    /// Connects to another command. No client data is sent before that command has reached the app.
+    /// Connects to the active `quire run`. No client data is sent before that process has reached the app.
     async fn hop(&self, address: &str, endpoints: Endpoints) -> io::Result<TcpStream> {
         let mut stream = dial(address).await?;
         stream.write_all(PREAMBLE_2).await?;

@@ -27,7 +27,7 @@ const FILES: [(&str, &str); 5] = [
 ];
 /// Prefixes of the names of programs that load one of the hooks.
 const RUNTIMES: [&str; 6] = ["python", "pypy", "node", "ruby", "perl", "php"];
-/// Exact names of such programs.
+/// Exact names of other programs that load one of the hooks.
 const OTHER_RUNTIMES: [&str; 3] = ["java", "R", "Rscript"];
 /// Text in every program that contains SQLite or is linked with the system's.
 const SQLITE_MARKERS: [&[u8]; 2] = [b"SQLite format 3\0", b"libsqlite3.so"];
@@ -83,13 +83,13 @@ pub(super) fn install(directory: &Path) -> anyhow::Result<Vec<Variable>> {
     if !agent.contains(['=', '"']) {
         variables.push(("JAVA_TOOL_OPTIONS", append("JAVA_TOOL_OPTIONS", format!("\"-agentpath:{agent}\""))));
     }
-    // The hook runs it.
+    // The R hook runs the user's own profile.
     variables.extend(given.map(|given| ("QUIRE_R_PROFILE", given)));
     Ok(variables)
 }
 
-/// The directories that PHP scans for settings; an empty entry stands for its default. Those of an outer `quire
-/// run` are removed, as PHP would load the extension twice.
+/// The directories that PHP scans for settings; an empty entry stands for its default. Entries added by an outer
+/// `quire run` are removed, as PHP would load the extension twice.
 fn php_scan_dirs(own: &Path) -> OsString {
     let given = std::env::var_os("PHP_INI_SCAN_DIR").unwrap_or_default();
     let is_other =
@@ -99,7 +99,7 @@ fn php_scan_dirs(own: &Path) -> OsString {
     OsString::from_vec(all.join(&b':'))
 }
 
-/// Two parts of a variable's value, one of which may be empty.
+/// Joins two parts of a variable's value, skipping an empty part.
 fn joined(parts: [OsString; 2], separator: &str) -> OsString {
     let parts: Vec<OsString> = parts.into_iter().filter(|part| !part.is_empty()).collect();
     parts.join(OsStr::new(separator))
@@ -150,17 +150,17 @@ fn executable(program: &Path) -> Option<PathBuf> {
 /// How a program's writes reach the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum WriteMode {
-    /// Its runtime loads the extension, it is one of Quire's own commands, or it shares the supervisor of an outer
-    /// `quire run`.
+    /// The program's runtime loads the extension, or the program is one of Quire's own commands, or it shares the
+    /// supervisor of an outer `quire run`.
     Direct,
     /// Through a supervisor: for programs that bundle SQLite, and those that start other programs.
     Supervisor,
-    /// Through the extension, which the program must load itself, for this reason.
+    /// Through the extension, which the program must load itself. The string says why no supervisor can be used.
     Extension(String),
 }
 
-/// Chooses a program's write mode; for a script, by its interpreter. One that `is_single` has a claim, which only
-/// its own supervisor knows.
+/// Chooses a program's write mode; for a script, by its interpreter. With `is_single`, the program can't share an outer
+/// supervisor, which doesn't know its claim.
 pub(super) fn write_mode(program: &Path, is_single: bool) -> WriteMode {
     let own = std::env::current_exe().ok();
     let Some(executable) = executable(program).filter(|executable| executable.canonicalize().ok() != own)
@@ -176,8 +176,8 @@ pub(super) fn write_mode(program: &Path, is_single: bool) -> WriteMode {
     supervisor::check().map_or_else(|why| WriteMode::Extension(why.to_string()), |()| WriteMode::Supervisor)
 }
 
-/// The write mode of a program that needs a supervisor because of `flag`. `is_own`: it can't share that of an outer
-/// `quire run`.
+/// The write mode of a program that needs a supervisor because of `flag`. With `needs_own`, the program can't share the
+/// supervisor of an outer `quire run`.
 pub(super) fn supervised(flag: &str, is_own: bool) -> anyhow::Result<WriteMode> {
     if !is_own && std::env::var_os(supervisor::SUPERVISED).is_some() {
         return Ok(WriteMode::Direct);
@@ -205,7 +205,8 @@ fn is_32_bit(program: &Path) -> bool {
     File::open(program).and_then(|mut file| file.read_exact(&mut head)).is_ok() && head == *b"\x7fELF\x01"
 }
 
-/// The C library that the extension of a program must be for. A static program may start others.
+/// The C library that the extension must be built for. A static program gets this machine's, as it may start other
+/// programs.
 pub(super) fn libc(program: &Path) -> Libc {
     executable(program).and_then(|program| libc::of(&program)).unwrap_or_else(libc::of_this_machine)
 }
@@ -245,8 +246,9 @@ fn unpack_shared(libc: Libc) -> Option<PathBuf> {
     is_world_accessible(&path).then_some(path)
 }
 
-/// Unpacks the extension into the user's cache directory, or else the node's directory. An app of root may start
-/// processes of other users, as web servers do, and a runtime doesn't start if it can't read its hook.
+/// Unpacks the extension into the user's cache directory, or else the node's directory. Root uses a shared directory if
+/// other users can't read its cache: the app may start processes as other users, as web servers do, and a runtime
+/// doesn't start if it can't read its hook.
 pub(super) fn unpack(data_dir: &Path, libc: Libc) -> anyhow::Result<PathBuf> {
     let own = extension::unpack(None, libc);
     if geteuid().is_root()
@@ -275,7 +277,7 @@ mod tests {
             std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
             path
         };
-        // Across the boundary of two chunks.
+        // The marker spans two chunks.
         let built_in = [vec![b'x'; (1 << 20) - 5], SQLITE_MARKERS[0].to_vec()].concat();
         let app = program("app", &built_in);
         assert!(is_out_of_reach(&app));

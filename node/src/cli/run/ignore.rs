@@ -1,7 +1,8 @@
 //! The patterns of `--ignore`: paths that belong to one machine.
 //!
-//! As in `.gitignore`, a pattern that matches a directory covers everything below it, and `*` doesn't cross a
-//! `/`. A pattern that begins with `/` or `./` is anchored there; any other one matches at any depth.
+//! As in `.gitignore`, a pattern that matches a directory covers everything below it, and `*` doesn't cross a `/`. A
+//! pattern that begins with `/` or `./` is anchored at the root or the working directory; any other pattern matches at
+//! any depth.
 
 use anyhow::Context as _;
 use glob::{MatchOptions, Pattern};

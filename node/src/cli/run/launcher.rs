@@ -27,7 +27,7 @@ pub(super) struct Launcher<'a> {
     program: PathBuf,
     /// How the app's writes reach the node.
     write_mode: WriteMode,
-    /// The links to its databases.
+    /// The links to the app's databases.
     links: Vec<PathBuf>,
     environment: Vec<(&'static str, OsString)>,
     directory: Option<Arc<AppDirectory>>,
@@ -58,7 +58,7 @@ impl<'a> Launcher<'a> {
         if !args.supervise {
             environment.extend(hooks::install(unpacked.parent().context("the extension has no directory")?)?);
         }
-        // A path with a colon can't be listed.
+        // The list is colon-separated, so paths with a colon are omitted.
         let listed = links.iter().filter(|link| std::env::join_paths([link]).is_ok());
         environment.push((LINKS_VARIABLE, std::env::join_paths(listed)?));
         let shown = program.display();
@@ -123,7 +123,7 @@ impl<'a> Launcher<'a> {
         Ok(child)
     }
 
-    /// Watches one run of the app for databases that it opens in a way that can't write.
+    /// Watches one run of the app for databases that it opens without the extension, and so can't write.
     pub(super) fn diagnosis(&self) -> Diagnosis {
         let is_supervised = self.write_mode == WriteMode::Supervisor
             || self.write_mode == WriteMode::Direct && std::env::var_os(supervisor::SUPERVISED).is_some();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// A state is reported once two polls in a row have found it.
+/// How often the paths are polled. A state is reported once two consecutive polls have found it.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What an app's path resolves to.
@@ -53,7 +53,7 @@ impl LinkMonitor {
         LinkMonitor(files.iter().filter_map(watched).collect())
     }
 
-    /// Polls the paths until it is dropped.
+    /// Polls the paths until the future is dropped.
     pub(super) async fn run(mut self) {
         loop {
             sleep(POLL_INTERVAL).await;

@@ -1,4 +1,4 @@
-//! `quire run`: an app on a node, for as long as the app runs.
+//! `quire run`: runs an app, and keeps a node running for as long as the app runs.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -93,10 +93,10 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     code.map(ExitCode::from)
 }
 
-/// Executes the app so that it dies with `quire run`, however that exits. So it never runs beside the next instance
-/// that a service manager starts.
+/// Executes the app so that it dies with `quire run`, however `quire run` exits. So the app never runs beside the next
+/// instance that a service manager starts.
 pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
-    // An app with a claim must not outlive it, even if it ignores SIGTERM.
+    // An app with a claim must not outlive `quire run`, even if it ignores SIGTERM.
     let is_single = std::env::var_os(CLAIM_VARIABLE).is_some();
     // A supervised app can't run without its supervisor.
     let is_supervised = supervisor::attach()?;

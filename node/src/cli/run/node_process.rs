@@ -1,11 +1,12 @@
 //! Keeps a node running on a data directory while the app runs.
 //!
-//! If a node already runs there, it is used as it is. Otherwise this command starts one as a child process, and
-//! stops it gracefully after the app. Several `quire run` share a node: the one that started it holds
-//! `DIR/run.lock`, and when that one exits, the next one to get the lock starts a new node. The other apps keep
-//! running meanwhile, as in any restart.
+//! If a node already runs there, it is used as it is. Otherwise this command starts one as a child process, and stops
+//! it gracefully after the app. Several `quire run` processes can share a node. The process that started it holds
+//! `DIR/run.lock`; when that process exits, the next to get the lock starts a new node. The other apps keep running
+//! meanwhile, as in any restart.
 //!
-//! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for it.
+//! Only the directory's owner, such as a service's user, may start a node. For other users, this command waits for the
+//! owner's node.
 
 use super::systemd;
 use anyhow::{Context as _, anyhow, bail};
@@ -40,21 +41,21 @@ pub(super) const MIN_RESTART_BACKOFF: Duration = Duration::from_millis(200);
 pub(super) const MAX_RESTART_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a node may take to stop, which must cover its checkpoints and syncing its log.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Advice for the user.
+/// The message that is printed while the cluster has no quorum.
 pub(super) const NO_MAJORITY: &str = "waiting for the cluster: a majority of its nodes has to run. Start this command, or \
                                       `quire node`, on the other machines, too";
 /// Log filter of the node: its warnings and errors. The node itself reports why Raft has stopped.
 const LOG_FILTER: &str = "warn,openraft=off";
 
-/// Who runs the node.
+/// Which process runs the node.
 enum Node {
-    /// This command runs it, and reads its state from this socket.
+    /// This command runs the node, and reads its state from this socket.
     Child(Box<Child>, UnixDatagram),
-    /// It has exited, and will be restarted at this time.
+    /// The node has exited, and will be restarted at this time.
     Exited(Instant),
-    /// Another `quire run` has started it.
+    /// Another `quire run` has started the node.
     Shared,
-    /// It runs as a service, or another user has to start it.
+    /// The node runs as a service, or another user has to start it.
     Foreign,
 }
 
@@ -73,7 +74,7 @@ fn other_owner(directory: &Path) -> Option<String> {
     (!is_own).then(|| name_of(owner))
 }
 
-/// How this user can get access to the node's databases.
+/// Advice on how this user can get access to the node's databases.
 fn access_advice(directory: &Path) -> String {
     let group = directory.join("db").metadata().ok().filter(|found| found.mode() & 0o070 == 0o070);
     let group = group.and_then(|found| Group::from_gid(Gid::from_raw(found.gid())).ok().flatten());
@@ -114,7 +115,7 @@ impl NodeProcess {
         }
     }
 
-    /// Finds or starts the node of the data directory, and waits until it serves. Unless `needs_leader`, it stops
+    /// Finds or starts the node of the data directory, and waits until it serves. Unless `needs_leader` is set, stops
     /// waiting for a leader after a timeout, as apps can read without one.
     pub(super) async fn start(&mut self, needs_leader: bool) -> anyhow::Result<()> {
         if let Some(owner) = other_owner(&self.dir) {
@@ -245,7 +246,7 @@ impl NodeProcess {
         }
     }
 
-    /// Keeps the node running, and returns the error that ends that. Cancel safe.
+    /// Keeps the node running. Returns only when that fails, with the error. Cancel safe.
     pub(super) async fn keep_running(&mut self) -> anyhow::Error {
         loop {
             match &mut self.node {
@@ -281,7 +282,7 @@ impl NodeProcess {
         }
     }
 
-    /// The node's process, if it is this command's.
+    /// The node's process id, if this command started the node.
     pub(super) fn pid(&self) -> Option<u32> {
         match &self.node {
             Node::Child(child, _) => child.id(),

@@ -9,7 +9,7 @@ use nix::unistd::{Pid, getpgid, getpgrp};
 use std::collections::BTreeSet;
 use tokio::signal::unix::{self, SignalKind, signal};
 
-/// Most processes that a message names.
+/// Maximum number of processes that a message names.
 const MAX_NAMED: usize = 3;
 
 /// The running orphans.
@@ -83,7 +83,7 @@ impl Orphans {
         self.signalled.clone_from(&self.all);
     }
 
-    /// Their names for a message, if there are any.
+    /// The orphans' names, formatted for a message.
     pub(super) fn names(&self) -> String {
         let names: Vec<String> = self.pids().take(MAX_NAMED).map(|pid| process(pid).to_string()).collect();
         match self.all.len() - names.len() {

@@ -25,13 +25,13 @@ use std::time::{Duration, Instant};
 
 /// The suffix of the app's file while it is imported.
 pub(super) const IMPORT_SUFFIX: &str = ".quire-import";
-/// Most links to follow, as links can form a cycle.
+/// Maximum number of links to follow, as links can form a cycle.
 const MAX_LINKS: usize = 40;
 /// How long to wait for another process that records a path.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay between attempts to get that lock.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// What comes between a database's name and the hash of the path in the name of a record.
+/// Separates the database's name from the path's hash in a record's file name.
 const RECORD_INFIX: &str = ".used-by-";
 
 pub(in crate::cli) enum AppPath {
@@ -98,7 +98,7 @@ pub(super) struct LinkTarget<'a> {
     /// The directory of the node's databases.
     pub directory: &'a Path,
     pub name: &'a str,
-    /// The app's file, whose directory's path has no links.
+    /// The app's file. The path of its parent directory is canonical.
     pub file: &'a Path,
 }
 
@@ -122,8 +122,8 @@ impl LinkTarget<'_> {
         records.filter_map(|record| std::fs::read_link(record.path()).ok()).collect()
     }
 
-    /// Files of the same name in the sibling directories of the app's, which versions without records may have
-    /// linked here. Mount points are skipped, as their server may be down.
+    /// Files of the same name in the siblings of the app's directory, which versions without records may have linked to
+    /// this database. Mount points are skipped, as their server may be down.
     fn sibling_files(&self) -> Vec<PathBuf> {
         let (Some(name), Some(own)) = (self.file.file_name(), self.file.parent()) else { return Vec::new() };
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -152,7 +152,7 @@ impl LinkTarget<'_> {
         self.directory.join(format!("{}.db", self.name))
     }
 
-    /// Refuses a database that another app of this machine has.
+    /// Fails if another app on this machine uses the database.
     pub(super) fn check_free(&self) -> anyhow::Result<()> {
         let Some(other) = self.other() else { return Ok(()) };
         let app = self.file.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
@@ -190,7 +190,8 @@ impl LinkTarget<'_> {
         }
     }
 
-    /// Returns whether the record is new. If it can't be written, the app runs anyway.
+    /// Records that the file links to the database, and returns whether the record is new. If the record can't be
+    /// written, the app runs anyway.
     pub(super) fn record(&self) -> bool {
         let hash = hex(&digest(&SHA256, self.file.as_os_str().as_bytes()).as_ref()[..8]);
         symlink(self.file, self.directory.join(format!(".{}{RECORD_INFIX}{hash}", self.name))).is_ok()
@@ -214,7 +215,7 @@ mod tests {
         let target = |file| LinkTarget { directory: &directory, name: "db", file };
         assert_eq!(target(&blog).other(), None);
 
-        // One that a version without records has linked.
+        // A link made by a version without records.
         symlink(directory.join("db.db"), &shop).unwrap();
         assert_eq!(target(&blog).other(), Some(shop.clone()));
         assert_eq!(target(&shop).other(), None);
@@ -225,11 +226,11 @@ mod tests {
         assert!(message.contains("--name blog,") && message.contains("--name db"), "{message}");
         assert!(target(&blog).claim(false).is_err());
 
-        // In the middle of its import.
+        // The shop's file is being imported.
         std::fs::remove_file(&shop).unwrap();
         symlink("db.sqlite3.quire-import/db", &shop).unwrap();
         assert_eq!(target(&blog).other(), Some(shop.clone()));
-        // An ordinary file again.
+        // The shop's file is an ordinary file again.
         std::fs::remove_file(&shop).unwrap();
         std::fs::write(&shop, "").unwrap();
         assert_eq!(target(&blog).other(), None);

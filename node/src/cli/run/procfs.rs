@@ -44,7 +44,7 @@ fn all() -> impl Iterator<Item = u32> {
     entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok())
 }
 
-/// The processes that have a file open, other than this one and those that also have `except` open.
+/// The processes that have a file open, except this process and any that also have `except` open.
 pub(super) fn users(file: &Metadata, except: Option<&Metadata>) -> Vec<FileUser> {
     all()
         .filter(|&pid| pid != std::process::id() && has_open(pid, file))
@@ -103,7 +103,7 @@ mod tests {
         assert_eq!(users(&metadata, None), []);
         let mut cat = Command::new("cat").stdin(Stdio::piped()).stdout(file).spawn().unwrap();
         let expected = FileUser { pid: cat.id(), name: "cat".into() };
-        // The child may not have become cat yet.
+        // The child may not have executed `cat` yet.
         while process(cat.id()) != expected {
             std::thread::yield_now();
         }

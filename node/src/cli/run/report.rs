@@ -1,5 +1,5 @@
-//! Keeps the node informed of the app, and this command of the node ([`quire_node_core::apps`]). The app never depends on
-//! it: the node may be restarting, or of a version that refuses reports.
+//! Sends the app's state to the node, and receives the node's summary ([`quire_node_core::apps`]). The app never
+//! depends on this exchange: the node may be restarting, or of a version that refuses reports.
 
 use super::banner::Banner;
 use super::channel::GateChannel;
@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 /// How often the summary is refreshed, or the connection retried, while the report doesn't change.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long the app's start waits for the first response. A later one still prints the banner.
+/// How long the app's start waits for the first response. A late response still prints the banner.
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The node's last summary, if it has sent one.
@@ -48,7 +48,7 @@ impl Reporter {
 
     /// Serves one connection.
     async fn exchange(&mut self) -> anyhow::Result<()> {
-        // Empty, as a first message must be short.
+        // The first report is empty, as a connection's first message must be short.
         let mut channel = GateChannel::open(&self.socket, &Request::Report(String::new())).await?;
         let mut is_first = true;
         loop {
@@ -67,7 +67,7 @@ impl Reporter {
         }
     }
 
-    /// Waits until the next report is due. False if there will be none.
+    /// Waits until the next report is due. Returns false if the report's sender was dropped.
     async fn wait(&mut self) -> bool {
         !matches!(timeout(POLL_INTERVAL, self.report.changed()).await, Ok(Err(_)))
     }

@@ -1,9 +1,9 @@
-//! `quire run --single`: the app runs on one node of the cluster at a time. The commands on the other nodes
-//! stand by. When the node fails or the command ends, one of them starts the app.
+//! `quire run --single`: the app runs on one node of the cluster at a time. The `quire run` commands on the other nodes
+//! stand by. When the active node fails or its command exits, a standby starts the app.
 //!
-//! The leader decides which command runs it ([`quire_node_core::claim`]). A command that loses its claim stops its app,
-//! which by then can't write any more, and stands by again. So does one whose app fails: at once, or with
-//! `--restart` when the app is crash-looping. It requests the claim again after a backoff, during which another
+//! The leader decides which command runs the app ([`quire_node_core::claim`]). A command that loses its claim stops its
+//! app, which by then can't write any more, and stands by again. A command whose app fails also stands by: at once, or
+//! with `--restart` when the app is crash-looping. It requests the claim again after a backoff, during which another
 //! node can take over.
 
 use super::app::{App, AppExit, HANDOVER_DELAY, Restarts};
@@ -34,7 +34,7 @@ const MAX_SILENT_FAILURES: u64 = 25;
 struct Single<'a> {
     name: String,
     socket: PathBuf,
-    /// Where other nodes reach the app through this one.
+    /// Where other nodes reach the app through this node.
     address: String,
     location: watch::Sender<AppLocation>,
     args: &'a RunArgs,
@@ -106,8 +106,8 @@ impl Single<'_> {
         }
     }
 
-    /// Waits until the app may run here, and a backoff has passed. It requests the claim early in the backoff, as
-    /// it doesn't know until then where to forward connections.
+    /// Waits until the app may run here, and a backoff has passed. The claim is requested early in the backoff, as only
+    /// the response shows where to forward connections.
     async fn stand_by_after(&self, backoff: Duration) -> anyhow::Result<ClaimRequest> {
         let restart = Instant::now() + backoff;
         sleep(backoff.min(HANDOVER_DELAY)).await;

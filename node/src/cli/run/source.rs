@@ -83,14 +83,14 @@ pub(super) struct ImportSource {
     pub file: Metadata,
     /// The file's original journal mode.
     pub journal: String,
-    /// Dropped after `reader`.
+    /// The connection that holds the write lock. It is dropped after `reader`.
     _lock: Connection,
     _registered: Locked,
 }
 
 impl ImportSource {
-    /// Runs a function while a file is locked and has no WAL. If the file is then at its path, or kept beside it,
-    /// it gets its journal mode back.
+    /// Runs a function while a file is locked and has no WAL. Afterwards, restores the file's journal mode if the file
+    /// is still at its path or is kept as the original.
     pub(super) fn with<T>(
         path: &Path,
         run: impl FnOnce(&mut ImportSource) -> anyhow::Result<T>,
@@ -117,7 +117,7 @@ impl ImportSource {
             let lock = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
             lock.busy_timeout(BUSY_TIMEOUT)?;
             let journal = journal(&lock)?;
-            // Checkpoints and removes a WAL. This fails while others have it open.
+            // Checkpoints and removes a WAL. This fails while other processes have the file open.
             lock.pragma_update(None, "journal_mode", "DELETE")?;
             lock.execute_batch("BEGIN IMMEDIATE")?;
             Ok((Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?, lock, journal))
@@ -130,7 +130,7 @@ impl ImportSource {
             }
             _ => error.into(),
         })?;
-        // The checkpoint may have changed its size.
+        // The checkpoint may have changed the file's size.
         let file = path.metadata()?;
         Ok(ImportSource {
             page_size: page_size(&reader)?,

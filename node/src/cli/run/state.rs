@@ -1,4 +1,4 @@
-//! The state of one run of the app: why it ends, and what happens to its orphans. Decisions without I/O.
+//! The state of one run of the app: why it ends, and what happens to its orphans. This module does no I/O.
 //!
 //! | the app | its orphans |
 //! |---|---|
@@ -40,8 +40,8 @@ pub(super) struct RunState {
 }
 
 impl RunState {
-    /// Records a signal. Returns whether it must stop the orphans too; background processes ignore the terminal's
-    /// SIGHUP.
+    /// Records a signal. Returns whether the signal must stop the orphans too; background processes ignore the
+    /// terminal's SIGHUP.
     pub(super) fn record_signal(&mut self, signal: Signal) -> bool {
         let is_stop = is_stop_signal(signal) && (self.status.is_none() || signal != Signal::SIGHUP);
         if is_stop {

@@ -5,9 +5,9 @@
 //! | `LISTEN_PID`, `WATCHDOG_PID` | the process that the sockets, or the watchdog, are for | its own process id (`sd_listen_fds(3)`) |
 //! | `NOTIFY_SOCKET` | where a service reports that it is ready | a socket of this command, which relays the notifications |
 //!
-//! By default, a service manager accepts notifications only from a service's main process, which is this command.
-//! So it relays them as its own, with their file descriptors. `MAINPID` is removed: this command must remain the
-//! one that is signalled, to stop the node gracefully.
+//! By default, a service manager accepts notifications only from a service's main process, which is this command. So
+//! this command relays the app's notifications as its own, with their file descriptors. `MAINPID` is removed: this
+//! command must remain the process that is signalled, so that it can stop the node gracefully.
 
 use super::super::node::PARENT;
 use super::procfs::with_descendants;
@@ -32,11 +32,12 @@ use tokio::net::UnixDatagram;
 
 /// The variable that names the notification socket.
 const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
-/// Variables with the process id of the receiver.
+/// Variables that name the process for which the sockets or the watchdog are meant.
 const PID_VARIABLES: [&str; 2] = ["LISTEN_PID", "WATCHDOG_PID"];
 /// The first descriptor that a service manager passes (`SD_LISTEN_FDS_START`).
 const FIRST_FD: RawFd = 3;
-/// The longest message that systemd takes (`NOTIFY_BUFFER_MAX`), and the most files that Linux passes with one (`SCM_MAX_FD`).
+/// The longest message that systemd takes (`NOTIFY_BUFFER_MAX`), and the most files that Linux passes with one
+/// (`SCM_MAX_FD`).
 const MAX_MESSAGE: usize = 4096;
 const MAX_FILES: usize = 253;
 
@@ -55,8 +56,8 @@ pub(super) fn readdress(app: &mut Command) {
     app.env_remove("LISTEN_PIDFDID");
 }
 
-/// Closes the app's sockets in a node that `quire run` has started. Otherwise connections would wait in them
-/// for as long as the node runs. To be called before the process opens anything.
+/// Closes the app's sockets in a node that `quire run` has started. Otherwise connections would wait in them for as
+/// long as the node runs. Must be called before the process opens anything.
 pub(in crate::cli) fn close_sockets() {
     let number = std::env::var("LISTEN_FDS").ok().and_then(|number| number.parse::<u16>().ok());
     if let Some(number) = number.filter(|_| is_for_parent("LISTEN_PID")) {
@@ -107,7 +108,7 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    /// A socket to the service manager, if there is one.
+    /// Creates a relay, if there is a service manager.
     pub(super) fn new() -> anyhow::Result<Option<Relay>> {
         // Virtual machines use other kinds of addresses.
         let is_local = |to: &OsString| matches!(to.as_bytes().first(), Some(b'/' | b'@'));
@@ -121,12 +122,12 @@ impl Relay {
         relay().map(Some).with_context(|| format!("{NOTIFY_SOCKET}={}", to.display()))
     }
 
-    /// The app's variable.
+    /// The `NOTIFY_SOCKET` variable for the app's environment.
     pub(super) fn variable(&self) -> (&'static str, OsString) {
         (NOTIFY_SOCKET, format!("@{}", self.name).into())
     }
 
-    /// Relays notifications until it is dropped.
+    /// Relays notifications until the future is dropped.
     pub(super) async fn run(self) {
         loop {
             // A message that can't be received or sent is lost, as it would be without the relay.
@@ -151,7 +152,7 @@ impl Relay {
         let len = received.bytes;
         let state = without_main_process(&message[..len]);
         let sent = match sender {
-            // Anybody on this machine may write to the socket.
+            // Any process on this machine may write to the socket.
             Some(sender) if is_of_app(&sender) && !state.is_empty() => {
                 send(&self.socket, &self.to, &state, &files)
             }
@@ -167,7 +168,8 @@ impl Relay {
     }
 }
 
-/// Whether a message is from the app: from a process of the same user, who could do worse, or from one that the app has started.
+/// Whether a sender counts as the app: it descends from this process, or runs as root or as this user, who could
+/// control the service anyway.
 fn is_of_app(sender: &UnixCredentials) -> bool {
     let is_trusted = [0, geteuid().as_raw()].contains(&sender.uid());
     is_trusted

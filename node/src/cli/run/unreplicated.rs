@@ -1,8 +1,9 @@
 //! Reports the databases and other files that change beside the app's replicated databases while it runs.
 //!
-//! It polls, so it works however the app writes. Candidates are the files below the directories of `--db` and `--dir`,
-//! and the databases that the app's processes have open for writing. One counts if its inode has changed since the app's
-//! start; which process changed it is unknown. A scan of a large tree is spread over many steps.
+//! The monitor polls, so it works regardless of how the app writes. Candidates are the files below the directories of
+//! `--db` and `--dir`, and the databases that the app's processes have open for writing. A file is reported if its
+//! inode has changed since the app's start; which process changed it is unknown. A scan of a large tree is spread over
+//! many steps.
 
 use super::adopt::is_own_file;
 use super::ignore::Ignored;
@@ -27,24 +28,25 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use walkdir::WalkDir;
 
-/// The interval between the steps of a scan. The interval between scans starts there, and grows up to `MAX_INTERVAL`.
+/// The interval between the steps of a scan. The interval between scans starts at this value, and grows up to
+/// `MAX_INTERVAL`.
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
-/// Directory entries, and descriptors, that one step inspects: some 20 ms of work.
+/// How many directory entries, and how many descriptors, one step inspects: about 20 ms of work.
 const STEP_ENTRIES: usize = 5000;
-/// The same for the scan after the app's exit, which delays its restart.
+/// How many directory entries the final scan inspects. That scan follows the app's exit, and delays its restart.
 const FINAL_ENTRIES: usize = 20_000;
-/// Limit for that scan, if a file system hangs.
+/// Timeout of the final scan, in case a file system hangs.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The top levels of all roots are scanned first, so that one large subtree can't use up the final scan.
 const SHALLOW_DEPTH: usize = 2;
-/// The most databases, and the most other paths, that are listed.
+/// Maximum length of each list: databases, and other paths.
 const MAX_LISTED: usize = 10;
 /// Longer paths lose their beginning, so that a report fits into a gate message.
 const MAX_PATH_CHARS: usize = 200;
-/// Descriptors that are inspected per process. A server opens its databases before its many sockets.
+/// Maximum number of descriptors inspected per process. A server opens its databases before its many sockets.
 const MAX_DESCRIPTORS: usize = 1024;
-/// The most open files that are remembered, to check them after they were closed.
+/// Maximum number of open files that are remembered, to check them after they were closed.
 const MAX_OPEN_FILES: usize = 256;
 /// Directories that hold code, not an app's data.
 const CODE_DIRECTORIES: [&str; 3] = [".git", "node_modules", "__pycache__"];
@@ -52,7 +54,7 @@ const CODE_DIRECTORIES: [&str; 3] = [".git", "node_modules", "__pycache__"];
 /// Seconds and nanoseconds since 1970.
 type FileTime = (i64, i64);
 
-/// Scans in the background, prints what is new, and adds it to the command's report.
+/// Scans in the background, prints newly found paths, and adds them to the command's report.
 pub(super) struct FileMonitor {
     scanner: Arc<Mutex<Scanner>>,
     is_quiet: bool,
@@ -127,7 +129,7 @@ impl FileMonitor {
     }
 }
 
-/// The lines for what was found since `before`.
+/// The messages about paths that were found since `before`.
 fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: bool) -> Vec<String> {
     let prefix = printable(&cwd.join("").to_string_lossy());
     let new = |all: &[String], known: &[String]| {
@@ -165,14 +167,14 @@ struct Scanner {
     cwd: PathBuf,
     /// The process whose descendants are the app.
     parent: Option<u32>,
-    /// The walks that remain of the current scan, the next one last.
+    /// The remaining directory walks of the current scan, as a stack.
     pending: Option<Vec<(PathBuf, walkdir::IntoIter)>>,
     open_files: BTreeSet<PathBuf>,
     found: Unreplicated,
 }
 
 impl Scanner {
-    /// Continues the scan, or begins one. Returns whether it is complete.
+    /// Continues the scan, or begins one. Returns whether the scan is complete.
     fn step(&mut self, since: FileTime, entries: usize) -> bool {
         // `--dir` imports a database when the app opens it.
         self.found.databases.retain(|path| !Path::new(path).is_symlink());
@@ -208,7 +210,7 @@ impl Scanner {
                     }
                 }
                 Some(Ok(entry)) if entry.file_type().is_file() => self.check(Some(root), entry.path(), since),
-                // Links, sockets, and what was removed or can't be read.
+                // Skip links, sockets, and entries that were removed or can't be read.
                 Some(_) => {}
             }
         }
@@ -272,7 +274,8 @@ impl Scanner {
         }
     }
 
-    /// Patterns apply below the root, and below the working directory, relative to which paths are printed.
+    /// Whether a path is never reported. `--ignore` patterns apply below the root, and also below the working
+    /// directory, as paths are printed relative to it.
     fn is_skipped(&self, root: &Path, path: &Path) -> bool {
         is_own_file(path)
             || self.skipped.iter().any(|skipped| path.starts_with(skipped))
@@ -281,7 +284,7 @@ impl Scanner {
     }
 }
 
-/// Whether a directory is a node's, that of its databases, or an archive.
+/// Whether a directory is a node's data directory, its database directory, or an archive.
 fn is_quire_directory(directory: &Path) -> bool {
     [directory.join("db").join(MARKER), directory.join(MARKER), directory.join("quire.json")]
         .iter()

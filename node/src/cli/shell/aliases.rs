@@ -1,5 +1,4 @@
-//! Translates commands of `psql`, `mysql` and other shells into those of this one. None of them is valid SQL
-//! in SQLite.
+//! Translates commands of `psql`, `mysql` and other shells into dot commands. None of them is valid SQL in SQLite.
 
 use super::mode::Mode;
 
@@ -9,7 +8,7 @@ pub(super) fn command(line: &str, mode: Mode, has_timer: bool) -> Option<String>
     let mut words = line.split_whitespace();
     let first = words.next()?.to_ascii_lowercase();
     let arguments: Vec<&str> = words.collect();
-    // Patterns are those of LIKE.
+    // Dot commands take LIKE patterns.
     let all = || arguments.join(" ").replace('*', "%");
     let name = || arguments.join(" ").replace(['`', '"'], "");
     Some(match (first.as_str(), arguments.len()) {
@@ -26,7 +25,7 @@ pub(super) fn command(line: &str, mode: Mode, has_timer: bool) -> Option<String>
         ("\\o", _) => format!(".output {}", arguments.join(" ")),
         ("\\x", _) => format!(".mode {}", if mode == Mode::Line { "table" } else { "line" }),
         ("\\timing", _) => format!(".timer {}", if has_timer { "off" } else { "on" }),
-        // An unknown command, whose error names `.help`.
+        // Pass an unknown command on as a dot command, so that its error points to `.help`.
         (other, _) if other.starts_with('\\') => format!(".{line}"),
         _ => return None,
     })

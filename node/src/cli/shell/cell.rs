@@ -46,7 +46,7 @@ impl Cell {
     pub(super) fn literal(&self) -> String {
         match self {
             Cell::Null => "NULL".into(),
-            // A script loses the CR of line ends when it is read, and texts end at a NUL.
+            // CR and NUL need escaping: reading a script strips the CR of line endings, and NUL ends a string.
             Cell::Text(text) => {
                 let mut sql = Vec::new();
                 // Writing to a vector can't fail.
@@ -81,7 +81,7 @@ pub(super) fn quote_json(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// `x'…'`
+/// Formats bytes as a BLOB literal: `x'…'`.
 pub(super) fn hex(bytes: &[u8]) -> String {
     format!("x'{}'", text::hex(bytes))
 }

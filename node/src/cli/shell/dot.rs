@@ -1,4 +1,4 @@
-//! Dot commands: their table, their parser, and those that change a setting.
+//! Dot commands: the command table, the parser, and the commands that change a setting.
 
 use super::error::{DotCommandError, ShellError};
 use super::mode::Mode;

@@ -17,7 +17,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Prints objects as the rows of a result, with headings, in the current mode.
 pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> Result<(), ShellError> {
-    // With this many columns, list mode would be hard to read.
+    // These results have too many columns to be readable in list mode.
     let mode = if shell.style.mode == Mode::List { Mode::Column } else { shell.style.mode };
     let style = Style { mode, headers: Some(true), ..shell.style.clone() };
     let mut printer = Printer::new(&style, &mut shell.output);
@@ -25,7 +25,7 @@ pub(super) fn print(shell: &mut Shell, columns: &[&str], objects: &[Value]) -> R
     for object in objects {
         let cell = |name: &&str| match &object[*name] {
             Value::Null if mode.is_table() => Cell::Text(style.null.clone()),
-            // `true` and `false`, not 1 and 0.
+            // Print `true` and `false`, not 1 and 0.
             Value::Bool(value) if style.mode != Mode::Json => Cell::Text(value.to_string()),
             value => Cell::parse(&value.to_string()),
         };

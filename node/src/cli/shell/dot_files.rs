@@ -21,7 +21,7 @@ fn flag(args: &[String], flag: &str) -> (bool, Vec<String>) {
     (rest.len() < args.len(), rest)
 }
 
-/// After Ctrl-C, the command fails with the error of the closed connection.
+/// Converts an error. After Ctrl-C, reports the interruption instead of the closed connection's error.
 fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
     if shell.session.nodes.was_interrupted() { ShellError::Interrupted("") } else { error.into() }
 }

@@ -38,7 +38,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     options.table = table.to_owned();
     let separator = separator.or_else(|| default_separator(&shell.style, file));
     options.separator = separator.as_deref().map(self::separator).transpose().map_err(anyhow::Error::from)?;
-    // `-` names a file here, since standard input is the shell's own.
+    // `-` names a file here, since the shell itself reads standard input.
     let path = Path::new(".").join(file);
     let input =
         Input::open(if file == "-" { &path } else { Path::new(file) }).map_err(anyhow::Error::from)?;

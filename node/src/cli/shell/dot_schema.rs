@@ -14,7 +14,7 @@ use unicode_width::UnicodeWidthStr;
 const NOT_INTERNAL: &str = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
 /// The assumed width of a terminal.
 const TERMINAL_WIDTH: usize = 80;
-/// The most columns that are loaded for completion.
+/// Maximum number of columns that are loaded for completion.
 const MAX_NAMES: usize = 20_000;
 
 impl Shell {
@@ -30,7 +30,7 @@ impl Shell {
         let tables = format!("FROM sqlite_master AS m WHERE m.type IN ('table','view') AND m.{NOT_INTERNAL}");
         let columns = tables.replace(" WHERE", " LEFT JOIN pragma_table_info(m.name) AS p WHERE");
         let all = self.session.quick_query(&format!("SELECT m.name, p.name {columns} LIMIT {MAX_NAMES}"));
-        // A broken view fails, and has no columns.
+        // A broken view makes that query fail. Fall back to table names without columns.
         let all = all
             .or_else(|| self.session.quick_query(&format!("SELECT name, NULL {tables} LIMIT {MAX_NAMES}")));
         let mut names: Vec<(String, Vec<String>)> = Vec::new();
@@ -55,7 +55,7 @@ impl Shell {
             rows.into_iter().flatten().map(|cell| visible(&cell.text("")).into_owned()).collect();
         let widest = names.iter().map(|name| name.width()).max().unwrap_or(0) + 2;
         let per_line = if self.output.is_terminal() { (TERMINAL_WIDTH / widest).max(1) } else { 1 };
-        // Down the columns, as in ls.
+        // Fill column by column, as `ls` does.
         let lines = names.len().div_ceil(per_line);
         for line in 0..lines {
             let mut text = String::new();

@@ -1,4 +1,4 @@
-//! Errors of statements and commands, by what the shell does after them.
+//! Errors of statements and commands, classified by how the shell handles them.
 
 use super::mode::MODES;
 use std::io;
@@ -19,7 +19,7 @@ impl ShellError {
         ShellError::Message(text.into())
     }
 
-    /// The reader of the output is gone.
+    /// Whether the output is a pipe whose reader has closed it.
     pub(super) fn is_closed_output(&self) -> bool {
         matches!(self, ShellError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }

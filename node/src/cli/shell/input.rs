@@ -68,7 +68,7 @@ impl InputBuffer {
         }
     }
 
-    /// Whether a statement is open, or a comment.
+    /// Whether a statement or a comment is still open.
     pub(super) fn is_open(&self) -> bool {
         !self.text.is_empty()
     }
@@ -92,7 +92,7 @@ impl InputBuffer {
     }
 }
 
-/// Reads a line without its line ending; `None` at the end of the input. Fails if it is longer than a statement
+/// Reads a line without its line ending; `None` at the end of the input. Fails if the line is longer than a statement
 /// may be.
 pub(super) fn read_line(input: &mut dyn BufRead) -> io::Result<Option<String>> {
     let mut line = Vec::new();

@@ -1,6 +1,5 @@
-//! Ctrl-C while a statement runs closes its connection. The node then cancels the statement, and the shell
-//! continues. One thread waits for the signal, which all others block. At the prompt, Ctrl-C is an ordinary
-//! key.
+//! Ctrl-C while a statement runs closes its connection. The node then cancels the statement, and the shell continues.
+//! One thread waits for the signal, which all other threads block. At the prompt, Ctrl-C is an ordinary key.
 
 use crate::cli::client::Client;
 use nix::sys::signal::{SigSet, Signal};
@@ -8,7 +7,7 @@ use quire_node_util::lock::lock;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
-/// What Ctrl-C interrupts.
+/// Whether Ctrl-C was pressed, and the client whose requests it aborts.
 #[derive(Debug, Default)]
 pub(super) struct Interrupt {
     was_pressed: AtomicBool,
@@ -39,7 +38,7 @@ impl Interrupt {
         }
     }
 
-    /// Ctrl-C ends the requests of this client from now on.
+    /// Makes Ctrl-C abort the requests of this client from now on.
     pub(super) fn arm(&self, client: &Client) {
         let mut active_client = lock(&self.active_client);
         if self.was_pressed.load(SeqCst) {

@@ -6,7 +6,7 @@ use unicode_width::UnicodeWidthStr;
 /// Characters of a line that are shown before and after the error.
 const CONTEXT_CHARS: usize = 36;
 
-/// The line with the error, if that is known.
+/// The line of `sql` with the error, and a caret below it; `None` if the position is unknown.
 pub(super) fn mark(sql: &str, error: &str) -> Option<String> {
     let at = parsed(sql, error).or_else(|| named(sql, error))?;
     let (before, after) = sql.split_at_checked(at)?;
@@ -21,7 +21,7 @@ pub(super) fn mark(sql: &str, error: &str) -> Option<String> {
     Some(format!("  {before}{after}{more}\n  {:width$}^", "", width = before.width()))
 }
 
-/// The offset of a syntax error. SQLite finds it here as it does on the node, without the database.
+/// The offset of a syntax error. A local SQLite reproduces the node's error, as parsing needs no database.
 fn parsed(sql: &str, error: &str) -> Option<usize> {
     match Connection::open_in_memory().ok()?.prepare(sql) {
         Err(rusqlite::Error::SqlInputError { msg, offset, .. }) if msg == error => offset.try_into().ok(),
@@ -29,7 +29,7 @@ fn parsed(sql: &str, error: &str) -> Option<usize> {
     }
 }
 
-/// The offset of the unknown name, if the statement has it once.
+/// The offset of the name that the error mentions, if it occurs exactly once in the statement.
 fn named(sql: &str, error: &str) -> Option<usize> {
     const KINDS: [&str; 5] =
         ["no such column: ", "no such table: ", "no such function: ", "column named ", "column name: "];

@@ -57,7 +57,7 @@ use std::time::Instant;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flow {
     Continue,
-    /// Ends this input.
+    /// Stops reading the current input.
     Stop,
     /// Ends the shell with this exit status.
     Quit(u8),
@@ -73,9 +73,9 @@ struct Shell {
     session: ShellSession,
     style: Style,
     output: ShellOutput,
-    /// Standard input is a terminal.
+    /// Whether the shell reads from a terminal.
     is_interactive: bool,
-    /// An error ends the shell.
+    /// Whether an error ends the shell.
     has_bail: bool,
     has_changes: bool,
     has_failed: bool,
@@ -151,7 +151,7 @@ fn user(given: Option<&String>) -> anyhow::Result<Option<String>> {
 fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
     let mut editor = Editor::new(shell)?;
     let mut buffer = InputBuffer::default();
-    // What goes into the history: all lines of a statement.
+    // The history entry: all lines of a statement.
     let mut entry = String::new();
     loop {
         let prompt = shell.borrow().prompt(buffer.is_open().then(|| buffer.awaits()));
@@ -300,7 +300,7 @@ impl Shell {
                     return flow;
                 }
             }
-            // Discover the other nodes while this one is reachable. A single statement needs no others.
+            // Discover the other nodes while the current node is reachable. SQL given as arguments skips this step.
             if name.is_some() {
                 self.session.nodes.discover_once();
             }

@@ -68,7 +68,7 @@ impl Mode {
         self.is_table() || self == Mode::Spreadsheet
     }
 
-    /// Whether it aligns columns.
+    /// Whether the mode aligns columns.
     pub(super) fn is_table(self) -> bool {
         matches!(self, Mode::Column | Mode::Table | Mode::Box | Mode::Markdown)
     }
@@ -81,9 +81,9 @@ pub(super) struct Style {
     /// Whether headings are printed; `None`: the mode's default.
     pub(super) headers: Option<bool>,
     pub(super) null: String,
-    /// Between the columns of a list.
+    /// The column separator in list mode.
     pub(super) separator: String,
-    /// The table of INSERT statements.
+    /// The table name in insert mode.
     pub(super) table: String,
     /// The terminal's width in characters.
     pub(super) max_width: Option<usize>,
@@ -111,7 +111,7 @@ impl<'a> Printer<'a> {
             return table.end(self.output);
         }
         if self.style.mode == Mode::Json && !self.names.is_empty() {
-            // An incomplete result gets no end mark, so that no reader takes it for complete.
+            // An incomplete result gets no closing bracket, so that it can't be mistaken for a complete result.
             let end = if !is_complete { "" } else { "]" };
             let begin = if self.rows == 0 { "[" } else { "" };
             return self.output.line(&format!("{begin}{end}"));

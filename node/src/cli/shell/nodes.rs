@@ -1,10 +1,9 @@
 //! Failover between the nodes that the shell knows.
 //!
-//! A request goes to the node that responded last. If that node is unreachable or has no leader, the request
-//! was certainly not executed, and the shell tries the next node until [`FAILOVER_TIMEOUT`] expires. If a
-//! connection breaks during a request, only an idempotent request is retried. Other nodes are discovered from
-//! `/nodes`, and contacted only over the scheme of the first, so that a password for HTTPS is never sent in the
-//! clear.
+//! A request goes to the node that responded last. If that node is unreachable or has no leader, the request was
+//! certainly not executed, and the shell tries the next node until [`FAILOVER_TIMEOUT`] expires. If a connection breaks
+//! during a request, only an idempotent request is retried. Other nodes are discovered from `/nodes`, and contacted
+//! only with the URL scheme of the first address, so that a password for HTTPS is never sent in the clear.
 
 use super::error::ShellError;
 use super::interrupt::Interrupt;
@@ -47,14 +46,14 @@ pub(super) struct NodeRequest<'a> {
     pub(super) path: &'a str,
     /// JSON for POST; `None` for GET.
     pub(super) body: Option<&'a str>,
-    /// Whether it is idempotent.
+    /// Whether the request is idempotent.
     pub(super) is_repeatable: bool,
     /// Timeout for the first byte of the response.
     pub(super) timeout: Duration,
 }
 
 impl Nodes {
-    /// The node of `client`, followed by the addresses in `others`.
+    /// Starts with the node of `client`. `others` are the addresses to fail over to.
     pub(super) fn new(client: Client, others: &[&str], interrupt: Arc<Interrupt>) -> Nodes {
         let known = std::iter::once(client.address().to_owned());
         let known = known.chain(others.iter().map(|other| client.at(other).address().to_owned())).collect();
@@ -144,7 +143,7 @@ impl Nodes {
         }
     }
 
-    /// Sends the next request to the next node.
+    /// Selects the next node for subsequent requests.
     fn next_node(&mut self) {
         self.at = (self.at + 1) % self.known.len();
         self.client = self.client.at(&self.known[self.at]);
@@ -215,7 +214,7 @@ impl Nodes {
         }
     }
 
-    /// Updates the nodes from `/nodes`. They stay as they are if that fails.
+    /// Adds the addresses from `/nodes` to the list. Errors are ignored.
     fn discover(&mut self) {
         self.has_discovered = true;
         for address in self.client().members().unwrap_or_default() {

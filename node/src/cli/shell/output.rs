@@ -10,7 +10,7 @@ use std::path::Path;
 pub(super) struct ShellOutput {
     to: BufWriter<Box<dyn Write>>,
     is_terminal: bool,
-    /// Nothing has been written yet.
+    /// Whether nothing has been written yet.
     is_empty: bool,
 }
 
@@ -59,7 +59,7 @@ fn is_command(c: char) -> bool {
         || matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Replaces such characters by `^[`, `^?` or `\u{9b}`.
+/// Replaces control characters with escapes such as `^[`, `^?` or `\u{9b}`.
 pub(in crate::cli) fn visible(text: &str) -> Cow<'_, str> {
     if !text.contains(is_command) {
         return Cow::Borrowed(text);

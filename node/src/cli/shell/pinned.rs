@@ -7,22 +7,22 @@ use std::time::Instant;
 #[derive(Debug)]
 pub(super) struct PinnedState {
     pub(super) given: String,
-    /// Seconds before the start of the shell.
+    /// For a relative time, the number of seconds before the start of the shell.
     ago: Option<u64>,
     began: Instant,
-    /// A database, and its log entry.
+    /// A database's name, and the log index that the time resolved to in that database.
     found: Option<(String, String)>,
 }
 
 impl PinnedState {
-    /// From the value of `--at`.
+    /// Parses the value of `--at`.
     pub(super) fn new(given: &str) -> anyhow::Result<PinnedState> {
         let point = given.parse().map_err(|why| anyhow::anyhow!("--at: {why}"))?;
         let ago = if let PointInTime::Ago(millis) = point { Some(millis / 1000) } else { None };
         Ok(PinnedState { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
     }
 
-    /// The parameter for a request that is sent now.
+    /// The value of the `at` parameter for a request that is sent now.
     pub(super) fn parameter(&self, database: &str) -> String {
         match (&self.found, self.ago) {
             (Some((of, entry)), _) if of == database => entry.clone(),
@@ -36,7 +36,7 @@ impl PinnedState {
         self.ago.is_some() && self.found.as_ref().is_none_or(|(of, _)| of != database)
     }
 
-    /// The node names the entry in the file name that SQLite reports: `NAME@ENTRY.NUMBER`.
+    /// Records the resolved entry. The node encodes it in the file name that SQLite reports: `NAME@ENTRY.NUMBER`.
     pub(super) fn record_entry(&mut self, database: &str, file: &str) {
         let entry = file.rsplit_once('@').and_then(|(_, rest)| rest.split('.').next());
         self.found = entry.map(|entry| (database.to_owned(), entry.to_owned()));

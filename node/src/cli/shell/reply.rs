@@ -8,7 +8,7 @@ use std::fmt;
 use std::io::{self, Read};
 use std::rc::Rc;
 
-/// Maximum size of a row in JSON, where each byte of a BLOB takes up to four.
+/// Maximum size of a row in JSON, where each byte of a BLOB takes up to four characters.
 const MAX_ROW: u64 = 2 << 30;
 
 /// Receives the rows of a result.

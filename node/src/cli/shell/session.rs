@@ -30,7 +30,7 @@ pub(super) const LEVELS: [&str; 5] = ["none", "weak", "linearizable", "strong", 
 #[derive(Debug)]
 enum Transaction {
     None,
-    /// Open on the node at this address.
+    /// The transaction is open on the node at `address`.
     Open {
         id: String,
         address: String,
@@ -42,7 +42,7 @@ enum Transaction {
 pub(in crate::cli) struct ShellSession {
     pub(super) nodes: Nodes,
     database: String,
-    /// The default is chosen on first use, as commands about the cluster need none.
+    /// Whether `database` has been chosen. The default is chosen on first use, as cluster commands need no database.
     is_chosen: bool,
     pub(super) level: String,
     /// The point in time of `--at`.
@@ -127,12 +127,12 @@ impl ShellSession {
         Ok(())
     }
 
-    /// Whether each statement has a connection to itself.
+    /// Whether each statement runs on its own connection.
     pub(super) fn has_own_connections(&self) -> bool {
         matches!(self.transaction, Transaction::None) && self.nodes.server == Server::Quire
     }
 
-    /// Refuses commands that would wait for the open transaction, while that waits for them.
+    /// Refuses a command while a transaction is open, as the two could deadlock.
     pub(super) fn check_no_transaction(&self, what: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
@@ -310,12 +310,12 @@ impl ShellSession {
         self.read(response, StatementKind::Read, &mut collected).ok().map(|_| collected)
     }
 
-    /// Whether Ctrl-C wasn't pressed.
+    /// Returns false once Ctrl-C was pressed.
     pub(in crate::cli) fn should_continue(&self) -> bool {
         !self.nodes.was_interrupted()
     }
 
-    /// Runs `work` in a transaction of its own, which is rolled back if that fails.
+    /// Runs `work` in a transaction of its own, which is rolled back if `work` fails.
     pub(super) fn in_transaction<T>(
         &mut self,
         what: &str,
@@ -326,7 +326,7 @@ impl ShellSession {
         self.begin()?;
         let done = work(self).and_then(|done| self.commit().map(|()| done));
         if !matches!(self.transaction, Transaction::None) {
-            // After Ctrl-C, too, as other writers wait for an open transaction.
+            // Roll back even after Ctrl-C, as other writers wait for an open transaction.
             self.nodes.resume();
             let _ = self.rollback();
         }
@@ -388,7 +388,7 @@ impl ShellSession {
         Ok(())
     }
 
-    /// Sends a request within the transaction. An error 404 means that the node has rolled it back.
+    /// Sends a request within the transaction. Status 404 means that the node has rolled the transaction back.
     fn within(
         &mut self,
         client: &Client,
@@ -454,8 +454,8 @@ impl ShellSession {
         }
     }
 
-    /// Commits or rolls back a transaction on its node, and returns the status and message. A busy one stays
-    /// open.
+    /// Commits or rolls back a transaction on its node, and returns the status and message. A transaction that is still
+    /// running a statement stays open.
     fn end(
         &mut self,
         id: String,
@@ -474,7 +474,7 @@ impl ShellSession {
         Ok(response)
     }
 
-    /// Ends the session; true if a transaction was open, which is rolled back.
+    /// Ends the session. Rolls back an open transaction, and returns whether there was one.
     pub(super) fn close(&mut self) -> bool {
         let was_open = !matches!(self.transaction, Transaction::None);
         if was_open {

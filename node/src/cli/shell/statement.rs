@@ -10,15 +10,15 @@ const BOM: char = '\u{feff}';
 /// What a statement does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StatementKind {
-    /// It is only space, comments and semicolons.
+    /// The statement is only whitespace, comments and semicolons.
     Empty,
     Begin,
     Commit,
     /// A rollback of the transaction, not to a savepoint.
     Rollback,
-    /// Nothing changes if it runs twice.
+    /// The statement is safe to repeat.
     Read,
-    /// It changes which tables and columns there are.
+    /// The statement changes which tables and columns there are.
     Schema,
     Write,
 }

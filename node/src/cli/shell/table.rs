@@ -15,7 +15,7 @@ const MAX_BUFFERED_ROWS: usize = 2000;
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 const MAX_BLOB_PREVIEW: usize = 16;
 
-/// A cell, line by line.
+/// A cell formatted for display, split into lines.
 struct Shown {
     lines: Vec<String>,
     is_number: bool,
@@ -29,11 +29,11 @@ pub(super) struct TextTable {
     widths: Vec<usize>,
     buffered: Vec<Vec<Shown>>,
     bytes: usize,
-    /// The heading is printed.
+    /// Whether printing has begun, which fixes the column widths.
     has_begun: bool,
     /// How many characters a line may have.
     max_width: Option<usize>,
-    /// Each value has its own line. The number counts the rows so far.
+    /// In the vertical layout, where each value has its own line, the number of rows printed so far.
     vertical: Option<u64>,
 }
 
@@ -73,7 +73,7 @@ impl TextTable {
         }
     }
 
-    /// Prints what is left. A result without rows is not printed, as in SQLite's shell.
+    /// Prints the buffered rows and the bottom rule. A result without rows is not printed, as in SQLite's shell.
     pub(super) fn end(&mut self, output: &mut ShellOutput) -> io::Result<()> {
         if !self.has_begun {
             if self.buffered.is_empty() {
@@ -187,7 +187,7 @@ impl TextTable {
     }
 }
 
-/// One line of a cell: tabs as spaces, and control characters visible, as widths are counted in characters.
+/// Expands tabs and escapes control characters in one line of a cell, so that its width can be measured.
 fn flat(line: &str) -> String {
     let line = visible(line).replace('\n', "^J");
     if !line.contains('\t') {

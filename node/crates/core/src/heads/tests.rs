@@ -52,7 +52,7 @@ impl Written {
     }
 }
 
-/// Stores the heads, and starts again after the entry `dispatched`.
+/// Encodes and decodes the heads, and restarts after the entry `dispatched`.
 fn restarted(heads: &Heads, dispatched: u64) -> Heads {
     let mut bytes = Vec::new();
     heads.table().encode(&mut bytes);

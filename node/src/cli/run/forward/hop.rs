@@ -1,4 +1,4 @@
-//! The handshake of a connection that a standby forwards to the command that runs the app, version 2.
+//! The handshake of a connection that a standby forwards to the active `quire run`, version 2.
 //!
 //! ```text
 //! standby → active   "\0quire run 2\n"
@@ -6,10 +6,10 @@
 //! standby → active   u8 length, "SOURCE DESTINATION" of the client's connection, HMAC-SHA256 of nonce and addresses
 //! ```
 //!
-//! The client's bytes follow. Anybody can send a preamble, so the addresses are trusted only with a valid MAC,
-//! whose key the nodes derive from the cluster key. Otherwise the sender itself counts as the client, as it does in
-//! version 1, `"\0quire run 1\n"`, which the client's bytes follow at once. A command that only knows version 1
-//! closes the connection at the preamble of version 2.
+//! The client's bytes follow. Any client can send a preamble, so the addresses are trusted only with a valid MAC, whose
+//! key the nodes derive from the cluster key. Otherwise the sender itself counts as the client, as it does in version
+//! 1, `"\0quire run 1\n"`, where the client's bytes follow the preamble directly. A `quire run` that only knows version
+//! 1 closes the connection at the preamble of version 2.
 
 use ring::hmac;
 use std::io;
@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// Neither can begin HTTP or TLS.
+/// No HTTP or TLS connection begins with either preamble.
 pub(super) const PREAMBLE_1: &[u8; 13] = b"\0quire run 1\n";
 pub(super) const PREAMBLE_2: &[u8; 13] = b"\0quire run 2\n";
 
@@ -44,7 +44,7 @@ impl Endpoints {
         format!("PROXY {family} {} {} {} {}\r\n", from.ip(), to.ip(), from.port(), to.port())
     }
 
-    /// The standby's response to a nonce. Without a key, it won't verify.
+    /// The standby's response to a nonce. If `keys` is empty, the signature won't verify.
     pub(super) fn sign(&self, nonce: &Nonce, keys: &[String]) -> Vec<u8> {
         let text = format!("{} {}", self.source, self.destination);
         let key = hmac::Key::new(hmac::HMAC_SHA256, keys.first().map_or(b"", String::as_bytes));
@@ -53,7 +53,7 @@ impl Endpoints {
     }
 }
 
-/// Requests a client's addresses from a standby. `None` if they aren't authentic.
+/// Requests a client's addresses from a standby. Returns `None` if they aren't authentic.
 pub(super) async fn challenge(standby: &mut TcpStream, keys: &[String]) -> io::Result<Option<Endpoints>> {
     let mut nonce = Nonce::default();
     getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;

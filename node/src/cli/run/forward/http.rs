@@ -17,9 +17,10 @@ use tokio::io::copy_bidirectional;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
-/// Timeout for a request's head, which includes the idle time before it. Longer than load balancers keep connections.
+/// Timeout for a request's head, which includes the idle time before it. It exceeds the idle timeouts of load
+/// balancers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(620);
-/// Most headers of a request, and of a response.
+/// Maximum number of headers in a request or a response.
 const MAX_HEADERS: usize = 1000;
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
@@ -39,7 +40,7 @@ pub(super) async fn proxy(client: TcpStream, source: IpAddr, app: TcpStream) -> 
         .allow_obsolete_multiline_headers_in_responses(true)
         .allow_spaces_after_header_name_in_responses(true);
     let (sender, app) = builder.handshake(TokioIo::new(app)).await.map_err(io::Error::other)?;
-    // It also ends when the sender and the last response are dropped.
+    // This task also ends when the sender and the last response are dropped.
     let app = tokio::spawn(app.with_upgrades());
     let upstream = Arc::new(Mutex::new(Upstream { sender, upgrade: None }));
     let shared = upstream.clone();
@@ -76,7 +77,7 @@ impl Upstream {
         mut request: Request<Incoming>,
         source: IpAddr,
     ) -> io::Result<Response<Incoming>> {
-        // An app that responds with 200 to every method would turn it into a tunnel for unchecked requests.
+        // An app that responds with 200 to every method would turn the connection into a tunnel for unchecked requests.
         if request.method() == Method::CONNECT {
             return Err(io::Error::other("CONNECT is not forwarded"));
         }

@@ -2,7 +2,7 @@ use super::*;
 use quire_node_core::apps::NodeSummary;
 use tokio::net::TcpSocket;
 
-/// The clients' address, which differs from that of the commands.
+/// The clients' address, which differs from that of the forwarders.
 const CLIENT: &str = "127.0.0.9";
 const REQUEST: &str = "GET / HTTP/1.1\r\nConnection: close\r\nX-Forwarded-For: 127.0.0.1\r\n\r\n";
 
@@ -70,7 +70,7 @@ async fn forwarder(
     (address, location)
 }
 
-/// The addresses of the command that runs an app, and of a standby.
+/// Starts an active forwarder and a standby, and returns their addresses.
 async fn pair(app: String, mode: ClientAddress) -> [String; 2] {
     let (active, _) = forwarder(app.clone(), mode, AppLocation::Here).await;
     let (standby, _) = forwarder(app, mode, AppLocation::There(active.clone())).await;
@@ -115,7 +115,7 @@ async fn every_address_leads_to_the_app_while_it_moves() {
     let (second, second_location) = forwarder(echo("second ").await, ClientAddress::None, there).await;
     assert_eq!([round_trip(&first, "GET ").await, round_trip(&second, "GET ").await], ["first GET "; 2]);
 
-    // Each believes that the other runs the app: a connection waits until one does.
+    // Each forwarder believes that the other runs the app: a connection waits until one does.
     first_location.send_replace(AppLocation::There(second.clone()));
     let pending = tokio::spawn(async move { round_trip(&first, "GET ").await });
     tokio::task::yield_now().await;
@@ -123,7 +123,7 @@ async fn every_address_leads_to_the_app_while_it_moves() {
     assert_eq!(pending.await.unwrap(), "second GET ");
 }
 
-/// Regression: it was closed when the app moved away from the command where it waited.
+/// Regression: a waiting connection was closed when the app moved away from the node that it was forwarded to.
 #[tokio::test]
 async fn a_waiting_connection_follows_the_app() {
     let failing = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -43,7 +43,8 @@ pub(in crate::cli) fn columns(
     Ok(found.iter().filter_map(column).collect())
 }
 
-/// Inserts all rows, and returns their number. Calls `progress` after each request with the rows that it had.
+/// Inserts all rows, and returns their number. Calls `progress` after each request with the number of rows in that
+/// request.
 pub(in crate::cli) fn run(
     plan: &Plan<'_>,
     what: &str,

@@ -122,7 +122,7 @@ fn exported(rows: &[Vec<Stored>], style: &Style, file: &Path) {
     output.flush().unwrap();
 }
 
-/// A node's connection.
+/// A local connection that stands in for a node.
 struct Local<'a>(&'a Connection);
 
 impl ImportTarget for Local<'_> {
@@ -180,8 +180,8 @@ fn of_json(value: &Value, like: &Stored) -> Stored {
 }
 
 proptest! {
-    /// What the shell exports is read back as it was: dates, 64-bit integers, REALs, BLOBs, NULL beside the empty text, line
-    /// breaks and quotes.
+    /// What the shell exports is read back as it was: dates, 64-bit integers, REALs, BLOBs, NULL beside the empty text,
+    /// line breaks and quotes.
     #[test]
     fn exports_come_back(
         rows in proptest::collection::vec(row(), 1..12),
@@ -192,7 +192,7 @@ proptest! {
         connection.execute_batch(&format!("CREATE TABLE t{TABLE}; CREATE TABLE again{TABLE}")).unwrap();
         insert(&connection, "t", &rows);
         let rows = stored(&connection, "t");
-        // In memory, as each case would wait for the disk.
+        // Use a RAM disk, as each case would otherwise wait for the disk.
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let file = dir.path().join("export");
         let style = |mode| Style { mode, headers: Some(headers), null: null.into(), separator: "|".into(), table: "again".into(), max_width: None };
