@@ -43,7 +43,7 @@ pub enum AuthError {
         error: std::io::Error,
     },
     /// The file exceeds the size limit.
-    #[error("--auth {}: {size} bytes; more than {} are not read", path.display(), MAX_FILE_BYTES)]
+    #[error("--auth {}: the file has {size} bytes; the limit is {}", path.display(), MAX_FILE_BYTES)]
     TooLarge {
         /// The file.
         path: PathBuf,
@@ -130,10 +130,10 @@ impl Auth {
     /// Whether a request with these headers, from this address, has all these permissions.
     pub(crate) async fn check(&self, from: IpAddr, headers: &HeaderMap, required: &[&str]) -> Authorization {
         let users = self.users();
-        let has = |perms: &HashSet<String>| {
+        let satisfies = |perms: &HashSet<String>| {
             perms.contains("all") || required.iter().all(|perm| grants(perms, perm))
         };
-        if has(&users.everyone) {
+        if satisfies(&users.everyone) {
             return Authorization::Allowed;
         }
         let user = match self.user(&users, from, headers).await {
@@ -141,7 +141,7 @@ impl Auth {
             Err(verdict) => return verdict,
         };
         let all = |user: &User| {
-            has(&user.perms)
+            satisfies(&user.perms)
                 || required.iter().all(|perm| grants(&user.perms, perm) || grants(&users.everyone, perm))
         };
         if all(user) { Authorization::Allowed } else { Authorization::Denied }
@@ -159,8 +159,8 @@ impl Auth {
             Err(Authorization::Denied) => None,
             Err(verdict) => return Err(verdict),
         };
-        let own = user.into_iter().flat_map(|user| &user.perms);
-        Ok((user.map(|user| user.name.clone()), users.everyone.iter().chain(own).cloned().collect()))
+        let user_perms = user.into_iter().flat_map(|user| &user.perms);
+        Ok((user.map(|user| user.name.clone()), users.everyone.iter().chain(user_perms).cloned().collect()))
     }
 
     /// The user whose name and password are in these headers.

@@ -228,11 +228,11 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
             node.registry().find(name).await.ok()??.fresh().await;
             Some(())
         });
-        let known = node.registry().id_of(name).is_some();
+        let is_known = node.registry().id_of(name).is_some();
         let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, up_to_date).await;
-        if !matches!(caught_up, Ok(Some(()))) && known {
+        if !matches!(caught_up, Ok(Some(()))) && is_known {
             let why = "this node can't tell whether it has everything that is committed: leader not found, or it \
-                       lags; add noleader for its state as it is";
+                       lags; add noleader to back up its current state";
             return Err(Refused::unavailable(why));
         }
     }

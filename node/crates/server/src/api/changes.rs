@@ -87,7 +87,7 @@ async fn begin(api: Arc<Api>, params: &Params, values: ValueFormat) -> Result<Bo
     let (sink, body) = sink::sink(grace);
     spawn_blocking(move || {
         if let Err(why) = send(&changes, &filter, output, &api, sink) {
-            warn!(database = name, "changes not completed: {why}");
+            warn!(database = name, "the response with changes was cut off: {why}");
         }
         drop(permit);
     });
@@ -175,10 +175,10 @@ impl Lines {
             let before = tally.take(at, event);
             return before.map_or(Ok(()), |line| self.write(line));
         }
-        if let Some((of, line)) = &self.open
-            && (*of != at || line.out.len() >= MAX_LINE_BYTES)
+        if let Some((line_at, line)) = &self.open
+            && (*line_at != at || line.out.len() >= MAX_LINE_BYTES)
         {
-            let mark = (*of == at).then_some("more");
+            let mark = (*line_at == at).then_some("more");
             self.close(mark)?;
         }
         let (_, line) = self.open.get_or_insert_with(|| (at, event::begin_line(at.index, at.time)));

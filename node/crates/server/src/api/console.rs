@@ -140,11 +140,11 @@ mod tests {
     #[test]
     fn all_files_are_listed() {
         // Tests run in their package's directory.
-        let there = std::fs::read_dir("../../console")
+        let on_disk = std::fs::read_dir("../../console")
             .unwrap()
             .map(|file| file.unwrap().file_name().into_string().unwrap());
         let listed = FILES.iter().map(|(name, _)| (*name).to_owned()).chain(["index.html".into()]);
-        assert_eq!(there.collect::<BTreeSet<_>>(), listed.collect());
+        assert_eq!(on_disk.collect::<BTreeSet<_>>(), listed.collect());
     }
 
     /// `tests/console/units.js` reads the same file.

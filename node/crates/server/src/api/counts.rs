@@ -19,7 +19,7 @@ const PATHS: [(&str, &str); 11] = [
 static COUNTS: [AtomicU64; PATHS.len()] = [const { AtomicU64::new(0) }; PATHS.len()];
 
 pub(super) fn add(path: &str) {
-    if let Some((_, count)) = PATHS.iter().zip(&COUNTS).find(|((known, _), _)| *known == path) {
+    if let Some((_, count)) = PATHS.iter().zip(&COUNTS).find(|((counted, _), _)| *counted == path) {
         count.fetch_add(1, Relaxed);
     }
 }

@@ -53,7 +53,7 @@ pub(super) async fn diff(State(api): ApiState, params: Params) -> HttpResult {
         }
         diff.paired(&filter, limit, &check_cancelled).map_err(failed)
     });
-    let found = compared.await??;
-    response["differences"] = found.into();
+    let differences = compared.await??;
+    response["differences"] = differences.into();
     Ok(body(&response, params.flag("pretty")))
 }

@@ -84,13 +84,13 @@ pub(super) async fn follow(
     let (from, mut older) = (tail.index(), None);
     if let Some(oldest) = tail.gone() {
         // Entries before this database's creation can only belong to an earlier database with the same name.
-        let found = match from < id.0 {
+        let source = match from < id.0 {
             true => Err(OlderError::NoSource),
             false => Older::find(&api, (&name, id), (from, oldest)).await,
         };
-        match found {
-            Ok(found) => {
-                older = Some(found);
+        match source {
+            Ok(source) => {
+                older = Some(source);
                 tail.skip_to(oldest);
             }
             Err(why) => {
@@ -174,7 +174,7 @@ async fn begin(
         ));
     }
     if params.get("key").is_some() {
-        return Err("key: needs to=now, as it is searched for in the archive".into());
+        return Err("key: needs to=now, as only the archive can be searched by key".into());
     }
     let index = |text: &str| {
         text.parse::<u64>()

@@ -45,7 +45,9 @@ pub(super) async fn load(State(api): ApiState, params: Params, request: Request)
 pub(super) async fn boot(State(api): ApiState, params: Params, request: Request) -> HttpResult {
     let members = api.node.raft_status().peers.len();
     if members > 1 {
-        let why = format!("the cluster has {members} nodes, and /boot is for one; POST the file to /db/load");
+        let why = format!(
+            "the cluster has {members} nodes, and /boot needs a single node; POST the file to /db/load"
+        );
         return Err(why.into());
     }
     serve(api, params, request, true).await
@@ -78,9 +80,9 @@ async fn find_existing(
     name: &str,
     replaces: bool,
 ) -> Result<(Option<Arc<Database>>, Option<Unrepairable>), Refused> {
-    let known = node.registry().id_of(name);
-    let known = if known.is_some() { known } else { catalog::find(node, name).await? };
-    let Some(id) = known else { return Ok((None, None)) };
+    let existing_id = node.registry().id_of(name);
+    let existing_id = if existing_id.is_some() { existing_id } else { catalog::find(node, name).await? };
+    let Some(id) = existing_id else { return Ok((None, None)) };
     let deadline = Instant::now() + REPAIR_TIMEOUT;
     loop {
         let error = match catalog::open(node, name, false, None).await {
@@ -107,8 +109,8 @@ async fn run_load(
 ) -> Result<Value, Refused> {
     let node = &api.node;
     // Fail before the body is sent, if the database can't be written.
-    let (found, unrepairable) = find_existing(node, name, params.flag("replace") || is_boot).await?;
-    if params.flag("noreplace") && found.as_ref().is_some_and(|database| database.pages() > 1) {
+    let (existing, unrepairable) = find_existing(node, name, params.flag("replace") || is_boot).await?;
+    if params.flag("noreplace") && existing.as_ref().is_some_and(|database| database.pages() > 1) {
         return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
     }
     let idle = params.duration("idle")?;
@@ -122,29 +124,29 @@ async fn run_load(
     let bytes = staged.bytes;
     info!(database = name, bytes, ?kind, "upload received");
     // A failed script must not leave an empty database.
-    let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && found.is_some() {
+    let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && existing.is_some() {
         let database = catalog::open(node, name, false, None).await?;
         let target = permit.target(&database);
         let written = permit.blocking(move || load::add(&staged, &target, &stop)).await??;
         (database, Some(written))
     } else {
-        let page_size = found.as_ref().map(|database| database.page_size);
-        let preparing = stop.clone();
-        let ready = permit.blocking(move || load::prepare(staged, page_size, &preparing)).await??;
+        let page_size = existing.as_ref().map(|database| database.page_size);
+        let prepare_stop = stop.clone();
+        let prepared = permit.blocking(move || load::prepare(staged, page_size, &prepare_stop)).await??;
         if let Some((id, why)) = unrepairable {
             warn!(database = name, "dropping the database to recreate it from the upload: {why}");
             let dropped = catalog::drop_database(node, id, DROP_TIMEOUT).await;
             dropped.map_err(|error| Refused::unavailable(error.to_string()))?;
         }
-        let database = catalog::open(node, name, true, Some(ready.page_size)).await?;
+        let database = catalog::open(node, name, true, Some(prepared.page_size)).await?;
         // Another client may have written to the database meanwhile.
-        if (found.is_none() || params.flag("noreplace")) && database.pages() > 1 {
+        if (existing.is_none() || params.flag("noreplace")) && database.pages() > 1 {
             return Err(Refused(StatusCode::CONFLICT, format!("{name} exists and is not empty")));
         }
         let target = permit.target(&database);
-        let written = ready.written;
-        let replaced = permit.blocking(move || load::replace(&ready, &target, &stop)).await?;
-        replaced.map_err(|error| match (&error, &found) {
+        let written = prepared.written;
+        let replaced = permit.blocking(move || load::replace(&prepared, &target, &stop)).await?;
+        replaced.map_err(|error| match (&error, &existing) {
             (LoadError::Unknown(_), _) | (_, Some(_)) => error.into(),
             // Don't drop the new database: an app may have opened it by now, and be writing.
             (_, None) => {

@@ -151,15 +151,15 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let last = status.last_log_index.unwrap_or(0);
     let archive = node.archive().status().unwrap_or_default();
     // A new leader knows nothing of a member's log until the member responds.
-    let known = status.replication.iter().filter(|(_, at)| **at > 0);
-    let lag = known.map(|(id, at)| (id, last.saturating_sub(*at) as f64));
+    let responded = status.replication.iter().filter(|(_, at)| **at > 0);
+    let lag = responded.map(|(id, at)| (id, last.saturating_sub(*at) as f64));
     let age = |at| lock(&node.log_times).lag(at, Instant::now()).as_secs_f64();
     let lag_seconds = status.replication.iter().map(|(id, at)| (id, age(*at)));
     let up = status.replication.keys().map(|id| (id, flag(node.raft().is_responsive(*id))));
     let requests = super::counts::all().map(|(path, _, count)| (path, count as f64));
     let mut all = vec![
         gauges("quire_build_info", "Version of this node.", "version", [(env!("CARGO_PKG_VERSION"), 1.0)]),
-        gauge("quire_uptime_seconds", "Since this node was started.", node.started().1.as_secs_f64()),
+        gauge("quire_uptime_seconds", "Time since this node was started.", node.started().1.as_secs_f64()),
         gauge(
             "quire_ready",
             "Whether the log has been replayed since startup, and the log is not rolled back.",
@@ -178,23 +178,23 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge("quire_archive_index", "Last entry that is archived.", number(archive.index)),
         gauge(
             "quire_archive_delay_seconds",
-            "How long the oldest transaction of the last upload had waited, or one waits now.",
+            "How long the oldest transaction of the last upload waited, or a pending one has waited so far.",
             archive.delay_ms as f64 / 1000.0,
         ),
         gauge(
             "quire_archive_complete_timestamp_seconds",
-            "The archive has all that was committed before this time, since 1970; 0 if that is unknown.",
+            "Unix time before which all commits are archived; 0 if unknown.",
             number(archive.complete_until) / 1000.0,
         ),
         gauge("quire_archive_size_bytes", "Size of the archive.", archive.size as f64),
         gauge(
             "quire_archive_oldest_timestamp_seconds",
-            "The oldest point in time in the archive, since 1970; 0 if it is empty.",
+            "Unix time of the oldest state in the archive; 0 if the archive is empty.",
             number(archive.oldest) / 1000.0,
         ),
         gauge(
             "quire_archive_failing",
-            "Whether an upload to the archive has failed, on any node, and what waited then isn't there yet.",
+            "Whether an upload to the archive has failed on any node, and its commits are not archived yet.",
             flag(archive.error.is_some()),
         ),
         counter("quire_archive_gaps_total", "Times that the archive has lost states.", archive.gaps as f64),
@@ -220,18 +220,18 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         gauge("quire_raft_log_bytes", "Size of the log on disk.", node.raft().log_bytes() as f64),
         counter(
             "quire_raft_log_syncs_total",
-            "Syncs of the log; entries that come together share one.",
+            "Syncs of the log; entries that arrive together share one sync.",
             node.raft().log_syncs().snapshot().1 as f64,
         ),
         histogram(
             "quire_raft_log_sync_seconds",
-            "Writes to the log, with their fsync.",
+            "Latency of writes to the log, including fsync.",
             1e6,
             node.raft().log_syncs(),
         ),
         histogram(
             "quire_commit_seconds",
-            "Commits of this node's apps and HTTP requests, from their pages to their outcome.",
+            "Commit latency of this node's apps and HTTP requests, from submitted pages to outcome.",
             1e6,
             &node.commit_latencies,
         ),
@@ -242,7 +242,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         ),
         counter(
             "quire_raft_sent_bytes_total",
-            "Sent to other nodes, in UDP packets.",
+            "Bytes sent to other nodes in UDP packets.",
             node.raft().sent_bytes() as f64,
         ),
         gauge(
@@ -259,7 +259,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
         ),
         gauges(
             "quire_raft_replication_lag_seconds",
-            "Age of the oldest entry that a member lacks, at most this leader's time in office; on the leader only.",
+            "Age of the oldest entry that a member lacks, at most the time since the election; on the leader only.",
             "follower",
             lag_seconds,
         ),
@@ -289,7 +289,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     each("quire_db_bytes", "Size of the database.", &|db| {
         Some(f64::from(db.pages) * f64::from(db.page_size))
     });
-    each("quire_db_wal_bytes", "Pages in the WAL.", &|db| {
+    each("quire_db_wal_bytes", "Size of the pages in the WAL.", &|db| {
         Some(f64::from(db.wal_frames) * f64::from(db.page_size))
     });
     each("quire_db_queued_entries", "Entries that wait to be applied.", &|db| Some(db.queued as f64));
@@ -316,7 +316,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     let count = |value: &std::sync::atomic::AtomicU64| value.load(Relaxed) as f64;
     all.push(histogram(
         "quire_http_commit_seconds",
-        "Transactions of the HTTP API, from the first statement to the outcome.",
+        "Latency of the HTTP API's transactions, from the first statement to the outcome.",
         1e6,
         &stats.commit_micros,
     ));

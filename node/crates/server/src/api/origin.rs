@@ -43,7 +43,7 @@ pub(super) fn is_rebound(uri: &Uri, headers: &HeaderMap, is_own: impl Fn(&str) -
 pub(super) fn allowed<'a>(headers: &'a HeaderMap, sites: &[String]) -> Option<&'a HeaderValue> {
     let site = headers.get(header::ORIGIN)?;
     let text = site.to_str().ok()?;
-    sites.iter().any(|known| known.eq_ignore_ascii_case(text)).then_some(site)
+    sites.iter().any(|allowed_site| allowed_site.eq_ignore_ascii_case(text)).then_some(site)
 }
 
 /// Adds the CORS headers that let a page of `site` send its request and read the response.

@@ -58,7 +58,7 @@ pub(super) async fn run<T: Send + 'static>(
         match api.sql.views.changes(&api.node, &database.name, range, None, ARCHIVE_TIMEOUT).await {
             Ok(changes) => {
                 let (stop, staging) = (Stop::after(remaining()), api.staging.clone());
-                let _client = stop.cancel_on_drop();
+                let _cancel = stop.cancel_on_drop();
                 let read = permit.blocking(move || {
                     read_history(&changes, &mut job.policy.history, &staging, &stop);
                     job

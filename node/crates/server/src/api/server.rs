@@ -159,7 +159,7 @@ pub(crate) async fn serve(
         let (stream, from) = match listener.accept().await {
             Ok((stream, from)) => (stream, Remote(from.ip())),
             Err(error) => {
-                warn!("HTTP: {error}");
+                warn!("can't accept an HTTP connection: {error}");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;
             }
@@ -167,7 +167,7 @@ pub(crate) async fn serve(
         // A smaller reserve than for apps, so that an operator can still request the status.
         let has_descriptor = quire_node_util::limits::leaves_descriptors(&stream, 8);
         let Some(permit) = permits.clone().try_acquire_owned().ok().filter(|_| has_descriptor) else {
-            debug!("more than {limit} HTTP connections, or too few file descriptors; one refused");
+            debug!("refused an HTTP connection: {limit} are open, or too few file descriptors are left");
             continue;
         };
         let _ = stream.set_nodelay(true);

@@ -44,13 +44,13 @@ pub(super) struct BodySink {
 
 /// Creates a response body and the sink that feeds it. Call this on the runtime that sends the response.
 pub(super) fn sink(grace: Duration) -> (BodySink, Body) {
-    let (frames, ready) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+    let (frames, receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
     let buffer = BytesMut::with_capacity(CHUNK_BYTES);
     let sink = BodySink { frames, runtime: Handle::current(), buffer, began: Instant::now(), grace, sent: 0 };
-    let body = futures_util::stream::unfold(Some(ready), |ready| async {
-        let mut ready = ready?;
-        match ready.recv().await {
-            Some(Frame::Chunk(chunk)) => Some((Ok(chunk), Some(ready))),
+    let body = futures_util::stream::unfold(Some(receiver), |receiver| async {
+        let mut receiver = receiver?;
+        match receiver.recv().await {
+            Some(Frame::Chunk(chunk)) => Some((Ok(chunk), Some(receiver))),
             Some(Frame::End) => None,
             Some(Frame::Failed(why)) => Some((Err(io::Error::other(why)), None)),
             None => Some((Err(io::Error::other("the response was not completed")), None)),
@@ -71,7 +71,7 @@ impl BodySink {
         let timed_out = |why| Err(io::Error::new(io::ErrorKind::TimedOut, why));
         let now = Instant::now();
         if now >= self.began + MAX_DURATION {
-            return timed_out("the client has read for too long");
+            return timed_out("the client took too long to read the response");
         }
         let deadline = deadline(self.began, now, self.grace, self.sent);
         match self.runtime.block_on(timeout_at(deadline, self.frames.send(frame))) {

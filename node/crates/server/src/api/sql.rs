@@ -75,7 +75,7 @@ pub(super) async fn read_body(
     let declared = headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
     match tokio::time::timeout(BODY_TIMEOUT, receive(body, declared.unwrap_or(0), permit)).await {
         Ok(received) => received,
-        Err(_) => Err(failed(StatusCode::REQUEST_TIMEOUT, "the body took too long", false)),
+        Err(_) => Err(failed(StatusCode::REQUEST_TIMEOUT, "the request body took too long to arrive", false)),
     }
 }
 

@@ -41,7 +41,7 @@ enum LeaderCheckError {
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
     #[error(
-        "HTTP at {address} is this node's own address; start node {id} with --http-addr at one that the others reach"
+        "HTTP at {address} is this node's own address; start node {id} with an --http-addr that other nodes can reach"
     )]
     OwnAddress { address: String, id: NodeId },
     /// The member's message, or why the request didn't reach it.

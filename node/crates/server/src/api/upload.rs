@@ -77,14 +77,14 @@ impl LoadPermit {
 
 /// The request's body, for the thread that writes it to the disk.
 struct ChunkReader {
-    ready: mpsc::Receiver<Bytes>,
+    receiver: mpsc::Receiver<Bytes>,
     chunk: Bytes,
 }
 
 impl Read for ChunkReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while self.chunk.is_empty() {
-            let Some(chunk) = self.ready.blocking_recv() else { return Ok(0) };
+            let Some(chunk) = self.receiver.blocking_recv() else { return Ok(0) };
             self.chunk = chunk;
         }
         let n = self.chunk.len().min(out.len());
@@ -111,17 +111,19 @@ pub(super) async fn receive(
     let length = request.headers().get(header::CONTENT_LENGTH);
     let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     length.map_or(Ok(()), |length| load::check_space_to_stage(&api.staging, length))?;
-    let (chunks, ready) = mpsc::channel(MAX_BUFFERED_CHUNKS);
+    let (chunks, receiver) = mpsc::channel(MAX_BUFFERED_CHUNKS);
     let staging = api.staging.clone();
-    let staged = permit.blocking(move || load::stage(&staging, ChunkReader { ready, chunk: Bytes::new() }));
+    let staged =
+        permit.blocking(move || load::stage(&staging, ChunkReader { receiver, chunk: Bytes::new() }));
     let mut body = request.into_body().into_data_stream();
     let incomplete = |code, why: &str| Err(Refused(code, format!("the upload was not completed: {why}")));
     // Count only the time spent waiting for the client, not for the disk.
     let (mut waited, mut sent) = (Duration::ZERO, 0);
     loop {
         let Some(time_limit) = next_chunk_timeout(idle, waited, sent) else {
-            let why =
-                format!("it is too slow: {sent} bytes in {waited:.0?}; the minimum is {MIN_RATE} per second");
+            let why = format!(
+                "it is too slow: {sent} bytes in {waited:.0?}; the minimum is {MIN_RATE} bytes per second"
+            );
             return incomplete(StatusCode::REQUEST_TIMEOUT, &why);
         };
         let began = Instant::now();

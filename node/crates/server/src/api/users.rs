@@ -90,9 +90,9 @@ pub(crate) fn digest(key: &[u8; 32], parts: &[&str]) -> [u8; 32] {
 /// Why a file of users is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum UsersError {
-    #[error("{0}; it must be a list of username, password and perms")]
+    #[error("{0}; the file must be a JSON list of objects with username, password and perms")]
     Json(serde_json::Error),
-    #[error("{username} has the unknown permission {permission:?}; there are {}", PERMISSIONS.join(" "))]
+    #[error("{username} has the unknown permission {permission:?}; valid permissions: {}", PERMISSIONS.join(" "))]
     UnknownPermission { username: String, permission: String },
     #[error("{0:?} is listed twice, or contains a colon")]
     InvalidName(String),

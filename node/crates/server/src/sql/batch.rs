@@ -221,7 +221,7 @@ impl<'a> BatchRunner<'a> {
             let abandoned = hook.finish();
             if !abandoned.is_empty() {
                 let is_abandoned =
-                    |m: &mut BatchItem| m.job.origin.is_some_and(|origin| abandoned.contains(&origin));
+                    |item: &mut BatchItem| item.job.origin.is_some_and(|origin| abandoned.contains(&origin));
                 batch.extract_if(.., is_abandoned).for_each(BatchItem::abandon);
                 continue;
             }
@@ -255,15 +255,15 @@ impl<'a> BatchRunner<'a> {
             let now = Instant::now();
             let fail = |item: BatchItem, error: &WriteError| item.fail(error.clone());
             let timed_out = WriteError::TimedOut(why.clone());
-            batch.extract_if(.., |m| m.job.deadline <= now).for_each(|item| fail(item, &timed_out));
+            batch.extract_if(.., |item| item.job.deadline <= now).for_each(|item| fail(item, &timed_out));
             batch.retain(|item| !item.job.reply.is_closed());
             if batch.is_empty() {
                 return false;
             }
             // The database's files were replaced, so the senders have to retry.
             if let Some(why) = self.writer.database.storage.retired() {
-                let again = WriteError::NotLeader(why.to_owned());
-                batch.drain(..).for_each(|item| fail(item, &again));
+                let not_leader = WriteError::NotLeader(why.to_owned());
+                batch.drain(..).for_each(|item| fail(item, &not_leader));
                 self.open = None;
                 return false;
             }
@@ -305,8 +305,8 @@ impl<'a> BatchRunner<'a> {
                 item.error = None;
                 item.json = run::begin(&request.output);
                 // An earlier attempt may have changed this setting.
-                let keys = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
-                let _ = open.connection.set_db_config(keys, self.writer.settings.foreign_keys);
+                let foreign_keys_option = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
+                let _ = open.connection.set_db_config(foreign_keys_option, self.writer.settings.foreign_keys);
                 match open.run_statements(&mut item, SqlOrigin::Exclusive) {
                     Err(TransactionAborted) if item.is_final => return item.respond(None),
                     // Retry without the statement that caused the rollback.
@@ -426,7 +426,7 @@ impl<'a> BatchRunner<'a> {
 }
 
 fn abandoned_error() -> WriteError {
-    WriteError::NotLeader("the node that sent it no longer waits for it".into())
+    WriteError::NotLeader("the node that sent the request no longer waits for it".into())
 }
 
 /// While installed, requests consent from the originating nodes before each commit on a connection.
@@ -455,7 +455,7 @@ impl<'a> ConsentHook<'a> {
                 return Ok(());
             }
             lock(&abandoned).extend(missing);
-            Err("nobody waits for a request in it any more".into())
+            Err("a request in the transaction was abandoned by the node that sent it".into())
         })));
         hook
     }
@@ -588,7 +588,7 @@ impl WriteConnection {
         let deadline = item.deadline();
         // Whether a savepoint is open for the deferred foreign key check, which runs at the end of the
         // statement or of the client's own transaction.
-        let mut is_checked = false;
+        let mut has_check_savepoint = false;
         self.nesting.take();
         if request.transaction {
             self.savepoint()?;
@@ -598,14 +598,14 @@ impl WriteConnection {
                 write_error(&mut item.json, error);
                 let undo = self.nesting.borrow_mut().abort();
                 self.connection.execute_batch(&undo).map_err(|error| self.abort(&error))?;
-                if std::mem::take(&mut is_checked) {
+                if std::mem::take(&mut has_check_savepoint) {
                     self.release(false)?;
                 }
                 continue;
             }
-            if !request.transaction && !is_checked && self.enforces_foreign_keys() {
+            if !request.transaction && !has_check_savepoint && self.enforces_foreign_keys() {
                 self.savepoint()?;
-                is_checked = true;
+                has_check_savepoint = true;
             }
             let mark = item.json.mark();
             let until = (deadline, &item.job.cancellation);
@@ -625,10 +625,10 @@ impl WriteConnection {
                 item.aborted_statements.push((i, message));
                 return Err(TransactionAborted);
             }
-            let ends = is_checked && self.nesting.borrow().depth() == 0;
-            let failed = ran.is_err() || (ends && ffi::has_foreign_key_violations(&self.connection));
-            if ends {
-                is_checked = false;
+            let ends_check = has_check_savepoint && self.nesting.borrow().depth() == 0;
+            let failed = ran.is_err() || (ends_check && ffi::has_foreign_key_violations(&self.connection));
+            if ends_check {
+                has_check_savepoint = false;
                 if failed && ran.is_ok() {
                     item.json.reset(mark);
                     write_error(&mut item.json, FOREIGN_KEY_ERROR);
@@ -641,7 +641,7 @@ impl WriteConnection {
         }
         let undo = self.nesting.borrow_mut().undo(0);
         self.connection.execute_batch(&undo).map_err(|error| self.abort(&error))?;
-        if is_checked {
+        if has_check_savepoint {
             self.release(false)?;
         }
         if request.transaction {
@@ -669,7 +669,7 @@ impl WriteConnection {
 
     /// Rolls back after a savepoint operation has failed, as the transaction's state is unknown.
     fn abort(&self, error: &rusqlite::Error) -> TransactionAborted {
-        error!("savepoint: {error}");
+        error!("a savepoint operation failed, so the transaction is rolled back: {error}");
         let _ = self.execute_internal("ROLLBACK");
         TransactionAborted
     }

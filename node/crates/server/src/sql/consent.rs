@@ -161,12 +161,12 @@ pub(super) fn request_consent(
     }
     let timeout = node.raft_status().liveness_timeout.max(MIN_CONSENT_TIMEOUT);
     let responses = by_node.into_iter().map(async |(to, requests)| {
-        let all: Vec<_> = requests.iter().map(|(number, _)| *number).collect();
+        let all_numbers: Vec<_> = requests.iter().map(|(number, _)| *number).collect();
         let encode =
             |(number, results): (u64, Option<_>)| (number, results.map(LocalResults::encode_uncommitted));
         let requests = requests.into_iter().map(encode).collect();
         let response = node.raft().request(to, ConsentRequest { id, requests }.encode(), timeout).await;
-        let abandoned = response.ok().and_then(|response| decode_consent(&response)).unwrap_or(all);
+        let abandoned = response.ok().and_then(|response| decode_consent(&response)).unwrap_or(all_numbers);
         abandoned.into_iter().map(origin(to)).collect::<Vec<_>>()
     });
     abandoned.extend(runtime.block_on(join_all(responses)).into_iter().flatten());
@@ -237,8 +237,8 @@ pub(super) async fn resolve_outcome(
 
 /// Whether a request runs in a single transaction, and so commits entirely or not at all.
 fn is_one_transaction(request: &Request) -> bool {
-    let has_own = request.statements.iter().any(|statement| needs_own_connection(&statement.sql));
-    request.transaction || !has_own || matches!(&request.statements[..], [one] if is_single(&one.sql))
+    let needs_own = request.statements.iter().any(|statement| needs_own_connection(&statement.sql));
+    request.transaction || !needs_own || matches!(&request.statements[..], [one] if is_single(&one.sql))
 }
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ async fn open_or_create(
         }
         Ok(Err(error @ OpenError::Invalid(_))) => Err(Reply::bad_request(error.to_string())),
         Ok(Err(error)) => Err(Reply::unavailable(error.to_string())),
-        Err(_) => Err(Reply::unavailable(format!("{name} can't be opened in time"))),
+        Err(_) => Err(Reply::unavailable(format!("{name} could not be opened before the timeout"))),
     }
 }
 

@@ -84,7 +84,7 @@ struct State {
     /// The value of `foreign_keys` that the last statement tried to set, if that was denied.
     denied_foreign_keys: Mutex<Option<bool>>,
     /// The pragma from `SWITCHES` that the last statement set, with its value.
-    switched: Mutex<Option<(String, bool)>>,
+    last_switch: Mutex<Option<(String, bool)>>,
 }
 
 /// The limits of a connection.
@@ -103,7 +103,7 @@ impl Guard {
             foreign_keys,
             pinned_foreign_keys: Mutex::default(),
             denied_foreign_keys: Mutex::default(),
-            switched: Mutex::default(),
+            last_switch: Mutex::default(),
         }));
         connection.busy_timeout(BUSY_TIMEOUT)?;
         connection.set_prepared_statement_cache_capacity(STATEMENT_CACHE_SIZE);
@@ -113,9 +113,9 @@ impl Guard {
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_CREATE, false)?;
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_ATTACH_WRITE, false)?;
         connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, MAX_VALUE_BYTES)?;
-        let (authorizer, watch) = (guard.clone(), guard.clone());
+        let (authorizer, progress_guard) = (guard.clone(), guard.clone());
         connection.authorizer(Some(move |context: AuthContext<'_>| authorizer.authorize(&context)))?;
-        connection.progress_handler(PROGRESS_INTERVAL, Some(move || watch.should_interrupt()))?;
+        connection.progress_handler(PROGRESS_INTERVAL, Some(move || progress_guard.should_interrupt()))?;
         Ok(guard)
     }
 
@@ -126,7 +126,7 @@ impl Guard {
         self.0.deadline.store(at, Relaxed);
         self.pin_foreign_keys(None);
         if mode != SqlOrigin::Internal {
-            *lock(&self.0.switched) = None;
+            *lock(&self.0.last_switch) = None;
         }
     }
 
@@ -144,14 +144,14 @@ impl Guard {
     pub(crate) fn record_foreign_keys_set(&self, on: bool) {
         let _ = self.take_denial();
         self.pin_foreign_keys(Some(on));
-        *lock(&self.0.switched) = Some((FOREIGN_KEYS.into(), on));
+        *lock(&self.0.last_switch) = Some((FOREIGN_KEYS.into(), on));
     }
 
     /// Returns an error message if the last statement set a pragma from `SWITCHES` to a non-default value. At
     /// the end of a request, no statement is left for the pragma to affect.
     pub(crate) fn ineffective_pragma(&self) -> Option<String> {
-        let switched = lock(&self.0.switched).take();
-        let (name, _) = switched.filter(|(name, on)| *on != self.default_value(name))?;
+        let last_switch = lock(&self.0.last_switch).take();
+        let (name, _) = last_switch.filter(|(name, on)| *on != self.default_value(name))?;
         let hint = if name == FOREIGN_KEYS { FOREIGN_KEYS_HINT } else { "" };
         Some(format!(
             "PRAGMA {name} ends with its request: send it in one request with the statements that it is for{hint}"
@@ -166,8 +166,8 @@ impl Guard {
     /// If the next statement is a VACUUM on an exclusive connection, permits what VACUUM does internally.
     pub(crate) fn allow_vacuum(&self, sql: &str) {
         let mut mode = lock(&self.0.mode);
-        let begins = |word: &str| word.eq_ignore_ascii_case("vacuum");
-        if *mode == SqlOrigin::Exclusive && sql.trim_start().get(..6).is_some_and(begins) {
+        let is_vacuum = |word: &str| word.eq_ignore_ascii_case("vacuum");
+        if *mode == SqlOrigin::Exclusive && sql.trim_start().get(..6).is_some_and(is_vacuum) {
             *mode = SqlOrigin::Vacuum;
         }
     }
@@ -196,8 +196,8 @@ impl Guard {
 
     /// Extends the deadline by the time spent waiting for the client.
     pub(crate) fn extend(&self, by: Duration) {
-        let later = |at: u64| (at != u64::MAX).then(|| at.saturating_add(by.as_nanos() as u64));
-        let _ = self.0.deadline.fetch_update(Relaxed, Relaxed, later);
+        let extended = |at: u64| (at != u64::MAX).then(|| at.saturating_add(by.as_nanos() as u64));
+        let _ = self.0.deadline.fetch_update(Relaxed, Relaxed, extended);
     }
 
     /// A flag that stops the running statement.
@@ -215,12 +215,14 @@ impl Guard {
         if mode == SqlOrigin::Internal {
             return Authorization::Allow;
         }
-        let (switched, pinned_foreign_keys) = (switch(&context.action), *lock(&self.0.pinned_foreign_keys));
-        let requested =
-            switched.as_ref().filter(|(name, on)| name == FOREIGN_KEYS && pinned_foreign_keys == Some(!on));
+        let (last_switch, pinned_foreign_keys) =
+            (switch(&context.action), *lock(&self.0.pinned_foreign_keys));
+        let requested = last_switch
+            .as_ref()
+            .filter(|(name, on)| name == FOREIGN_KEYS && pinned_foreign_keys == Some(!on));
         *lock(&self.0.denied_foreign_keys) = requested.map(|(_, on)| *on);
         // Setting a switch to its default is harmless, even on a shared connection.
-        let is_no_op = || switched.as_ref().is_some_and(|(name, on)| *on == self.default_value(name));
+        let is_no_op = || last_switch.as_ref().is_some_and(|(name, on)| *on == self.default_value(name));
         if mode == SqlOrigin::Shared && is_no_op() {
             return Authorization::Ignore;
         }
@@ -232,7 +234,7 @@ impl Guard {
         match verdict {
             Ok(authorization) => {
                 if mode == SqlOrigin::Exclusive {
-                    *lock(&self.0.switched) = switched;
+                    *lock(&self.0.last_switch) = last_switch;
                 }
                 authorization
             }
@@ -413,18 +415,18 @@ fn is_already_set(name: &str, value: &str) -> bool {
 }
 
 fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorization, Denial> {
-    let is = |list: &[&str]| list.iter().any(|known| known.eq_ignore_ascii_case(name));
-    if is(&["wal_checkpoint"]) {
+    let is_listed_in = |list: &[&str]| list.iter().any(|listed| listed.eq_ignore_ascii_case(name));
+    if is_listed_in(&["wal_checkpoint"]) {
         return Err(Denial::Checkpoint);
     }
-    let Some(value) = value.filter(|_| !is(&STATELESS)) else { return Ok(Authorization::Allow) };
-    if exclusive && is(&SETTINGS) {
+    let Some(value) = value.filter(|_| !is_listed_in(&STATELESS)) else { return Ok(Authorization::Allow) };
+    if exclusive && is_listed_in(&SETTINGS) {
         return Ok(Authorization::Allow);
     }
-    if is(&TUNING) || is_already_set(name, value) {
+    if is_listed_in(&TUNING) || is_already_set(name, value) {
         return Ok(Authorization::Ignore);
     }
-    if !is(&SETTINGS) {
+    if !is_listed_in(&SETTINGS) {
         return Err(Denial::Pragma(name.to_owned()));
     }
     let hint = if name.eq_ignore_ascii_case(FOREIGN_KEYS) { FOREIGN_KEYS_HINT } else { "" };
@@ -433,14 +435,14 @@ fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorizat
 
 /// Whether `name` is a pragma that changes how the connection works.
 pub fn is_setting(name: &str) -> bool {
-    SETTINGS.iter().any(|known| known.eq_ignore_ascii_case(name))
+    SETTINGS.iter().any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
 /// Whether `name` is a pragma that reads or changes only the connection and its database.
 pub(crate) fn is_harmless(name: &str) -> bool {
     // `trusted_schema` would let the schema of an untrusted file call unsafe functions.
-    let is_trust = name.eq_ignore_ascii_case("trusted_schema");
-    !is_trust && STATELESS.iter().chain(&SETTINGS).any(|known| known.eq_ignore_ascii_case(name))
+    let is_trusted_schema = name.eq_ignore_ascii_case("trusted_schema");
+    !is_trusted_schema && STATELESS.iter().chain(&SETTINGS).any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
 #[cfg(test)]

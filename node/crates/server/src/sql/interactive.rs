@@ -84,7 +84,7 @@ impl Transactions {
             }
             all.insert(id.clone(), commands);
         }
-        let (begun, begins) = oneshot::channel();
+        let (begun, begin_result) = oneshot::channel();
         let (transactions, name) = (self.clone(), id.clone());
         let thread = std::thread::Builder::new().name(super::THREAD.to_owned());
         let spawned = thread.spawn(move || {
@@ -102,9 +102,9 @@ impl Transactions {
         });
         if let Err(error) = spawned {
             lock(&self.0).remove(&id);
-            return Err(WriteError::TimedOut(format!("no thread: {error}")));
+            return Err(WriteError::TimedOut(format!("can't start a thread: {error}")));
         }
-        let begun = begins.await.unwrap_or_else(|_| Err(WriteError::TimedOut("internal error".into())));
+        let begun = begin_result.await.unwrap_or_else(|_| Err(WriteError::TimedOut("internal error".into())));
         begun.map(|()| id)
     }
 
@@ -196,9 +196,9 @@ fn serve(open: &WriteConnection, commands: &Receiver<Command>, timeouts: Timeout
         match commands.recv_timeout(remaining.min(timeouts.idle)) {
             Ok(Command::Run(request, cancellation, reply)) => {
                 let ran = run_statements(open, &request, (timeouts.until, &cancellation));
-                let is_over = ran.is_err();
+                let is_rolled_back = ran.is_err();
                 let _ = reply.send(ran);
-                if is_over {
+                if is_rolled_back {
                     return;
                 }
             }
@@ -236,7 +236,7 @@ fn run_statements(
     for statement in &request.statements {
         let ran = open.statement(request, statement, SqlOrigin::Exclusive, (limit, cancellation), &mut json);
         if open.connection.is_autocommit() {
-            let why = ran.err().map_or_else(|| "it ended".into(), |failure| failure.message);
+            let why = ran.err().map_or_else(|| "a statement ended it".into(), |failure| failure.message);
             return Err(EndError::RolledBack(format!("the transaction was rolled back: {why}")));
         }
     }

@@ -25,7 +25,7 @@ pub struct Json {
     /// Whether each open container has an item.
     open: Vec<bool>,
     /// A key was written; its value follows.
-    keyed: bool,
+    is_after_key: bool,
     /// The offset and message of the first `error` member.
     first_error: Option<(usize, String)>,
 }
@@ -35,7 +35,7 @@ pub struct Json {
 pub(crate) struct Mark {
     len: usize,
     depth: usize,
-    filled: bool,
+    has_items: bool,
 }
 
 impl Json {
@@ -45,7 +45,7 @@ impl Json {
             pretty,
             out: Vec::with_capacity(INITIAL_CAPACITY),
             open: Vec::with_capacity(INITIAL_DEPTH),
-            keyed: false,
+            is_after_key: false,
             first_error: None,
         }
     }
@@ -55,7 +55,7 @@ impl Json {
         Mark {
             len: self.out.len(),
             depth: self.open.len(),
-            filled: self.open.last().copied().unwrap_or(false),
+            has_items: self.open.last().copied().unwrap_or(false),
         }
     }
 
@@ -64,10 +64,10 @@ impl Json {
         self.out.truncate(mark.len);
         self.first_error.take_if(|(offset, _)| *offset >= mark.len);
         self.open.truncate(mark.depth);
-        if let Some(filled) = self.open.last_mut() {
-            *filled = mark.filled;
+        if let Some(has_items) = self.open.last_mut() {
+            *has_items = mark.has_items;
         }
-        self.keyed = false;
+        self.is_after_key = false;
     }
 
     fn newline(&mut self) {
@@ -81,11 +81,11 @@ impl Json {
 
     /// Writes the separator before a value.
     fn separate(&mut self) {
-        if std::mem::take(&mut self.keyed) {
+        if std::mem::take(&mut self.is_after_key) {
             return;
         }
-        if let Some(filled) = self.open.last_mut() {
-            if std::mem::replace(filled, true) {
+        if let Some(has_items) = self.open.last_mut() {
+            if std::mem::replace(has_items, true) {
                 self.out.push(b',');
             }
             self.newline();
@@ -130,7 +130,7 @@ impl Json {
         if self.pretty {
             self.out.push(b' ');
         }
-        self.keyed = true;
+        self.is_after_key = true;
     }
 
     // Writing to a vector can't fail, and neither strings nor numbers can be unrepresentable in JSON.
@@ -197,12 +197,12 @@ impl Json {
                             end -= 1;
                         }
                         let (chunk, more) = rest.split_at(end);
-                        self.contents(chunk);
+                        self.string_fragment(chunk);
                         rest = more;
                         flush(self)?;
                     }
                     if !part.invalid().is_empty() {
-                        self.contents("\u{fffd}");
+                        self.string_fragment("\u{fffd}");
                     }
                 }
                 self.out.push(b'"');
@@ -229,9 +229,9 @@ impl Json {
     }
 
     /// Writes a part of a string, escaped but without quotation marks.
-    fn contents(&mut self, text: &str) {
-        struct Bare;
-        impl serde_json::ser::Formatter for Bare {
+    fn string_fragment(&mut self, text: &str) {
+        struct UnquotedFormatter;
+        impl serde_json::ser::Formatter for UnquotedFormatter {
             fn begin_string<W: ?Sized + Write>(&mut self, _: &mut W) -> std::io::Result<()> {
                 Ok(())
             }
@@ -239,7 +239,7 @@ impl Json {
                 Ok(())
             }
         }
-        let _ = text.serialize(&mut serde_json::Serializer::with_formatter(&mut self.out, Bare));
+        let _ = text.serialize(&mut serde_json::Serializer::with_formatter(&mut self.out, UnquotedFormatter));
     }
 
     /// Writes `"error":message`.
@@ -265,7 +265,7 @@ impl Json {
         if n != 0 {
             self.key(key);
             let _ = write!(self.out, "{n}");
-            self.keyed = false;
+            self.is_after_key = false;
         }
     }
 }

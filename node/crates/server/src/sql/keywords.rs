@@ -28,10 +28,10 @@ pub(crate) fn identifier(name: &str) -> String {
 /// Quotes a name if necessary.
 pub fn quoted(name: &str) -> String {
     let mut chars = name.chars();
-    let begins = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
-    let plain = begins && chars.all(|c| c.is_ascii_alphanumeric() || c == '_');
+    let has_valid_start = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
+    let is_plain = has_valid_start && chars.all(|c| c.is_ascii_alphanumeric() || c == '_');
     let is_keyword = KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(name));
-    if plain && !is_keyword { name.to_owned() } else { identifier(name) }
+    if is_plain && !is_keyword { name.to_owned() } else { identifier(name) }
 }
 
 #[cfg(test)]

@@ -53,8 +53,8 @@ impl TxnEffect {
             words.next_if(|word| KINDS.iter().any(|kind| word.is(kind)));
         }
         let is_transaction = words.next_if(|word| word.is("transaction")).is_some();
-        let is_to = first.is("rollback") && words.next_if(|word| word.is("to")).is_some();
-        if is_to || first.is("release") {
+        let is_rollback_to = first.is("rollback") && words.next_if(|word| word.is("to")).is_some();
+        if is_rollback_to || first.is("release") {
             words.next_if(|word| word.is("savepoint"));
         }
         let name = words.next().map(Word::name);
@@ -65,10 +65,10 @@ impl TxnEffect {
         match name {
             Some(name) if first.is("savepoint") => Some(TxnEffect::Savepoint(name)),
             Some(name) if first.is("release") => Some(TxnEffect::Release(name)),
-            Some(name) if is_to => Some(TxnEffect::RollbackTo(name)),
+            Some(name) if is_rollback_to => Some(TxnEffect::RollbackTo(name)),
             // BEGIN TRANSACTION accepts a name, and ignores it.
             Some(_) if !is_transaction => None,
-            _ if is_to || first.is("savepoint") || first.is("release") => None,
+            _ if is_rollback_to || first.is("savepoint") || first.is("release") => None,
             _ if first.is("begin") => Some(TxnEffect::Begin),
             _ if first.is("rollback") => Some(TxnEffect::Rollback),
             _ => Some(TxnEffect::Commit),
@@ -130,8 +130,9 @@ impl Nesting {
     }
 
     fn last(&self, name: &str) -> Option<usize> {
-        let matches_name =
-            |begun: &OpenTransaction| begun.name.as_ref().is_some_and(|own| own.eq_ignore_ascii_case(name));
+        let matches_name = |begun: &OpenTransaction| {
+            begun.name.as_ref().is_some_and(|open_name| open_name.eq_ignore_ascii_case(name))
+        };
         self.open.iter().rposition(matches_name)
     }
 
@@ -201,11 +202,11 @@ fn roll_back(at: usize) -> String {
 
 /// Whether a text may hold statements that begin or end transactions.
 pub(super) fn has_transaction_control(sql: &str) -> bool {
-    let mut begins = true;
+    let mut is_statement_start = true;
     Words(sql.as_bytes()).any(|word| {
-        let found = begins && word.is_transaction_control();
-        begins = word == Word::Symbol(b';');
-        found
+        let is_control = is_statement_start && word.is_transaction_control();
+        is_statement_start = word == Word::Symbol(b';');
+        is_control
     })
 }
 
@@ -213,7 +214,7 @@ pub(super) fn has_transaction_control(sql: &str) -> bool {
 /// the client's transaction, and running them alone could commit what the client wants to undo. A text of
 /// several statements has to be balanced by itself.
 pub(super) fn is_balanced(statements: &[Statement]) -> bool {
-    let fits = |nesting: &mut Nesting, sql: &str| {
+    let is_valid = |nesting: &mut Nesting, sql: &str| {
         if !words(sql).next().is_some_and(Word::is_transaction_control) {
             return true;
         }
@@ -223,18 +224,19 @@ pub(super) fn is_balanced(statements: &[Statement]) -> bool {
         nesting.take(effect, 0).is_ok() || !undoes
     };
     let mut nesting = Nesting::default();
-    let fit = statements.iter().all(|Statement { sql, .. }| {
+    let all_valid = statements.iter().all(|Statement { sql, .. }| {
         if is_single(sql) {
-            return fits(&mut nesting, sql);
+            return is_valid(&mut nesting, sql);
         }
-        let (mut own, is_within) = (Nesting::default(), nesting.depth() > 0);
-        let ends =
-            |sql| is_within && matches!(TxnEffect::read(sql), Some(TxnEffect::Commit | TxnEffect::Rollback));
+        let (mut inner, is_in_transaction) = (Nesting::default(), nesting.depth() > 0);
+        let ends = |sql| {
+            is_in_transaction && matches!(TxnEffect::read(sql), Some(TxnEffect::Commit | TxnEffect::Rollback))
+        };
         // A text without transaction control statements is not parsed twice.
         !has_transaction_control(sql)
-            || split(sql).all(|sql| !ends(sql) && fits(&mut own, sql)) && own.depth() == 0
+            || split(sql).all(|sql| !ends(sql) && is_valid(&mut inner, sql)) && inner.depth() == 0
     });
-    fit && nesting.depth() == 0
+    all_valid && nesting.depth() == 0
 }
 
 #[cfg(test)]

@@ -138,7 +138,7 @@ enum WriteStatus {
 impl From<WriteOutcome> for WriteStatus {
     fn from(outcome: WriteOutcome) -> WriteStatus {
         match outcome {
-            WriteOutcome::AutocommitResult(results) => match results.failure() {
+            WriteOutcome::Executed(results) => match results.failure() {
                 None => WriteStatus::Done,
                 Some(RequestFailure::Error(why)) => WriteStatus::Error(why),
                 Some(RequestFailure::Unknown(why)) => WriteStatus::Unknown(why),
@@ -160,8 +160,8 @@ impl From<WriteOutcome> for WriteStatus {
 
 /// Whether a successful request has the same effect in a shared transaction.
 fn can_share_transaction(request: &Request) -> bool {
-    let joins = |s: &Statement| !needs_own_connection(&s.sql) && !reads_connection_state(&s.sql);
-    !request.transaction && request.db_timeout.is_none() && request.statements.iter().all(joins)
+    let can_share = |s: &Statement| !needs_own_connection(&s.sql) && !reads_connection_state(&s.sql);
+    !request.transaction && request.db_timeout.is_none() && request.statements.iter().all(can_share)
 }
 
 /// How many of the leading requests can be written as one transaction.
@@ -210,17 +210,17 @@ async fn write(
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, MAX_BATCH).await > 0 {
         // How many requests at the front of the batch must be written one by one.
-        let mut single = 0;
+        let mut unbatched = 0;
         while !batch.is_empty() {
             let Some(service) = service.upgrade() else { return };
             // Deferred foreign keys would not be checked between the requests.
-            let is_one = single > 0 || service.settings.foreign_keys;
-            let count = if is_one { 1 } else { batch_len(batch.iter().map(|q| &*q.request)) };
+            let is_unbatched = unbatched > 0 || service.settings.foreign_keys;
+            let count = if is_unbatched { 1 } else { batch_len(batch.iter().map(|q| &*q.request)) };
             let requests: Vec<&Request> = batch.iter().take(count).map(|q| &*q.request).collect();
             match attempt(&service, &node, &database, &requests).await {
                 WriteStatus::Done => {}
                 WriteStatus::Error(_) | WriteStatus::TimedOut(_) if count > 1 => {
-                    single = count;
+                    unbatched = count;
                     continue;
                 }
                 WriteStatus::Error(why) => warn!(database, "a queued write failed: {why}"),
@@ -229,9 +229,13 @@ async fn write(
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 }
-                WriteStatus::Unknown(why) => warn!(database, requests = count, "queued writes: {why}"),
+                WriteStatus::Unknown(why) => warn!(
+                    database,
+                    requests = count,
+                    "queued writes may have committed, and are not retried: {why}"
+                ),
             }
-            single = single.saturating_sub(count);
+            unbatched = unbatched.saturating_sub(count);
             for queued in batch.drain(..count) {
                 let mut written = lock(&service.queues.written);
                 written.insert(database.clone(), queued.number);
@@ -275,9 +279,8 @@ mod tests {
 
     #[test]
     fn outcomes_are_classified() {
-        let results = |text: &'static str| {
-            WriteStatus::from(WriteOutcome::AutocommitResult(WriteResults::Remote(text.into())))
-        };
+        let results =
+            |text: &'static str| WriteStatus::from(WriteOutcome::Executed(WriteResults::Remote(text.into())));
         assert_eq!(results(r#"{"results":[{},{"rows_affected":1}]}"#), WriteStatus::Done);
         let rows = r#"{"results":[{"columns":["error"],"types":["real"],"values":[[9e999]]}]}"#;
         assert_eq!(results(rows), WriteStatus::Done);
@@ -287,7 +290,7 @@ mod tests {
         let unknown = WriteError::Unknown("gone".into()).to_string();
         let text = serde_json::json!({ "results": [], "error": unknown }).to_string();
         assert_eq!(
-            WriteStatus::from(WriteOutcome::AutocommitResult(WriteResults::Remote(text.into()))),
+            WriteStatus::from(WriteOutcome::Executed(WriteResults::Remote(text.into()))),
             WriteStatus::Unknown(unknown)
         );
         let failed = |status, retry| {

@@ -131,7 +131,7 @@ pub(crate) struct ChunkStream {
     chunks: mpsc::Receiver<Bytes>,
     /// The last chunk has been sent.
     is_complete: Arc<AtomicBool>,
-    _cancel: Cancel,
+    _cancel: CancelGuard,
 }
 
 impl ChunkStream {
@@ -159,21 +159,21 @@ type Shared = Arc<Mutex<ReadState>>;
 /// Arranges for `stop` to be set when the client disconnects. Returns false if the client has already
 /// disconnected, in which case the read must not start.
 fn attach_stop(shared: &Shared, stop: &Arc<AtomicBool>) -> bool {
-    let mut course = lock(shared);
+    let mut state = lock(shared);
     stop.store(false, Relaxed);
-    course.stop = Some(stop.clone());
-    !course.is_cancelled
+    state.stop = Some(stop.clone());
+    !state.is_cancelled
 }
 
 /// Ends the read when this is dropped.
 #[derive(Debug)]
-struct Cancel(Shared);
+struct CancelGuard(Shared);
 
-impl Drop for Cancel {
+impl Drop for CancelGuard {
     fn drop(&mut self) {
-        let mut course = lock(&self.0);
-        course.is_cancelled = true;
-        if let Some(stop) = &course.stop {
+        let mut state = lock(&self.0);
+        state.is_cancelled = true;
+        if let Some(stop) = &state.stop {
             stop.store(true, Relaxed);
         }
     }
@@ -360,7 +360,7 @@ impl Readers {
         let permit = permit.map_err(|_| ReadError::TimedOut)?.map_err(|_| ReadError::TimedOut)?;
         let (readers, runtime) = (self.clone(), Handle::current());
         let shared = Shared::default();
-        let cancel = Cancel(shared.clone());
+        let cancel = CancelGuard(shared.clone());
         let (first, first_chunk) = oneshot::channel();
         let is_complete = Arc::new(AtomicBool::new(false));
         let sent = is_complete.clone();
@@ -531,7 +531,7 @@ mod tests {
     #[test]
     fn a_client_that_leaves_before_its_read_begins_ends_it() {
         let (shared, stop) = (Shared::default(), Arc::new(AtomicBool::new(false)));
-        drop(Cancel(shared.clone()));
+        drop(CancelGuard(shared.clone()));
         assert!(!attach_stop(&shared, &stop));
     }
 
@@ -542,7 +542,7 @@ mod tests {
             let (chunks, received) = mpsc::channel(MAX_BUFFERED_CHUNKS);
             let flag = Arc::new(AtomicBool::new(is_complete));
             let mut reading =
-                ChunkStream { chunks: received, is_complete: flag, _cancel: Cancel(Shared::default()) };
+                ChunkStream { chunks: received, is_complete: flag, _cancel: CancelGuard(Shared::default()) };
             chunks.send(Bytes::from_static(b"{")).await.unwrap();
             drop(chunks);
             assert_eq!(reading.next().await.unwrap().unwrap(), "{");
@@ -555,12 +555,12 @@ mod tests {
     fn a_client_that_leaves_stops_its_read_and_no_other() {
         // The connection's flag may still be set from the previous client's read.
         let (shared, stop) = (Shared::default(), Arc::new(AtomicBool::new(true)));
-        let cancel = Cancel(shared.clone());
+        let cancel = CancelGuard(shared.clone());
         assert!(attach_stop(&shared, &stop) && !stop.load(Relaxed));
         drop(cancel);
         assert!(stop.load(Relaxed));
         let (shared, stop) = (Shared::default(), Arc::new(AtomicBool::new(false)));
-        let cancel = Cancel(shared.clone());
+        let cancel = CancelGuard(shared.clone());
         assert!(attach_stop(&shared, &stop));
         lock(&shared).stop = None;
         drop(cancel);

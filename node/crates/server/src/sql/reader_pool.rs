@@ -194,7 +194,7 @@ mod tests {
     async fn a_thread_survives_a_job_that_fails() {
         let reader_pool = ReaderPool::new(Handle::current());
         let (done, wait) = mpsc::channel();
-        reader_pool.submit(|| panic!("as it should")).unwrap();
+        reader_pool.submit(|| panic!("deliberate panic")).unwrap();
         reader_pool.submit(move || done.send(std::thread::current().id()).unwrap()).unwrap();
         assert!(tokio::task::spawn_blocking(move || wait.recv()).await.unwrap().is_ok());
         let threads = reader_pool.0.clone();

@@ -110,7 +110,7 @@ pub(crate) fn write_error(json: &mut Json, message: &str) {
 }
 
 /// The result of a statement, as it is written.
-struct Out<'a> {
+struct ResultWriter<'a> {
     json: &'a mut Json,
     sink: &'a mut dyn Sink,
     began: Instant,
@@ -141,12 +141,12 @@ impl Runner<'_> {
         let _ = self.guard.take_denial();
         let began = Instant::now();
         let ran = if is_single(&statement.sql) {
-            self.run_single(statement, &mut Out { json, sink, began })
+            self.run_single(statement, &mut ResultWriter { json, sink, began })
         } else {
             let depth = self.nesting.borrow().depth();
             // Results that may be undone must not be sent yet.
             let sink = &mut BoundedSink(MAX_RESULT_BYTES);
-            let ran = self.run_multiple(statement, &mut Out { json, sink, began });
+            let ran = self.run_multiple(statement, &mut ResultWriter { json, sink, began });
             // The rest of the text doesn't run, so roll back the transactions that the text has opened.
             if ran.is_err() {
                 let undo = self.nesting.borrow_mut().undo(depth);
@@ -163,7 +163,7 @@ impl Runner<'_> {
         ran
     }
 
-    fn run_single(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn run_single(&self, statement: &Statement, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
         if let Some(effect) = TxnEffect::read(&statement.sql) {
             return self.apply_effect(effect, out);
         }
@@ -203,7 +203,7 @@ impl Runner<'_> {
 
     /// Runs several statements in one text, and returns the result of the last one. The statements are passed
     /// to SQLite one at a time, as it would otherwise copy the remaining text for each of them.
-    fn run_multiple(&self, statement: &Statement, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn run_multiple(&self, statement: &Statement, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
         self.nesting.borrow().check()?;
         let mut used = 0;
         // The next statement can only be parsed after this one has run, so any statement may turn out to be the last.
@@ -236,7 +236,7 @@ impl Runner<'_> {
     }
 
     /// Begins or ends a client's transaction or savepoint.
-    fn apply_effect(&self, effect: TxnEffect, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn apply_effect(&self, effect: TxnEffect, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
         let mut nesting = self.nesting.borrow_mut();
         if nesting.check().is_ok()
             && nesting.depth() == 0
@@ -253,7 +253,7 @@ impl Runner<'_> {
     fn run_prepared(
         &self,
         statement: &mut rusqlite::Statement<'_>,
-        out: &mut Out<'_>,
+        out: &mut ResultWriter<'_>,
     ) -> Result<(), Failure> {
         // EXPLAIN doesn't run its statement.
         let reads = statement.readonly()
@@ -277,7 +277,7 @@ impl Runner<'_> {
 
     /// Writes the result of a statement without rows. `before` is the connection's `total_changes` before the
     /// statement.
-    fn write_changes(&self, before: Option<u64>, Out { json, began, .. }: &mut Out<'_>) {
+    fn write_changes(&self, before: Option<u64>, ResultWriter { json, began, .. }: &mut ResultWriter<'_>) {
         json.begin_object();
         if before.is_some_and(|before| self.connection.total_changes() != before) {
             // Written even if it is 0, as clients take a missing `last_insert_id` to mean that nothing changed.
@@ -295,7 +295,11 @@ impl Runner<'_> {
         json.end_object();
     }
 
-    fn rows(&self, statement: &mut rusqlite::Statement<'_>, out: &mut Out<'_>) -> Result<(), Failure> {
+    fn rows(
+        &self,
+        statement: &mut rusqlite::Statement<'_>,
+        out: &mut ResultWriter<'_>,
+    ) -> Result<(), Failure> {
         let mut columns = columns(statement, &self.output);
         let mut rows = statement.raw_query();
         let mut row = rows.next().map_err(|error| self.failure(error))?;
@@ -307,8 +311,8 @@ impl Runner<'_> {
         }
         out.json.begin_object();
         self.header(&columns, out.json);
-        let opens = row.is_some() || self.output.associative;
-        if opens {
+        let has_rows_array = row.is_some() || self.output.associative;
+        if has_rows_array {
             out.json.key(if self.output.associative { "rows" } else { "values" });
             out.json.begin_array();
         }
@@ -328,8 +332,8 @@ impl Runner<'_> {
                 }
             };
         }
-        let Out { json, began, .. } = out;
-        if opens {
+        let ResultWriter { json, began, .. } = out;
+        if has_rows_array {
             json.end_array();
         }
         if let Some(failure) = &failure {
@@ -362,7 +366,12 @@ impl Runner<'_> {
         json.end_array();
     }
 
-    fn row(&self, columns: &[Column], row: &rusqlite::Row<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
+    fn row(
+        &self,
+        columns: &[Column],
+        row: &rusqlite::Row<'_>,
+        out: &mut ResultWriter<'_>,
+    ) -> Result<(), SinkError> {
         let associative = self.output.associative;
         out.json.begin(if associative { b'{' } else { b'[' });
         for (i, column) in columns.iter().enumerate() {
@@ -380,8 +389,13 @@ impl Runner<'_> {
         out.sink.written(out.json)
     }
 
-    fn value(&self, kind: &ColumnKind, value: ValueRef<'_>, out: &mut Out<'_>) -> Result<(), SinkError> {
-        let Out { json, sink, .. } = out;
+    fn value(
+        &self,
+        kind: &ColumnKind,
+        value: ValueRef<'_>,
+        out: &mut ResultWriter<'_>,
+    ) -> Result<(), SinkError> {
+        let ResultWriter { json, sink, .. } = out;
         let kind = if self.output.exact { &ColumnKind::Plain } else { kind };
         let text = match (kind, value) {
             // Many parsers reject a response with a number that is too large for them.
@@ -495,7 +509,7 @@ fn bind(
     statement: &mut rusqlite::Statement<'_>,
     params: &[Param],
     used: &mut usize,
-    is_only: bool,
+    is_only_statement: bool,
 ) -> Result<(), Failure> {
     let expected = statement.parameter_count();
     if expected == 0 && params.is_empty() {
@@ -527,7 +541,7 @@ fn bind(
         return Err(format!("not enough args to execute query: want {expected} got {bound}").into());
     }
     *used += expected.min(given);
-    if is_only && given > expected {
+    if is_only_statement && given > expected {
         return Err(format!("too many args to execute query: want {expected} got {given}").into());
     }
     Ok(())

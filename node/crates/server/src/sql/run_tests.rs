@@ -221,15 +221,14 @@ fn a_request_can_roll_back_its_own_transaction() {
     fixture.execute(r#"["CREATE TABLE acct(v CHECK (v >= 0))","INSERT INTO acct VALUES(100),(200)"]"#);
     let count =
         |n: u64| assert!(fixture.query(r#"["SELECT sum(v) FROM acct"]"#).contains(&format!("[[{n}]]")));
-    let requests_mix_reads_and_writes =
-        r#""UPDATE acct SET v=v+150 WHERE rowid=2","UPDATE acct SET v=v-150 WHERE rowid=1""#;
-    let response = fixture.execute(&format!(r#"["BEGIN",{requests_mix_reads_and_writes},"ROLLBACK"]"#));
+    let transfer = r#""UPDATE acct SET v=v+150 WHERE rowid=2","UPDATE acct SET v=v-150 WHERE rowid=1""#;
+    let response = fixture.execute(&format!(r#"["BEGIN",{transfer},"ROLLBACK"]"#));
     assert!(response.contains("CHECK constraint failed") && response.ends_with("},{}]}"), "{response}");
     count(300);
     // When the statements are in one text, the error stops the entire text.
     let response = fixture.execute(&format!(
         "[\"BEGIN;{};COMMIT\",\"SELECT 1\"]",
-        requests_mix_reads_and_writes.replace("\",\"", ";").replace('"', "")
+        transfer.replace("\",\"", ";").replace('"', "")
     ));
     assert!(response.contains("CHECK constraint failed"), "{response}");
     count(300);

@@ -135,7 +135,7 @@ pub(crate) struct Served {
 #[derive(Debug)]
 pub(super) enum WriteOutcome {
     /// The request ran; some of its statements may have failed.
-    AutocommitResult(WriteResults),
+    Executed(WriteResults),
     /// Nothing was changed, and a retry would fail too.
     Refused(String),
     /// The request committed or may have committed, so it must not run again.
@@ -147,7 +147,7 @@ pub(super) enum WriteOutcome {
 impl WriteOutcome {
     fn into_reply(self, options: &Options) -> Reply {
         match self {
-            WriteOutcome::AutocommitResult(results) => Reply::Results(results.encode()),
+            WriteOutcome::Executed(results) => Reply::Results(results.encode()),
             WriteOutcome::Refused(why) | WriteOutcome::InDoubt(why) => {
                 Reply::write_error_reply(options, &why)
             }
@@ -228,7 +228,7 @@ impl Service {
     pub(crate) fn start(node: &Arc<Node>) -> std::io::Result<Arc<Service>> {
         let threads = HttpThreads::start(node.config().http_threads)?;
         let runtime = threads.first().clone();
-        let _inside = runtime.enter();
+        let _runtime_guard = runtime.enter();
         let settings = WriterSettings {
             node: Arc::downgrade(node),
             foreign_keys: node.config().foreign_keys,
@@ -300,7 +300,7 @@ impl Service {
     fn entry(&self, node: &Node, database: &Arc<Database>) -> Entry {
         let mut databases = lock(&self.databases);
         match databases.get_mut(&database.id) {
-            Some(entry) if entry.writer.is_of(database) => {
+            Some(entry) if entry.writer.belongs_to(database) => {
                 entry.used = Instant::now();
                 return entry.clone();
             }
@@ -428,7 +428,7 @@ impl Service {
         let deadline = Instant::now() + timeout;
         let context =
             RequestContext { node, call: Some(&call), options: &options, request: &request, deadline };
-        let outcome = match self.write_here(context, origin).await {
+        let outcome = match self.write_locally(context, origin).await {
             Attempt::Final(outcome) => outcome,
             Attempt::NotLeader(why) => return ForwardResponse::NotLeader(why),
             Attempt::Unknown(why) if number.is_some() => return ForwardResponse::Unknown(why),
@@ -458,7 +458,7 @@ impl Service {
             let response = if node.leadership().leading().is_ok() {
                 let registered = waiting.insert(self.settings.pending.register(node.id()));
                 let origin = Some(Origin { node: node.id(), number: registered.number });
-                Some(self.write_here(context, origin).await)
+                Some(self.write_locally(context, origin).await)
             } else {
                 match leader::elsewhere(node) {
                     Some((_, peer)) if options.redirect => {
@@ -499,7 +499,7 @@ impl Service {
                     .await
                     {
                         RequestOutcome::Committed(index, Some(results)) => {
-                            return (WriteOutcome::AutocommitResult(results.with_index(index)), None);
+                            return (WriteOutcome::Executed(results.with_index(index)), None);
                         }
                         RequestOutcome::Committed(index, None) => Some(format!(
                             "it is committed at index {index}, but its results are lost: {reason}; do not retry"
@@ -558,7 +558,7 @@ impl Service {
                 Some(ForwardResponse::NotLeader(why)) => unreachable(&why),
                 Some(ForwardResponse::Unknown(why)) => unknown(&why),
                 Some(ForwardResponse::Response { status: 200, body, .. }) => {
-                    Attempt::Final(WriteOutcome::AutocommitResult(WriteResults::Remote(body)))
+                    Attempt::Final(WriteOutcome::Executed(WriteResults::Remote(body)))
                 }
                 Some(ForwardResponse::Response { status, retry, body }) => {
                     Reply::Failed { status, message: String::from_utf8_lossy(&body).into_owned(), retry }
@@ -578,7 +578,7 @@ impl Service {
     }
 
     /// Runs a request on this node, which is expected to be the leader.
-    async fn write_here(&self, context: RequestContext<'_>, origin: Option<Origin>) -> Attempt {
+    async fn write_locally(&self, context: RequestContext<'_>, origin: Option<Origin>) -> Attempt {
         let RequestContext { node, options, deadline, .. } = context;
         let request = context.request.clone();
         if let Err(refusal) = node.leadership().leading() {
@@ -608,7 +608,7 @@ impl Service {
         });
         let error = match written {
             Ok(results) => {
-                return Attempt::Final(WriteOutcome::AutocommitResult(WriteResults::Local(results)));
+                return Attempt::Final(WriteOutcome::Executed(WriteResults::Local(results)));
             }
             Err(error) => error,
         };

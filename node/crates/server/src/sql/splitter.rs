@@ -219,8 +219,8 @@ mod tests {
             let complete = unsafe { rusqlite::ffi::sqlite3_complete(c.as_ptr()) } != 0;
             let mut splitter = Splitter::default();
             let ended = sql.bytes().filter(|byte| splitter.feed(*byte)).count() > 0;
-            let ours = ended && splitter.syntax == Syntax::Nothing && splitter.lex == Lex::Plain;
-            prop_assert_eq!(ours, complete, "{:?}", sql);
+            let is_complete_by_splitter = ended && splitter.syntax == Syntax::Nothing && splitter.lex == Lex::Plain;
+            prop_assert_eq!(is_complete_by_splitter, complete, "{:?}", sql);
         }
     }
 }

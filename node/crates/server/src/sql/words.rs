@@ -75,9 +75,9 @@ impl<'a> Iterator for Words<'a> {
                     return rest.get(..end).map(Word::Quoted);
                 }
                 [first, ..] => {
-                    let belongs =
+                    let is_word_byte =
                         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | 128..);
-                    let end = text.iter().position(|&byte| !belongs(byte)).unwrap_or(text.len());
+                    let end = text.iter().position(|&byte| !is_word_byte(byte)).unwrap_or(text.len());
                     if end == 0 {
                         self.advance(1);
                         return Some(Word::Symbol(first));
@@ -94,17 +94,18 @@ impl<'a> Iterator for Words<'a> {
 /// statement; a false positive only makes the request slower.
 pub(crate) fn needs_own_connection(sql: &str) -> bool {
     let mut words = Words(sql.as_bytes()).peekable();
-    let mut before: Option<Word<'_>> = None;
+    let mut previous: Option<Word<'_>> = None;
     while let Some(word) = words.next() {
-        let begins = before.is_none_or(|b| b == Word::Symbol(b';') || b.is("explain") || b.is("plan"));
-        let creates = before.is_some_and(|b| b.is("create"));
-        if begins && (word.is("pragma") || word.is("vacuum"))
-            || creates && (word.is("temp") || word.is("temporary"))
+        let is_statement_start =
+            previous.is_none_or(|b| b == Word::Symbol(b';') || b.is("explain") || b.is("plan"));
+        let is_after_create = previous.is_some_and(|b| b.is("create"));
+        if is_statement_start && (word.is("pragma") || word.is("vacuum"))
+            || is_after_create && (word.is("temp") || word.is("temporary"))
             || word.names("temp") && words.peek() == Some(&Word::Symbol(b'.'))
         {
             return true;
         }
-        before = Some(word);
+        previous = Some(word);
     }
     false
 }

@@ -112,7 +112,7 @@ impl WriteQueue {
             return Err(WriteError::Overloaded);
         }
         if !state.is_running {
-            start().map_err(|why| WriteError::TimedOut(format!("no thread: {why}")))?;
+            start().map_err(|why| WriteError::TimedOut(format!("can't start a thread: {why}")))?;
             state.is_running = true;
         }
         state.bytes += size;
@@ -182,11 +182,11 @@ impl WriteQueue {
             }
         }
         let mut bytes = 0;
-        let joins = |(job, size): &&(Job, usize)| {
+        let can_share = |(job, size): &&(Job, usize)| {
             bytes += size;
             !job.exclusive && bytes <= MAX_BATCH_BYTES
         };
-        let count = state.jobs.iter().take(MAX_BATCH).take_while(joins).count();
+        let count = state.jobs.iter().take(MAX_BATCH).take_while(can_share).count();
         // A request that can't share a transaction gets its own.
         let batch: Vec<_> = state.jobs.drain(..count.max(1)).collect();
         state.bytes -= batch.iter().map(|(_, size)| size).sum::<usize>();
@@ -256,7 +256,7 @@ mod tests {
     fn a_request_without_a_thread_fails() {
         let queue = WriteQueue::default();
         let none = queue.push(job("SELECT 1", false), || Err(std::io::Error::other("too many")));
-        assert_eq!(none, Err(WriteError::TimedOut("no thread: too many".into())));
+        assert_eq!(none, Err(WriteError::TimedOut("can't start a thread: too many".into())));
         assert_eq!((queue.waiting(), queue.idle_threads()), (0, Some(0)));
     }
 

@@ -133,7 +133,7 @@ impl Writer {
     }
 
     /// Whether this writer belongs to `database`, and not to an earlier database with the same name.
-    pub(crate) fn is_of(&self, database: &Arc<Database>) -> bool {
+    pub(crate) fn belongs_to(&self, database: &Arc<Database>) -> bool {
         Arc::ptr_eq(&self.database, database)
     }
 

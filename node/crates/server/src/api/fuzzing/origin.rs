@@ -39,9 +39,14 @@ pub fn run(bytes: &[u8]) {
         if let (Ok(origin), Ok(host)) = (origin.parse::<Uri>(), host.parse::<Authority>())
             && let Some(from) = origin.authority()
         {
-            let usual = if origin.scheme_str().is_some_and(|scheme| scheme == "https") { 443 } else { 80 };
+            let default_port =
+                if origin.scheme_str().is_some_and(|scheme| scheme == "https") { 443 } else { 80 };
             assert!(from.host().eq_ignore_ascii_case(host.host()), "{from} is not {host}");
-            assert_eq!(from.port_u16().unwrap_or(usual), host.port_u16().unwrap_or(usual), "{from}, {host}");
+            assert_eq!(
+                from.port_u16().unwrap_or(default_port),
+                host.port_u16().unwrap_or(default_port),
+                "{from}, {host}"
+            );
         }
     }
     let is_browser = has("sec-fetch-site") || has("origin") && !has("sec-fetch-mode");
@@ -58,8 +63,8 @@ pub fn run(bytes: &[u8]) {
         let reserved = ["localhost", "local", "internal", "arpa"];
         let last = plain.rsplit('.').next().unwrap_or_default();
         assert!(address || !plain.contains('.') || plain == OWN || reserved.contains(&last), "{host}");
-        if let Ok(theirs) = HeaderValue::try_from(format!("{name}.evil.example:4001")) {
-            headers.insert(header::HOST, theirs);
+        if let Ok(foreign_host) = HeaderValue::try_from(format!("{name}.evil.example:4001")) {
+            headers.insert(header::HOST, foreign_host);
             assert!(rebound(&headers), "{headers:?}");
         }
     }

@@ -60,9 +60,9 @@ fn text(body: &[u8]) {
                 assert!(split || statements.len() == 1 && statements[0].sql.as_bytes() == body);
                 // Splitting drops nothing but white space.
                 let text = std::str::from_utf8(body).unwrap();
-                let is_solid = |c: &char| !c.is_whitespace();
+                let is_not_space = |c: &char| !c.is_whitespace();
                 let parts = statements.iter().flat_map(|statement| statement.sql.chars());
-                assert!(parts.filter(is_solid).eq(text.chars().filter(is_solid)));
+                assert!(parts.filter(is_not_space).eq(text.chars().filter(is_not_space)));
                 assert!(!body.contains(&0));
             }
             Err(ParseError::Empty) => assert!(is_empty),
