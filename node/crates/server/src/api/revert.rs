@@ -47,7 +47,8 @@ pub(super) async fn revert(State(api): ApiState, params: Params) -> HttpResult {
     }
     if database.page_size != view.page_size() {
         return Err(Refused::from(format!(
-            "{name} had pages of {} bytes then, and has pages of {} bytes now: restore that state as a new database with to=NAME",
+            "{name} had pages of {} bytes then, and has pages of {} bytes now: \
+             restore that state as a new database with to=NAME",
             view.page_size().get(),
             database.page_size.get()
         )));

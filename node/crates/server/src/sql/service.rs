@@ -505,7 +505,8 @@ impl Service {
                             "it is committed at index {index}, but its results are lost: {reason}; do not retry"
                         )),
                         RequestOutcome::Partial(index) => Some(format!(
-                            "it is committed up to index {index}, perhaps not all of it: {reason}; check before you retry"
+                            "it is committed up to index {index}, perhaps not all of it: {reason}; \
+                             check before you retry"
                         )),
                         RequestOutcome::Unknown(doubt) => {
                             Some(WriteError::Unknown(format!("{reason}; {doubt}")).to_string())
