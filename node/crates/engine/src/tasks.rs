@@ -8,12 +8,12 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// How long a start waits for one database to apply its entries.
+/// How long startup waits for one database to apply its entries.
 pub const REPLAY_TIMEOUT: Duration = Duration::from_secs(8);
-/// How often the start checks whether an app blocks the replay of a database.
+/// How often startup checks whether an app blocks the replay of a database.
 const STUCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Connects the parts of a real or simulated node, and starts the tasks that both have.
+/// Connects the parts of a real or simulated node, and starts its background tasks.
 pub fn start(node: &Arc<Node>) {
     let leases: Weak<Node> = Arc::downgrade(node);
     let _ = node.context().leases.set(leases);
@@ -23,7 +23,7 @@ pub fn start(node: &Arc<Node>) {
     node.spawn(runs::void_abandoned(node.clone()));
 }
 
-/// After a change of leader, each database responds to its waiting writers.
+/// After each change of leader, makes every database respond to its waiting writers.
 async fn follow_leadership(node: Arc<Node>) {
     let mut status = node.consensus().watch();
     let mut last = None;
@@ -62,7 +62,7 @@ async fn become_ready(node: Arc<Node>) {
             () = stuck => false,
         };
         if !is_settled {
-            warn!(database = database.name, "entries are still being applied to it");
+            warn!(database = database.name, "the database is still replaying the log");
         }
     }
     node.ready.send_replace(true);

@@ -1,17 +1,17 @@
 //! Keeps a node's own entry in the membership up to date.
 //!
-//! A node *announces* itself to the leader as long as the membership has other addresses for it than its
-//! configuration, or lists it without the vote that it wants. It may know no leader, and the leader may not
-//! know its address. So it sends the request to every node that it knows, which thereby learns its address.
+//! A node *announces* itself to the leader while the membership lists outdated addresses for it, or lists it without
+//! the vote that it wants. The node may know no leader, and the leader may not know the node's address. So the request
+//! goes to every known peer, and each peer learns the new address from it.
 //!
 //! If the leader has moved, too, neither can reach the other. So a leader probes for silent members at its own
 //! `--join` addresses.
 //!
-//! A node also announces itself when it has heard from no leader for a while. That is how it learns that it was removed:
-//! Raft sends nothing to a former member, not even that.
+//! A node also announces itself when it has heard from no leader for a while. That is how it learns that it was
+//! removed: Raft sends nothing to a former member.
 //!
-//! A member doesn't move while it responds at its old address. The node that claims so is a duplicate, such as a cloned
-//! VM, and stops: two processes with one id could both be elected in a term.
+//! A member's address isn't changed while the member still responds at the old one. The announcing node is then a
+//! duplicate, such as a cloned VM, and stops: two processes with one id could both be elected in a term.
 
 use super::client::{ATTEMPT_TIMEOUT, call_address};
 use super::message::{PeerRequest, PeerResponse};
@@ -28,31 +28,36 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, error, info, warn};
 
-/// A node that has heard from no leader for this multiple of the usual timeout checks whether it still is a
-/// member.
+/// A node that has heard from no leader for this multiple of the liveness timeout checks whether it still is a member.
 const SILENCE_FACTOR: u32 = 2;
 /// The longest backoff between announcements.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Minimum interval between log lines about the same fact.
+/// Minimum interval between log lines about the same failure.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason for an announcement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Concern {
-    /// The membership has this node at other addresses.
+    /// The membership lists outdated addresses for this node.
     Address,
-    /// The membership has this node without the vote that it wants.
+    /// The membership lists this node without the vote that it wants.
     Vote,
     /// This node has heard from no leader for a while.
     Silence,
 }
 
-/// `known` are this node's addresses in the membership, if it is listed, and `votes` is whether it has a
-/// vote there.
-fn concern(known: Option<&Peer>, votes: bool, me: &Peer, wants_vote: bool, silent: bool) -> Option<Concern> {
-    match known {
-        Some(known) if known != me => Some(Concern::Address),
-        Some(_) if wants_vote && !votes => Some(Concern::Vote),
+/// The reason to announce this node, if any. `listed` has its addresses in the membership, and `is_voter` is whether it
+/// has a vote there.
+fn concern(
+    listed: Option<&Peer>,
+    is_voter: bool,
+    me: &Peer,
+    wants_vote: bool,
+    silent: bool,
+) -> Option<Concern> {
+    match listed {
+        Some(listed) if listed != me => Some(Concern::Address),
+        Some(_) if wants_vote && !is_voter => Some(Concern::Vote),
         // A node that its own log doesn't list as a member is still catching up, or has lost its leader, too.
         _ => silent.then_some(Concern::Silence),
     }
@@ -80,7 +85,7 @@ pub struct DuplicateNode {
 
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
 pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
-    // Without a leader no other node would notify a duplicate, and it might be elected.
+    // Check before campaigning: without a leader, no node would reject a duplicate, and it might be elected.
     node.raft().stand_for_election(false);
     if let Some(address) = membership::original(&node, node.id(), &node.peer).await {
         return Err(stop_duplicate(&node, address));
@@ -90,11 +95,11 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
     let mut has_lent = parting::has_lent(&node);
     let wants_vote = wants_vote(&node);
     let tick = config.election_timeout.min(Duration::from_secs(1));
-    let mut heard = Instant::now();
-    let mut next = Instant::now();
+    let mut leader_heard_at = Instant::now();
+    let mut next_attempt = Instant::now();
     let mut backoff = tick;
     let mut logged_at = None::<Instant>;
-    let mut seen = (0, None);
+    let mut last_leader = (0, None);
     let mut probed_at = None::<Instant>;
     loop {
         let status = node.raft_status();
@@ -103,47 +108,49 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
             return Ok(());
         }
         if status.state == ServerState::Leader {
-            heard = Instant::now();
+            leader_heard_at = Instant::now();
         } else if let Some(at) =
             node.raft().leader_heard().await.and_then(|ago| Instant::now().checked_sub(ago))
         {
-            heard = heard.max(at);
+            leader_heard_at = leader_heard_at.max(at);
         }
-        let misses = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
-        let misses_a_member = status.state == ServerState::Leader && status.peers.keys().any(misses);
-        if misses_a_member && probed_at.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
-            // If both have moved, a member can't announce itself here. It may be at one of the `--join` addresses.
+        let is_unreachable = |id: &NodeId| *id != status.node_id && !node.raft().is_responsive(*id);
+        let has_unreachable_member =
+            status.state == ServerState::Leader && status.peers.keys().any(is_unreachable);
+        if has_unreachable_member && probed_at.is_none_or(|at| at.elapsed() >= MAX_BACKOFF) {
+            // If the leader and a member have both moved, the member can't reach the leader to announce itself. The
+            // member may be at one of the `--join` addresses.
             let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
             let seeds = config.join.iter().filter(|address| !is_known(address));
             join_all(seeds.map(|address| meet(&node, address))).await;
             probed_at = Some(Instant::now());
         }
-        let silent = heard.elapsed() >= status.liveness_timeout * SILENCE_FACTOR;
+        let silent = leader_heard_at.elapsed() >= status.liveness_timeout * SILENCE_FACTOR;
         if !silent && node.leadership().removed().is_some() {
-            info!("a leader sends to this node again: it is a member after all");
+            info!("a leader replicates to this node again, so it is still a member");
             node.leadership().set_removed(None);
             node.raft().stand_for_election(true);
         }
-        if seen != (status.term, status.leader) {
+        if last_leader != (status.term, status.leader) {
             // A new leader may succeed where the last one could not.
-            seen = (status.term, status.leader);
-            (next, backoff) = (Instant::now(), tick);
+            last_leader = (status.term, status.leader);
+            (next_attempt, backoff) = (Instant::now(), tick);
         }
-        let (known, votes) = (status.peers.get(&status.node_id), status.voters.contains(&status.node_id));
-        if has_lent && votes {
+        let (listed, is_voter) = (status.peers.get(&status.node_id), status.voters.contains(&status.node_id));
+        if has_lent && is_voter {
             parting::clear_lent(&node);
             has_lent = false;
         }
         // The only voter will elect itself shortly, and then announce to itself.
         let will_lead = status.state != ServerState::Leader && status.voters.iter().eq([&status.node_id]);
-        match concern(known, votes, &node.peer, wants_vote, silent) {
+        match concern(listed, is_voter, &node.peer, wants_vote, silent) {
             None => {
-                (next, backoff) = (Instant::now(), tick);
+                (next_attempt, backoff) = (Instant::now(), tick);
                 if logged_at.take().is_some() {
                     info!("this node's membership is up to date again");
                 }
             }
-            Some(_) if will_lead || Instant::now() < next => {}
+            Some(_) if will_lead || Instant::now() < next_attempt => {}
             Some(concern) => {
                 match announce(&node, &status, wants_vote).await {
                     AnnounceResult::Accepted => debug!(?concern, "announced"),
@@ -159,7 +166,7 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
                         }
                     }
                 }
-                next = Instant::now() + backoff;
+                next_attempt = Instant::now() + backoff;
                 backoff = (2 * backoff).min(MAX_BACKOFF);
             }
         }
@@ -173,7 +180,7 @@ pub(crate) fn wants_vote(node: &Node) -> bool {
     !config.non_voter && (parting::has_lent(node) || !config.join.is_empty())
 }
 
-/// Announces this node to the leader. Until that is found, it tries every node that may lead.
+/// Announces this node to the leader. The leader may be unknown, so the request goes to every known node.
 async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> AnnounceResult {
     let me = &node.peer;
     let committed = node.raft().committed_position().map(|p| (p.term, p.leader, p.index));
@@ -193,8 +200,8 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Announc
     }
     // The requests are concurrent, as some nodes may not respond.
     let mut contacted = BTreeSet::from([me.raft_addr.clone()]);
-    let known = status.peers.values().map(|peer| &peer.raft_addr).chain(&node.config().join).cloned();
-    let known: Vec<String> = known.filter(|address| contacted.insert(address.clone())).collect();
+    let addresses = status.peers.values().map(|peer| &peer.raft_addr).chain(&node.config().join).cloned();
+    let addresses: Vec<String> = addresses.filter(|address| contacted.insert(address.clone())).collect();
     let request = &request;
     let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
     let send = |address: String| async move {
@@ -204,7 +211,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Announc
         let response = call_address(node, &address, request, ATTEMPT_TIMEOUT).await;
         (address, response.map_err(|error| error.to_string()))
     };
-    let mut responses: FuturesUnordered<_> = known.into_iter().map(send).collect();
+    let mut responses: FuturesUnordered<_> = addresses.into_iter().map(send).collect();
     let mut why = "no other member is known".to_owned();
     while let Some((address, response)) = responses.next().await {
         match response {
@@ -236,7 +243,7 @@ async fn meet(node: &Arc<Node>, address: &str) {
     }
 }
 
-/// Keeps a duplicate of a running member from acting for it while it stops, and returns the reason.
+/// Keeps a duplicate of a running member from acting for it while it stops, and returns the error to stop with.
 fn stop_duplicate(node: &Node, address: String) -> DuplicateNode {
     let error = DuplicateNode { id: node.id(), address };
     node.raft().stand_for_election(false);

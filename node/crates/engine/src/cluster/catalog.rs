@@ -1,5 +1,5 @@
-//! Creates, drops and verifies the cluster's databases, by log entries that the leader appends. This node then
-//! opens its replica.
+//! Creates, drops and verifies the cluster's databases through log entries that the leader appends, and opens this
+//! node's replicas.
 
 use crate::cluster::{LeaderError, PeerRequest, call_leader, read_index};
 use crate::db::apply::applied::Applied;
@@ -24,7 +24,7 @@ pub enum OpenError {
     /// No database has this name.
     #[error("there is no database {0}: `quire db list` lists them, `quire db create {0}` creates it")]
     NotFound(String),
-    /// The request is invalid, for example in its name or page size. A retry fails, too.
+    /// The request is invalid, for example in its name or page size. A retry won't help.
     #[error("{0}")]
     Invalid(String),
     /// The cluster or this node's replica isn't available now. A retry may succeed.
@@ -32,8 +32,8 @@ pub enum OpenError {
     Unavailable(String),
 }
 
-/// Opens a database. With `create`, creates it on all nodes if it doesn't exist. Its files are complete when
-/// this returns. It also finds databases that were just created through another node.
+/// Opens a database. With `create`, creates it on all nodes if it doesn't exist. Its files are complete when this
+/// returns. Also finds databases that were just created through another node.
 pub async fn open(
     node: &Arc<Node>,
     name: &str,
@@ -43,8 +43,8 @@ pub async fn open(
     open_unless(node, name, create, page_size, |_| None).await
 }
 
-/// As [`open`], once `displaced` has no objection to the files: an app opens the file by its name, so the node's own
-/// file must be at that path.
+/// Like [`open`], but waits until `displaced` returns `None`: an app opens the database by its path, so the node's own
+/// file must be there.
 pub(crate) async fn open_unless(
     node: &Arc<Node>,
     name: &str,
@@ -52,13 +52,13 @@ pub(crate) async fn open_unless(
     page_size: Option<PageSize>,
     displaced: impl Fn(&Database) -> Option<String>,
 ) -> Result<Arc<Database>, OpenError> {
-    let opened = open_when(node, name, create, page_size, &displaced).await;
+    let opened = open_when_ready(node, name, create, page_size, &displaced).await;
     if !matches!(opened, Err(OpenError::NotFound(_))) {
         return opened;
     }
-    // The entry that creates it may be on its way.
+    // The entry that creates the database may not have reached this node yet.
     Box::pin(catch_up(node, name)).await?;
-    open_when(node, name, create, page_size, &displaced).await
+    open_when_ready(node, name, create, page_size, &displaced).await
 }
 
 /// The id of the database that has this name in the cluster now.
@@ -82,48 +82,48 @@ async fn catch_up(node: &Arc<Node>, name: &str) -> Result<(), OpenError> {
     })
 }
 
-/// Opens a database once its repair has ended and `displaced` has no objection to its files.
-async fn open_when(
+/// Opens a database once its repair has ended and `displaced` returns `None`.
+async fn open_when_ready(
     node: &Arc<Node>,
     name: &str,
     create: bool,
     page_size: Option<PageSize>,
     displaced: impl Fn(&Database) -> Option<String>,
 ) -> Result<Arc<Database>, OpenError> {
-    let late = |what: &str| OpenError::Unavailable(format!("{what} took too long; try again"));
+    let timed_out = |what: &str| OpenError::Unavailable(format!("{what} took too long; try again"));
     let mut deadline = Instant::now() + OPEN_TIMEOUT;
     let ready = timeout_at(deadline, node.wait_ready()).await;
-    ready.map_err(|_| late("replaying the log after the start"))?;
+    ready.map_err(|_| timed_out("replaying the log after the start"))?;
     let id = match node.registry().id_of(name) {
         Some(id) => id,
         None if !create => return Err(OpenError::NotFound(name.to_owned())),
-        None => create_by(node, name, page_size.unwrap_or(PageSize::DEFAULT), deadline).await?,
+        None => create_with_deadline(node, name, page_size.unwrap_or(PageSize::DEFAULT), deadline).await?,
     };
-    let new_files = Instant::now() + REPAIR_TIMEOUT;
-    let checked = deadline;
-    let mut repaired = new_files;
+    let new_files_deadline = Instant::now() + REPAIR_TIMEOUT;
+    let check_deadline = deadline;
+    let mut repair_deadline = new_files_deadline;
     let database = loop {
         let opened = timeout_at(deadline, node.registry().open(id)).await;
-        let opened = opened.map_err(|_| late("opening its files"))?;
+        let opened = opened.map_err(|_| timed_out("opening its files"))?;
         let opened = opened.map_err(|why| OpenError::Unavailable(format!("{name}: {why}")))?;
         let database = opened.ok_or_else(|| OpenError::NotFound(name.to_owned()))?;
         let now = Instant::now();
         if let Some(why) = displaced(&database) {
-            if now >= new_files {
+            if now >= new_files_deadline {
                 return Err(OpenError::Unavailable(why));
             }
             database.storage.request_repair();
             // The new files may need a repair as well.
-            (deadline, repaired) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
+            (deadline, repair_deadline) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
         // An app that holds up the replay has to reconnect to learn the outcome of its commit.
         } else if database.has_offline_change() || database.is_unproven() && !database.is_blocked_by_app() {
-            if now >= checked {
+            if now >= check_deadline {
                 let why = database.unreadable().unwrap_or_default();
                 return Err(OpenError::Unavailable(format!("{name} {why}; try again")));
             }
-            // A repair may begin after that.
-            (deadline, repaired) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
-        } else if now >= repaired
+            // A repair may follow once the replica has been checked.
+            (deadline, repair_deadline) = (now + OPEN_TIMEOUT, now + REPAIR_TIMEOUT);
+        } else if now >= repair_deadline
             || !database.with_health(|health| health.fence().is_some_and(Fence::is_under_repair))
         {
             break database;
@@ -138,7 +138,9 @@ async fn open_when(
     let from = database.with_applied(Applied::consistent_from);
     let mut progress = database.progress();
     let consistent = timeout_at(deadline, progress.wait_for(|at| *at >= from)).await;
-    consistent.map_err(|_| late("applying what the database lacks"))?.map_err(|_| late("applying"))?;
+    consistent
+        .map_err(|_| timed_out("applying the database's missing entries"))?
+        .map_err(|_| timed_out("applying"))?;
     Ok(database)
 }
 
@@ -149,14 +151,15 @@ pub async fn create(
     page_size: Option<PageSize>,
 ) -> Result<(DbId, PageSize), OpenError> {
     let deadline = Instant::now() + OPEN_TIMEOUT;
-    let id = create_by(node, name, page_size.unwrap_or(PageSize::DEFAULT), deadline).await?;
-    let has = node.registry().page_size_of(id);
-    let has = has.ok_or_else(|| OpenError::Unavailable(format!("{name} was dropped again")))?;
-    check_page_size(name, has, page_size)?;
-    Ok((id, has))
+    let id = create_with_deadline(node, name, page_size.unwrap_or(PageSize::DEFAULT), deadline).await?;
+    let actual = node.registry().page_size_of(id);
+    let actual = actual
+        .ok_or_else(|| OpenError::Unavailable(format!("{name} was dropped right after it was created")))?;
+    check_page_size(name, actual, page_size)?;
+    Ok((id, actual))
 }
 
-async fn create_by(
+async fn create_with_deadline(
     node: &Arc<Node>,
     name: &str,
     page_size: PageSize,
@@ -170,19 +173,23 @@ async fn create_by(
     })?;
     let applied = timeout_at(deadline, node.wait_dispatched(index)).await;
     applied.map_err(|_| OpenError::Unavailable(format!("creating {name} took too long; try again")))?;
-    node.registry().id_of(name).ok_or_else(|| OpenError::Unavailable(format!("{name} was dropped again")))
+    node.registry()
+        .id_of(name)
+        .ok_or_else(|| OpenError::Unavailable(format!("{name} was dropped right after it was created")))
 }
 
-/// Fails if a database has another page size than requested. Of several creations at the same time, the first
-/// in the log counts.
-fn check_page_size(name: &str, has: PageSize, wanted: Option<PageSize>) -> Result<(), OpenError> {
-    match wanted.filter(|wanted| *wanted != has) {
-        Some(wanted) => Err(OpenError::Invalid(format!("{name} has pages of {has} bytes, not of {wanted}"))),
+/// Fails if a database's page size differs from the requested one. If several nodes create it concurrently, the first
+/// entry in the log sets the page size.
+fn check_page_size(name: &str, actual: PageSize, wanted: Option<PageSize>) -> Result<(), OpenError> {
+    match wanted.filter(|wanted| *wanted != actual) {
+        Some(wanted) => {
+            Err(OpenError::Invalid(format!("{name} has pages of {actual} bytes, not of {wanted}")))
+        }
         None => Ok(()),
     }
 }
 
-/// Drops a database on all nodes; on this one before this returns.
+/// Drops a database on all nodes. Returns once this node has applied the drop.
 pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Result<(), LeaderError> {
     let deadline = Instant::now() + timeout;
     let index = call_leader(node, PeerRequest::DropDatabase { id: id.0 }, timeout).await?;
@@ -192,7 +199,7 @@ pub async fn drop_database(node: &Arc<Node>, id: DbId, timeout: Duration) -> Res
     })
 }
 
-/// Has all nodes record their checksums at one entry, and returns its index.
+/// Makes all nodes record their checksums at the same log entry, and returns that entry's index.
 pub async fn verify(
     node: &Arc<Node>,
     files: bool,

@@ -1,4 +1,4 @@
-//! Gets and keeps the right to run an app that runs on one node at a time. The leader gives out these claims
+//! Acquires and renews claims: the right to run an app that runs on one node at a time. The leader grants claims
 //! ([`quire_node_core::claim`]).
 
 use super::client::{ATTEMPT_TIMEOUT, attempt};
@@ -23,30 +23,29 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts of a standby node.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval between attempts of a node that holds the claim.
+/// Interval between attempts while another command on the same node holds the claim.
 const HOLDER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// A node gives up a claim that it couldn't renew for this long, which is before the leader does.
+/// A node gives up a claim that it couldn't renew for this long, before the claim expires on the leader.
 const LOCAL_EXPIRY: Duration = EXPIRY.saturating_sub(Duration::from_secs(1));
-/// How often an app's start waits for databases that lag. Another app may keep one from catching up, and must
-/// not delay this start forever.
+/// How many times an app's start waits for lagging databases. Another app may keep a database from catching up, and
+/// must not delay this start forever.
 const MAX_CATCH_UP_WAITS: u32 = 5;
 /// Timeout for the last holder's proposals to reach Raft.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The refusal for a connection that the leader doesn't let write.
-pub(crate) const NOT_HERE: &str = "the leader doesn't know this app as the one that runs; try again";
+pub(crate) const NOT_HERE: &str = "the leader has no valid claim for this instance of the app; try again";
 
-/// Whether a connection may write, as far as this node decides as the leader: it needs no claim, or has a
-/// valid one.
+/// On the leader: whether a connection may write, because it needs no claim or has a valid one.
 pub(crate) fn allows(node: &Node, claim: Option<u64>) -> bool {
     let Some(number) = claim else { return true };
-    // If another node leads by now, leases of this one are void.
+    // If another node leads by now, this node's leases are void.
     node.leadership().leading().is_ok_and(|term| node.claims.table(term).allows(term, number))
 }
 
-/// On the leader: gives a node a claim, or renews it.
+/// On the leader: grants a node a claim, or renews it.
 pub(super) async fn serve(
     node: &Arc<Node>,
     who: Who,
@@ -94,8 +93,8 @@ pub(super) async fn serve(
     Ok(claim(Some(number)))
 }
 
-/// On the leader: stops transactions that apps of this node have begun. Those that Raft has when this returns
-/// may still commit; apps can repeat the others.
+/// On the leader: revokes the leases of a node's apps. Transactions that have reached Raft when this returns may still
+/// commit; apps can retry the rest.
 async fn end_leases(node: &Arc<Node>, other: NodeId) {
     for database in node.registry().open_databases() {
         if let Some(sent) = database.write_path(|path| path.revoke_lease(other)) {
@@ -104,11 +103,11 @@ async fn end_leases(node: &Arc<Node>, other: NodeId) {
     }
 }
 
-/// The address at which other nodes reach an app. If the app listens on all addresses, that is its node's.
+/// The address at which other nodes reach an app. If the app listens on all addresses, its node's host is used.
 fn reachable(address: String, node: &str) -> String {
     match (address.parse::<SocketAddr>(), node.rsplit_once(':')) {
-        (Ok(everywhere), Some((host, _))) if everywhere.ip().is_unspecified() => {
-            format!("{host}:{}", everywhere.port())
+        (Ok(listen), Some((host, _))) if listen.ip().is_unspecified() => {
+            format!("{host}:{}", listen.port())
         }
         _ => address,
     }
@@ -126,7 +125,8 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// For a session of this node's gate. `address` is where the app is reached while it runs here.
+    /// Creates the request for a session of this node's gate. `address` is where the app is reached while it runs on
+    /// this node.
     pub(crate) fn new(node: Arc<Node>, session: SessionId, app: String, address: String) -> Claim {
         let address = reachable(address, &node.peer.raft_addr);
         let state = watch::Sender::new(ClaimState::StandsBy { node: None, address: String::new() });
@@ -150,8 +150,8 @@ impl Claim {
     /// Requests the claim until the node has it, then renews it, and returns when it is lost.
     pub(crate) async fn keep(&mut self) {
         let mut status = self.node.consensus().watch();
-        let mut renewed = Instant::now();
-        let mut behind = 0;
+        let mut renewed_at = Instant::now();
+        let mut catch_up_timeouts = 0;
         loop {
             let sent_at = Instant::now();
             let leader = {
@@ -165,8 +165,8 @@ impl Claim {
                 address: self.address.clone(),
                 number: self.number,
             };
-            // Gives the claim up in time, even without a response.
-            let left = LOCAL_EXPIRY.saturating_sub(renewed.elapsed());
+            // Bound the attempt, so that the claim is given up in time even without a response.
+            let left = LOCAL_EXPIRY.saturating_sub(renewed_at.elapsed());
             let limit = if self.number.is_some() { left.min(RENEW_TIMEOUT) } else { ATTEMPT_TIMEOUT };
             let response = attempt(&self.node, &request, limit, limit).await;
             let holder = match response {
@@ -176,7 +176,7 @@ impl Claim {
             self.node.apps.update_claim(self.session, |report| report.holder = holder);
             let delay = match response {
                 PeerResponse::Claim { number: Some(number), .. } => {
-                    renewed = sent_at;
+                    renewed_at = sent_at;
                     if self.number.replace(number) != Some(number) {
                         self.node.claims.hold(number);
                     }
@@ -185,8 +185,9 @@ impl Claim {
                         if timeout(RENEW_INTERVAL, self.node.wait_dispatched(number)).await.is_err() {
                             continue;
                         }
-                        behind += u32::from(timeout(RENEW_INTERVAL, self.caught_up()).await.is_err());
-                        if (1..MAX_CATCH_UP_WAITS).contains(&behind) {
+                        catch_up_timeouts +=
+                            u32::from(timeout(RENEW_INTERVAL, self.caught_up()).await.is_err());
+                        if (1..MAX_CATCH_UP_WAITS).contains(&catch_up_timeouts) {
                             continue;
                         }
                         self.set(ClaimState::Holds(number));
@@ -200,7 +201,7 @@ impl Claim {
                 }
                 PeerResponse::Claim { node_id, address, .. } => {
                     self.set(ClaimState::StandsBy { node: node_id, address });
-                    // A command that restarts its app has just given up its claim, and goes first.
+                    // A command that restarts its app has just given up its claim, so poll faster to give it priority.
                     if node_id == Some(self.node.id()) { HOLDER_POLL_INTERVAL } else { STANDBY_POLL_INTERVAL }
                 }
                 PeerResponse::Refused(why) => return self.refuse(&why),
@@ -209,10 +210,10 @@ impl Claim {
                     RETRY_DELAY
                 }
             };
-            if self.number.is_some() && renewed.elapsed() >= LOCAL_EXPIRY {
+            if self.number.is_some() && renewed_at.elapsed() >= LOCAL_EXPIRY {
                 return self.lose("no leader could be reached");
             }
-            // A new leader learns of the claim at once.
+            // Wake up on a change of leader, so that the new leader learns of the claim at once.
             let changed = status.wait_for(|now| (now.term, now.leader) != leader);
             if let Ok(Err(_)) = timeout(delay, changed).await {
                 return self.lose("the node is stopping");
@@ -227,7 +228,8 @@ impl Claim {
         }
     }
 
-    /// Notes that the claim is lost. A command on standby wasn't notified that it had one, so it requests it again.
+    /// Records that the claim is lost. A command that is still on standby never learned that it held the claim, so it
+    /// stays on standby and the claim is requested again.
     fn lose(&mut self, why: &str) {
         if let Some(number) = self.number.take() {
             self.node.claims.lose(number);
@@ -237,7 +239,7 @@ impl Claim {
         }
     }
 
-    /// The leader refuses the claim permanently.
+    /// Records that the leader has refused the claim permanently.
     fn refuse(&mut self, why: &str) {
         self.lose(why);
         self.set(ClaimState::Lost(why.to_owned()));
@@ -250,7 +252,7 @@ impl Drop for Claim {
         if let Some(number) = self.number {
             self.node.claims.lose(number);
         }
-        // If this doesn't arrive, the claim expires.
+        // If this request is lost, the claim expires.
         let request =
             PeerRequest::GiveUp { node_id: self.node.id(), session: self.session, app: self.app.clone() };
         let node = self.node.clone();

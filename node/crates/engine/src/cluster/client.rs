@@ -29,11 +29,11 @@ pub enum LeaderError {
     Refused(String),
 }
 
-/// Repeated attempts at the leader, until one is definite or the deadline has passed.
+/// Retry state for a request to the leader, until a response is definite or the deadline has passed.
 pub(super) struct Attempts {
     deadline: Instant,
     has_begun: bool,
-    /// Why the last one wasn't definite.
+    /// Why the last attempt failed.
     why: String,
 }
 
@@ -43,7 +43,8 @@ impl Attempts {
         Attempts { deadline: Instant::now() + timeout, has_begun: false, why }
     }
 
-    /// Waits until the next attempt is due, and returns the time that is left for it. `None`: the deadline has passed.
+    /// Waits until the next attempt is due, and returns the time that is left for it. Returns `None` after the
+    /// deadline.
     pub(super) async fn next(&mut self) -> Option<Duration> {
         if std::mem::replace(&mut self.has_begun, true) {
             sleep(RETRY_DELAY).await;
@@ -67,13 +68,13 @@ impl Attempts {
         None
     }
 
-    /// No attempt was definite in time.
+    /// The error to return once the deadline has passed.
     pub(super) fn failed(self) -> LeaderError {
         LeaderError::Unavailable(self.why)
     }
 }
 
-/// Has the leader serve a request, whichever node that is, and returns the index to wait for.
+/// Sends a request to the current leader, with retries, and returns the index to wait for.
 pub async fn call_leader(
     node: &Arc<Node>,
     request: PeerRequest,
@@ -81,7 +82,7 @@ pub async fn call_leader(
 ) -> Result<u64, LeaderError> {
     let mut attempts = Attempts::within(timeout);
     while let Some(left) = attempts.next().await {
-        // Boxed, as it takes several KiB, which each caller's future would contain and copy.
+        // Box the future: it takes several KiB, which each caller's future would otherwise contain and copy.
         let response = Box::pin(attempt(node, &request, left, ATTEMPT_TIMEOUT)).await;
         if let Some(result) = attempts.settled(response) {
             return result;
@@ -104,8 +105,8 @@ pub fn read_index(node: Arc<Node>) -> BoxFuture<'static, Confirmation> {
     })
 }
 
-/// One attempt at having the leader serve a request: within `local_timeout` if this node leads,
-/// else within the shorter of both timeouts.
+/// Sends a request to the leader once. `local_timeout` applies if this node leads, and the shorter of both timeouts
+/// otherwise.
 pub(super) async fn attempt(
     node: &Arc<Node>,
     request: &PeerRequest,
@@ -136,8 +137,8 @@ pub(super) async fn attempt(
                 PeerResponse::Unavailable(why) => {
                     PeerResponse::Unavailable(format!("leader (node {leader}): {why}"))
                 }
-                // A new leader may not know all commits yet. If this lasts, nodes were restored from older backups,
-                // and this one has entries that the cluster lacks.
+                // A new leader may not know all commits yet. If the mismatch persists, other nodes were restored from
+                // older backups, and this node has entries that the cluster lacks.
                 PeerResponse::Index(index)
                     if matches!(request, PeerRequest::ReadIndex { .. }) && index < committed =>
                 {

@@ -1,6 +1,6 @@
-//! Computes the time from the clocks of all voters. Transactions get the leader's time, and one wrong clock
-//! must not change it when the leader changes. So each node regularly polls the others, and corrects its time
-//! by the median.
+//! Computes the time from the clocks of all voters. Transactions get the leader's time, and one wrong clock must not
+//! change it when the leader changes. So each node regularly polls the others, and corrects its time to the median of
+//! all clocks.
 
 use super::client::call;
 use super::message::{PeerRequest, PeerResponse};
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 /// The longest interval between comparisons with other nodes. It is shorter at first, as responses are inexact while
 /// nodes start.
 const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(10);
-/// Responses that take longer are ignored, as the time in them may be wrong by half of that.
+/// Slower responses are ignored, as the time that they report may be off by half the round trip.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often this node checks whether its clock was set.
 const STEP_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -26,11 +26,11 @@ const SKEW_TOLERANCE_MS: i64 = 500;
 /// How many entries a node reads at its start to find the last transaction.
 const MAX_SEARCHED_ENTRIES: usize = 64;
 
-/// How far another node's clock is ahead of this one's, and how exact that is, both in milliseconds.
+/// How far another node's clock is ahead of the local clock, and the margin of error, both in milliseconds.
 #[derive(Debug, Clone, Copy)]
 struct Difference {
     ahead: i64,
-    within: i64,
+    margin: i64,
 }
 
 /// Keeps the node's time correct for as long as it runs.
@@ -54,7 +54,8 @@ pub async fn run(node: Weak<Node>) {
     }
 }
 
-/// The time of the last applied transaction in the log. After a clean stop, the commit clock doesn't get it again.
+/// The time of the last applied transaction in the log. After a clean stop, that transaction isn't replayed, so the
+/// commit clock lacks its time.
 async fn last_date(node: &Node) -> Option<u64> {
     for index in (1..=node.dispatched_index()).rev().take(MAX_SEARCHED_ENTRIES) {
         let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
@@ -67,8 +68,8 @@ async fn last_date(node: &Node) -> Option<u64> {
     None
 }
 
-/// Compares this node's clock with those of the other voters, as their responses arrive.
-/// `stored` is the log's time at the start.
+/// Compares this node's clock with those of the other voters, as their responses arrive. `stored` is the time of the
+/// log's last transaction at startup.
 async fn compare(node: &Arc<Node>, stored: Option<u64>) {
     let commit_clock = node.machine().commit_clock();
     let own = SteadyClock::read();
@@ -79,29 +80,29 @@ async fn compare(node: &Arc<Node>, stored: Option<u64>) {
     }
     let before = commit_clock.correction(own);
     let mut pending: FuturesUnordered<_> = others.into_iter().map(|id| difference(node, id, own)).collect();
-    let mut found = Vec::new();
+    let mut differences = Vec::new();
     while let Some(response) = pending.next().await {
-        found.extend(response);
-        // The log overrules an earlier correction only if no further response can.
+        differences.extend(response);
+        // The log's time may overrule an earlier correction only after all responses have arrived.
         let log = commit_clock.of_log().max(stored).filter(|_| before.is_none() || pending.is_empty());
-        if let Some(correction) = correction(&found, before, log.map(|time| own.until(time))) {
+        if let Some(correction) = correction(&differences, before, log.map(|time| own.until(time))) {
             commit_clock.correct(own, correction);
         }
     }
 }
 
-/// The correction of this node's clock, from how far others and the `log` are ahead of it, and the correction
-/// `before`, if there was one. `None` if that one is still right.
+/// Computes the correction of this node's clock from the offsets of the other clocks and of the `log`, and from the
+/// previous correction `before`. Returns `None` to keep the previous correction.
 fn correction(others: &[Difference], before: Option<i64>, log: Option<i64>) -> Option<i64> {
     match *others {
         [] => None,
-        // Of two clocks, either may be wrong, so the earlier correction stays, unless the log is ahead of it.
+        // With two clocks, either may be wrong, so the earlier correction stays, unless the log is ahead of it.
         [other] => match before.filter(|before| log.is_none_or(|log| log - before <= SKEW_TOLERANCE_MS)) {
             Some(before) if (other.ahead - before).abs() <= SKEW_TOLERANCE_MS => Some(before),
             _ if other.ahead.abs() <= SKEW_TOLERANCE_MS => Some(0),
             Some(_) => None,
-            // The clock that is closer to the log counts. Without a log, the earlier one does, as transactions
-            // after a time in the future would have to wait for it.
+            // Pick the clock that is closer to the log's time. Without a log, pick the earlier clock: a commit time in
+            // the future would stall the log's time until the clocks reach it.
             None => [0, other.correction()].into_iter().min_by_key(|it| it.abs_diff(log.unwrap_or(i64::MIN))),
         },
         _ => Some(median(others.to_vec())),
@@ -115,27 +116,27 @@ async fn difference(node: &Arc<Node>, id: u64, own: SteadyClock) -> Option<Diffe
     let PeerResponse::Hello { time: Some(time), .. } = response else { return None };
     let one_way = sent_at.elapsed().as_millis() as i64 / 2;
     // Each of the times is truncated to milliseconds.
-    Some(Difference { ahead: own.until(time) + one_way, within: one_way + 3 })
+    Some(Difference { ahead: own.until(time) + one_way, margin: one_way + 3 })
 }
 
 /// The correction that sets this node's clock to the median of all clocks.
 fn median(mut clocks: Vec<Difference>) -> i64 {
-    clocks.push(Difference { ahead: 0, within: 0 });
+    clocks.push(Difference { ahead: 0, margin: 0 });
     clocks.sort_unstable_by_key(|clock| clock.ahead);
     let middle = (clocks.len() - 1) / 2;
     // With an even number of clocks, pick the median with the smaller offset.
-    let found = match clocks.len() % 2 {
+    let chosen = match clocks.len() % 2 {
         0 => clocks[middle..=middle + 1].iter().min_by_key(|clock| clock.ahead.abs()),
         _ => clocks.get(middle),
     };
-    found.map_or(0, Difference::correction)
+    chosen.map_or(0, Difference::correction)
 }
 
 impl Difference {
-    /// The correction by this one clock, rounded down, as a transaction's time must not be after its commit
-    /// by the other clock.
+    /// The correction that matches the other clock. It is rounded down, so that by that clock a transaction's timestamp
+    /// is never later than its commit.
     fn correction(&self) -> i64 {
-        if self.ahead.abs() > SKEW_TOLERANCE_MS { self.ahead - self.within } else { 0 }
+        if self.ahead.abs() > SKEW_TOLERANCE_MS { self.ahead - self.margin } else { 0 }
     }
 }
 
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     fn clocks(ahead: &[i64]) -> Vec<Difference> {
-        ahead.iter().map(|ahead| Difference { ahead: *ahead, within: 3 }).collect()
+        ahead.iter().map(|ahead| Difference { ahead: *ahead, margin: 3 }).collect()
     }
 
     /// Members may be replaced, and nodes be down, while a clock is wrong.
@@ -163,8 +164,8 @@ mod tests {
         assert_eq!(correction(&[], Some(7), None), None);
     }
 
-    /// A node started with its clock two hours behind while another was down. When it led, the log's time stalled,
-    /// and point-in-time restores included later transactions.
+    /// A node starts with its clock two hours behind while another node is down. If it led with that clock, the log's
+    /// time would stall, and point-in-time restores would include later transactions.
     #[test]
     fn the_log_decides_between_two_clocks() {
         const HOUR: i64 = 3_600_000;
@@ -183,12 +184,11 @@ mod tests {
         }
     }
 
-    /// Corrections were 100 ms too small, whatever had been measured, so point-in-time restores included
-    /// transactions of 100 ms later.
+    /// A fixed margin of 100 ms would make point-in-time restores include transactions up to 100 ms too late.
     #[test]
     fn a_correction_is_as_exact_as_what_was_measured() {
-        for within in [2, 250] {
-            assert_eq!(median(vec![Difference { ahead: 60_000, within }; 2]), 60_000 - within);
+        for margin in [2, 250] {
+            assert_eq!(median(vec![Difference { ahead: 60_000, margin }; 2]), 60_000 - margin);
         }
     }
 

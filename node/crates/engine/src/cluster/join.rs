@@ -19,16 +19,18 @@ use tracing::{debug, info, warn};
 
 /// Timeout for a node to report which cluster it belongs to.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node that could also start a cluster tries to join one, before it checks whether that still exists.
+/// How long a node that could also start a cluster tries to join one, before it checks whether that cluster still
+/// exists.
 const JOIN_ROUND_TIMEOUT: Duration = Duration::from_secs(10);
-const OTHER_KEY: &str = "; does it have a different cluster key, or was the key rotated since this invitation or key file was made?";
-/// Minimum interval between log lines about the same fact.
+const KEY_MISMATCH_HINT: &str = "; does it have a different cluster key, or was the key rotated since this \
+    invitation or key file was made?";
+/// Minimum interval between log lines about the same condition.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A node can neither join a cluster nor start one.
 #[derive(Debug, thiserror::Error)]
 pub enum EnterError {
-    /// The node has a cluster, and `--join` names this address in another one.
+    /// The node has a cluster, and `--join` names this address of a different cluster.
     #[error(
         "--join {0}: this node already has a cluster, and that is a node of another one. To join it, start \
          with an empty --data-dir; `quire backup --all DIR` saves the databases before. To stay, leave --join out"
@@ -81,11 +83,11 @@ pub enum EnterError {
 
 /// Joins the cluster of any of `addresses`; tries until the cluster accepts or refuses this node.
 ///
-/// The cluster has accepted it as soon as a leader sends it anything. From then on it must not request to join:
-/// it may have been removed meanwhile, and would return by itself. `announce.rs` does the rest.
+/// The node has been accepted as soon as a leader sends it anything. From then on it must not request to join: if it
+/// was removed meanwhile, it would add itself back. `announce.rs` handles later changes.
 ///
-/// A leader sends to it only after it has been admitted. It requests admission first: its id may be that of a voter, whose
-/// disk was lost.
+/// The node takes no part in Raft until it is admitted. It requests admission first, as its id may belong to a voter
+/// whose disk was lost.
 pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), EnterError> {
     let me = node.peer.clone();
     if !node.raft().is_admitted() {
@@ -99,10 +101,9 @@ pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -
     request_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
 }
 
-/// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the
-/// flag stays in the configuration. But a node that has started a cluster of its own would run alone, while
-/// its owner thinks that it is a member of the other one. Only a node with another key certainly belongs to
-/// another cluster.
+/// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the flag
+/// stays in the configuration. But a node that has started a cluster of its own would run alone, while its owner thinks
+/// that it is a member of the other cluster. Only a node with another key certainly belongs to another cluster.
 pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), EnterError> {
     let own = &node.peer.raft_addr;
     let is_alone = node.raft_status().voters == [node.id()].into();
@@ -135,7 +136,7 @@ pub async fn admit(node: &Arc<Node>) -> Result<(), EnterError> {
     Ok(())
 }
 
-/// Sends the leader one of the two requests of joining, until it gets a definite response.
+/// Sends `MayJoin` or `Join` to the leader, until it gets a definite response.
 ///
 /// Each address has a task of its own, so that a slow node, or one without a cluster, doesn't delay the
 /// others.
@@ -151,16 +152,17 @@ async fn request_join(
     requests.next().await.unwrap_or(Ok(()))
 }
 
-/// The addresses that a name has now: a DNS name may stand for all nodes, this one included. One that has a single address, or
-/// none yet, stays as it is. Nodes with two families of addresses count once, as IPv4.
+/// Resolves a DNS name, which may stand for all nodes, including this one. A name with at most one address is returned
+/// unchanged. If there are IPv4 addresses, IPv6 addresses are ignored, so that each node counts once.
 async fn resolve(name: &str) -> Vec<String> {
-    let found: Vec<_> = lookup_host(name).await.map(Iterator::collect).unwrap_or_default();
-    let is_v4 = found.iter().any(SocketAddr::is_ipv4);
-    let all: BTreeSet<_> = found.into_iter().filter(|address| address.is_ipv4() == is_v4).collect();
+    let resolved: Vec<_> = lookup_host(name).await.map(Iterator::collect).unwrap_or_default();
+    let has_ipv4 = resolved.iter().any(SocketAddr::is_ipv4);
+    let all: BTreeSet<_> = resolved.into_iter().filter(|address| address.is_ipv4() == has_ipv4).collect();
     if all.len() > 1 { all.iter().map(SocketAddr::to_string).collect() } else { vec![name.to_owned()] }
 }
 
-/// Sends the request to the node at an address, and follows a redirect to the leader. A name's addresses take turns.
+/// Sends the request to the node at an address, and follows a redirect to the leader. A DNS name's addresses are tried
+/// round-robin.
 async fn request_join_at(
     node: &Arc<Node>,
     address: &str,
@@ -191,7 +193,7 @@ async fn request_join_at(
             Ok(_) => {}
             Err(why) if logged_at.elapsed() > LOG_INTERVAL => {
                 let hint = if matches!(why, RequestError::KeyMismatch(_)) {
-                    OTHER_KEY
+                    KEY_MISMATCH_HINT
                 } else {
                     "; is a node running there? --join takes --raft-addr (UDP) of a member, not its HTTP address"
                 };
@@ -206,13 +208,14 @@ async fn request_join_at(
     Ok(())
 }
 
-/// Starts a cluster with the nodes at `addresses`, once `expect` of them (this one included) have met, and
-/// none belongs to a cluster. The node with the lowest id starts the cluster. If one belongs to a cluster,
-/// this node joins that. `start` starts it, with these voters and the archive that any of them has.
+/// Starts a cluster with the nodes at `addresses`, once `expect` of them (this one included) have met, and none belongs
+/// to a cluster. The node with the lowest id starts the cluster. If any of them belongs to a cluster, this node joins
+/// that cluster instead. `start` is called with the initial voters and the archive that any of them is configured with.
 ///
 /// The voters of the first membership vote with empty logs. So each is admitted before that membership exists, and only
-/// if none of the others has a cluster: a node that has lost its disk finds one that has, and joins instead. The node
-/// that starts the cluster waits until all are admitted, so that no first voter is a former member with a lost disk.
+/// if none of the others has a cluster: a node that has lost its disk finds a peer with a cluster, and joins instead.
+/// The node that starts the cluster waits until all are admitted, so that no first voter is a former member with a lost
+/// disk.
 pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     node: &Arc<Node>,
     addresses: &[String],
@@ -224,11 +227,11 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     loop {
         let mut met = BTreeMap::from([(node.id(), node.peer.clone())]);
         let mut archives = BTreeSet::from_iter(node.archive().url());
-        let (mut exists, mut all_admitted) = (false, node.raft().is_admitted());
+        let (mut cluster_exists, mut all_admitted) = (false, node.raft().is_admitted());
         let all = join_all(addresses.iter().map(|name| resolve(name))).await;
         let all: BTreeSet<_> = all.into_iter().flatten().collect();
         if all.len() > expect {
-            // With fewer, two groups of them could each start a cluster.
+            // Otherwise two groups of `expect` nodes could each start a cluster.
             return Err(EnterError::TooManyAddresses { found: all.len(), expect });
         }
         for address in &all {
@@ -245,27 +248,27 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
                     if node_id == node.id() && raft_addr != node.peer.raft_addr {
                         return Err(EnterError::DuplicateId { node_id, raft_addr });
                     }
-                    exists |= initialized && node_id != node.id();
+                    cluster_exists |= initialized && node_id != node.id();
                     all_admitted &= admitted.unwrap_or(true);
                     archives.extend(archive);
                     met.insert(node_id, Peer { raft_addr, http_addr });
                 }
                 // A node that is starting gives this response; retry shortly.
-                Ok(PeerResponse::Unavailable(why)) => debug!(address, "not met yet: {why}"),
+                Ok(PeerResponse::Unavailable(why)) => debug!(address, "peer not reached yet: {why}"),
                 Ok(other) => {
                     let (address, response) = (address.clone(), Box::new(other));
                     return Err(EnterError::UnexpectedResponse { address, response });
                 }
                 Err(why @ RequestError::KeyMismatch(_)) if logged_at.elapsed() > LOG_INTERVAL => {
-                    warn!(address, "not met yet: {why}{OTHER_KEY}");
+                    warn!(address, "peer not reached yet: {why}{KEY_MISMATCH_HINT}");
                 }
-                Err(why) => debug!(address, "not met yet: {why}"),
+                Err(why) => debug!(address, "peer not reached yet: {why}"),
             }
         }
         if node.raft().is_initialized() {
             return Ok(());
         }
-        if exists {
+        if cluster_exists {
             // Either the node with the lowest id has just started the cluster, or there was one before.
             let mut status = node.raft().watch();
             if node.raft().is_admitted()

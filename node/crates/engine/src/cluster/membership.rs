@@ -15,21 +15,21 @@ use tracing::{debug, info, warn};
 
 /// How long a removal waits for the remaining voters to store an entry.
 const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a member has to be silent before it moves or is replaced.
+/// How long a member has to be silent before its address is changed or it is replaced.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a leader checks for a joint configuration.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// On the leader: adds a node, at first without a vote, and gives it one when it has the log. After an error
-/// the node retries, and this continues where it stopped.
+/// On the leader: adds a node as a learner, and promotes it once it has caught up. After an error the node retries, and
+/// the join resumes where it stopped.
 pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) -> Result<(), RaftError> {
     let raft = node.raft();
     check_newcomer(node, id, &peer).await?;
-    let no_first_setting = node.settings().first_entry.read().await;
+    let settings_guard = node.settings().first_entry.read().await;
     settings::check_joining(node, &peer).await?;
     replacement::remove_predecessor(node, id, &peer, voter).await?;
     raft.add_learner(id, peer.clone(), node.config().catch_up).await?;
-    drop(no_first_setting);
+    drop(settings_guard);
     if voter && !raft.status().voters.contains(&id) {
         raft.promote(id).await?;
     }
@@ -41,30 +41,30 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
 /// vote, as its promises were lost with its disk.
 pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), RaftError> {
     let raft = node.raft();
-    // A node that knows of a vote can refuse without the leader: the id still has it, or was removed
+    // Any node that knows the id as a voter can refuse without the leader: the id is still a voter, or has been removed
     // since.
-    check_lost(&raft.status(), id, &peer)?;
+    check_lost_disk(&raft.status(), id, &peer)?;
     raft.confirm_member(id).await?;
-    check_lost(&raft.status(), id, &peer)?;
+    check_lost_disk(&raft.status(), id, &peer)?;
     check_newcomer(node, id, &peer).await
 }
 
 /// Fails if a member has this id at another address. The new node probably uses the id by mistake.
 fn check_address(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
     match status.peers.get(&id) {
-        Some(known) if known != peer => Err(RaftError::Refused(format!(
+        Some(listed) if listed != peer => Err(RaftError::Refused(format!(
             "node id {id} belongs to the member at {}; give the new node an id of its own",
-            known.raft_addr
+            listed.raft_addr
         ))),
         _ => Ok(()),
     }
 }
 
-fn check_lost(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+fn check_lost_disk(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
     check_address(status, id, peer)?;
     let what = if status.voters.contains(&id) {
         "is a voter of this cluster"
-    } else if status.replication.get(&id).is_some_and(|&has| has > 0) {
+    } else if status.replication.get(&id).is_some_and(|&matched| matched > 0) {
         "belongs to a member that has entries of the log"
     } else {
         return Ok(());
@@ -85,8 +85,8 @@ async fn check_newcomer(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(),
             "node id {id} belonged to a member that this cluster was recovered without; use an id that was never used"
         )));
     }
-    // Waits for the entries that the leader knows to be committed, as they may remove members. A node without
-    // a cluster has none to wait for.
+    // Waits for the entries that the leader knows to be committed, as they may remove members. A node without a cluster
+    // has no such entries.
     if let Some(committed) = status.committed_index {
         node.wait_dispatched(committed).await;
     }
@@ -109,7 +109,7 @@ pub(crate) async fn announced(
 ) -> Result<PeerResponse, RaftError> {
     let raft = node.raft();
     if let Some(address) = original(node, id, &peer).await {
-        // Only the leader knows which of the two is the member.
+        // Only the leader knows which of the two processes is the member.
         raft.confirm_member(id).await?;
         warn!(
             node = id,
@@ -121,7 +121,7 @@ pub(crate) async fn announced(
     }
     raft.peer_moved(id, &peer.raft_addr);
     if !raft.confirm_member(id).await? {
-        // "No member" only counts for a node that was one: another cluster may use the same key.
+        // Report `NotMember` only to a former member: another cluster may use the same key.
         return Ok(if raft.is_abandoned(id) || committed.is_some_and(|at| raft.has_entry(at)) {
             PeerResponse::NotMember
         } else {
@@ -138,7 +138,7 @@ pub(crate) async fn announced(
     }
     if voter && !status.voters.contains(&id) {
         raft.promote(id).await?;
-        info!(node = id, "has caught up and votes now");
+        info!(node = id, "a learner has caught up and is now a voter");
     }
     Ok(PeerResponse::Index(0))
 }
@@ -146,15 +146,15 @@ pub(crate) async fn announced(
 /// The address of a member that seems to have moved, if another process with its id still responds there.
 pub(super) async fn original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
     let mut status = node.raft_status();
-    let known = status.peers.remove(&id)?.raft_addr;
+    let listed = status.peers.remove(&id)?.raft_addr;
     // The clone of a lone node is a cluster of its own.
-    if known == moved.raft_addr || status.peers.is_empty() {
+    if listed == moved.raft_addr || status.peers.is_empty() {
         return None;
     }
-    match call_address(node, &known, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
-        // A node that only advertises another name responds at both.
+    match call_address(node, &listed, &PeerRequest::Hello, PROBE_TIMEOUT).await.ok()? {
+        // A node that only advertises another name responds at both addresses.
         PeerResponse::Hello { node_id, raft_addr, .. } if node_id == id && raft_addr != moved.raft_addr => {
-            Some(known)
+            Some(listed)
         }
         _ => None,
     }
@@ -178,7 +178,7 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
             RaftError::Refused(why) => RaftError::Refused(format!("node {id} leads, and {why}")),
             error => error,
         })?;
-        info!(to, "has handed over, in order to be removed");
+        info!(to, "transferred leadership, so that this node can be removed");
         return Ok(PeerResponse::NotLeader(None));
     }
     remove_other(node, id).await?;
@@ -188,21 +188,24 @@ pub(crate) async fn serve_remove(node: &Arc<Node>, id: NodeId) -> Result<PeerRes
 
 /// On the leader: removes another member, unless that would cost the quorum.
 pub(crate) async fn remove_other(node: &Node, id: NodeId) -> Result<(), RaftError> {
-    // The check holds only for the voters that it has seen.
-    let _one = node.removing.lock().await;
+    // Serialize removals: the quorum check is valid only for the current set of voters.
+    let _guard = node.removing.lock().await;
     node.raft().leave_joint().await?;
     check_quorum_without(node, id).await?;
     node.raft().remove(id).await
 }
 
-/// On the leader: fails unless the other voters have a quorum without this one. They prove it by storing a new entry,
-/// as one with a full or stalled disk may still respond.
+/// On the leader: fails unless the other voters have a quorum without node `id`. They prove it by storing a new entry,
+/// as a voter with a full or stalled disk may still respond to probes.
 async fn check_quorum_without(node: &Node, id: NodeId) -> Result<(), RaftError> {
     let barrier = node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()).await;
     let index = barrier.map_err(|error| RaftError::NoQuorum(error.to_string()))?.index;
     let lagging = |status: &RaftStatus| -> Vec<NodeId> {
         let others = status.voters.iter().filter(|voter| ![id, status.node_id].contains(voter));
-        others.filter(|voter| status.replication.get(voter).is_none_or(|has| *has < index)).copied().collect()
+        others
+            .filter(|voter| status.replication.get(voter).is_none_or(|matched| *matched < index))
+            .copied()
+            .collect()
     };
     let remaining = |status: &RaftStatus| status.voters.iter().filter(|voter| **voter != id).count();
     let has_quorum = |status: &RaftStatus| 2 * lagging(status).len() < remaining(status);
@@ -239,7 +242,7 @@ pub async fn remove(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(
     while let Some(left) = attempts.next().await {
         let response = attempt(node, &PeerRequest::Remove { node_id: id }, left, left).await;
         match &response {
-            // An earlier attempt may have removed it, though its response was lost.
+            // An earlier attempt may have removed the member, though its response was lost.
             PeerResponse::NotMember if tried => return Ok(()),
             PeerResponse::NotMember => {
                 let why = format!("node {id} is not a member; `quire status` lists them");
@@ -271,7 +274,7 @@ pub async fn step_down(
     let (mut from, mut done) = (None, false);
     let has_changed = |leader: Option<NodeId>, from| leader.is_some() && leader != from;
     let is_over = |from| {
-        // As `GET /leader` reports it, which may lag slightly behind Raft's status.
+        // Use the leader that `GET /leader` reports, which may lag slightly behind Raft's status.
         let leader = node.raft().leader().ok();
         !wait || if to.is_some() { leader == to } else { has_changed(leader, from) }
     };

@@ -1,7 +1,7 @@
-//! Requests between the nodes of a cluster, apart from Raft itself: those that only the leader can serve, and the
-//! first contact of nodes that start or join a cluster. JSON, over Raft's mutually authenticated connections.
+//! Requests between the nodes of a cluster, apart from Raft itself: those that only the leader can serve, and the first
+//! contact of nodes that start or join a cluster. They are sent as JSON over Raft's mutually authenticated connections.
 //!
-//! | module | what it is |
+//! | module | purpose |
 //! |---|---|
 //! | `message` | the requests and responses |
 //! | `client` | sends requests to the leader, or to another node |

@@ -14,7 +14,7 @@ use tracing::debug;
 
 /// How often a member is polled until it has responded.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Polls after which all members are polled again, as a restart may rename one.
+/// The number of polls after which all members are polled again, as a restart may rename one.
 const REFRESH_POLLS: u64 = 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,8 +37,8 @@ pub async fn learn(node: Arc<Node>) {
         }
         let names = node.names.of(|id| members.contains_key(&id));
         if names != stored {
-            let ours = node.clone();
-            match spawn_blocking(move || ours.names.store(&names).map(|()| names)).await {
+            let task_node = node.clone();
+            match spawn_blocking(move || task_node.names.store(&names).map(|()| names)).await {
                 Ok(Ok(names)) => stored = names,
                 failed => debug!("the members' names are not stored: {failed:?}"),
             }
@@ -47,10 +47,10 @@ pub async fn learn(node: Arc<Node>) {
     }
 }
 
-/// A text doesn't identify a member.
+/// The given id or name doesn't identify exactly one member.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolveError {
-    /// It is neither an id nor a member's name.
+    /// The text is neither an id nor a member's name.
     #[error("{0:?} is neither a node id nor the name of a member; `quire status` lists them")]
     Unknown(String),
     /// All of these members have that name.

@@ -1,5 +1,5 @@
-//! Finds the outcome of a transaction by its id in the log. Before it reports one as absent, it waits for
-//! everything that was proposed before the request.
+//! Finds the outcome of a transaction by its id in the log. Before reporting a transaction as absent, the node waits
+//! for everything that was proposed before the request.
 
 use crate::cluster::leases::{self, SettleError};
 use crate::node::Node;
@@ -13,10 +13,10 @@ use tokio::time::timeout;
 /// Timeout for the cluster to make the outcome certain.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-const LACKING: &str =
+const ENTRIES_MISSING: &str =
     "it is in the log, but this node lacks the entries that determine whether it committed; try another node";
-const NOTHING: &str = "this node has read none of the database's transactions since its start; give the entry that it \
-     was written on (base), or try another node";
+const NO_TRANSACTIONS_READ: &str = "this node has read none of the database's transactions since its start; give \
+    the entry that it was written on (base), or try another node";
 const DROPPED: &str = "the database was dropped meanwhile, and with it what was known of its transactions";
 const TOO_OLD: &str = "this node doesn't remember all transactions that came after the entry that it was written on; \
      try another node";
@@ -24,26 +24,26 @@ const TOO_OLD: &str = "this node doesn't remember all transactions that came aft
 /// The outcome of a transaction.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TxnOutcome {
-    /// It is in the log, which is final.
+    /// The transaction is in the log, so its outcome is final.
     Logged {
         /// The database's name.
         db: String,
         /// The log index of its entry.
         index: u64,
-        /// False: it has no effect, as another transaction came first, or the leader had changed.
+        /// False if the transaction has no effect, because another transaction came first, or the leader had changed.
         is_committed: bool,
     },
-    /// The log doesn't show it.
+    /// The transaction wasn't found in the log.
     Absent(Absent),
 }
 
-/// The search for a transaction that isn't in this node's log.
+/// The result of searching for a transaction that isn't in this node's log.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Absent {
     /// The databases that were searched, each with the first entry from which this node remembers
     /// transactions.
     pub seen: Vec<(String, Option<u64>)>,
-    /// Why it may have an effect nevertheless. `None`: it never will.
+    /// Why the transaction may have committed or still commit, or `None` if it never will.
     pub doubt: Option<String>,
 }
 
@@ -82,9 +82,9 @@ pub async fn find(node: &Arc<Node>, only: Option<DbId>, id: TxnId, base: Option<
 pub struct Evidence {
     /// The database whose log entries were searched.
     pub db: String,
-    /// `None` if it is there, but its outcome is undetermined.
+    /// `None` if the transaction is in the log, but its outcome is undetermined.
     pub fate: Option<Fate>,
-    /// Whether this node remembers all entries from its base on, if that is given.
+    /// Whether this node remembers all entries since the transaction's base, or `None` if no base was given.
     pub reaches: Option<bool>,
 }
 
@@ -100,13 +100,13 @@ pub fn combine(seen: impl Iterator<Item = Evidence>) -> TxnOutcome {
                 absent.seen.push((db, since));
                 doubt = doubt.or(match (reaches, since) {
                     (Some(false), _) => Some(TOO_OLD),
-                    (None, None) => Some(NOTHING),
+                    (None, None) => Some(NO_TRANSACTIONS_READ),
                     (Some(true), _) | (None, Some(_)) => None,
                 });
             }
             None => {
                 absent.seen.push((db, None));
-                doubt = Some(LACKING);
+                doubt = Some(ENTRIES_MISSING);
             }
         }
     }

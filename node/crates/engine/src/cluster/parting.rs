@@ -1,6 +1,6 @@
-//! Lets one of two voters stop. Alone, the other would have no majority. So the one that stops lends it its vote, and
-//! takes it back when it returns (`announce.rs`). Until they have met again, only the other one has everything that was
-//! committed.
+//! Lets one of two voters stop, although the remaining voter alone is no majority. The stopping node lends its vote (it
+//! is demoted to a learner), and takes it back when it returns (`announce.rs`). Until then, only the remaining voter
+//! has everything that was committed.
 
 use super::client::call_leader;
 use super::message::PeerRequest;
@@ -15,7 +15,7 @@ use tracing::{info, warn};
 
 /// Timeout for a stopping node to lend its vote.
 const LEND_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a node takes to end after that, in a test.
+/// How long a test can delay a node's exit after it has lent its vote.
 const TEST_EXIT_DELAY: Duration = Duration::from_millis(1500);
 
 /// The file that makes this node reclaim its vote, whatever its flags are.
@@ -35,7 +35,7 @@ pub(super) fn clear_lent(node: &Node) {
     }
 }
 
-/// The other voter, if this node is one of two.
+/// The other voter, if this node is one of exactly two voters.
 fn other(status: &RaftStatus) -> Option<NodeId> {
     let is_one_of_two = status.voters.len() == 2 && status.voters.contains(&status.node_id);
     status.voters.iter().copied().find(|id| is_one_of_two && *id != status.node_id)
@@ -53,19 +53,21 @@ pub async fn lend_vote(node: &Arc<Node>) {
         lent.map_err(|error| error.to_string())
     };
     match timeout(LEND_TIMEOUT, lend).await {
-        Ok(Ok(_)) => info!(to = other, "lent its vote until it is back: the other node can write alone"),
-        Ok(Err(why)) => info!("keeps its vote: {why}"),
-        Err(_) => info!("keeps its vote: node {other} did not respond in time"),
+        Ok(Ok(_)) => {
+            info!(to = other, "this node lent its vote until it is back: the other node can write alone")
+        }
+        Ok(Err(why)) => info!("this node keeps its vote: {why}"),
+        Err(_) => info!("this node keeps its vote: node {other} did not respond in time"),
     }
     if fault::delays_shutdown() {
         tokio::time::sleep(TEST_EXIT_DELAY).await;
     }
 }
 
-/// On the leader: takes the vote of a node that stops.
+/// On the leader: demotes a stopping voter to a learner.
 pub(super) async fn serve(node: &Arc<Node>, id: NodeId) -> Result<(), RaftError> {
     if other(&node.raft_status()) != Some(id) {
-        return Err(RaftError::Refused("there are other voters than the two".into()));
+        return Err(RaftError::Refused("a vote can be lent only in a cluster of exactly two voters".into()));
     }
     node.raft().demote(id).await
 }

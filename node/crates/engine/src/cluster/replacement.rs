@@ -1,8 +1,8 @@
-//! On the leader: a node that has lost its disk joins under a new id, and replaces the member that it was.
+//! On the leader: a node that has lost its disk joins under a new id, and replaces its former member.
 //!
-//! That member is the one at the same Raft address, or else the only one with the same name. It must not respond, and
-//! the other voters must be a quorum without it. So a wrong guess loses no commit: the member learns that it was
-//! removed when it returns.
+//! The former member is identified by the same Raft address, or else as the only member with the same name. It is
+//! removed only if it doesn't respond, and the other voters form a quorum without it. So a wrong guess loses no commit:
+//! the member learns that it was removed when it returns.
 
 use super::client::{call, call_address};
 use super::membership::{PROBE_TIMEOUT, remove_other};

@@ -19,7 +19,7 @@ pub(crate) fn progress(node: &Node) -> Value {
     let status = node.raft_status();
     let mut databases = node.registry().statuses();
     let total = databases.len();
-    // The others are ordered by id, so that all nodes list the same.
+    // The sort is stable: the remaining databases stay in id order, so all nodes list the same ones.
     databases.sort_by_key(|db| !needs_attention(db));
     databases.truncate(MAX_DATABASES);
     let databases: Vec<Value> = databases
@@ -76,34 +76,34 @@ fn needs_attention(db: &DatabaseStatus) -> bool {
 /// This node's results of a verification. `complete` is false while a database hasn't reached that entry.
 pub fn verification(node: &Node, index: u64) -> Value {
     let mut complete = node.raft_status().applied_index.is_some_and(|at| at >= index);
-    // Databases that aren't served may take long to reach it.
+    // Databases that aren't served may take long to reach the entry.
     let faults = node.registry().faults();
     let databases: Vec<Value> = node
         .registry()
         .verifications(index)
         .into_iter()
-        .map(|(name, id, found)| match found {
+        .map(|(name, id, result)| match result {
             None => {
                 let fault = faults.iter().find(|(faulty, _)| *faulty == name).map(|(_, why)| why);
                 complete &= fault.is_some();
                 json!({ "name": name, "id": id.0, "error": fault })
             }
-            Some(found) => {
-                complete &= found.scrubbed != Scrubbed::InProgress && found.file != Hashed::InProgress;
-                let (sha256, mut fault) = match found.file {
+            Some(result) => {
+                complete &= result.scrubbed != Scrubbed::InProgress && result.file != Hashed::InProgress;
+                let (sha256, mut fault) = match result.file {
                     Hashed::NotRequested | Hashed::InProgress => (None, None),
                     Hashed::Sha256(hash) => (Some(hash), None),
                     Hashed::Failed(why) => (None, Some(why)),
                 };
-                if let Scrubbed::Corrupt(why) = found.scrubbed {
+                if let Scrubbed::Corrupt(why) = result.scrubbed {
                     fault = Some(why);
                 }
                 json!({
                     "name": name,
                     "id": id.0,
-                    "last_index": found.last_index,
-                    "checksum": found.checksum.to_string(),
-                    "pages": found.pages,
+                    "last_index": result.last_index,
+                    "checksum": result.checksum.to_string(),
+                    "pages": result.pages,
                     "sha256": sha256,
                     "error": fault,
                 })

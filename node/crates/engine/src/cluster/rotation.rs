@@ -1,8 +1,8 @@
 //! Rotates the cluster key while the cluster runs, in the three phases of [`KeyPhase`].
 //!
 //! The new secret goes straight to each member over TLS, and is in no log, snapshot or archive. So all members must be
-//! up: one that missed it would be locked out. An interrupted rotation leaves a working cluster that may still trust the
-//! old key, and the next rotation cleans up after it.
+//! up: a member that missed the secret would be locked out. An interrupted rotation leaves a working cluster that may
+//! still trust the old key, and the next rotation cleans up after it.
 
 use super::client::{ATTEMPT_TIMEOUT, Attempts, LeaderError, call, call_leader};
 use super::message::{PeerRequest, PeerResponse};
@@ -20,10 +20,10 @@ use tokio::task::spawn_blocking;
 const PHASE_TIMEOUT: Duration = Duration::from_secs(10);
 const PHASES: [KeyPhase; 3] = [KeyPhase::Trust, KeyPhase::Use, KeyPhase::Retire];
 
-/// A phase, as a member gets it.
+/// The request that makes a member apply one phase.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct RotationStep {
-    /// Its index in `PHASES`.
+    /// The phase's index in `PHASES`.
     phase: usize,
     generation: u64,
     bytes: [u8; 32],
@@ -35,7 +35,7 @@ impl std::fmt::Debug for RotationStep {
     }
 }
 
-/// Returns the new generation, once no member trusts an earlier one.
+/// Rotates the key. Returns the new generation, once no member trusts an earlier one.
 pub async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
     let members = current_members(node).await?;
     let latest = call_all(node, &members, &PeerRequest::KeyGeneration).await?;
@@ -88,9 +88,11 @@ async fn call_all(
     try_join_all(members.iter().copied().map(call_one)).await
 }
 
-/// Takes a step on this node.
+/// Applies one phase on this node.
 pub(super) async fn serve(node: &Arc<Node>, step: RotationStep) -> PeerResponse {
-    let Some(&phase) = PHASES.get(step.phase) else { return PeerResponse::Refused("no such phase".into()) };
+    let Some(&phase) = PHASES.get(step.phase) else {
+        return PeerResponse::Refused("unknown key rotation phase".into());
+    };
     let (node, secret) = (node.clone(), KeySecret { generation: step.generation, bytes: step.bytes });
     match spawn_blocking(move || node.rotate_key(secret, phase)).await {
         Ok(Ok(())) => PeerResponse::Index(0),

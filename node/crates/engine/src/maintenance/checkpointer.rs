@@ -1,9 +1,9 @@
-//! Checkpoints databases: those with a long WAL, or whose changes keep the manifest from moving; idle ones;
-//! regularly all that have changed; and all at once when a restart would have to read much of the log. After each
-//! round, this module stores the manifest, and purges the log up to it.
+//! Checkpoints databases. A database is due if its WAL is long, if its changes hold back the manifest, or if it is
+//! idle. All changed databases are checkpointed periodically, and whenever a restart would have to replay much of the
+//! log. After each round, this module stores the manifest, and purges the log up to the manifest's position.
 //!
-//! A checkpoint that couldn't begin is retried after a delay. One that failed isn't tried earlier, even
-//! on request, as a full disk doesn't change that fast.
+//! A checkpoint that couldn't begin is retried after a delay. A failed checkpoint isn't retried before its delay ends,
+//! even on request, as causes such as a full disk persist.
 
 use crate::db::DbError;
 use crate::db::database::Database;
@@ -23,7 +23,7 @@ use tracing::{error, info, warn};
 const CHECKPOINT_ALL_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks the size of its log, and checks for readers that prevent checkpoints.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of idle databases that are checkpointed at each of these checks, which bounds their share of the disk.
+/// Maximum number of idle databases that are checkpointed per poll, which bounds their share of the disk.
 const MAX_IDLE: usize = 8;
 /// If a restart would have to read more log than this, in bytes, all changed databases are checkpointed at
 /// once.
@@ -54,7 +54,7 @@ pub enum CheckpointError {
     Purge(Box<RaftError>),
 }
 
-/// Checkpoints a database if necessary. False if something has prevented that.
+/// Checkpoints a database if necessary. Returns false if the checkpoint was blocked.
 pub fn checkpoint(database: &Arc<Database>) -> Result<bool, DbError> {
     database.checkpoint().inspect_err(|error| warn!(database = database.name, "checkpoint: {error}"))
 }
@@ -67,7 +67,7 @@ struct Due {
     retries: BTreeMap<DbId, Retry>,
 }
 
-/// When to try such a checkpoint again.
+/// When to retry a blocked or failed checkpoint.
 #[derive(Debug)]
 struct Retry {
     until: Instant,
@@ -76,7 +76,7 @@ struct Retry {
 }
 
 impl Due {
-    /// Waits for databases that are due. `None` when the node stops. Can be dropped at any time.
+    /// Waits for databases that are due. Returns `None` when the node stops. Cancel-safe.
     async fn next(&mut self) -> Option<BTreeSet<DbId>> {
         let mut ids = Vec::new();
         loop {
@@ -125,7 +125,7 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
     loop {
         let databases = tokio::select! {
             ids = due.next() => match ids {
-                // A dropped database: the manifest has to be stored without it.
+                // A dropped database is skipped, but the round still stores the manifest without it.
                 Some(ids) => ids.into_iter().filter_map(|id| node.registry().get(id)).collect(),
                 None => return,
             },
@@ -146,11 +146,11 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
                 due
             }
         };
-        let ours = node.clone();
+        let task_node = node.clone();
         let work = spawn_blocking(move || {
             let tried: Vec<_> =
                 databases.iter().map(|database| (database.id, checkpoint(database))).collect();
-            store_manifest(&ours);
+            store_manifest(&task_node);
             tried
         });
         match work.await {
@@ -181,15 +181,15 @@ pub async fn purge_log(node: &Node) {
 
 /// The last entry that neither the archive nor the change feed needs any more.
 fn consumed_index(node: &Node) -> u64 {
-    let up_to = |reader, index, most| {
-        if node.raft().bytes_after(index) <= most {
+    let up_to = |reader, index, max_bytes| {
+        if node.raft().bytes_after(index) <= max_bytes {
             return index;
         }
         warn!(index, "{reader} is too far behind: the log is purged past what it has");
         u64::MAX
     };
-    let most = node.config().archive_log_bytes;
-    let archived = node.archive().status().map(|status| up_to("the archive", status.recorded, most));
+    let max_bytes = node.config().archive_log_bytes;
+    let archived = node.archive().status().map(|status| up_to("the archive", status.recorded, max_bytes));
     let feed = node.context().fed.get().map(|feed| up_to("the change feed", feed.synced(), MAX_FEED));
     archived.into_iter().chain(feed).min().unwrap_or(u64::MAX)
 }
@@ -213,11 +213,11 @@ pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Resul
     result
 }
 
-/// Checkpoints all databases, and purges the log entries that they no longer need, except for the last
-/// `trailing` ones. False if there is nothing to purge.
+/// Checkpoints all databases, and purges the log entries that they no longer need, except for the last `trailing` ones.
+/// Returns false if there is nothing to purge.
 pub async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, CheckpointError> {
-    let (ours, deadline) = (node.clone(), clock::now() + REQUEST_TIMEOUT);
-    let done = spawn_blocking(move || checkpoint_all(&ours, deadline)).await;
+    let (task_node, deadline) = (node.clone(), clock::now() + REQUEST_TIMEOUT);
+    let done = spawn_blocking(move || checkpoint_all(&task_node, deadline)).await;
     done.map_err(|_| CheckpointError::Aborted)??;
     let durable = node.machine().durable().map_or(0, |position| position.index);
     let upto = node.raft().purgeable(durable.min(consumed_index(node))).saturating_sub(trailing);
@@ -237,7 +237,7 @@ mod tests {
         Err(DbError::Io { path: "app.db".into(), what: "writing it", error })
     }
 
-    /// How often a database is tried within 100 s, if each try ends like this.
+    /// Counts the attempts within 100 s, if each attempt ends with `result`.
     async fn tries(
         due: &mut Due,
         sender: Option<&mpsc::UnboundedSender<DbId>>,
@@ -257,8 +257,8 @@ mod tests {
         tries
     }
 
-    /// Each failed attempt used to schedule a retry of its own, so on a full disk the retries multiplied until they
-    /// kept a core busy.
+    /// If each failed attempt scheduled its own retry, the retries would multiply on a full disk until they kept a core
+    /// busy.
     #[tokio::test(start_paused = true)]
     async fn a_failed_checkpoint_is_retried_once_per_delay() {
         let (sender, requests) = mpsc::unbounded_channel();

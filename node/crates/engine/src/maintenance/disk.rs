@@ -1,5 +1,5 @@
 //! Monitors a node's disks. While one is full or stalled, the node admits no writers and isn't ready. A leader hands
-//! over to a voter whose disks work, and stays a member that lags until its own do.
+//! over to a voter whose disks work, and remains a lagging member until its own disks recover.
 //!
 //! The log and the databases may be on different disks. The log reports by itself whether it has free space
 //! ([`quire_raft::Raft::log_growth_error`]; purged segments count as free space), and which batch it is writing. The
@@ -19,7 +19,7 @@ use tracing::{debug, info, warn};
 
 /// How often a node checks its disks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A disk is stalled after half of the commit timeout, so that a commit outlasts the failover, but not before this.
+/// A disk is stalled after half of the commit timeout, so that a commit outlasts the failover, but no sooner than this.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between probes of the databases' disk.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,7 +36,7 @@ struct Unfinished {
 }
 
 impl Unfinished {
-    /// Returns for how long this operation has been seen.
+    /// Records a check, and returns how long `operation` has been unfinished.
     fn observe(&mut self, operation: Option<u64>) -> Duration {
         let is_same = operation.is_some() && operation == self.operation;
         *self = Unfinished { operation, checks: if is_same { self.checks.saturating_add(1) } else { 0 } };
@@ -94,16 +94,16 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let leads = node.raft_status().state == ServerState::Leader;
-        // Small transactions may still fit in, when larger ones are refused.
+        // Small transactions may still fit in, while larger ones are refused.
         let Some(why) = node.disk_fault().filter(|_| leads) else {
             logged = false;
             continue;
         };
-        match with_free_space(node).await {
+        match pick_successor(node).await {
             Some(to) => {
                 warn!(to, "transferring leadership: this node's {why}");
                 if let Err(error) = node.raft().hand_over(Some(to)).await {
-                    warn!(to, "not handed over: {error}");
+                    warn!(to, "leadership transfer failed: {error}");
                 }
             }
             None if !logged => {
@@ -115,8 +115,8 @@ async fn hand_over_on_faults(node: &Arc<Node>) {
     }
 }
 
-/// The voter with the longest log of those that respond and whose disks work.
-async fn with_free_space(node: &Arc<Node>) -> Option<NodeId> {
+/// Picks the voter with the longest log among the responsive voters whose disks work.
+async fn pick_successor(node: &Arc<Node>) -> Option<NodeId> {
     let status = node.raft_status();
     let mut voters: Vec<_> = status.voters.iter().filter(|id| **id != node.id()).copied().collect();
     voters.retain(|id| node.raft().is_responsive(*id));

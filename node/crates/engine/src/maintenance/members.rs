@@ -1,4 +1,4 @@
-//! On the leader: monitors how far the other members are behind, and removes dead ones if the cluster is set to.
+//! On the leader: monitors how far the other members are behind, and removes dead ones if the cluster is configured to.
 
 use crate::cluster::membership::remove_other;
 use crate::node::Node;
@@ -13,7 +13,7 @@ use tracing::{debug, warn};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The voters that must remain after a removal. A smaller cluster tolerates no failure, so a removal gains nothing, and
-/// the dead member might still return. Its learner may also be a voter that has lent its vote.
+/// the dead member might still return. In such a cluster, a learner may also be a voter that has lent its vote.
 const MIN_VOTERS: usize = 3;
 
 /// Samples the log's progress, for as long as the node runs.
@@ -21,8 +21,8 @@ pub async fn sample_log(node: Arc<Node>) {
     loop {
         let status = node.raft_status();
         match status.replication.values().min().filter(|_| status.state == ServerState::Leader) {
-            Some(all) => {
-                lock(&node.log_times).sample(status.last_log_index.unwrap_or(0), *all, Instant::now())
+            Some(replicated) => {
+                lock(&node.log_times).sample(status.last_log_index.unwrap_or(0), *replicated, Instant::now())
             }
             None => *lock(&node.log_times) = LogTimes::default(),
         }
@@ -30,8 +30,8 @@ pub async fn sample_log(node: Arc<Node>) {
     }
 }
 
-/// Removes members that have been silent for `remove-dead-after-s` while this node led with a quorum. It counts polls,
-/// so that a pause of this process doesn't count against other members.
+/// Removes members that have been silent for `remove-dead-after-s` while this node led with a quorum. Silence is
+/// measured in polls, so that a pause of this process doesn't count against other members.
 pub async fn remove_dead(node: Arc<Node>) {
     let mut silent = BTreeMap::<NodeId, Duration>::new();
     loop {
@@ -42,19 +42,19 @@ pub async fn remove_dead(node: Arc<Node>) {
             continue;
         };
         let status = node.raft_status();
-        let now = status.replication.keys().filter(|id| !node.raft().is_responsive(**id));
-        silent = now
+        let unresponsive = status.replication.keys().filter(|id| !node.raft().is_responsive(**id));
+        silent = unresponsive
             .map(|id| (*id, silent.get(id).map_or(Duration::ZERO, |time| *time + POLL_INTERVAL)))
             .collect();
-        let may_go = |id| status.voters.iter().filter(|voter| *voter != id).count() >= MIN_VOTERS;
-        if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && may_go(*id)) {
+        let is_removable = |id| status.voters.iter().filter(|voter| *voter != id).count() >= MIN_VOTERS;
+        if let Some((&id, _)) = silent.iter().find(|(id, time)| **time >= limit && is_removable(*id)) {
             match remove_other(&node, id).await {
                 Ok(()) => warn!(
                     node = id,
                     name = node.names.get(id),
                     "removed a member that was silent for {limit:?}"
                 ),
-                Err(why) => debug!(node = id, "not removed yet: {why}"),
+                Err(why) => debug!(node = id, "can't remove the dead member yet: {why}"),
             }
         }
     }

@@ -1,5 +1,5 @@
 //! Repairs databases, and scrubs them to find corruption in pages that no app reads. A database that was fenced on this
-//! node gets its state from another one. A database whose files were deleted or replaced gets new ones
+//! node gets its state from another node. A database whose files were deleted or replaced gets new ones
 //! (`db/repair/rebuild.rs`).
 //!
 //! A repair reads all of the local replica, requests the pages that differ from the leader (or else any other
@@ -33,9 +33,9 @@ use tracing::{debug, error, info, warn};
 /// Bounds of the backoff between repair attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// How long a leader's replica may be unusable before another node leads.
+/// How long a leader's replica may be unusable before leadership is transferred.
 const HANDOVER_DELAY: Duration = Duration::from_secs(2);
-/// Shortest time between two such changes of leadership.
+/// Shortest time between two leadership transfers because of an unusable replica.
 const MIN_HANDOVER_INTERVAL: Duration = Duration::from_secs(60);
 /// How often the node checks whether other programs have changed the files.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,26 +49,26 @@ const RECORD_EVERY: u32 = 4;
 enum RepairError {
     #[error("there is no other node to get its pages from")]
     Alone,
-    #[error("no other node gives its pages: {0}")]
+    #[error("no other node can send its pages: {0}")]
     Failed(String, Obstacle),
-    #[error("this node can't take its pages: {0}")]
+    #[error("this node can't install its pages: {0}")]
     Files(DbError),
 }
 
-/// Why other nodes don't send a database. The last one of several reasons counts.
+/// Why other nodes don't send a database. If they fail for different reasons, the greatest variant is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     Refused,
-    /// They can't be reached.
+    /// The nodes can't be reached.
     Network,
     /// The next attempt may succeed.
-    Time,
+    Transient,
 }
 
 impl RepairError {
-    /// The reason with its remedy. With `was_disk_full`, the database needs a repair because of a full
-    /// disk. The text only recommends a backup when no node has the pages, as it replaces the database on all
-    /// nodes.
+    /// The error message, followed by advice for the operator. With `was_disk_full`, the database needs a repair
+    /// because of a full disk. The text only recommends a backup when no node has the pages, as a restore replaces the
+    /// database on all nodes.
     fn remedy(&self, name: &str, directory: &Path, was_disk_full: bool) -> String {
         let backup = format!("restore a backup: quire restore FILE --db {name} --force");
         let disk = directory.display();
@@ -86,7 +86,7 @@ impl RepairError {
                 "{self}. Nothing is lost: free space on the disk of {disk}, and restart the node, whose log has the rest"
             ),
             RepairError::Alone => format!("{self}; {backup}"),
-            RepairError::Failed(_, Obstacle::Time) => format!("{self}; the node tries again"),
+            RepairError::Failed(_, Obstacle::Transient) => format!("{self}; the node tries again"),
             RepairError::Failed(_, Obstacle::Network) => {
                 format!(
                     "{self}; start the others: the node retries automatically. If they are lost permanently, {backup}"
@@ -102,7 +102,7 @@ impl Obstacle {
         match error {
             TransferError::Network(_) => Obstacle::Network,
             TransferError::Refused { .. } | TransferError::Malformed { .. } => Obstacle::Refused,
-            _ => Obstacle::Time,
+            _ => Obstacle::Transient,
         }
     }
 }
@@ -120,7 +120,7 @@ pub async fn repair(node: Arc<Node>, mut requests: mpsc::UnboundedReceiver<DbId>
         node.clone().spawn(async move {
             repair_one(&node, id, &handover).await;
             lock(&under_repair).remove(&id);
-            // It was fenced again just now, before its message was read.
+            // The database may have been fenced again meanwhile, and that repair request ignored.
             if let Some(database) = node.registry().get(id).filter(needs_repair) {
                 database.storage.request_repair();
             }
@@ -137,8 +137,8 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
     let mut backoff = MIN_BACKOFF;
     let mut logged = String::new();
     while let Some(database) = node.registry().get(id) {
-        let ours = database.clone();
-        if !matches!(node.context().on_thread(move || ours.displaced()).await, Ok(None))
+        let task_database = database.clone();
+        if !matches!(node.context().on_thread(move || task_database.displaced()).await, Ok(None))
             && !database.is_dropped()
         {
             drop(database);
@@ -155,12 +155,12 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
             return;
         }
         // No state can be installed while an app is stalled in the database.
-        let has_let_go = async {
+        let app_unblocked = async {
             while database.is_blocked_by_app() && !database.is_dropped() {
                 sleep(MIN_BACKOFF).await;
             }
         };
-        handover.transfer_if_slow(node, None, has_let_go).await;
+        handover.transfer_if_slow(node, None, app_unblocked).await;
         match attempt(node, &database, handover).await {
             Ok(peer) => {
                 info!(database = database.name, peer, "repaired");
@@ -180,7 +180,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
                 drop(database);
                 match error {
                     // The repair may wait for a member that needs a snapshot, which this node can't send.
-                    RepairError::Failed(_, Obstacle::Time) => {
+                    RepairError::Failed(_, Obstacle::Transient) => {
                         handover.transfer_if_slow(node, None, sleep(backoff)).await
                     }
                     _ => sleep(backoff).await,
@@ -192,8 +192,8 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
 }
 
 /// When this node last transferred leadership because of a database. HTTP writes go through the leader's replica, so
-/// another node leads while that is repaired, if the repair takes longer than an election. It doesn't happen
-/// again soon, as leadership would move forever if all replicas were corrupt.
+/// leadership moves if that replica's repair takes longer than an election. Transfers are rate-limited, as leadership
+/// would move forever if all replicas were corrupt.
 #[derive(Debug, Default)]
 struct Handover {
     last_at: Mutex<Option<Instant>>,
@@ -202,9 +202,9 @@ struct Handover {
 impl Handover {
     fn try_begin(&self) -> bool {
         let mut last_at = lock(&self.last_at);
-        let may = last_at.is_none_or(|at| at.elapsed() >= MIN_HANDOVER_INTERVAL);
-        *last_at = if may { Some(Instant::now()) } else { *last_at };
-        may
+        let is_allowed = last_at.is_none_or(|at| at.elapsed() >= MIN_HANDOVER_INTERVAL);
+        *last_at = if is_allowed { Some(Instant::now()) } else { *last_at };
+        is_allowed
     }
 
     /// Waits for a repair of this node's replica. If that takes long, leadership goes to `to`, or else to the
@@ -231,14 +231,14 @@ impl Handover {
         {
             warn!(to, "transferring leadership: a database of this node can't be used");
             if let Err(error) = node.consensus().hand_over(Some(to)).await {
-                warn!(to, "not handed over: {error}");
+                warn!(to, "leadership transfer failed: {error}");
             }
         }
         work.await
     }
 }
 
-/// Makes one attempt, at each other member in turn. Returns the member that sent the state.
+/// Makes one repair attempt, trying each other member in turn. Returns the member that sent the state.
 async fn attempt(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -249,8 +249,8 @@ async fn attempt(
     peers.sort_by_key(|id| Some(*id) != status.leader);
     let (mut failed, mut obstacle) = (Vec::new(), Obstacle::Refused);
     for peer in peers {
-        let got = transfer::get(node.consensus(), database, peer, node.dispatched_index(), Purpose::Repair);
-        match handover.transfer_if_slow(node, Some(peer), got).await {
+        let fetch = transfer::get(node.consensus(), database, peer, node.dispatched_index(), Purpose::Repair);
+        match handover.transfer_if_slow(node, Some(peer), fetch).await {
             Ok(_) => return Ok(peer),
             Err(TransferError::Db(error) | TransferError::Install(InstallError::Db(error))) => {
                 return Err(RepairError::Files(error));
@@ -288,8 +288,8 @@ pub async fn watch(node: Arc<Node>) {
     }
 }
 
-/// Reads all databases, piece by piece, at the configured rate, again and again. It opens a closed database
-/// only for its scrub, and closes it again, so that databases in use stay open.
+/// Scrubs all databases periodically, piece by piece, at the configured rate. Opens a closed database only for its
+/// scrub, and closes it again, so that databases in use stay open.
 pub async fn scrub(node: Arc<Node>) {
     let rate = node.config().scrub_bytes_per_second;
     if rate == 0 {
@@ -297,13 +297,13 @@ pub async fn scrub(node: Arc<Node>) {
     }
     let pace = Duration::from_secs_f64(PIECE_BYTES as f64 / rate as f64);
     let period = node.config().scrub_interval;
-    // Databases whose scrub was prevented, until the next attempt.
-    let mut later: BTreeMap<DbId, Instant> = BTreeMap::new();
+    // Databases whose scrub was postponed, each with the time of its next attempt.
+    let mut postponed: BTreeMap<DbId, Instant> = BTreeMap::new();
     loop {
-        later.retain(|_, until| *until > Instant::now());
+        postponed.retain(|_, until| *until > Instant::now());
         let mut all = node.registry().scrubbable();
         let closed = all.iter().filter(|it| it.is_closed).count();
-        all.retain(|it| !later.contains_key(&it.id));
+        all.retain(|it| !postponed.contains_key(&it.id));
         for Scrubbable { id, is_closed, .. } in due(all, now(), period) {
             if is_closed {
                 sleep(open_delay(period, closed)).await;
@@ -313,16 +313,16 @@ pub async fn scrub(node: Arc<Node>) {
                 Ok(None) => continue,
                 Err(why) => {
                     warn!(%id, "scrub: {why}");
-                    later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
+                    postponed.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
                     continue;
                 }
             };
             match scrub_one(&database, pace, period).await {
                 Ok(true) => {}
-                Ok(false) => _ = later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL),
+                Ok(false) => _ = postponed.insert(id, Instant::now() + SCRUB_POLL_INTERVAL),
                 Err(why) => {
-                    warn!(database = database.name, "scrub: {why}; it resumes there later");
-                    later.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
+                    warn!(database = database.name, "scrub: {why}; the scrub resumes later");
+                    postponed.insert(id, Instant::now() + SCRUB_POLL_INTERVAL);
                 }
             }
             let registry = node.registry().clone();
@@ -339,15 +339,15 @@ fn now() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
 
-/// Databases that are due, in order: first interrupted scrubs, then the longest ago.
+/// Databases that are due, in order: first interrupted scrubs, then the least recently scrubbed.
 fn due(mut all: Vec<Scrubbable>, now: u64, period: Duration) -> Vec<Scrubbable> {
-    all.retain(|it| begins(it.mark, now, period).is_some());
+    all.retain(|it| start_page(it.mark, now, period).is_some());
     all.sort_by_key(|it| (it.mark.next.is_none(), it.mark.ended, it.id));
     all
 }
 
-/// The delay before a closed database is opened for its scrub. All of them together take half of the time
-/// between two scrubs, or a second each.
+/// The delay before a closed database is opened for its scrub. The delays of all closed databases add up to half of the
+/// scrub period, but each is at most a second.
 fn open_delay(period: Duration, closed: usize) -> Duration {
     const MAX_DELAY: Duration = Duration::from_secs(1);
     (period / 2 / u32::try_from(closed.max(1)).unwrap_or(u32::MAX)).min(MAX_DELAY)
@@ -362,17 +362,17 @@ enum ScrubError {
     Task(JoinError),
 }
 
-/// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart.
-/// False: it continues later, after a repair.
+/// Scrubs a database to its end if it is due, and continues an interrupted scrub, also after a restart. Returns false
+/// if the scrub must resume later, after a repair.
 async fn scrub_one(database: &Arc<Database>, pace: Duration, period: Duration) -> Result<bool, ScrubError> {
     let mark = database.with_health(Health::scrub_mark);
-    let Some(mut from) = begins(mark, now(), period) else { return Ok(true) };
+    let Some(mut from) = start_page(mark, now(), period) else { return Ok(true) };
     if database.has_offline_change() || database.is_unproven() {
         return Ok(false);
     }
     let record = async |mark| {
-        let ours = database.clone();
-        let recorded = spawn_blocking(move || ours.set_scrub_mark(mark)).await;
+        let task_database = database.clone();
+        let recorded = spawn_blocking(move || task_database.set_scrub_mark(mark)).await;
         recorded.map_err(ScrubError::Task)?.map_err(ScrubError::Db)
     };
     debug!(database = database.name, from = from.0, "scrub");
@@ -397,8 +397,8 @@ async fn scrub_one(database: &Arc<Database>, pace: Duration, period: Duration) -
     }
 }
 
-/// Where a scrub begins now, if it is time for one.
-fn begins(mark: ScrubMark, now: u64, period: Duration) -> Option<PageNo> {
+/// The page at which to start or resume a scrub, or `None` if no scrub is due.
+fn start_page(mark: ScrubMark, now: u64, period: Duration) -> Option<PageNo> {
     // If the clock was set back, the scrub is due now.
     let is_due = mark.ended > now || now - mark.ended >= period.as_secs();
     mark.next.or(is_due.then_some(PageNo(1)))
@@ -408,7 +408,7 @@ fn begins(mark: ScrubMark, now: u64, period: Duration) -> Option<PageNo> {
 mod tests {
     use super::*;
 
-    /// With a full disk, the advice was to replace the valid replicas of all nodes by a backup.
+    /// A full disk must not lead to the advice to replace the valid replicas of all nodes with a backup.
     #[test]
     fn a_backup_is_advised_only_where_no_node_may_have_the_pages() {
         let failed = |obstacle| RepairError::Failed("node 2: …".into(), obstacle);
@@ -428,7 +428,7 @@ mod tests {
             (files(ErrorKind::ResourceBusy), false, "end long reads of app"),
             (failed(Obstacle::Refused), false, "if none has them, restore a backup"),
             (failed(Obstacle::Network), false, "start the others"),
-            (failed(Obstacle::Time), false, "the node tries again"),
+            (failed(Obstacle::Transient), false, "the node tries again"),
         ] {
             let text = remedy(&error, was_disk_full);
             assert!(text.contains(advice), "{text}");
@@ -439,7 +439,7 @@ mod tests {
     #[test]
     fn a_scrub_resumes_and_begins_when_due() {
         let period = 3600;
-        let at = |next, ended, now| begins(ScrubMark { next, ended }, now, Duration::from_secs(period));
+        let at = |next, ended, now| start_page(ScrubMark { next, ended }, now, Duration::from_secs(period));
         assert_eq!(at(None, 0, 1 << 40), Some(PageNo(1)), "never before");
         assert_eq!(at(Some(PageNo(77)), 1000, 1001), Some(PageNo(77)), "cut short");
         assert_eq!(at(None, 1000, 1000 + period - 1), None, "just now");

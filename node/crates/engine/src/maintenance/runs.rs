@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Voids abandoned runs for as long as the node runs.
 pub(crate) async fn void_abandoned(node: Arc<Node>) {
-    // Each open run, and since when it has got no part.
+    // Each open run, and the time since which it has received no new part.
     let mut idle: BTreeMap<DbId, (Run, Instant)> = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -27,7 +27,7 @@ pub(crate) async fn void_abandoned(node: Arc<Node>) {
         }
         let open = node.context().heads().open_runs();
         for (id, run) in open {
-            let since = before.get(&id).filter(|(known, _)| *known == run).map(|(_, since)| *since);
+            let since = before.get(&id).filter(|(previous, _)| *previous == run).map(|(_, since)| *since);
             idle.insert(id, (run, since.unwrap_or_else(clock::now)));
             if let Some(since) = since
                 && is_abandoned(&node, id, clock::since(since)).await
@@ -42,7 +42,7 @@ pub(crate) async fn void_abandoned(node: Arc<Node>) {
     }
 }
 
-/// Whether the lease of an open run has ended, or its holder's node doesn't vouch for it any more.
+/// Whether the lease of an open run has ended, or its holder's node no longer confirms the lease.
 async fn is_abandoned(node: &Node, id: DbId, idle: Duration) -> bool {
     let Ok(Some(database)) = node.registry().open(id).await else { return false };
     match database.write_path(|path| path.run_writer()) {

@@ -1,13 +1,13 @@
 //! Verifies heads that were seeded from this node's replicas at an upgrade ([`quire_node_core::head`]).
 //!
-//! Earlier versions could leave a replica without a commit, and not notice. The next commit under another node's
-//! lease settles that. But a database may be idle, or this node may lead. So the node polls all members for the
-//! state of their replicas, which every version reports at the start of a transfer. The state with the most votes
-//! wins; a tie goes to the later one, as a stale replica lacks a commit. It takes votes from a majority of
-//! the voters, so that one stale replica never decides.
+//! Earlier versions could leave a replica without a commit, and not notice. The next commit under another node's lease
+//! reveals such a replica. But a database may be idle, or this node may lead. So the node polls all members for the
+//! state of their replicas, which every version reports at the start of a transfer. The state with the most votes wins;
+//! a tie goes to the later state, as a stale replica lacks a commit. A decision needs votes from a majority of the
+//! voters, so that one stale replica never decides.
 //!
 //! A leader of an earlier version doesn't notice that it is outvoted, and its next commits would overrule all other
-//! replicas. So it gets a request to step down first.
+//! replicas. So that leader is first requested to step down.
 
 use crate::cluster::{self, PeerRequest};
 use crate::node::Node;
@@ -27,7 +27,7 @@ use tracing::{error, info, warn};
 /// How often the node checks for unverified heads. Without an upgrade there are none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_BACKOFF: Duration = Duration::from_millis(50);
-/// Databases that are verified before the list of all is read again.
+/// How many databases are verified before the list of unverified heads is refreshed.
 const BATCH: usize = 64;
 /// Timeout for a replica to catch up, and for a member to respond.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -65,7 +65,8 @@ pub(crate) async fn verify(node: Arc<Node>) {
             } else {
                 let backoff = (clock::since(first) / 4).clamp(RETRY_BACKOFF, POLL_INTERVAL);
                 attempts.insert(id, (first, clock::now() + backoff));
-                // It may have taken long, and an app may have opened another database meanwhile.
+                // Refresh the list: the attempt may have taken long, and an app may have opened another database
+                // meanwhile.
                 break;
             }
         }
@@ -77,8 +78,8 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
     let (status, since) = (node.raft_status(), node.dispatched_index());
     let seed = node.context().heads().get(id)?.last;
     if seed > since {
-        // A snapshot has brought the replica ahead of the log. If `quire recover` has given up those entries,
-        // others have to take their indexes before the next commit.
+        // A snapshot has brought the replica ahead of the log. If `quire recover` has discarded those entries, barriers
+        // have to fill their indexes before the next commit.
         while node.leadership().leading().is_ok() && node.dispatched_index() < seed {
             node.consensus().propose(Command::Barrier { nonce: seed }.encode()).await.ok()?;
         }
@@ -97,11 +98,12 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
     let mut responses: FuturesUnordered<_> = others.map(request_vote).collect();
     let (mut until, mut all_responded) = (since, true);
     let leader = status.leader.filter(|leader| *leader != node.id());
-    let mut awaited = leader;
-    while (awaited.is_some() || winner(&votes).is_none_or(|(_, count)| 2 * count <= status.peers.len()))
+    let mut awaited_leader = leader;
+    while (awaited_leader.is_some()
+        || winner(&votes).is_none_or(|(_, count)| 2 * count <= status.peers.len()))
         && let Some((peer, response)) = responses.next().await
     {
-        awaited.take_if(|leader| *leader == peer);
+        awaited_leader.take_if(|leader| *leader == peer);
         match response {
             Ok(Ok(offer)) => {
                 votes.insert(peer, (offer.position.index, offer.checksum));
@@ -132,14 +134,14 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
     node.machine().agree(id, since, last, checksum).then_some(())?;
     let database = node.registry().name_of(id);
     if votes.values().any(|vote| *vote != state) || last != seed {
-        warn!(database, here = seed, "the members' replicas differ; the one at entry {last} counts");
+        warn!(database, here = seed, "the members' replicas differ; the replica at entry {last} wins");
     } else {
         info!(database, index = last, "the members' replicas agree");
     }
     Some(())
 }
 
-/// The state that wins, and its votes.
+/// The state that wins, and its number of votes.
 fn winner(votes: &BTreeMap<NodeId, Vote>) -> Option<(Vote, usize)> {
     let counted = votes.values().map(|vote| (*vote, votes.values().filter(|other| *other == vote).count()));
     counted.max_by_key(|((last, checksum), count)| (*count, *last, checksum.0))

@@ -1,7 +1,7 @@
-//! Sets the access rights to a node's files: for its own user, and with `--socket-group` for the members of a
-//! group, who may then open the databases. New files get the right mode by the umask, as SQLite creates some
-//! of them. With a group, the umask permits access to the file's group, so files that aren't a database's get
-//! their mode explicitly.
+//! Sets the access rights to a node's files: for its own user, and with `--socket-group` for the members of a group,
+//! who may then open the databases. New files get the right mode by the umask, as SQLite creates some of them. With a
+//! group, the umask permits access to the file's group, so files that don't belong to a database get their mode
+//! explicitly.
 
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, umask};
@@ -115,8 +115,8 @@ impl Access {
         let group = match group {
             None => None,
             Some(name) => {
-                let found = Group::from_name(name).map_err(failed(Path::new("/etc/group")))?;
-                Some(found.ok_or_else(|| AccessError::Group(name.to_owned()))?.gid)
+                let entry = Group::from_name(name).map_err(failed(Path::new("/etc/group")))?;
+                Some(entry.ok_or_else(|| AccessError::Group(name.to_owned()))?.gid)
             }
         };
         umask(if group.is_some() { Mode::S_IRWXO } else { Mode::S_IRWXG | Mode::S_IRWXO });
@@ -135,7 +135,7 @@ impl Access {
         })
     }
 
-    /// Removes others' rights to the node's own files in `data_dir`: with `--socket-group`, earlier versions
+    /// Removes other users' rights to the node's own files in `data_dir`: with `--socket-group`, earlier versions
     /// permitted access to the user's group.
     pub fn close(data_dir: &Path) -> Result<(), AccessError> {
         for name in NODE_FILES {
@@ -156,7 +156,7 @@ impl Access {
     /// Whether a directory is shared with its group, as Kubernetes' `fsGroup` sets up a volume: it is
     /// set-group-ID and writable for that group. Its owner is root then.
     pub fn is_group_volume(path: &Path) -> bool {
-        std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o2070 == 0o2070)
+        std::fs::metadata(path).is_ok_and(|metadata| metadata.mode() & 0o2070 == 0o2070)
             && access(path, AccessFlags::W_OK).is_ok()
     }
 
@@ -168,8 +168,8 @@ impl Access {
         if owner != user && user != 0 && !(owner == 0 && Access::is_group_volume(path)) {
             return Err(AccessError::Owner { path: path.to_owned(), owner, user });
         }
-        let (loose, remedy) = if group_may_write { (0o002, "o-w") } else { (0o022, "go-w") };
-        if mode & loose != 0 {
+        let (unsafe_bits, remedy) = if group_may_write { (0o002, "o-w") } else { (0o022, "go-w") };
+        if mode & unsafe_bits != 0 {
             return Err(AccessError::Writable { path: path.to_owned(), mode, remedy });
         }
         Ok(())
@@ -182,13 +182,13 @@ impl Access {
         let user = geteuid();
         if user.is_root() {
             let identity = std::fs::metadata(data_dir.join("identity"));
-            let is_roots = directory.uid() == 0 || identity.is_ok_and(|identity| identity.uid() == 0);
+            let is_root_owned = directory.uid() == 0 || identity.is_ok_and(|identity| identity.uid() == 0);
             let (path, owner, group) = (data_dir.to_owned(), directory.uid(), directory.gid());
-            return if is_roots { Ok(()) } else { Err(AccessError::Root { path, owner, group }) };
+            return if is_root_owned { Ok(()) } else { Err(AccessError::Root { path, owner, group }) };
         }
         let mut files: Vec<_> = NODE_FILES.iter().chain(&["db"]).map(|name| data_dir.join(name)).collect();
         while let Some(file) = files.pop() {
-            // Some don't exist, or are created and removed while apps use databases.
+            // Some files don't exist, or are created and removed while apps use databases.
             let Ok(metadata) = std::fs::symlink_metadata(&file) else { continue };
             let needs = AccessFlags::R_OK | AccessFlags::W_OK;
             if metadata.uid() == 0 && !metadata.is_symlink() && access(&file, needs) == Err(Errno::EACCES) {
@@ -244,7 +244,7 @@ mod tests {
         let data = dir.path().join("a/b");
         Access::make(&data).unwrap();
         assert_eq!(mode(&data), 0o700);
-        // Regardless of the process's umask.
+        // The file gets mode 0600 regardless of the process's umask.
         quire_node_util::files::replace_file(&data.join("identity"), b"x").unwrap();
         assert_eq!(mode(&data.join("identity")), 0o600);
         Access::make(&data.join("raft")).unwrap();

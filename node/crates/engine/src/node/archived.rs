@@ -1,6 +1,6 @@
 //! Tracks the state of the archive: which entries the log must keep for it, and what `/status` shows.
 //!
-//! The leader uploads, and the other nodes poll its state every few seconds, so that all show the same.
+//! The leader uploads, and the other nodes poll its state every few seconds, so that all nodes report the same status.
 
 use crate::runtime::clock::{rfc3339, unix_millis};
 use quire_node_core::uncertain::UncertainPeriod;
@@ -32,8 +32,8 @@ pub struct ArchiveStatus {
     pub index: Option<u64>,
     /// The last entry in the archive's own record. The next leader continues there, so the log must keep what follows.
     pub recorded: u64,
-    /// By the archive's record, as this node last read or wrote it: it has all that was committed before this time, in
-    /// milliseconds since 1970.
+    /// The archive has everything that was committed before this time, in milliseconds since 1970, according to its
+    /// record as this node last read or wrote it.
     pub complete_until: Option<u64>,
     /// Commit time of the oldest transaction that the archive lacks, in milliseconds since 1970.
     pub waits_since: Option<u64>,
@@ -45,7 +45,8 @@ pub struct ArchiveStatus {
     pub size: u64,
     /// Its oldest point in time, in milliseconds since 1970.
     pub oldest: Option<u64>,
-    /// The fault, from the first failure until everything that was committed by then is archived.
+    /// The current fault. It is reported from the first failure until everything that was committed by then is
+    /// archived.
     pub error: Option<String>,
     /// The node that has found the fault.
     pub(crate) failed_on: Option<u64>,
@@ -54,10 +55,9 @@ pub struct ArchiveStatus {
     /// The latest commit time that this node has found in the archive, in milliseconds since 1970.
     #[serde(skip)]
     pub newest_time: u64,
-    /// How often states were lost: the log was purged before the archive had it, or the archive's files are
-    /// gone.
+    /// How many times history was lost: the log was purged before it was archived, or the archive's files are gone.
     pub gaps: u64,
-    /// The present number of gaps in the states of databases.
+    /// The current number of gaps in the databases' archived histories.
     pub holes: usize,
     /// Since when the archive lacks the first pages of a database, in milliseconds since 1970.
     #[serde(skip)]
@@ -75,9 +75,10 @@ pub struct ArchiveStatus {
     /// The leader's id, and the fault that it has reported.
     #[serde(skip)]
     leader_fault: Option<(u64, String)>,
-    /// When the last upload succeeded, and how many attempts have failed since.
+    /// When uploads last made progress.
     #[serde(skip)]
-    moved: Option<Instant>,
+    progressed_at: Option<Instant>,
+    /// How many attempts have failed.
     #[serde(skip)]
     failures: u64,
 }
@@ -87,7 +88,7 @@ pub struct ArchiveStatus {
 struct Backlog {
     /// The last entry and the name of each database, by its id.
     databases: BTreeMap<u64, (u64, String)>,
-    /// That time, in seconds since 1970.
+    /// When the backlog was recorded, in seconds since 1970.
     since: u64,
     deadline: Instant,
 }
@@ -96,7 +97,7 @@ struct Backlog {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Fault {
     why: String,
-    /// The last entry at that time. Once it is archived, the fault is over.
+    /// The last dispatched entry at the time of the failure. Once it is archived, the fault is over.
     until: u64,
     /// Whether something was written to the archive since.
     is_over: bool,
@@ -128,12 +129,12 @@ impl ArchiveStatus {
 
     /// Records a successful write to the archive.
     pub fn written(&mut self) {
-        self.moved = Some(Instant::now());
+        self.progressed_at = Some(Instant::now());
         self.fault.iter_mut().for_each(|fault| fault.is_over = true);
     }
 
-    /// Records that the archive has everything up to this entry, if this node uploads; `None`: it lacks the
-    /// first pages of a database.
+    /// Records that the archive has everything up to this entry, if this node uploads. `None` means that the archive
+    /// lacks the first pages of a database.
     pub fn reached(&mut self, index: Option<u64>) {
         self.index = index.or(self.index);
         let since = self.lacks_since.unwrap_or_else(unix_millis);
@@ -147,7 +148,7 @@ impl ArchiveStatus {
     }
 
     /// Compares the archive's record with this node's own log, so that it needn't trust the leader. `archived` returns
-    /// the last entry of a database in the record, and `missing` has the databases with later ones.
+    /// the last entry of a database in the record, and `missing` has the databases that have later entries.
     pub fn audit(
         &mut self,
         archived: impl Fn(u64) -> u64,
@@ -181,7 +182,7 @@ impl ArchiveStatus {
         self.leader_fault = report.error.map(|why| (leader, why));
     }
 
-    /// Whether an attempt has failed, and the archive still lacks what waited then.
+    /// Whether an attempt has failed, and the archive still lacks the commits that were pending then.
     pub fn has_failed(&self) -> bool {
         self.fault.is_some()
     }
@@ -191,16 +192,20 @@ impl ArchiveStatus {
         self.fault.as_ref().filter(|fault| !fault.is_over).map(|fault| fault.since)
     }
 
-    /// The fault, and the node that has found it; `node` is this one.
+    /// The fault, and the node that has found it; `node` is this node's id.
     fn fault(&self, node: u64) -> Option<(u64, String)> {
         let own = self.fault.as_ref().map(|fault| &fault.why).or(self.delayed.as_ref());
         let stalled = || {
-            let is_idle = self.moved.is_none_or(|moved| moved.elapsed() > STALL_TIMEOUT);
+            let is_idle =
+                self.progressed_at.is_none_or(|progressed_at| progressed_at.elapsed() > STALL_TIMEOUT);
             // Uploading all pages of a large database takes long.
             let is_uploading = self.uploads && self.waits_since.is_some() && self.lacks_since.is_none();
             let is_late = is_uploading && is_idle && self.delay_ms > STALL_TIMEOUT.as_millis() as u64;
             is_late.then(|| {
-                format!("nothing has got there for {} s, and transactions wait", self.delay_ms / 1000)
+                format!(
+                    "no upload has succeeded for {} s, and transactions are waiting",
+                    self.delay_ms / 1000
+                )
             })
         };
         let found =
@@ -212,8 +217,8 @@ impl ArchiveStatus {
 /// How long this node waits for a missing archive, whose disk may return, before it begins a new one.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The phase of this node's shutdown. The last node of a cluster to stop uploads the rest, as no other leader
-/// will.
+/// The phase of this node's shutdown. The last node of a cluster to stop uploads the remaining entries, as no other
+/// leader will.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
     /// The node isn't stopping, or isn't the last one to stop.
@@ -221,7 +226,7 @@ pub enum Ending {
     No,
     /// The node will stop soon, and uploads everything at once.
     Soon,
-    /// No more transactions will be committed here.
+    /// No more transactions will be committed on this node.
     Now,
     /// The final upload has ended, with this result.
     Over(Result<(), FinalUploadError>),
@@ -243,7 +248,7 @@ pub enum FinalUploadError {
 pub struct ArchiveState {
     node: u64,
     /// The data directory. A file in it names the archive that this node has seen, so that the node notices after a
-    /// restart if it is gone.
+    /// restart if that archive is gone.
     directory: PathBuf,
     status: watch::Sender<Option<ArchiveStatus>>,
     /// The last entry that a client has waited for.
@@ -260,19 +265,19 @@ pub struct ArchiveState {
 struct Seen {
     /// Whether this node has ever seen the record.
     is_known: bool,
-    /// Since when it is missing.
-    gone: Option<Instant>,
+    /// Since when the record has been missing.
+    missing_since: Option<Instant>,
 }
 
 impl Seen {
     fn may_begin(&self) -> bool {
-        !self.is_known || self.gone.is_some_and(|since| since.elapsed() >= MISSING_TIMEOUT)
+        !self.is_known || self.missing_since.is_some_and(|since| since.elapsed() >= MISSING_TIMEOUT)
     }
 }
 
 /// Whether the node of a directory has seen this archive before.
 pub(crate) fn is_known(directory: &Path, url: &str) -> bool {
-    std::fs::read_to_string(marker_path(directory)).is_ok_and(|noted| noted.trim_end() == url)
+    std::fs::read_to_string(marker_path(directory)).is_ok_and(|stored| stored.trim_end() == url)
 }
 
 fn marker_path(directory: &Path) -> PathBuf {
@@ -287,13 +292,14 @@ impl ArchiveState {
     /// Switches to another archive, or to none.
     pub fn reset(&self, url: Option<String>) {
         let is_known = url.as_ref().is_some_and(|url| is_known(&self.directory, url));
-        *lock(&self.seen) = Seen { is_known, gone: None };
+        *lock(&self.seen) = Seen { is_known, missing_since: None };
         self.set_recorded(BTreeMap::new());
         self.uncertain().clear();
         self.status.send_replace(url.map(|url| ArchiveStatus { url, ..ArchiveStatus::default() }));
     }
 
-    /// The periods for the archive's record: those that it had, and those that this node has noticed.
+    /// The uncertain periods to store in the archive's record: those already in it, and those that this node has
+    /// noticed.
     pub fn uncertain(&self) -> MutexGuard<'_, Vec<UncertainPeriod>> {
         lock(&self.uncertain)
     }
@@ -319,28 +325,33 @@ impl ArchiveState {
         status.waits_since = status.waits_since.into_iter().chain(status.lacks_since).min();
         status.delay_ms = match status.waits_since {
             Some(since) => unix_millis().saturating_sub(since),
-            None if status.moved.is_none_or(|moved| moved.elapsed() < DELAY_REPORT_WINDOW) => status.delay_ms,
+            None if status
+                .progressed_at
+                .is_none_or(|progressed_at| progressed_at.elapsed() < DELAY_REPORT_WINDOW) =>
+            {
+                status.delay_ms
+            }
             None => 0,
         };
         (status.failed_on, status.error) = status.fault(self.node).unzip();
         Some(status)
     }
 
-    /// The current fault, prefixed with the node that found it if that is another one.
+    /// The current fault, prefixed with the node that found it if that is another node.
     pub fn fault(&self) -> Option<String> {
         let status = self.status()?;
         let (why, on) = (status.error?, status.failed_on?);
         Some(if on == self.node { why } else { format!("node {on}: {why}") })
     }
 
-    /// Modifies the status and wakes those that wait for it. Does nothing if there is no archive.
+    /// Modifies the status and notifies its subscribers. Does nothing if there is no archive.
     pub fn update(&self, change: impl FnOnce(&mut ArchiveStatus)) {
         self.status.send_modify(|status| _ = status.as_mut().map(change));
     }
 
     /// Records that a part of a large upload has succeeded.
     pub fn record_progress(&self) {
-        self.update(|status| status.moved = Some(Instant::now()));
+        self.update(|status| status.progressed_at = Some(Instant::now()));
     }
 
     /// Records a failed attempt. `dispatched` is the last committed entry, and `waits` the commit time of the first
@@ -357,7 +368,7 @@ impl ArchiveState {
     /// Records that this node uploads from now on. Earlier faults stay until they are over.
     pub fn take_over(&self, dispatched: u64) {
         self.update(|status| {
-            status.moved = Some(Instant::now());
+            status.progressed_at = Some(Instant::now());
             if let Some((node, why)) = status.leader_fault.take() {
                 let why = format!("node {node}: {why}");
                 status.fault.get_or_insert(Fault {
@@ -376,7 +387,7 @@ impl ArchiveState {
         let mut seen = lock(&self.seen);
         match index {
             Some(_) => _ = self.record_seen(&mut seen),
-            None if seen.is_known => _ = seen.gone.get_or_insert_with(Instant::now),
+            None if seen.is_known => _ = seen.missing_since.get_or_insert_with(Instant::now),
             None => {}
         }
         let is_missing = index.is_none() && !seen.may_begin();
@@ -386,13 +397,13 @@ impl ArchiveState {
         !is_missing
     }
 
-    /// Records that the archive exists. Returns whether it was known.
+    /// Records that the archive exists. Returns whether this node had seen it before.
     fn record_seen(&self, seen: &mut Seen) -> bool {
-        let before = std::mem::replace(seen, Seen { is_known: true, gone: None });
+        let before = std::mem::replace(seen, Seen { is_known: true, missing_since: None });
         if !before.is_known {
             let url = self.url().unwrap_or_default();
             let path = marker_path(&self.directory);
-            // On another thread, as Raft's must not wait for a sync.
+            // Write on a blocking thread, as Raft's thread must not wait for a sync.
             tokio::task::spawn_blocking(move || {
                 if let Err(error) = replace_file(&path, format!("{url}\n").as_bytes()) {
                     let path = path.display();
@@ -428,8 +439,8 @@ impl ArchiveState {
         self.awaited.subscribe()
     }
 
-    /// Waits until everything up to an entry is archived, which is uploaded at once if this node uploads.
-    /// Returns false on a timeout.
+    /// Waits until everything up to an entry is archived. If this node is the uploader, it uploads at once. Returns
+    /// false on a timeout.
     pub async fn wait(&self, index: u64, timeout: Duration) -> bool {
         self.request_upload(index);
         self.wait_for(timeout, |status| status.index >= Some(index)).await
@@ -507,7 +518,7 @@ mod tests {
             archive.fault()
         };
         assert_eq!(audit(10, 20, Duration::from_secs(600)), None);
-        // The record has reached what was missing, so the time starts again.
+        // The record has reached what was missing, so the timeout restarts.
         assert!(audit(20, 30, Duration::ZERO).unwrap().starts_with("it has lacked entry 30 of app since"));
         assert!(audit(29, 40, Duration::from_secs(600)).unwrap().contains("entry 30"));
         assert_eq!(audit(30, 40, Duration::from_secs(600)), None);

@@ -1,5 +1,5 @@
-//! Keeps the claims of apps that run on one node at a time: the leader's table ([`quire_node_core::claim`]), and
-//! the connections of apps that run here.
+//! Keeps the claims of apps that run on one node at a time: the leader's table ([`quire_node_core::claim`]), and the
+//! connections of apps that run on this node.
 
 use crate::runtime::clock;
 use quire_node_core::claim::{ClaimTable, EXPIRY};
@@ -12,12 +12,12 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(crate) struct Claims {
     table: Mutex<ClaimTable>,
-    here: Mutex<Here>,
+    local: Mutex<LocalClaims>,
 }
 
 #[derive(Debug, Default)]
-struct Here {
-    /// Claims that this node has.
+struct LocalClaims {
+    /// Claims that this node holds.
     held: BTreeSet<u64>,
     /// Connections that write under a claim.
     sessions: HashMap<SessionId, u64>,
@@ -39,30 +39,30 @@ impl Claims {
 
     /// Records a claim of this node.
     pub(crate) fn hold(&self, number: u64) {
-        lock(&self.here).held.insert(number);
+        lock(&self.local).held.insert(number);
     }
 
     pub(crate) fn lose(&self, number: u64) {
-        lock(&self.here).held.remove(&number);
+        lock(&self.local).held.remove(&number);
     }
 
     /// Whether this node has a claim, as far as it knows.
     pub(crate) fn is_held(&self, number: u64) -> bool {
-        lock(&self.here).held.contains(&number)
+        lock(&self.local).held.contains(&number)
     }
 
     /// Records that a connection writes under this claim.
     pub(crate) fn bind(&self, session: SessionId, number: u64) {
-        lock(&self.here).sessions.insert(session, number);
+        lock(&self.local).sessions.insert(session, number);
     }
 
     /// Records the end of a connection.
     pub(crate) fn gone(&self, session: SessionId) {
-        lock(&self.here).sessions.remove(&session);
+        lock(&self.local).sessions.remove(&session);
     }
 
     /// The claim under which a connection writes, if it needs one.
     pub(crate) fn of(&self, session: SessionId) -> Option<u64> {
-        lock(&self.here).sessions.get(&session).copied()
+        lock(&self.local).sessions.get(&session).copied()
     }
 }

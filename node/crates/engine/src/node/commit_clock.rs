@@ -1,8 +1,8 @@
 //! The commit clock: records when transactions were committed. A log entry contains its commit time. Entries of
 //! earlier versions don't, and get the time at which this node reads them from the log.
 //!
-//! Times never go back, so a time that is a day ahead would stop the commit clock for a day. So the node follows
-//! its wall clock only while that runs evenly. A step counts once the clocks of other nodes confirm it
+//! Times never go back, so a time that is a day ahead would stop the commit clock for a day. So the node follows its
+//! wall clock only while the wall clock doesn't jump. A jump is accepted once the clocks of other nodes confirm it
 //! (`cluster::clocks`).
 
 use crate::runtime::clock::{self, unix_millis};
@@ -12,34 +12,34 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// How many times are remembered, and the shortest distance between them, in milliseconds.
+/// The maximum number of sampled commit times, and the minimum interval between samples, in milliseconds.
 const MAX_SAMPLES: usize = 1 << 16;
 const SAMPLE_INTERVAL_MS: u64 = 50;
 /// Clock skew above which a warning is logged, in milliseconds, and the minimum interval between warnings.
 const SKEW_WARNING_MS: u64 = 5000;
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
-/// A larger step of the wall clock means that the clock was set, in milliseconds.
+/// A jump of the wall clock by more than this many milliseconds means that the clock was set.
 const STEP_THRESHOLD_MS: u64 = 500;
 
 /// The commit times of the latest transactions, in milliseconds since 1970. They never go back.
 #[derive(Debug, Default)]
-pub struct CommitClock(Mutex<Dates>);
+pub struct CommitClock(Mutex<ClockState>);
 
 #[derive(Debug, Default)]
-struct Dates {
-    /// Entries with their times. Entries between them are up to [`SAMPLE_INTERVAL_MS`] later.
-    all: VecDeque<(u64, u64)>,
+struct ClockState {
+    /// Sampled log indexes with their commit times. Entries between two samples are up to [`SAMPLE_INTERVAL_MS`] later.
+    samples: VecDeque<(u64, u64)>,
     last: u64,
-    /// The log's time.
+    /// The time of the last transaction, advanced by the time elapsed since.
     log: Option<SteadyClock>,
     /// The time as of the last comparison with other nodes' clocks.
     compared: Option<SteadyClock>,
-    /// How far this node's clock was behind most others by then, in milliseconds.
+    /// How far this node's clock was behind the majority at that comparison, in milliseconds.
     behind: i64,
-    warned: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
-impl Dates {
+impl ClockState {
     fn now(&self) -> u64 {
         match (self.compared, self.log) {
             (Some(compared), _) => compared.now(),
@@ -80,36 +80,38 @@ impl SteadyClock {
 impl CommitClock {
     /// Records a transaction's time from the log.
     pub(crate) fn record(&self, index: u64, date: Option<u64>) {
-        let mut dates = lock(&self.0);
-        let now = dates.now();
-        let time = date.unwrap_or(now).max(dates.last);
-        dates.last = time;
-        // Only if it is ahead, as each new start loses a fraction of a millisecond.
-        if dates.log.is_none_or(|log| log.now() < time) {
-            dates.log = Some(SteadyClock::starting_at(time));
+        let mut state = lock(&self.0);
+        let now = state.now();
+        let time = date.unwrap_or(now).max(state.last);
+        state.last = time;
+        // Restart the log's clock only if the entry is ahead of it, as each restart loses a fraction of a millisecond.
+        if state.log.is_none_or(|log| log.now() < time) {
+            state.log = Some(SteadyClock::starting_at(time));
         }
         // During a replay, `now` is the time of the previous entry.
-        let now = dates.compared.map_or_else(unix_millis, SteadyClock::now);
-        if time > now + SKEW_WARNING_MS && dates.warned.is_none_or(|at| clock::since(at) > WARNING_INTERVAL) {
-            dates.warned = Some(clock::now());
+        let now = state.compared.map_or_else(unix_millis, SteadyClock::now);
+        if time > now + SKEW_WARNING_MS
+            && state.warned_at.is_none_or(|at| clock::since(at) > WARNING_INTERVAL)
+        {
+            state.warned_at = Some(clock::now());
             warn!(
                 seconds = (time - now) / 1000,
                 "the log is ahead of this node's clock: the clocks of nodes differ, or one was wrong; until they agree, the archive \
                  can't tell transactions apart by their times"
             );
         }
-        if dates.all.back().is_none_or(|(_, before)| before + SAMPLE_INTERVAL_MS <= time) {
-            if dates.all.len() == MAX_SAMPLES {
-                dates.all.pop_front();
+        if state.samples.back().is_none_or(|(_, before)| before + SAMPLE_INTERVAL_MS <= time) {
+            if state.samples.len() == MAX_SAMPLES {
+                state.samples.pop_front();
             }
-            dates.all.push_back((index, time));
+            state.samples.push_back((index, time));
         }
     }
 
     /// The correction of this node's clock, in milliseconds, if it was compared with others.
     pub(crate) fn correction(&self, own: SteadyClock) -> Option<i64> {
-        let dates = lock(&self.0);
-        dates.compared.is_some().then(|| own.until(dates.now()))
+        let state = lock(&self.0);
+        state.compared.is_some().then(|| own.until(state.now()))
     }
 
     /// The time of the last transaction, plus the time since this node recorded it.
@@ -119,17 +121,17 @@ impl CommitClock {
 
     /// Whether this node's clock has been compared with others, and wasn't set since then.
     pub(crate) fn is_compared(&self) -> bool {
-        let dates = lock(&self.0);
-        let expected = unix_millis().saturating_add_signed(dates.behind);
-        dates.compared.is_some() && dates.now().abs_diff(expected) <= STEP_THRESHOLD_MS
+        let state = lock(&self.0);
+        let expected = unix_millis().saturating_add_signed(state.behind);
+        state.compared.is_some() && state.now().abs_diff(expected) <= STEP_THRESHOLD_MS
     }
 
     /// Corrects this node's clock, which is this many milliseconds behind most others.
     pub(crate) fn correct(&self, own: SteadyClock, behind: i64) {
-        let mut dates = lock(&self.0);
-        dates.compared = Some(SteadyClock::starting_at(own.now().saturating_add_signed(behind)));
-        let before = std::mem::replace(&mut dates.behind, behind);
-        drop(dates);
+        let mut state = lock(&self.0);
+        state.compared = Some(SteadyClock::starting_at(own.now().saturating_add_signed(behind)));
+        let before = std::mem::replace(&mut state.behind, behind);
+        drop(state);
         if before.abs_diff(behind) > SKEW_WARNING_MS {
             let seconds = behind.abs() / 1000;
             match behind / 1000 {
@@ -146,8 +148,8 @@ impl CommitClock {
 
     /// The timestamp for new transactions. It is monotonic, even if clocks differ.
     pub fn now(&self) -> u64 {
-        let dates = lock(&self.0);
-        dates.now().max(dates.last)
+        let state = lock(&self.0);
+        state.now().max(state.last)
     }
 
     /// The corrected time of this node's clock.
@@ -155,20 +157,20 @@ impl CommitClock {
         lock(&self.0).now()
     }
 
-    /// When an entry was committed, or the oldest remembered time.
+    /// The commit time of an entry. For an entry before all samples, returns the oldest sampled time.
     pub fn time(&self, index: u64) -> u64 {
-        let dates = lock(&self.0);
-        let after = dates.all.partition_point(|(sampled, _)| *sampled <= index);
-        let found = dates.all.get(after.saturating_sub(1)).map(|(_, time)| *time);
-        drop(dates);
+        let state = lock(&self.0);
+        let after = state.samples.partition_point(|(sampled, _)| *sampled <= index);
+        let found = state.samples.get(after.saturating_sub(1)).map(|(_, time)| *time);
+        drop(state);
         found.unwrap_or_else(|| self.now())
     }
 
-    /// An entry after which all transactions are later than this time; `None` if there is no later one.
+    /// An entry after which all transactions are later than this time; `None` if no sample is later.
     pub fn last_by(&self, time: u64) -> Option<u64> {
-        let dates = lock(&self.0);
-        let after = dates.all.partition_point(|(_, at)| *at <= time);
-        dates.all.get(after).map(|(index, _)| index - 1)
+        let state = lock(&self.0);
+        let after = state.samples.partition_point(|(_, at)| *at <= time);
+        state.samples.get(after).map(|(index, _)| index - 1)
     }
 }
 
@@ -182,9 +184,9 @@ mod tests {
         let (commit_clock, now) = (CommitClock::default(), unix_millis());
         commit_clock.record(1, Some(now - 20 * SKEW_WARNING_MS));
         commit_clock.record(2, Some(now - 10 * SKEW_WARNING_MS));
-        assert!(lock(&commit_clock.0).warned.is_none());
+        assert!(lock(&commit_clock.0).warned_at.is_none());
         commit_clock.record(3, Some(now + 1000 * SKEW_WARNING_MS));
-        assert!(lock(&commit_clock.0).warned.is_some());
+        assert!(lock(&commit_clock.0).warned_at.is_some());
     }
 
     #[test]
@@ -207,7 +209,7 @@ mod tests {
         let future = unix_millis() + 60_000;
         commit_clock.record(13, Some(future));
         assert_eq!(commit_clock.now(), future);
-        // One of an earlier version.
+        // An entry of an earlier version has no commit time.
         commit_clock.record(14, None);
         assert_eq!(commit_clock.time(14), future);
         commit_clock.correct(SteadyClock::read(), 300_000);
@@ -259,7 +261,7 @@ mod tests {
         let commit_clock = CommitClock::default();
         let most = MAX_SAMPLES as u64;
         (1..=most + 9).for_each(|index| commit_clock.record(index, Some(SAMPLE_INTERVAL_MS * index)));
-        assert_eq!(lock(&commit_clock.0).all.len(), MAX_SAMPLES);
+        assert_eq!(lock(&commit_clock.0).samples.len(), MAX_SAMPLES);
         assert_eq!((commit_clock.time(1), commit_clock.last_by(0)), (SAMPLE_INTERVAL_MS * 10, Some(9)));
     }
 }

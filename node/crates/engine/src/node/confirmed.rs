@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Interval between the starts of two rounds, if the first one takes longer.
+/// Interval between the starts of two rounds, if the earlier round hasn't ended by then.
 const ROUND_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay after a failed round.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The result of one ReadIndex request to the leader.
 #[derive(Clone, Debug)]
 pub enum Confirmation {
-    /// A quorum has confirmed that it leads, and it has committed up to this index.
+    /// A quorum has confirmed the leader, which has committed up to this index.
     Confirmed(u64),
     /// The leader refused for this reason; a retry won't help.
     Refused(String),
@@ -133,7 +133,7 @@ pub(crate) async fn get(
     }
 }
 
-/// The running round, or a new one if that is due.
+/// Joins the running round if it is recent, or else starts a new round.
 fn join(node: &Arc<Node>, read_index: ReadIndexFn) -> Round {
     let mut round = lock(&node.confirmations.round);
     let is_recent = |round: &&Round| {
@@ -146,10 +146,10 @@ fn join(node: &Arc<Node>, read_index: ReadIndexFn) -> Round {
     }
     let (sender, response) = watch::channel(None);
     let new = Round { began: Instant::now(), response };
-    let (began, ours) = (new.began, node.clone());
+    let (began, task_node) = (new.began, node.clone());
     node.spawn(async move {
-        let response = read_index(ours.clone()).await;
-        ours.confirmations.record(began, &response);
+        let response = read_index(task_node.clone()).await;
+        task_node.confirmations.record(began, &response);
         sender.send_replace(Some(response));
     });
     *round = Some(new.clone());

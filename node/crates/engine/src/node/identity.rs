@@ -50,12 +50,12 @@ impl Identity {
 
     /// Parses the contents of the file.
     pub fn decode(text: &str) -> Result<Identity, IdentityError> {
-        let (first, rest) = text.split_once('\n').unwrap_or((text, ""));
+        let (first, id_lines) = text.split_once('\n').unwrap_or((text, ""));
         if first != VERSION {
             return Err(IdentityError::Version(first.to_owned()));
         }
         // Accepts only the exact text that a node writes.
-        parse(rest).filter(|identity| identity.encode() == text).ok_or(IdentityError::Corrupt)
+        parse(id_lines).filter(|identity| identity.encode() == text).ok_or(IdentityError::Corrupt)
     }
 }
 

@@ -14,12 +14,15 @@ use tracing::info;
 /// The name of the key file in a data directory.
 pub const KEY_FILE: &str = "cluster.key";
 
-/// The rotated key in a data directory, if that is of the same cluster as `given` and not older; else `given`. Fails
-/// if it can't be read, as `given` may be revoked.
+/// Returns the rotated key in the data directory if it belongs to the same cluster as `given` and is not older, or else
+/// `given`. Fails if the rotated key can't be read, as `given` may be revoked.
 pub fn newest(data_dir: &Path, given: ClusterKey) -> Result<ClusterKey, KeyError> {
     const UNROTATED_BYTES: u64 = 32;
     let path = data_dir.join(KEY_FILE);
-    if path.metadata().map_or_else(|error| error.kind() == NotFound, |found| found.len() == UNROTATED_BYTES) {
+    if path
+        .metadata()
+        .map_or_else(|error| error.kind() == NotFound, |metadata| metadata.len() == UNROTATED_BYTES)
+    {
         return Ok(given);
     }
     let own = ClusterKey::load(path)?;
@@ -52,8 +55,8 @@ impl Node {
         lock(&self.parts.key).secrets().map(|secret| secret.generation).max().unwrap_or_default()
     }
 
-    /// Keys for the connections that `quire run --listen` forwards between machines: one per trusted secret, the signing
-    /// secret's first. They reveal nothing of the secrets.
+    /// Keys for the connections that `quire run --listen` forwards between machines: one per trusted secret, the
+    /// signing secret's first. They reveal nothing of the secrets.
     pub(crate) fn forwarding_keys(&self) -> Vec<String> {
         let derive = |secret: &KeySecret| {
             let key = hmac::Key::new(hmac::HMAC_SHA256, &secret.bytes);
@@ -64,8 +67,8 @@ impl Node {
 
     /// Applies one phase of a key rotation, and stores the key durably. Blocks.
     pub(crate) fn rotate_key(&self, secret: KeySecret, phase: KeyPhase) -> Result<(), RotateKeyError> {
-        // Not the key's own lock, which must not wait for a disk.
-        let _one = lock(&self.rotating);
+        // Use a separate lock: the key's own lock must not be held during disk I/O.
+        let _guard = lock(&self.rotating);
         let before = lock(&self.parts.key).clone();
         let key = before.rotated(secret, phase)?;
         if key != before {

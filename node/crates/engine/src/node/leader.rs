@@ -1,7 +1,7 @@
 //! Reports who leads, as far as this node knows, and how long requests should wait for a leader.
 //!
-//! Raft's status names a dead or unreachable leader until another one is elected, which never happens
-//! without a majority. So clients get the leader from here.
+//! Raft's status names a dead or unreachable leader until another one is elected, which never happens without a
+//! majority. So clients get the leader from this module.
 
 use crate::node::Node;
 use quire_raft::{NodeId, Peer};
@@ -27,7 +27,7 @@ pub fn is_given_up(node: &Node) -> bool {
     remaining(node).is_zero()
 }
 
-/// Returns once [`is_given_up`].
+/// Waits until [`is_given_up`] is true.
 pub async fn given_up(node: &Node) {
     loop {
         match remaining(node) {

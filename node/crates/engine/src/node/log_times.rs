@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 /// Beyond this many samples, every other one is dropped.
 const MAX_SAMPLES: usize = 4096;
 
-/// The last index of the log, and when it was first seen; ascending. Empty unless the node leads.
+/// Samples of the log's last index, each with the time it was first seen, in ascending order. Empty unless the node
+/// leads.
 #[derive(Debug, Default)]
 pub struct LogTimes(VecDeque<(u64, Instant)>);
 
 impl LogTimes {
-    /// Takes a sample, and drops those that all members have `replicated`.
+    /// Takes a sample, and drops the samples that all members have `replicated`.
     pub(crate) fn sample(&mut self, last: u64, replicated: u64, now: Instant) {
         if self.0.back().is_none_or(|(index, _)| *index < last) {
             self.0.push_back((last, now));

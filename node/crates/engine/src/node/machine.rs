@@ -1,9 +1,9 @@
 //! The state machine: takes committed entries from Raft and hands each to its database's own queue, so that
 //! no database waits for another. Keeps the manifest.
 //!
-//! `apply` decides each entry ([`quire_node_core::heads`]) and queues it. The manifest names the *durable* position,
-//! up to which all databases have everything in their files. After a restart, later entries are replayed, and each
-//! database skips those that it has.
+//! `apply` decides each entry ([`quire_node_core::heads`]) and queues it. The manifest names the *durable* position, up
+//! to which all databases have everything in their files. After a restart, later entries are replayed, and each
+//! database skips the entries that it already has.
 //!
 //! A Raft snapshot is the manifest (`fetch.rs`). A member that needs one gets each database's present state
 //! from the leader ([`crate::transfer`]), which may be newer than the manifest's position. The entries in
@@ -87,7 +87,7 @@ pub struct Machine {
     /// Permits one writer of the manifest at a time, while entries are still dispatched.
     storing: Mutex<()>,
     dispatched: watch::Sender<Option<u64>>,
-    /// Changed with the lock of `state`.
+    /// Modified only while `state` is locked.
     settings: watch::Sender<ClusterSettings>,
     commit_clock: CommitClock,
     /// Raft, for transfers.
@@ -141,7 +141,7 @@ impl Machine {
         self.replace_heads(state, table);
     }
 
-    /// Heads as this node's replicas have them. The log creates later databases, and their heads.
+    /// Seeds heads from this node's replicas. Databases created after `at` get their heads when the log is replayed.
     fn seeds(&self, at: Option<LogPosition>) -> HeadTable {
         let LogPosition { term, index, .. } = at.unwrap_or_default();
         let replicas = self.registry.last_entries().into_iter().filter(|(id, _)| id.0 <= index);
@@ -157,7 +157,7 @@ impl Machine {
 
     /// Verifies a seeded head by the state of the members' replicas; see [`Heads::agree`].
     pub(crate) fn agree(&self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
-        // With the lock, no entry is on its way to a database.
+        // Hold the lock, so that no entry is dispatched concurrently.
         let _state = lock(&self.state);
         let is_agreed = self.context.heads().agree(id, since, last, checksum);
         self.registry.sync_head(id);
@@ -183,7 +183,7 @@ impl Machine {
     pub(crate) fn drop_early(&self, id: DbId) -> Result<(), DbError> {
         let mut state = lock(&self.state);
         if let Some(database) = self.registry.get(id) {
-            // A transaction may have committed between, in entries that this node lacks.
+            // A transaction may have committed before the drop, in entries that this node lacks.
             database.write_path(|path| {
                 path.report_unknown(
                     "the database was dropped, and this node lacks the entries before the drop",
@@ -273,7 +273,7 @@ impl Machine {
                         state.dropped.push(Dropped { id: database, by: Some(position.index), name });
                     }
                     self.context.heads().remove(database);
-                    // So that a manifest without it is stored.
+                    // Wake the checkpointer, so that it stores a manifest without this database.
                     let _ = self.context.checkpoints.send(database);
                 }
                 Ok(Command::Configure(change)) => {
@@ -293,7 +293,7 @@ impl Machine {
 
     /// Moves the manifest to the last position that all databases have in their files.
     pub(crate) fn store_manifest(&self) -> io::Result<()> {
-        let _one = blocking::lock(&self.storing);
+        let _guard = blocking::lock(&self.storing);
         let purged = self.context.leadership.status().and_then(|status| status.purged_index);
         self.context.heads().forget(purged.unwrap_or_default());
         let (manifest, dispatched) = {
@@ -465,8 +465,9 @@ mod tests {
         Command::DropDatabase { database: DbId(id) }
     }
 
-    /// Two apps create a database at the same time; the second entry does nothing. Read again after the database was
-    /// dropped, it must do nothing still: otherwise this node has another database of that name than all others.
+    /// Two apps create a database at the same time; the second entry does nothing. When it is replayed after the
+    /// database was dropped, it must still do nothing: otherwise this node's database of that name would differ from
+    /// the other nodes'.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_create_that_did_nothing_does_nothing_when_it_is_read_again() {
         let rest = [(2, create()), (3, drop_of(1)), (4, create())];
@@ -525,8 +526,8 @@ mod tests {
         assert_eq!(machine.registry.id_of("x"), None);
     }
 
-    /// A snapshot prepares the files of a database, but isn't installed. The log then creates and drops an older database
-    /// of that name. The newer one must not continue in the deleted files.
+    /// A snapshot prepares the files of a database, but isn't installed. The log then creates and drops an older
+    /// database of that name. The newer one must not continue in the deleted files.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_database_that_a_snapshot_prepared_makes_way_for_an_older_one_of_its_name() {
         let dir = tempfile::tempdir().unwrap();
@@ -554,8 +555,8 @@ mod tests {
         Command::Transaction { head, body: body.into() }
     }
 
-    /// A database with changes that aren't checkpointed must retain the log only from its first such change, not from its
-    /// previous write. Otherwise, the log grows without bound when many databases are written rarely.
+    /// A database with changes that aren't checkpointed must retain the log only from its first such change, not from
+    /// its previous write. Otherwise, the log grows without bound when many databases are written rarely.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_database_that_was_idle_for_long_keeps_no_more_log_than_it_needs() {
         let dir = tempfile::tempdir().unwrap();
@@ -605,7 +606,7 @@ mod tests {
         busy(&machine, 10).await;
         assert_eq!(stored(&machine), 8);
 
-        // The log has all that is missing then.
+        // After a restart, the log has every entry that the files lack.
         drop(machine);
         let machine = open();
         assert_eq!(machine.durable().unwrap().index, 8);

@@ -17,7 +17,8 @@
 //! Entries after that position are read again from the log at the next start.
 //!
 //! Version 4 has no settings, and is written while the cluster has none. Version 3 has no heads either, and at least
-//! one removed member. Version 2 has none of these fields. Both are still written for snapshots that go to nodes of earlier versions.
+//! one removed member. Version 2 has none of these fields. Both are still written for snapshots that go to nodes of
+//! earlier versions.
 
 use quire_node_core::command::{DbId, Described};
 use quire_node_core::head_table::HeadTable;
@@ -31,11 +32,11 @@ use std::path::Path;
 
 const MAGIC: &[u8; 8] = b"QUIREMAN";
 const VERSION: u32 = 5;
-/// Without settings.
+/// The format version without settings.
 const WITHOUT_SETTINGS: u32 = 4;
-/// Also without heads.
+/// The format version without settings and heads.
 const WITHOUT_HEADS: u32 = 3;
-/// Also without the ids of members that were removed.
+/// The format version without settings, heads and the ids of removed members.
 const WITHOUT_REMOVED: u32 = 2;
 /// Largest manifest that is accepted, in bytes.
 const MAX_SIZE: u64 = 64 << 20;
@@ -55,18 +56,17 @@ pub struct Manifest {
     pub(crate) removed: BTreeSet<NodeId>,
     /// Whether the position comes from a snapshot that the log may not know yet.
     pub ahead: bool,
-    /// As of the position or a later entry; `None` in earlier versions.
+    /// The databases' heads, as of the position or a later entry; `None` in manifests of earlier versions.
     pub(crate) heads: Option<HeadTable>,
-    /// As of the position or a later entry. They are stored only together with heads.
+    /// The cluster's settings, as of the position or a later entry. They are stored only together with heads.
     pub(crate) settings: ClusterSettings,
 }
 
-/// A dropped database. If earlier entries are read again, they must find its name taken, as they did the
-/// first time.
+/// A dropped database. If earlier entries are replayed, they must find its name taken, as they did the first time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Dropped {
     pub id: DbId,
-    /// The entry that drops it; `None`: that entry wasn't read again yet.
+    /// The entry that drops it; `None` if that entry hasn't been replayed yet.
     pub by: Option<u64>,
     pub name: String,
 }
@@ -147,8 +147,8 @@ impl Manifest {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Manifest, ManifestError> {
-        let is_it = |version: &u32| bytes.get(8..12) == Some(&version.to_le_bytes());
-        let earlier = [WITHOUT_REMOVED, WITHOUT_HEADS, WITHOUT_SETTINGS].into_iter().find(is_it);
+        let has_version = |version: &u32| bytes.get(8..12) == Some(&version.to_le_bytes());
+        let earlier = [WITHOUT_REMOVED, WITHOUT_HEADS, WITHOUT_SETTINGS].into_iter().find(has_version);
         if earlier.is_none() {
             VersionError::check("manifest", bytes, MAGIC, VERSION)?;
         }
@@ -208,7 +208,7 @@ impl Manifest {
                 removed.insert(id);
             }
             if removed.is_empty() && version == WITHOUT_HEADS {
-                return Err(err(at, "no ids of removed members, but the version that has them"));
+                return Err(err(at, "version 3 requires at least one removed member"));
             }
         }
         let mut settings = ClusterSettings::default();
@@ -216,10 +216,10 @@ impl Manifest {
             let len = u32(take(4)?) as usize;
             let json = take(len)?;
             let is_canonical =
-                |found: &ClusterSettings| serde_json::to_vec(found).is_ok_and(|again| again == json);
-            let found =
-                serde_json::from_slice(json).ok().filter(|found| is_canonical(found) && found.index > 0);
-            settings = found.ok_or_else(|| err(at, "malformed settings"))?;
+                |parsed: &ClusterSettings| serde_json::to_vec(parsed).is_ok_and(|again| again == json);
+            let parsed =
+                serde_json::from_slice(json).ok().filter(|parsed| is_canonical(parsed) && parsed.index > 0);
+            settings = parsed.ok_or_else(|| err(at, "malformed settings"))?;
         }
         let heads = match version {
             WITHOUT_SETTINGS | VERSION => {

@@ -43,11 +43,11 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, watch};
 
-/// Maximum number of lease requests that a node sends to the leader at a time; more wait here. They are fewer than a
-/// connection's streams, which proposals need, too.
+/// Maximum number of lease requests that a node sends to the leader at a time; further requests queue locally. The
+/// limit is below a connection's number of streams, which proposals need, too.
 const MAX_LEASE_REQUESTS: usize = 160;
 
-/// Bytes of pages in an entry between near nodes.
+/// Maximum bytes of pages in one entry while no voter is far away.
 const SHORT_PART: u32 = 1 << 20;
 
 /// The running components of a node.
@@ -91,7 +91,7 @@ pub struct Node {
     archive: ArchiveState,
     /// Whether everything that the log had at the start was applied.
     pub(crate) ready: watch::Sender<bool>,
-    /// What a new cluster's first node waits for or does, until it has restored its archive.
+    /// The progress of a new cluster's first node in restoring its archive; `None` if no restore is pending.
     pub restoring: watch::Sender<Option<String>>,
     /// The latencies of commits through this node's gate.
     pub commit_latencies: Latencies,
@@ -99,7 +99,7 @@ pub struct Node {
     pub log_times: Mutex<LogTimes>,
     /// Why the node has to stop.
     pub fatal: watch::Sender<Option<String>>,
-    /// Held from the check of a removal to its end.
+    /// Held during a member's removal, from the quorum check on.
     pub(crate) removing: tokio::sync::Mutex<()>,
     /// Held while the cluster key is stored.
     rotating: Mutex<()>,
@@ -158,7 +158,7 @@ impl Node {
         self.parts.config.node_id
     }
 
-    /// The access rights to its files.
+    /// The access rights to the node's files.
     pub fn access(&self) -> &Access {
         &self.parts.access
     }
@@ -188,12 +188,11 @@ impl Node {
         self.settings().get(|shared| shared.max_transaction).unwrap_or(u64::MAX)
     }
 
-    /// Bytes of pages in one message of an app, and thus in one log entry. Commits of other databases wait
-    /// behind each entry, so it is short, unless a voter is far away: there, a large transaction would need
-    /// many round trips.
+    /// Bytes of pages in one message of an app, and thus in one log entry. Commits of other databases wait behind each
+    /// entry, so entries are small, unless a voter is far away: then a large transaction would need many round trips.
     pub(crate) fn part_bytes(&self) -> u32 {
-        let most = if self.is_far(|_| true) { u32::MAX } else { SHORT_PART };
-        self.limits().part_bytes.min(most)
+        let max_bytes = if self.is_far(|_| true) { u32::MAX } else { SHORT_PART };
+        self.limits().part_bytes.min(max_bytes)
     }
 
     /// See [`Raft::is_far`]. Simulated nodes, which don't measure distances, count as far.
@@ -211,7 +210,7 @@ impl Node {
         &self.parts.machine
     }
 
-    /// The context that its databases share.
+    /// The context that the node's databases share.
     pub fn context(&self) -> &Context {
         &self.parts.context
     }
@@ -226,7 +225,7 @@ impl Node {
         &self.archive
     }
 
-    /// Its start time, and how long it has been running.
+    /// The node's start time, and how long it has been running.
     pub fn started(&self) -> (SystemTime, Duration) {
         (self.started, self.started_at.elapsed())
     }

@@ -1,7 +1,7 @@
 //! The names of a cluster's members, as this node has learned them from each (`cluster::names`).
 //!
-//! `DIR/names` has them as a JSON object by id, so that a node still knows the name of a member that is down after a
-//! restart. It is a cache: if it can't be read, the names are learned again.
+//! `DIR/names` has them as a JSON object by id, so that a restarted node still knows the names of members that are
+//! down. It is a cache: if it can't be read, the names are learned again.
 
 use crate::config::check_node_name;
 use quire_node_util::files::replace_file;
@@ -43,11 +43,11 @@ impl MemberNames {
         if check_node_name(name).is_ok()
             && lock(&self.others).insert(id, name.into()).as_deref() != Some(name)
         {
-            info!(node = id, name, "met a node");
+            info!(node = id, name, "learned a node's name");
         }
     }
 
-    /// The known names of these nodes, without this one's.
+    /// The known names of the other nodes that `is_member` accepts.
     pub(crate) fn of(&self, is_member: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, String> {
         let mut others = lock(&self.others).clone();
         others.retain(|id, _| is_member(*id));

@@ -1,5 +1,5 @@
-//! Waits for blocking threads. File access blocks, and a worker may wait for another process, so neither runs on the
-//! runtime's own threads. Blocking threads wait only through these functions (except for the disk), so that a
+//! Wait primitives for blocking threads. File access blocks, and a worker may wait for another process, so neither runs
+//! on the runtime's own threads. Blocking threads wait only through these functions (except for the disk), so that a
 //! simulation can advance its clock meanwhile.
 
 use quire_node_util::lock;
@@ -40,9 +40,9 @@ pub(crate) fn sleep(time: Duration) {
 }
 
 /// Takes a lock that may be held for long.
-pub(crate) fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    simulated!(lock(of));
-    lock::lock(of)
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    simulated!(lock(mutex));
+    lock::lock(mutex)
 }
 
 /// Waits for a task's next message; `None` once the channel is closed.
@@ -51,14 +51,14 @@ pub(crate) fn next<T>(from: &mut mpsc::Receiver<T>) -> Option<T> {
     from.blocking_recv()
 }
 
-/// Sends to a task, once the channel has capacity. False: the task has ended.
+/// Sends to a task, once the channel has capacity. Returns false if the task has ended.
 pub(crate) fn send<T>(to: &mpsc::Sender<T>, message: T) -> bool {
     simulated!(send(to, message));
     to.blocking_send(message).is_ok()
 }
 
 /// Waits for the other end to be dropped, however long that takes.
-pub(crate) fn await_end(of: &Receiver<()>) {
-    simulated!(receive(of, Duration::MAX).map_or((), drop));
-    let _ = of.recv();
+pub(crate) fn await_end(receiver: &Receiver<()>) {
+    simulated!(receive(receiver, Duration::MAX).map_or((), drop));
+    let _ = receiver.recv();
 }

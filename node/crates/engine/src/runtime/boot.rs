@@ -1,7 +1,7 @@
 //! Finds out whether the operating system has been running since the node last ran.
 //!
-//! If it has, other programs have seen everything that the node wrote, synced or not. Otherwise the power may
-//! have been cut, and only changes since the system's start can be another program's.
+//! If it has, other programs have seen everything that the node wrote, synced or not. Otherwise the power may have been
+//! cut, and only changes made since the boot can be attributed to another program.
 
 use quire_vfs::fault;
 use std::os::unix::fs::MetadataExt;
@@ -57,7 +57,7 @@ impl Boot {
         Boot { last_run, began }
     }
 
-    /// Whether no write can have been lost.
+    /// Whether the node last ran in this boot, so that no write can have been lost.
     pub(crate) fn is_same(&self) -> bool {
         self.last_run == LastRun::ThisBoot
     }
@@ -67,7 +67,7 @@ impl Boot {
         self.last_run == LastRun::EarlierBoot
     }
 
-    /// Whether a file may have been changed by another program than the node.
+    /// Whether a file may have been changed by a program other than the node.
     pub(crate) fn may_have_changed(&self, path: &Path) -> bool {
         self.is_same()
             || std::fs::metadata(path).is_ok_and(|metadata| {

@@ -23,7 +23,7 @@ pub fn unix_millis() -> u64 {
     unix_micros() / 1000
 }
 
-/// The time since then.
+/// The time elapsed since `at`.
 pub(crate) fn since(at: Instant) -> Duration {
     now().saturating_duration_since(at)
 }

@@ -1,4 +1,5 @@
-//! Compares the nodes with the [model](super::model) all the time, so that a stale replica is found before a write repairs it.
+//! Compares the nodes with the [model](super::model) continuously, so that a stale replica is found before a write
+//! repairs it.
 //!
 //! | when | what must hold |
 //! |---|---|
@@ -21,7 +22,7 @@ use std::time::Duration;
 
 const AUDIT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// An entry is applied for the first time.
+/// Checks an entry when it is applied for the first time.
 pub(super) fn entry(world: &World, entry: &Entry) {
     let at = entry.position;
     let changed = world.model().take(at, &entry.payload);
@@ -44,7 +45,7 @@ pub(super) fn entry(world: &World, entry: &Entry) {
     }
 }
 
-/// A node has applied entries, or its blocking work has blocked or ended.
+/// Checks a node's replicas after it has applied entries, or its blocking work has blocked or ended.
 pub(super) fn step(world: &World, node: u64) {
     let Some(live) = world.live(node) else { return };
     let dispatched = live.node.dispatched_index();
@@ -53,7 +54,7 @@ pub(super) fn step(world: &World, node: u64) {
         let model = world.model();
         let history = model.history(database.id);
         let least = history.since(dispatched)[0].index;
-        // Files that were swapped for older ones are found out when the replay has reached the head.
+        // Files that were swapped for older ones are detected only when the replay has reached the head.
         let is_swapped = world.file_faults().of(node, database.id).any(|state| state == State::Stale);
         if is_swapped && live.context.heads().current(database.id).is_none() {
             continue;
@@ -73,7 +74,7 @@ pub(super) fn step(world: &World, node: u64) {
 }
 
 /// Whether apps may read a replica, and it has nothing left to apply. After an upgrade, a replica may be stale until
-/// the members have compared theirs.
+/// the members have compared their replicas.
 fn is_served(database: &Database) -> bool {
     database.is_idle()
         && database.unreadable().is_none()
@@ -110,8 +111,8 @@ pub(super) async fn audit(world: Arc<World>) {
     }
 }
 
-/// Checks that pages which were read on a node are the database after the entry `least`, or a later one. `Ok(false)`: they
-/// are, except for pages that the node's own disk has corrupted.
+/// Checks that pages which were read on a node match the database as of the entry `least` or later. Returns `Ok(false)`
+/// if they match except for pages that the node's own disk has corrupted.
 pub(super) fn pages(
     world: &World,
     node: u64,

@@ -1,8 +1,8 @@
 //! The effect of a power cut on database files. What a program writes is on the disk once the file was synced; until
-//! then each write, by itself, may be there, or not, or in part, sector by sector.
+//! then, each sector of each write may independently survive or be lost.
 //!
-//! The files are real ones, in memory. For each one with unsynced changes, this records its content when it was last
-//! synced, and what was done to it since. To do so, it overrides the libc functions with which this test program's
+//! The files are real ones, in memory. For each file with unsynced changes, this module records its content when it was
+//! last synced, and what was done to it since. To do so, it overrides the libc functions with which this test program's
 //! SQLite and standard library write files. The overrides perform each operation, and record it.
 //!
 //! Power may be cut at any change. From then on the disk ignores all operations, and the node crashes as soon as its
@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// What a disk writes at once.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 /// Suffixes of the tracked files: databases, their side files, and incoming states.
 const KINDS: [&str; 3] = [".db", ".db-quire", ".db-incoming"];
@@ -35,19 +35,19 @@ enum Change {
 struct Unsynced {
     synced: Vec<u8>,
     changes: Vec<Change>,
-    /// Its times when it was synced, and after the last of these changes.
+    /// The file's timestamps when it was synced, and after the last of these changes.
     times: [Option<times::FileTimes>; 2],
 }
 
 #[derive(Debug, Default)]
 struct Disks {
     dir: PathBuf,
-    /// Which node's, by inode; `None` for files that are of no interest.
+    /// The node that owns each file, by inode; `None` for untracked files.
     nodes: BTreeMap<u64, Option<u64>>,
     files: BTreeMap<u64, Unsynced>,
-    /// Of the other files, such as WALs: how many bytes at their beginning are synced, and unchanged since.
+    /// For untracked files, such as WALs: how many bytes at their beginning are synced, and unchanged since.
     prefixes: BTreeMap<u64, usize>,
-    /// After so many more changes this node's machine loses power.
+    /// A scheduled power cut: the node, and the number of changes that remain before it.
     due: Option<(u64, u64)>,
     /// The node whose machine has lost power.
     cut: Option<u64>,
@@ -76,7 +76,7 @@ pub(super) fn unnoticed<T>(change: impl FnOnce() -> T) -> T {
     done
 }
 
-/// Has a node's machine lose power after so many more changes of its files; `None`: no longer.
+/// Schedules a power cut for a node after a number of further file changes. `None` cancels it.
 pub(super) fn cut_after(due: Option<(u64, u64)>) {
     DISKS.with_borrow_mut(|disks| disks.as_mut().map(|disks| disks.due = due));
 }
@@ -109,8 +109,8 @@ impl Disks {
         })
     }
 
-    /// Counts an operation on a node's disk; false if the disk has lost power. Only blocking work can be interrupted, as
-    /// other code makes its effects visible without yielding.
+    /// Counts an operation on a node's disk; false if the disk has lost power. Only blocking work can be interrupted,
+    /// as other code makes its effects visible without yielding.
     fn tick(&mut self, node: u64) -> bool {
         let due = self.due.filter(|(due, _)| *due == node && threads::is_simulated());
         if let Some((due, left)) = due {
@@ -158,19 +158,19 @@ impl Disks {
     }
 }
 
-/// Inode and size.
+/// A file's inode and size.
 fn stat(fd: RawFd) -> Option<(u64, usize)> {
     // SAFETY: the caller of the overridden function has the descriptor open.
-    let found = nix::sys::stat::fstat(unsafe { BorrowedFd::borrow_raw(fd) }).ok()?;
-    Some((found.st_ino, found.st_size as usize))
+    let metadata = nix::sys::stat::fstat(unsafe { BorrowedFd::borrow_raw(fd) }).ok()?;
+    Some((metadata.st_ino, metadata.st_size as usize))
 }
 
-/// All of a file, by this descriptor: closing another one would drop its locks.
+/// Reads a file through this descriptor: closing a second descriptor would drop the file's locks.
 fn read(fd: RawFd, size: usize) -> Vec<u8> {
     let mut out = vec![0; size];
     let mut at = 0;
     while at < size {
-        // SAFETY: the rest of the buffer.
+        // SAFETY: the pointer and length describe the rest of `out`.
         let n = unsafe { libc::pread(fd, out[at..].as_mut_ptr().cast(), size - at, at as off_t) };
         // Only the end of the file stops this, as all tracked files are open for reading and writing.
         let Ok(n @ 1..) = usize::try_from(n) else { break };
@@ -186,18 +186,18 @@ fn put(file: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     file[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
-/// What may be left of a file.
-fn left(file: Unsynced, rng: &mut Rng) -> Vec<u8> {
+/// A random content that a file may have after a power cut.
+fn surviving_content(file: Unsynced, rng: &mut Rng) -> Vec<u8> {
     let Unsynced { mut synced, changes, .. } = file;
-    // In some cuts all that was written last is there, in some nothing.
-    let likely = [0, 500, 900, 1000][rng.below(4) as usize];
+    // In some power cuts all unsynced writes survive, and in some none do.
+    let survival_chance = [0, 500, 900, 1000][rng.below(4) as usize];
     for change in changes {
         match change {
-            Change::Resize(len) if rng.chance(likely) => synced.resize(len, 0),
+            Change::Resize(len) if rng.chance(survival_chance) => synced.resize(len, 0),
             Change::Resize(_) => {}
             Change::Write { at, bytes } => {
                 for (n, sector) in bytes.chunks(SECTOR).enumerate() {
-                    if rng.chance(likely) {
+                    if rng.chance(survival_chance) {
                         put(&mut synced, at + n * SECTOR, sector);
                     }
                 }
@@ -207,7 +207,7 @@ fn left(file: Unsynced, rng: &mut Rng) -> Vec<u8> {
     synced
 }
 
-/// A machine has lost power, and none of its processes is left: its files are what is on the disk.
+/// Resets a machine's files to what survives a power cut. None of its processes may still run.
 pub(super) fn lose_power(node: u64, dir: &Path, rng: &mut Rng) {
     let mut disks = DISKS.take();
     if let Some(disks) = &mut disks {
@@ -217,19 +217,19 @@ pub(super) fn lose_power(node: u64, dir: &Path, rng: &mut Rng) {
         let mut paths: Vec<_> = entries.collect();
         paths.sort();
         for path in paths {
-            let Ok(found) = std::fs::metadata(&path) else { continue };
-            let Some(file) = disks.files.remove(&found.ino()) else { continue };
-            // The time of the last change is on the disk, or not, whatever is there of the change.
+            let Ok(metadata) = std::fs::metadata(&path) else { continue };
+            let Some(file) = disks.files.remove(&metadata.ino()) else { continue };
+            // The timestamp of the last change may or may not survive, independently of the data.
             let stored = rng.pick(&file.times);
-            std::fs::write(&path, left(file, rng)).expect("a file in memory");
-            stored.into_iter().for_each(|stored| times::set(found.ino(), stored));
+            std::fs::write(&path, surviving_content(file, rng)).expect("a file in memory");
+            stored.into_iter().for_each(|stored| times::set(metadata.ino(), stored));
         }
         disks.files.retain(|inode, _| disks.nodes.get(inode) != Some(&Some(node)));
     }
     DISKS.set(disks);
 }
 
-/// Runs something on this thread's disks, if a simulation runs there and hasn't borrowed them already.
+/// Runs `body` on this thread's disks, if a simulation runs there and hasn't borrowed them already.
 fn with<T>(body: impl FnOnce(&mut Disks) -> T) -> Option<T> {
     DISKS.try_with(|disks| Some(body(disks.try_borrow_mut().ok()?.as_mut()?))).ok().flatten()
 }
@@ -297,12 +297,12 @@ extern "C" fn fdatasync(fd: c_int) -> c_int {
     }
 }
 
-/// Whether a name that is about to change is on a disk that has lost power.
+/// Whether a path that is about to be renamed or unlinked is on a disk that has lost power.
 ///
 /// # Safety
 /// `path` is a C string.
-unsafe fn is_over(path: *const c_char) -> bool {
-    // SAFETY: the caller vouches for it.
+unsafe fn is_powered_off(path: *const c_char) -> bool {
+    // SAFETY: the caller guarantees that `path` is a C string.
     let path = Path::new(std::ffi::OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
     with(|disks| is_cut_path(disks, path)).unwrap_or(false)
 }
@@ -315,7 +315,7 @@ unsafe fn is_over(path: *const c_char) -> bool {
 unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
     // SAFETY: the caller vouches for the strings.
     unsafe {
-        if is_over(to) {
+        if is_powered_off(to) {
             return 0;
         }
         libc::syscall(libc::SYS_renameat2, libc::AT_FDCWD, from, libc::AT_FDCWD, to, 0) as c_int
@@ -330,7 +330,7 @@ unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int {
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
     // SAFETY: the caller vouches for the string.
     unsafe {
-        if is_over(path) {
+        if is_powered_off(path) {
             return 0;
         }
         libc::syscall(libc::SYS_unlinkat, libc::AT_FDCWD, path, 0) as c_int

@@ -26,23 +26,23 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use tokio::time::sleep;
 
-/// What a feed has on its disk.
+/// A feed's durable state.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
-    /// The last entry that it has read.
+    /// The last entry that the feed has read.
     index: u64,
-    /// Databases that it has no longer.
-    without: BTreeSet<DbId>,
+    /// Databases for which the feed has a gap.
+    with_gap: BTreeSet<DbId>,
 }
 
 /// The feed of one incarnation of a node.
 struct Feed {
     world: Arc<World>,
     id: u64,
-    /// The first entry that it has yet to read.
+    /// The next entry to read.
     next: u64,
     followers: BTreeMap<DbId, Follower>,
-    /// With the entry up to which the file had all when it began.
+    /// Each database's pre-images, with the entry that its file had reached when they began.
     chains: BTreeMap<DbId, (u64, PreImages)>,
     images: SharedPool,
 }
@@ -55,17 +55,17 @@ impl World {
     /// The feed's files were restored with the rest of a node's directory, to a state that isn't recorded.
     pub(super) fn forget_feed(&self, id: u64) {
         let all: Vec<_> = self.model().histories().map(|(database, _)| database).collect();
-        self.kept(id, |kept| kept.without.extend(all));
+        self.kept(id, |kept| kept.with_gap.extend(all));
     }
 
-    /// Whether a node has ever requested the state of a database from another one.
+    /// Whether a node has ever requested the state of a database from another node.
     pub(super) fn has_requested_state(&self, id: u64, database: DbId) -> bool {
-        self.kept(id, |kept| kept.without.contains(&database))
+        self.kept(id, |kept| kept.with_gap.contains(&database))
     }
 
     /// Records that a node is about to fetch the state of a database.
     pub(super) fn record_gap(&self, id: u64, database: DbId) {
-        self.kept(id, |kept| kept.without.insert(database));
+        self.kept(id, |kept| kept.with_gap.insert(database));
     }
 }
 
@@ -88,9 +88,9 @@ pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBu
                 open.insert(database, found);
             }
         }
-        let ours = node.clone();
+        let task_node = node.clone();
         let reading = node.context().on_thread(move || {
-            feed.take(&ours, entries, &open);
+            feed.take(&task_node, entries, &open);
             feed
         });
         match reading.await {
@@ -116,7 +116,7 @@ impl Feed {
             };
             let command = Command::decode(&bytes).unwrap();
             let Some(id) = database_of(&command) else { continue };
-            // One that was dropped meanwhile is of no interest.
+            // Skip a database that was dropped meanwhile.
             let Some(database) = open.get(&id) else {
                 self.followers.remove(&id);
                 continue;
@@ -160,7 +160,7 @@ impl Feed {
             Entry::Occupied(chain) => chain.into_mut(),
             Entry::Vacant(slot) => {
                 let (stored, at) = (database.stored(), database.stored().position.index);
-                // A feed that begins here would never find out what that has changed.
+                // If the file is ahead of the feed, the pre-images of the entries in between are lost.
                 if stored.target.max(at) > read.max(database.id.0) {
                     return Err(Violation::new(format!(
                         "the file has entry {}, the feed has read {read}",
@@ -185,14 +185,14 @@ impl Feed {
             };
             before.take(&mut next, &Transaction::decode(&body).unwrap()).map_err(Violation::new)?;
         }
-        // What was read by an earlier incarnation may be in the file.
+        // Entries that an earlier incarnation has read may be checkpointed already.
         if index > read {
             let state = FeedState { before, next: None, database };
             let pages = self.world.model().history(database.id).since(index - 1)[0].pages.clone();
             for page in next.pages() {
                 let Some(expected) = pages.get(page as usize - 1) else { continue };
                 if state.read(page).map_err(Violation::new)? != expected[..] {
-                    return Err(Violation::new(format!("page {page} is not as it was before")));
+                    return Err(Violation::new(format!("page {page} has the wrong pre-image")));
                 }
             }
             if database.stored().target >= index {

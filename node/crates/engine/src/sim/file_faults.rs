@@ -23,9 +23,9 @@ use std::sync::Arc;
 /// The faults that were injected into files.
 #[derive(Debug, Default)]
 pub(super) struct FileFaults {
-    /// By node and database, until that replica is seen to be intact again.
+    /// The active faults, by node and database. Each stays until its replica is seen to be intact again.
     open: BTreeSet<(u64, DbId, State)>,
-    /// Nodes that ever had one.
+    /// Nodes that ever had a fault.
     nodes: BTreeSet<u64>,
     /// Each corrupt page, with its node.
     corrupt: Vec<(u64, Vec<u8>)>,
@@ -107,7 +107,7 @@ impl FileFaults {
 }
 
 impl World {
-    /// Whether a majority stays intact if this node doesn't.
+    /// Whether a majority stays intact if this node's files are corrupted.
     pub(super) fn may_corrupt(&self, node: u64) -> bool {
         let mut faulty: BTreeSet<_> = self.file_faults().open.iter().map(|fault| fault.0).collect();
         let members = &self.inner().members;
@@ -126,7 +126,7 @@ impl World {
     }
 }
 
-/// Flips a bit in a database file, without a trace in its times.
+/// Flips a bit in a database file, without changing its timestamps.
 pub(super) fn corrupt(world: &World, node: u64, name: &str) {
     let Some(id) = world.victim(node, name) else { return };
     // A flipped bit is indistinguishable from a part of an offline change that the node has yet to see.
@@ -135,7 +135,7 @@ pub(super) fn corrupt(world: &World, node: u64, name: &str) {
     }
     let path = world.database_path(node, name);
     let page = world.rng(|rng| PageNo(UNREAD.start + rng.below(UNREAD.len() as u64) as u32));
-    if std::fs::metadata(&path).map_or(0, |found| found.len()) < u64::from(page.0 * PAGE) {
+    if std::fs::metadata(&path).map_or(0, |metadata| metadata.len()) < u64::from(page.0 * PAGE) {
         return;
     }
     let (mut image, at) = (vec![0; PAGE as usize], u64::from((page.0 - 1) * PAGE));
@@ -151,7 +151,7 @@ pub(super) fn corrupt(world: &World, node: u64, name: &str) {
     file_faults.corrupt.push((node, image));
 }
 
-/// Has a node scrub a database. True if it is fenced then.
+/// Scrubs a database on a node. Returns whether the replica is fenced afterwards.
 pub(super) async fn scrub(world: &Arc<World>, node: u64, id: DbId) -> bool {
     let Some(live) = world.live(node) else { return false };
     let (registry, world) = (live.node.registry().clone(), world.clone());
@@ -180,7 +180,7 @@ pub(super) fn remove(world: &World, node: u64, name: &str) {
     if std::fs::remove_file(beside(database.path(), suffix)).is_ok() {
         note!(world, "node {node}: {name}.db{suffix} is removed");
         world.file_faults().add(node, id, State::Removed);
-        // As when an app opens the database. Otherwise the node finds it by itself.
+        // Sometimes request a repair, as an app's open does. Otherwise the node detects the loss itself.
         if world.rng(|rng| rng.chance(500)) {
             database.storage.request_repair();
         }
@@ -192,13 +192,16 @@ pub(super) fn touch(world: &World, node: u64, name: &str) {
     let Some(id) = world.victim(node, name) else { return };
     let path = world.database_path(node, name);
     for suffix in ["", "-wal", "-quire"] {
-        std::fs::metadata(beside(&path, suffix)).iter().for_each(|found| times::change_ctime(found.ino()));
+        std::fs::metadata(beside(&path, suffix))
+            .iter()
+            .for_each(|metadata| times::change_ctime(metadata.ino()));
     }
     note!(world, "node {node}: the ctime of {name} changes");
     world.file_faults().add(node, id, State::CtimeChanged);
 }
 
-/// Opens a stopped node's database with stock SQLite, which mostly changes it, and is sometimes killed before it closes it.
+/// Opens a stopped node's database with stock SQLite, which usually writes to the database, and is sometimes killed
+/// before closing it.
 pub(super) fn edit(world: &World, node: u64, name: &str) {
     let path = world.database_path(node, name);
     let Some(id) = world.victim(node, name).filter(|_| world.is_down(node) && !world.is_attached(&path))

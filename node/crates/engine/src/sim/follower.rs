@@ -1,5 +1,5 @@
-//! Follows a database through the log as the archive and the change feed do: by the product's cursor, with the decisions of the
-//! node. A follower must find exactly the transactions of the model, or else report a gap.
+//! Follows a database through the log as the archive and the change feed do: by the product's cursor, with the
+//! decisions of the node. A follower must find exactly the transactions of the model, or else report a gap.
 
 use super::world::World;
 use crate::node::Node;
@@ -10,7 +10,7 @@ use quire_vfs::format::transaction::Transaction;
 
 #[derive(Debug)]
 pub(super) struct Follower {
-    /// The last entry that it has of the database.
+    /// The database's last entry that the follower has.
     pub(super) last: u64,
     pub(super) cursor: Cursor,
 }
@@ -29,7 +29,7 @@ impl Follower {
         Follower { last, cursor: Cursor::new(last) }
     }
 
-    /// Takes the next entry of its database.
+    /// Processes the database's next entry, and checks the effect against the model.
     pub(super) fn take(&mut self, world: &World, node: &Node, at: LogPosition, command: &Command) -> Effect {
         let decision = node.decision(at.index);
         let (id, effect) = match command {

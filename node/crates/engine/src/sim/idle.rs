@@ -1,5 +1,5 @@
-//! Nodes that recover while no app writes. What they need may be purged elsewhere, in an interrupted checkpoint, or in
-//! a state that was just installed. No later write reveals what is missing.
+//! Nodes that recover while no app writes. The entries that they need may have been purged on other nodes, or be in an
+//! interrupted checkpoint, or in a state that was just installed. No later write reveals what is missing.
 
 use super::nemesis::{self, End};
 use super::world::{World, note};
@@ -43,7 +43,7 @@ pub(super) async fn miss_last_writes(world: &Arc<World>) {
 /// After the last write: starts the nodes, and crashes them at random points of their recovery.
 pub(super) async fn recover(world: &Arc<World>) {
     let nodes = world.nodes();
-    let asleep: Vec<_> = nodes.iter().copied().filter(|id| world.is_down(*id)).collect();
+    let stopped: Vec<_> = nodes.iter().copied().filter(|id| world.is_down(*id)).collect();
     // Any quorum must suffice.
     let (which, is_away) = world.rng(|rng| (rng.number(), rng.chance(500)));
     let away = Some(nodes[(which % nodes.len() as u64) as usize]).filter(|_| is_away);
@@ -61,12 +61,13 @@ pub(super) async fn recover(world: &Arc<World>) {
         if world.failure().is_some() {
             return;
         }
-        let (which, again, amid) = world.rng(|rng| (rng.number(), rng.chance(600), rng.chance(500)));
-        // Often the one that has most to catch up with.
-        let node = asleep.first().copied().filter(|_| again);
+        let (which, again, during_snapshot) =
+            world.rng(|rng| (rng.number(), rng.chance(600), rng.chance(500)));
+        // Often pick a node that was down, as it lags the most.
+        let node = stopped.first().copied().filter(|_| again);
         let node = node.unwrap_or(nodes[(which % nodes.len() as u64) as usize]);
-        if amid && again {
-            // Crash it just as it receives a snapshot, if it does.
+        if during_snapshot && again {
+            // If the node receives a snapshot, crash it during the transfer.
             let begins = async {
                 while !world.live(node).is_some_and(|live| live.is_receiving()) {
                     sleep(Duration::from_millis(1)).await;
@@ -94,7 +95,7 @@ pub(super) async fn recover(world: &Arc<World>) {
     }
 }
 
-/// Each database must become readable on each node that runs within a minute, as an app opens it, without a write.
+/// Checks that an app can open and read each database on each running node within a minute, without any write.
 async fn demand_reads(world: &Arc<World>) {
     const READABLE_TIMEOUT: Duration = Duration::from_secs(60);
     let deadline = clock::now() + READABLE_TIMEOUT;
@@ -102,8 +103,8 @@ async fn demand_reads(world: &Arc<World>) {
         let mut missing = Vec::new();
         for id in world.live_nodes() {
             let Some(live) = world.live(id) else { return world.fail(format!("node {id} has ended")) };
-            let there = |name: &str| live.node.registry().id_of(name).is_some();
-            for name in [MAIN, OTHER].into_iter().filter(|name| *name == MAIN || there(name)) {
+            let has_database = |name: &str| live.node.registry().id_of(name).is_some();
+            for name in [MAIN, OTHER].into_iter().filter(|name| *name == MAIN || has_database(name)) {
                 let opening = crate::cluster::catalog::open(&live.node, name, false, None);
                 match timeout(Duration::from_secs(10), opening).await {
                     Ok(Ok(_)) => {}

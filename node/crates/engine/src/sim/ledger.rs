@@ -27,13 +27,13 @@ pub(super) const UNREAD: Range<u32> = 5..10;
 const LIST: u32 = 10;
 const PER_PAGE: u64 = PAGE as u64 / 8;
 
-/// The ids of the transactions in a database of so many pages.
+/// The ids of the transactions in a database of `pages` pages.
 pub(crate) fn read(mut page_of: impl FnMut(PageNo) -> Vec<u8>, pages: u32) -> Vec<u64> {
     if pages < LIST {
         return Vec::new();
     }
     let word = |page: &[u8], n: u64| u64::from_le_bytes(page[n as usize * 8..][..8].try_into().unwrap());
-    // No more than there can be: the page may be anything.
+    // Clamp the count to the list's capacity, as the page may contain anything.
     let count = word(&page_of(COUNT), 0).min(u64::from(pages.saturating_sub(LIST - 1)) * PER_PAGE);
     let mut ids = Vec::new();
     let mut page = Vec::new();
@@ -46,7 +46,7 @@ pub(crate) fn read(mut page_of: impl FnMut(PageNo) -> Vec<u8>, pages: u32) -> Ve
     ids
 }
 
-/// The pages that the transaction `id` changes, as the next one after `count` others. The bits of `noise` select
+/// The pages that the transaction `id` changes, when it follows `count` listed transactions. The bits of `noise` select
 /// further pages to write.
 pub(crate) fn append(
     mut page_of: impl FnMut(PageNo) -> Vec<u8>,
@@ -60,7 +60,7 @@ pub(crate) fn append(
     let mut counter = if is_new { vec![0; PAGE as usize] } else { page_of(COUNT) };
     counter[..8].copy_from_slice(&(count + 1).to_le_bytes());
     changed.insert(COUNT, counter);
-    // Often as it is: nodes leave such pages out of the entry.
+    // Often rewrite the flag page unchanged: nodes leave such pages out of the entry.
     if is_new || noise & 1 == 1 {
         changed.insert(FLAG, if is_new { vec![0; PAGE as usize] } else { page_of(FLAG) });
     }
@@ -79,14 +79,14 @@ pub(crate) fn append(
     changed
 }
 
-/// The page that a transaction changes which toggles the flag.
+/// The page that a transaction writes to toggle the flag.
 pub(crate) fn toggle(mut page_of: impl FnMut(PageNo) -> Vec<u8>) -> BTreeMap<PageNo, Vec<u8>> {
     let mut flag = page_of(FLAG);
     flag[0] ^= 1;
     BTreeMap::from([(FLAG, flag)])
 }
 
-/// Header and freelist of a database of so many pages (SQLite file format, 1.3 and 1.5).
+/// The header and freelist of a database of `pages` pages (SQLite file format, 1.3 and 1.5).
 fn grown(mut header: Vec<u8>, pages: u32) -> [(PageNo, Vec<u8>); 2] {
     for (at, value) in [(28, pages), (32, TRUNK.0), (36, pages - 1)] {
         header[at..at + 4].copy_from_slice(&value.to_be_bytes());

@@ -30,7 +30,7 @@ fn is_same(a: &Payload, b: &Payload) -> bool {
 }
 
 impl World {
-    /// Gives the log store what is new: what was cut, the vote, and what was appended.
+    /// Passes a replica's changes to its log store: truncations, the vote, the commit position and new entries.
     pub(super) fn store(&self, id: u64, outputs: &[Output]) -> Result<(), Violation> {
         let mut inner = self.inner();
         let Some(member) = inner.members.get_mut(&id) else { return Ok(()) };
@@ -63,7 +63,7 @@ impl World {
         member.disk = log.crash(power, &mut |n| self.rng(|rng| rng.below(n)));
     }
 
-    /// Opens a node's log, and compares what is there with what must be.
+    /// Opens a node's log, and checks its content against the simulated Raft.
     pub(super) fn recover(&self, id: u64, member: &mut Member, all: &[Entry]) -> Result<(), Violation> {
         // Sometimes the node crashes again while it opens the log.
         while self.rng(|rng| rng.chance(150)) {
@@ -77,7 +77,7 @@ impl World {
             // A snapshot was installed, and the log had yet to learn of it.
             let all = all
                 .get(..member.ahead as usize)
-                .ok_or_else(|| Violation::new("a snapshot of what was not committed"))?
+                .ok_or_else(|| Violation::new("a snapshot covers uncommitted entries"))?
                 .to_vec();
             let last = all.last().ok_or_else(|| Violation::new("an empty snapshot"))?.position;
             log.skip(last).map_err(|error| Violation::new(format!("its log failed: {error}")))?;
@@ -133,7 +133,7 @@ impl World {
         Ok(())
     }
 
-    /// Opens all logs once more, of nodes that are down.
+    /// Reopens and checks the logs of all nodes, which must be down.
     pub(super) fn check_logs(&self) {
         let (mut found, all) = (Vec::new(), self.first(u64::MAX));
         for (id, member) in &mut self.inner().members {
@@ -143,7 +143,7 @@ impl World {
     }
 
     /// Runs a log's idle work, and purges the entries that no node needs for a restart. `early_purge` is the chance, in
-    /// thousandths, that it also purges those that only other nodes need.
+    /// thousandths, that it also purges entries that only other nodes need.
     pub(crate) fn purge(&self, id: u64, early_purge: u64) {
         let mut inner = self.inner();
         for member in inner.members.values_mut() {

@@ -60,7 +60,8 @@ pub(super) fn checksum(pages: &[Vec<u8>]) -> DbChecksum {
 }
 
 impl Model {
-    /// Takes the next committed entry. Returns the database that it changes, if any, or what is wrong with it.
+    /// Applies the next committed entry. Returns the database that it changes, if any, or the invariant that it
+    /// violates.
     pub(super) fn take(&mut self, at: LogPosition, payload: &Payload) -> Result<Option<DbId>, Violation> {
         if std::mem::replace(&mut self.term, at.term) != at.term {
             self.databases.values_mut().for_each(|history| history.run = None);
@@ -123,7 +124,7 @@ impl Model {
 }
 
 impl History {
-    /// Takes a transaction or a part, and returns the version that it makes.
+    /// Applies a transaction or a part, and returns the resulting version, if any.
     fn take(&mut self, at: LogPosition, head: &TransactionHead, txn: &Transaction<'_>) -> Option<&Version> {
         if head.base != self.newest().index || head.lease_term != at.term {
             return None;

@@ -1,7 +1,7 @@
 //! Injects faults: crashes, partitions, elections, untimely checkpoints, dropped databases and corrupt files.
 //!
-//! Most seeds choose a few kinds, and have only those (swarm testing). They also choose a few rare states: a fault
-//! often waits until some replica is in one of them, and then strikes there.
+//! Most seeds inject only a few kinds of fault (swarm testing). They also choose a few rare states: a fault often waits
+//! until some replica is in one of them, and then strikes there.
 
 use super::pairs::State;
 use super::world::{World, note};
@@ -43,7 +43,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Those of processes and the network.
+    /// Faults of processes and the network.
     const PLAIN: [Fault; 9] = [
         Fault::Kill,
         Fault::PowerCut,
@@ -79,7 +79,7 @@ impl Fault {
         rare.chain([Fault::Checkpoint, Fault::Election]).collect()
     }
 
-    /// The rare states that it leads to.
+    /// The rare states that this fault leads to.
     fn states(self) -> &'static [State] {
         match self {
             Fault::FallBehind => &[State::Snapshot],
@@ -94,7 +94,7 @@ impl Fault {
         }
     }
 
-    /// Whether it happens while a node is down.
+    /// Whether this fault happens while a node is down.
     fn is_offline(self) -> bool {
         matches!(self, Fault::Edit | Fault::Touch | Fault::Restore | Fault::Stale | Fault::Upgrade)
     }
@@ -105,7 +105,7 @@ impl Fault {
 pub(crate) struct Nemesis {
     rng: Rng,
     steps: u64,
-    /// Each kind as often as it is likely.
+    /// The kinds to pick from, each repeated according to its weight.
     faults: Vec<Fault>,
     aims: Vec<State>,
     mean_interval_ms: u64,
@@ -123,7 +123,7 @@ impl Nemesis {
         let steps = (rng.below(25) + if is_storm { 15 } else { 5 * u64::from(is_swarm) }).min(options.steps);
         let mut weights =
             Fault::PLAIN.map(|_| if rng.chance(350) && !is_storm { 0 } else { 1 + rng.index(10) });
-        // Machines that lose power, and soon again: what is otherwise rare.
+        // Favor repeated power cuts, which are otherwise rare.
         if is_broken(Rule::Void) {
             weights = [1, 20, 2, 0, 0, 0, 1, 2, 0];
         }
@@ -182,7 +182,7 @@ impl Nemesis {
                 return (node, name);
             }
         }
-        // Only a minority may have faulty files at a time, so prefer a node that may get more.
+        // Only a minority may have faulty files at a time, so prefer a node that may get another fault.
         let faulty = nodes.iter().find(|node| world.may_corrupt(**node)).filter(|_| rng.chance(500));
         (*faulty.unwrap_or(&nodes[0]), name)
     }
@@ -203,7 +203,7 @@ impl Nemesis {
                 }
             }
             Fault::Isolate => {
-                // Cut off: the leader or another, both ways or one.
+                // Isolate the leader or another node, in one or both directions.
                 let alone = world.leader().filter(|_| rng.chance(500)).unwrap_or(node);
                 let ways = rng.below(3);
                 let others = || nodes.iter().copied().filter(move |id| *id != alone);
@@ -242,7 +242,7 @@ impl Nemesis {
                 world.start(node);
             }
             Fault::Corrupt | Fault::Remove => {
-                // The next write would expose the fault's effects.
+                // Sometimes pause the apps, as their next write would expose the fault's effects.
                 let is_quiet = rng.chance(300);
                 if is_quiet {
                     world.lull(Duration::from_secs(3));
@@ -262,7 +262,8 @@ impl Nemesis {
         }
     }
 
-    /// Corrupts a page. Mostly the scrub finds it soon, and often the node or the leader changes just then.
+    /// Corrupts a page. Usually a scrub finds it soon, and often a crash, an offline change or an election follows at
+    /// once.
     async fn corrupt(&self, world: &Arc<World>, (node, name): (u64, &str), rng: &mut Rng) {
         world.checkpoint(node);
         sleep(rng.millis(1, 60)).await;
@@ -288,7 +289,7 @@ impl Nemesis {
         }
     }
 
-    /// Stops a node and its apps, changes its files, and starts it again. Meanwhile the others write, or don't.
+    /// Stops a node and its apps, changes its files, and starts it again. Apps on other nodes may write meanwhile.
     async fn offline(&self, world: &Arc<World>, (node, name): (u64, &str), fault: Fault, rng: &mut Rng) {
         let needs_backup = matches!(fault, Fault::Restore | Fault::Stale) && !world.has_backup(node);
         let other = world.nodes().into_iter().find(|id| needs_backup && world.has_backup(*id));
@@ -367,7 +368,7 @@ async fn wait_for(world: &World, nodes: &[u64], name: &str, state: State) -> Opt
     None
 }
 
-/// Has the running nodes purge their logs, whatever the others need.
+/// Purges the logs of all running nodes, including entries that lagging nodes still need.
 async fn purge_all(world: &World) {
     world.live_nodes().into_iter().for_each(|id| world.checkpoint(id));
     sleep(world.rng(|rng| rng.millis(10, 100))).await;
@@ -381,8 +382,8 @@ pub(crate) enum End {
     Killed,
     /// Its machine loses power.
     Power,
-    /// It does so after this many changes of its files, if there are so many soon.
-    Amid(u64),
+    /// Its machine loses power after this many file changes, or after a short timeout.
+    PowerAfterChanges(u64),
 }
 
 impl End {
@@ -390,8 +391,8 @@ impl End {
         match world.rng(|rng| (rng.below(3), rng.below(4), rng.below(60))) {
             (0, ..) => End::Killed,
             (1, ..) => End::Power,
-            (_, 0, after) => End::Amid(after),
-            (_, _, after) => End::Amid(after / 6),
+            (_, 0, after) => End::PowerAfterChanges(after),
+            (_, _, after) => End::PowerAfterChanges(after / 6),
         }
     }
 }
@@ -400,7 +401,7 @@ impl End {
 pub(crate) async fn end(world: &Arc<World>, node: u64, how: End) {
     let Some(live) = world.live(node) else { return };
     drop(live);
-    if let End::Amid(changes) = how {
+    if let End::PowerAfterChanges(changes) = how {
         disk::cut_after(Some((node, changes)));
         world.checkpoint(node);
         let time_limit = world.rng(|rng| rng.millis(1, 100));
@@ -422,11 +423,11 @@ async fn crash(world: &Arc<World>, node: u64, power: bool, down: Duration) {
     if world.live(node).is_none() {
         return;
     }
-    let amid = world.rng(|rng| (rng.chance(500), rng.below(20)));
-    let how = match (power, amid) {
+    let mid_write = world.rng(|rng| (rng.chance(500), rng.below(20)));
+    let how = match (power, mid_write) {
         (false, _) => End::Killed,
         (true, (false, _)) => End::Power,
-        (true, (true, after)) => End::Amid(after),
+        (true, (true, after)) => End::PowerAfterChanges(after),
     };
     end(world, node, how).await;
     let world = world.clone();

@@ -1,5 +1,5 @@
-//! Rare states of a node's replica of a database, and which of them occurred together. Most faults of replication need two such
-//! states at once, so a long run must cover every pair that can occur.
+//! Rare states of a node's replica of a database, and which of them occurred together. Most replication bugs need two
+//! such states at once, so a long run must cover every pair that can occur.
 
 use std::collections::BTreeMap;
 
@@ -101,7 +101,11 @@ impl Coverage {
 impl std::fmt::Display for Coverage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let covered = self.0.values().filter(|runs| **runs > 0).count();
-        writeln!(f, "{covered} of {} pairs of states covered, in so many seeds each:", self.0.len())?;
+        writeln!(
+            f,
+            "{covered} of {} pairs of states covered, with the number of seeds for each:",
+            self.0.len()
+        )?;
         for state in &State::ALL[..State::ALL.len() - 1] {
             let row = self.0.iter().filter(|((a, _), runs)| a == state && **runs > 0);
             let row: Vec<_> = row.map(|((_, b), runs)| format!("{b:?} {runs}")).collect();

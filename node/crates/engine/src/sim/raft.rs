@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) const ELECTION_TIMEOUT: Duration = Duration::from_millis(300);
-/// Entries in one message.
+/// Maximum number of entries in one message.
 const BATCH: usize = 16;
 
 #[derive(Clone, Debug)]
@@ -27,17 +27,17 @@ pub(crate) enum Message {
     Appended { term: u64, matched: Result<u64, u64>, sent: Instant },
 }
 
-/// The plan.
+/// An action or event that a replica passes to the simulation.
 #[derive(Debug)]
 pub(crate) enum Output {
     Send(u64, Message),
-    /// Entries from this one on are given up.
+    /// Truncate the log from this index on.
     Cut(u64),
-    /// What was appended is to be synced.
+    /// Sync the appended entries.
     Sync,
-    /// This member needs entries that were purged: it is to get a state instead.
+    /// This member needs entries that were purged: send it a snapshot instead.
     Offer(u64),
-    /// No longer the leader.
+    /// This replica is no longer the leader.
     Deposed,
     /// An entry that was committed is gone: a bug of this model, or of the disk.
     Lost(u64),
@@ -65,7 +65,7 @@ pub(crate) struct Replica {
     pub(crate) term: u64,
     pub(crate) voted: Option<u64>,
     pub(crate) log: Vec<Entry>,
-    /// So many entries are on disk.
+    /// The number of entries on disk.
     pub(crate) synced: u64,
     /// The first entry that the log store still has.
     pub(crate) first: u64,
@@ -79,7 +79,8 @@ pub(crate) struct Replica {
     pub(crate) commit: u64,
     pub(crate) applied: u64,
     pub(crate) election: Instant,
-    /// Term and length of the log that it had before its disk was restored from a backup, until it has caught up.
+    /// The last term and length of the log before the disk was restored from a backup. Cleared once the replica has
+    /// caught up.
     pub(crate) restored: Option<(u64, u64)>,
     heartbeat: Instant,
 }
@@ -125,7 +126,7 @@ impl Replica {
         self.members.len() / 2 + 1
     }
 
-    /// The process has ended.
+    /// Discards the volatile state, as a crash does.
     pub(crate) fn crash(&mut self) {
         (self.role, self.leader) = (Role::Follower, None);
         self.acks.clear();
@@ -138,14 +139,15 @@ impl Replica {
         (self.synced, self.commit) = (kept, commit);
     }
 
-    /// Its disk is restored from a backup. Until it has caught up, it doesn't stand for election, and votes as the lost
-    /// log would have. A real node learns of that log from the leader; one that votes before is beyond what Raft guarantees.
+    /// Restores the log from a backup. Until it has caught up, the replica doesn't stand for election, and votes as if
+    /// it still had the lost log. A real node learns of that log from the leader; Raft guarantees nothing for a node
+    /// that votes before then.
     pub(crate) fn roll_back(&mut self, log: Vec<Entry>, synced: u64, commit: u64) {
         self.restored = self.restored.max(Some((self.term_before(self.synced), self.synced)));
         (self.log, self.synced, self.commit) = (log, synced, commit);
     }
 
-    /// It is started again, over a state machine that has so many entries durably.
+    /// Restarts the replica over a state machine that has `durable` entries on disk.
     pub(crate) fn restart(&mut self, durable: u64, now: Instant, rng: &mut Rng) {
         self.applied = durable;
         self.commit = self.commit.max(durable);
@@ -166,7 +168,7 @@ impl Replica {
         self.role = Role::Follower;
     }
 
-    /// Time goes by.
+    /// Sends heartbeats or starts an election, if either is due.
     pub(crate) fn tick(&mut self, now: Instant, rng: &mut Rng) -> Vec<Output> {
         let mut out = Vec::new();
         if self.role == Role::Leader {
@@ -189,7 +191,7 @@ impl Replica {
         out.extend(self.others().into_iter().map(|to| Output::Send(to, message.clone())));
     }
 
-    /// Stands for election at once; also one that leads, in the next term.
+    /// Makes the replica stand for election at its next tick. A leader steps down first.
     pub(crate) fn rush(&mut self, now: Instant) -> Vec<Output> {
         let mut out = Vec::new();
         self.step_down(self.term, &mut out);
@@ -221,8 +223,8 @@ impl Replica {
         (self.role == Role::Leader).then(|| (self.push(payload, now, &mut out), out))
     }
 
-    /// It has a state with the effects of all these entries, which are the first ones of all. What it has after them stays, if it
-    /// comes after them.
+    /// Installs a snapshot that covers `all`, a prefix of the committed log. Later local entries are kept if the local
+    /// log matches the snapshot's last entry.
     pub(crate) fn install(&mut self, all: Vec<Entry>) {
         let len = all.len() as u64;
         let last = |log: &[Entry]| log.get(all.len() - 1).map(|entry| entry.position);
@@ -239,7 +241,7 @@ impl Replica {
         let next = self.next.get(&to).copied().unwrap_or(0);
         if next < self.first {
             out.push(Output::Offer(to));
-            // No more than a heartbeat.
+            // Until the member has the snapshot, send it only heartbeats.
             let (term, before, before_term) = (self.term, self.first, self.term_before(self.first));
             let (entries, commit) = (Vec::new(), self.commit);
             out.push(Output::Send(
@@ -250,20 +252,20 @@ impl Replica {
         }
         let before = next.min(self.len());
         let entries: Vec<_> = self.log[before as usize..].iter().take(BATCH).cloned().collect();
-        // Optimistic, as a pipeline is; the follower reports any gap.
+        // Advance optimistically, as pipelined replication does; the follower reports any gap.
         self.next.insert(to, before + entries.len() as u64);
         let (term, before_term, commit) = (self.term, self.term_before(before), self.commit);
         out.push(Output::Send(to, Message::Append { term, before, before_term, entries, commit, sent: now }));
     }
 
-    /// The log is on disk up to a length.
+    /// Records that the first `upto` entries are on disk.
     pub(crate) fn synced(&mut self, upto: u64, now: Instant) -> Vec<Output> {
         let mut out = Vec::new();
-        // Without that rule, entries count as synced before they are.
-        let is_lying = super::is_broken(super::Rule::Sync);
+        // If the `Sync` rule is disabled, entries count as synced before they are.
+        let skips_sync = super::is_broken(super::Rule::Sync);
         self.synced = self.synced.max(upto);
         self.restored = self.restored.filter(|lost| (self.term_before(self.synced), self.synced) < *lost);
-        let (synced, term) = (if is_lying { self.len() } else { self.synced }, self.term);
+        let (synced, term) = (if skips_sync { self.len() } else { self.synced }, self.term);
         self.acks.retain(|ack| {
             if ack.term == term && ack.upto <= synced {
                 let matched = Ok(ack.upto);
@@ -304,8 +306,8 @@ impl Replica {
                     self.step_down(term, &mut out);
                 }
                 let own = (self.term_before(self.len()), self.len());
-                let is_good = last >= own.max(self.restored.unwrap_or_default());
-                let granted = term == self.term && is_good && self.voted.is_none_or(|id| id == from);
+                let is_up_to_date = last >= own.max(self.restored.unwrap_or_default());
+                let granted = term == self.term && is_up_to_date && self.voted.is_none_or(|id| id == from);
                 if granted {
                     self.voted = Some(from);
                     self.wait_for_leader(now, rng);

@@ -1,6 +1,6 @@
-//! Deterministic system randomness: a process that runs one seed always gets the same sequence. What is random
-//! in the standard library (the order of a `HashMap`) and in tokio (the order in which those who wait for a `watch`
-//! are woken) follows from them.
+//! Deterministic system randomness: a process that runs one seed always gets the same sequence. That fixes the
+//! randomness in the standard library (the order of a `HashMap`) and in tokio (the order in which the waiters of a
+//! `watch` are woken).
 
 use nix::libc;
 use quire_raft::rng::Rng;

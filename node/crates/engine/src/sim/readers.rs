@@ -11,7 +11,7 @@ use quire_vfs::gate::proto::{ReadGoal, Request, Response};
 use std::sync::Arc;
 use tokio::time::sleep;
 
-/// A reader without the VFS, which needs no node: it has a database open now and then.
+/// A reader without the VFS, which needs no node: it periodically holds a database open.
 pub(crate) async fn read(world: Arc<World>, node: u64) {
     while !world.checker.is_over() {
         sleep(world.rng(|rng| rng.millis(5, 800))).await;
@@ -52,7 +52,7 @@ pub(crate) async fn query_outcomes(world: Arc<World>) {
                     world.checker.record_query(attempt.id, node.id(), is_committed.then_some(index));
                 }
                 Found::Absent(Absent { seen, doubt: None }) => {
-                    // Without a base, it speaks of the entries from there on.
+                    // Without a base, the result covers only the entries from `since` on.
                     let since = seen.first().and_then(|(_, since)| *since);
                     if with_base || since.is_some_and(|since| since <= attempt.base + 1) {
                         world.checker.record_query(attempt.id, node.id(), None);

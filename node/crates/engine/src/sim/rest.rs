@@ -4,7 +4,7 @@ use super::world::{World, note};
 use super::{MAIN, Visit};
 use std::time::Duration;
 
-/// Has all nodes open all databases.
+/// Opens all databases on all running nodes.
 pub(crate) async fn open_all(world: &World) {
     for id in world.nodes() {
         let Some(live) = world.live(id) else { continue };
@@ -30,8 +30,8 @@ pub(crate) fn is_readable(world: &World) -> bool {
     world.live_nodes().into_iter().all(|id| readable(id) == Some(true))
 }
 
-/// Whether all nodes have applied and published everything that was ever committed. Nodes that were all restarted may lack the
-/// last entries alike, until they have a leader.
+/// Whether all nodes have applied and published everything that was ever committed. Equal states aren't enough: after a
+/// restart of all nodes, all may lack the last entries until a leader is elected.
 pub(crate) fn is_at_rest(world: &World) -> bool {
     let last = world.last_committed();
     let states: Vec<_> = world.nodes().into_iter().map(|id| state(world, id)).collect();
@@ -62,7 +62,7 @@ fn state(world: &World, id: u64) -> Option<State> {
     Some((live.node.dispatched_index(), databases))
 }
 
-/// Notes how things stand.
+/// Writes each node's state to the trace.
 pub(crate) fn describe(world: &World) {
     for id in world.nodes() {
         let Some(live) = world.live(id) else {

@@ -1,5 +1,5 @@
-//! Backs up a stopped node's directory and restores it later, as a file copy or a disk snapshot does.
-//! Also directories as an earlier version has left them.
+//! Backs up a stopped node's directory and restores it later, as a file copy or a disk snapshot does. Also makes a
+//! directory look as an earlier version would have left it.
 
 use super::MAIN;
 use super::pairs::State;
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 pub(super) struct Backup {
     files: Vec<(PathBuf, Vec<u8>, FileTimes)>,
     disk: Disk,
-    /// What the model of Raft knows of that disk.
+    /// The simulated Raft's log for that disk.
     log: Vec<Entry>,
     synced: u64,
     commit: u64,
@@ -34,7 +34,7 @@ fn files_in(dir: &Path) -> Vec<PathBuf> {
     paths
 }
 
-fn put_back((path, bytes, times): &(PathBuf, Vec<u8>, FileTimes), is_copied: bool) {
+fn restore_file((path, bytes, times): &(PathBuf, Vec<u8>, FileTimes), is_copied: bool) {
     std::fs::write(path, bytes).unwrap();
     let inode = std::fs::metadata(path).unwrap().ino();
     std::fs::File::open(path).and_then(|file| file.sync_all()).unwrap();
@@ -89,7 +89,7 @@ impl World {
             backup.log.len()
         );
         files_in(&self.node_dir(id)).iter().for_each(|path| std::fs::remove_file(path).unwrap());
-        backup.files.iter().for_each(|file| put_back(file, is_copied));
+        backup.files.iter().for_each(|file| restore_file(file, is_copied));
         self.file_faults().restore(id, &backup.file_faults);
         if is_copied {
             // As after `touch`: the node can't always prove that the WAL is its own.
@@ -117,18 +117,22 @@ impl World {
             return;
         };
         let path = self.database_path(id, MAIN);
-        let is_its = |file: &Path| file.to_string_lossy().starts_with(&*path.to_string_lossy());
-        // Files as a power cut has left them can't be distinguished from corrupt ones without the record of that boot.
+        let belongs_to_database = |file: &Path| file.to_string_lossy().starts_with(&*path.to_string_lossy());
+        // Without the `.boot` file, files torn by a power cut can't be distinguished from corrupt files.
         let is_torn =
             backup.files.iter().any(|(path, bytes, _)| path.ends_with(".boot") && bytes.starts_with(b"cut"));
         if is_torn || !backup.files.iter().any(|file| file.0 == path) {
             return;
         }
         note!(self, "node {id}: the files of {MAIN} are restored, as of {} entries", backup.log.len());
-        for file in files_in(&self.node_dir(id)).iter().filter(|file| is_its(file)) {
+        for file in files_in(&self.node_dir(id)).iter().filter(|file| belongs_to_database(file)) {
             std::fs::remove_file(file).unwrap();
         }
-        backup.files.iter().filter(|file| is_its(&file.0)).for_each(|file| put_back(file, false));
+        backup
+            .files
+            .iter()
+            .filter(|file| belongs_to_database(&file.0))
+            .for_each(|file| restore_file(file, false));
         let mut file_faults = self.file_faults();
         let then = backup.file_faults.iter().filter(|fault| (fault.0, fault.1) == (id, database));
         then.map(|fault| fault.2)

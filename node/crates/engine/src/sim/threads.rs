@@ -1,8 +1,8 @@
-//! Work that blocks, in the simulation's one thread.
+//! Runs blocking work on the simulation's single thread.
 //!
-//! The product's workers block, so each runs on a stack of its own, as a coroutine: one that waits for something hands
-//! over to the simulation for some virtual time. So what happens depends on nothing but the seed, and no thread ever waits
-//! for another. Work of a node that crashes unwinds where it waits.
+//! The product's workers block, so each runs on a stack of its own, as a coroutine: a waiting worker yields to the
+//! simulation for some virtual time. So what happens depends on nothing but the seed, and no thread ever waits for
+//! another. Work of a node that crashes unwinds where it waits.
 
 use crate::runtime::clock;
 use corosensei::stack::DefaultStack;
@@ -19,33 +19,33 @@ use tokio::sync::mpsc;
 
 type Work = Box<dyn FnOnce() + Send>;
 /// A coroutine yields the time to sleep, and is resumed with whether to continue or to unwind.
-type Baton = Yielder<bool, Duration>;
+type WorkYielder = Yielder<bool, Duration>;
 
-/// As much as SQLite needs, and the product's code without optimization.
-const STACK: usize = 2 << 20;
+/// The stack size: enough for SQLite and for unoptimized product code.
+const STACK_BYTES: usize = 2 << 20;
 
-/// How work of a crashed node ends.
+/// The panic payload that unwinds the work of a crashed node.
 struct Crashed;
 
 thread_local! {
     /// The yielder of the running coroutine.
-    static BATON: Cell<Option<NonNull<Baton>>> = const { Cell::new(None) };
+    static YIELDER: Cell<Option<NonNull<WorkYielder>>> = const { Cell::new(None) };
     /// Unused stacks.
     static STACKS: RefCell<Vec<DefaultStack>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Whether such work runs.
+/// Whether the caller runs in a simulated blocking thread.
 pub(crate) fn is_simulated() -> bool {
-    BATON.get().is_some()
+    YIELDER.get().is_some()
 }
 
-/// Lets time go by.
+/// Yields to the simulation for this much virtual time.
 pub(crate) fn sleep(time: Duration) {
-    let baton = BATON.take().expect("work in a simulation");
-    // SAFETY: it belongs to the coroutine on whose stack this is, and so outlives this call; nothing else uses it.
-    let goes_on = unsafe { baton.as_ref() }.suspend(time);
-    BATON.set(Some(baton));
-    if !goes_on {
+    let yielder = YIELDER.take().expect("work in a simulation");
+    // SAFETY: the yielder belongs to the running coroutine, and so outlives this call; nothing else uses it.
+    let continues = unsafe { yielder.as_ref() }.suspend(time);
+    YIELDER.set(Some(yielder));
+    if !continues {
         resume_unwind(Box::new(Crashed));
     }
 }
@@ -65,7 +65,7 @@ pub(crate) fn receive<T>(from: &Receiver<T>, time_limit: Duration) -> Result<T, 
     }
 }
 
-/// Lets go of a lock for some time.
+/// Releases a lock for `time`, then takes it again.
 pub(crate) fn pause<'a, T>(
     lock: &'a Mutex<T>,
     guard: MutexGuard<'a, T>,
@@ -116,7 +116,7 @@ pub(crate) fn send<T>(to: &mpsc::Sender<T>, message: T) -> bool {
 pub(crate) async fn drive(work: Work, waits: impl Fn()) {
     let mut running = Running::start(work);
     loop {
-        let time = running.go_on(true);
+        let time = running.resume(true);
         waits();
         let Some(time) = time else { return };
         tokio::time::sleep(time).await;
@@ -124,32 +124,33 @@ pub(crate) async fn drive(work: Work, waits: impl Fn()) {
 }
 
 struct Running {
-    /// Until it has ended.
+    /// `None` once the work has ended.
     coroutine: Option<Coroutine<bool, Duration, ()>>,
     runtime: Handle,
 }
 
-// SAFETY: it never leaves its thread: a simulation's runtime has only one, and runs and drops all its tasks there.
+// SAFETY: a `Running` never leaves its thread: a simulation's runtime has only one, and runs and drops all its tasks
+// there.
 unsafe impl Send for Running {}
 
 impl Running {
     fn start(work: Work) -> Running {
         let stack = STACKS.with_borrow_mut(Vec::pop);
-        let stack = stack.unwrap_or_else(|| DefaultStack::new(STACK).expect("a stack"));
-        let coroutine = Coroutine::with_stack(stack, |baton: &Baton, begins| {
-            BATON.set(Some(NonNull::from(baton)));
+        let stack = stack.unwrap_or_else(|| DefaultStack::new(STACK_BYTES).expect("a stack"));
+        let coroutine = Coroutine::with_stack(stack, |yielder: &WorkYielder, begins| {
+            YIELDER.set(Some(NonNull::from(yielder)));
             // The panic hook has already recorded a panic (`sim::run`).
             let _ = catch_unwind(AssertUnwindSafe(move || if begins { work() } else { drop(work) }));
-            BATON.set(None);
+            YIELDER.set(None);
         });
         Running { coroutine: Some(coroutine), runtime: Handle::current() }
     }
 
     /// Resumes the work, or unwinds it. Returns how long it sleeps next; `None` once it has ended.
-    fn go_on(&mut self, may: bool) -> Option<Duration> {
+    fn resume(&mut self, continues: bool) -> Option<Duration> {
         let _inside = self.runtime.enter();
         let mut coroutine = self.coroutine.take()?;
-        match coroutine.resume(may) {
+        match coroutine.resume(continues) {
             CoroutineResult::Yield(time) => {
                 self.coroutine = Some(coroutine);
                 Some(time)
@@ -164,7 +165,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        while self.go_on(false).is_some() {}
+        while self.resume(false).is_some() {}
     }
 }
 
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn where_one_waits_others_go_on() {
+    fn other_workers_run_while_one_sleeps() {
         let steps = Arc::new(Mutex::new(String::new()));
         let work = |name: char, millis: u64| {
             let steps = steps.clone();
@@ -213,7 +214,7 @@ mod tests {
                 panic!("the work was not unwound");
             };
             let waits = drive(Box::new(work), || ());
-            // Which was never begun.
+            // This work is never started.
             let idle = drive(Box::new(move || drop(held)), || ());
             let _ = tokio::time::timeout(Duration::from_secs(1), waits).await;
             assert_eq!(*ended.lock().unwrap(), 1);

@@ -1,6 +1,6 @@
-//! The times of files. A node uses them to detect whether another program has changed a database. The kernel's times advance in
-//! steps of some real milliseconds, in which many virtual seconds pass, so a seed wouldn't repeat with them. Here each change
-//! gets a time of its own.
+//! Simulated file timestamps. A node uses them to detect whether another program has changed a database. The kernel's
+//! timestamps advance in steps of some real milliseconds, in which many virtual seconds pass, so a seed wouldn't repeat
+//! with them. In the simulation, each change gets a distinct timestamp.
 
 use nix::libc::{self, c_char, c_int, c_uint};
 use std::cell::RefCell;
@@ -60,12 +60,12 @@ pub(super) fn set(inode: u64, times: FileTimes) {
     update(inode, |file, _| *file = times);
 }
 
-/// A file's content was written.
+/// Records a write to a file's content.
 pub(super) fn written(inode: u64) {
     update(inode, |file, now| *file = FileTimes { modified: now, changed: now });
 }
 
-/// Only its inode was changed, as by `chown`.
+/// Records a change of only a file's inode, as by `chown`.
 pub(super) fn change_ctime(inode: u64) {
     update(inode, |file, now| file.changed = now);
 }

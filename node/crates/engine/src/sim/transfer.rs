@@ -1,5 +1,5 @@
-//! How a member gets what was purged: the leader offers a snapshot, which is the manifest, and the member gets each database's
-//! state by the product's own transfer, over streams that may break.
+//! Catches up a member that needs purged entries: the leader offers a snapshot, which is the manifest, and the member
+//! gets each database's state by the product's own transfer, over streams that may break.
 
 use super::net::RaftHandle;
 use super::raft::{Entry, Message};
@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// The same as for real streams.
+/// The same timeout as for real streams.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Frames under way.
+/// Maximum number of frames in flight.
 const WINDOW: usize = 4;
 
 /// One end of a stream. If it closes without an end marker, the connection was lost.
@@ -86,17 +86,18 @@ impl RaftHandle {
             return Err(RequestError::Unreachable("no connection".into()));
         }
         let Some(live) = world.live(to) else { return Err(lost("it has just ended")) };
-        let (there, input) = mpsc::channel(WINDOW);
-        let (back, responses) = mpsc::channel(WINDOW);
+        let (requests_tx, input) = mpsc::channel(WINDOW);
+        let (responses_tx, responses) = mpsc::channel(WINDOW);
         let end = |way, out, input| {
             let world = world.clone();
             Stream { world, way, out: Some(out), input, has_ended: false }
         };
-        let (ours, mut theirs) = (end((from, to), there, responses), end((to, from), back, input));
+        let (client, mut server) =
+            (end((from, to), requests_tx, responses), end((to, from), responses_tx, input));
         let node = live.node.clone();
         live.context.spawn(async move {
-            if let Ok(Some(request)) = theirs.recv().await {
-                theirs.world.record_gap(
+            if let Ok(Some(request)) = server.recv().await {
+                server.world.record_gap(
                     from,
                     TransferRequest::decode(request.clone()).expect("a transfer request").database,
                 );
@@ -105,17 +106,17 @@ impl RaftHandle {
                     node.machine().watch_dispatched(),
                     from,
                     request,
-                    theirs,
+                    server,
                 )
                 .await;
             }
         });
-        Ok(Box::new(ours))
+        Ok(Box::new(client))
     }
 }
 
 impl World {
-    /// The first entries of all, as they were committed.
+    /// The first `count` entries of the committed log.
     pub(super) fn first(&self, count: u64) -> Vec<Entry> {
         let all = self.committed().into_iter().take(count as usize);
         all.map(|(position, payload)| Entry { position, payload }).collect()
@@ -149,7 +150,7 @@ impl World {
         let machine = self.live(to).ok_or_else(gone)?.machine.clone();
         note!(self, "node {to} receives a snapshot of node {from}, as of {at}");
         machine.clone().fetch(from, snapshot.clone()).await?;
-        // The log and the state machine are Raft's, which does one thing at a time.
+        // Wait until no entry is being applied: Raft never applies entries and installs a snapshot concurrently.
         while self
             .inner()
             .members
@@ -186,7 +187,8 @@ impl World {
             if member.replica.commit >= count {
                 return Ok(member.replica.commit);
             }
-            // As openraft does: a log that has another entry there loses all that isn't committed.
+            // As openraft does: if the log has a different entry at the snapshot's index, truncate its uncommitted
+            // entries.
             let other = member.replica.log.get(at.index as usize).is_some_and(|entry| entry.position != at);
             if other && let Some(log) = &mut member.log {
                 let committed = member.replica.commit;

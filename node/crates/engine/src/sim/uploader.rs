@@ -1,6 +1,6 @@
-//! The archive uploader, as far as it reads the log: the leader continues where the archive's record ends, and finds the entries
-//! that change each database with the product's code. It must find exactly those of the model, or else declare a gap, after
-//! which it begins again with all pages of the leader's replica.
+//! Simulates how the archive uploader reads the log: the leader continues where the archive's record ends, and finds
+//! the entries that change each database with the product's code. It must find exactly the model's entries, or else
+//! declare a gap, after which it begins again with all pages of the leader's replica.
 
 use super::Visit;
 use super::follower::{Follower, database_of};

@@ -102,8 +102,8 @@ impl Offer {
         (differing <= pages).then_some(Offer { page_size, position, as_of, checksum, pages, differing })
     }
 
-    /// Whether the announced pages complete the state, given the receiver's hashes. All pages beyond those
-    /// must be sent.
+    /// Whether the announced pages complete the state, given the receiver's hashes. Every page for which the receiver
+    /// sent no hash must be sent.
     pub(crate) fn fits(&self, hashes: usize) -> bool {
         u64::from(self.pages) <= hashes as u64 + u64::from(self.differing)
     }
@@ -113,7 +113,7 @@ impl Offer {
 #[derive(Debug)]
 pub(crate) enum Frame {
     Offer(Offer),
-    /// To be read by [`decode_pages`].
+    /// Page images, to be decoded by [`decode_pages`].
     Pages(Bytes),
     /// All pages have been sent.
     Done,
@@ -122,7 +122,7 @@ pub(crate) enum Frame {
 }
 
 impl Frame {
-    /// `None`: malformed.
+    /// Returns `None` if the frame is malformed.
     pub(crate) fn decode(frame: Bytes) -> Option<Frame> {
         match frame.first()? {
             2 => Offer::decode(frame).map(Frame::Offer),
@@ -146,7 +146,7 @@ pub(crate) fn encode_refusal(why: &str) -> Bytes {
     [&[5], why.as_bytes()].concat().into()
 }
 
-/// The head of a frame with these pages, before their images.
+/// Begins a frame for these pages. The caller appends their images.
 pub(crate) fn pages_frame(pages: &[PageNo], size: PageSize) -> BytesMut {
     let mut frame = BytesMut::with_capacity(8 + pages.len() * (4 + size.bytes()));
     frame.put_slice(&[3, 0, 0, 0]);

@@ -24,9 +24,9 @@ use quire_raft::{NodeId, RequestError};
 use receive::receive;
 use std::sync::Arc;
 
-/// Hashes in one frame.
+/// Maximum number of hashes in one frame.
 const MAX_HASHES_PER_FRAME: usize = 64 << 10;
-/// Frames between the network and the disk.
+/// Maximum number of frames queued between the network and the disk.
 const MAX_QUEUED_FRAMES: usize = 8;
 
 /// A transfer failed; what was received is kept for the next attempt.
@@ -50,7 +50,7 @@ pub(crate) enum TransferError {
     Stopping,
 }
 
-/// Gets a database's state from `peer`, one that contains the entry `at_least`, and installs it. Returns the entry up to
+/// Fetches a database's state as of the entry `at_least` or later from `peer`, and installs it. Returns the entry up to
 /// which the database is complete then.
 pub(crate) async fn get(
     consensus: &dyn Consensus,

@@ -53,8 +53,8 @@ async fn request(
     hashes: &[u64],
 ) -> Result<Offer, TransferError> {
     stream.send(vec![TransferRequest { hashes: hashes.len() as u32, database, at_least }.encode()]).await?;
-    for some in hashes.chunks(MAX_HASHES_PER_FRAME) {
-        stream.send(vec![encode_hashes(some)]).await?;
+    for chunk in hashes.chunks(MAX_HASHES_PER_FRAME) {
+        stream.send(vec![encode_hashes(chunk)]).await?;
     }
     match next(stream, peer).await? {
         Frame::Offer(offer) if offer.fits(hashes.len()) && offer.as_of >= at_least => Ok(offer),
@@ -62,8 +62,8 @@ async fn request(
     }
 }
 
-/// Fails unless the offered state is that of `head`, which the database had at the request, or a later one that the
-/// log has.
+/// Fails unless the offered state matches `head` (the database's head at the time of the request), or a later state in
+/// the log.
 async fn check(
     database: &Database,
     head: Head,
@@ -91,7 +91,7 @@ async fn check(
     }
     let (checksum, last) = (offer.checksum, head.last);
     let why = format!(
-        "its replica (entry {index}, checksum {checksum}) is not what the log has since entry {last}"
+        "its replica (entry {index}, checksum {checksum}) matches no state in the log since entry {last}"
     );
     Err(TransferError::Refused { peer, why })
 }
@@ -111,28 +111,28 @@ pub(super) async fn receive(
     }
     let turn = database.transfers.clone().lock_owned().await;
     let fenced = database.fenced().is_some();
-    let ours = database.clone();
+    let task_database = database.clone();
     let prepare = move || -> Result<(Staging, Vec<u64>, u64, bool), DbError> {
-        ours.flush_installed()?;
-        // The pages that will be overwritten may matter to their owner.
-        if let Some(kept) = ours.keep_offline_change()? {
+        task_database.flush_installed()?;
+        // The pages that will be overwritten may hold an offline change that the user still needs.
+        if let Some(kept) = task_database.keep_offline_change()? {
             warn!(
-                database = ours.name,
+                database = task_database.name,
                 "its file was changed while the node was down; that state is kept as {}",
                 kept.display()
             );
         }
-        let staging = Staging::open(ours.path(), ours.id, ours.page_size)?;
-        let view = match ours.wait_view() {
+        let staging = Staging::open(task_database.path(), task_database.id, task_database.page_size)?;
+        let view = match task_database.wait_view() {
             Ok(view) => view,
             // SQLite can't open the file, or a checkpoint was interrupted: all pages are needed.
-            Err(DbError::Sqlite { error, .. }) if ours.unreadable().is_some() => {
-                warn!(database = ours.name, "getting all pages: {error}");
-                return Ok((staging, Vec::new(), ours.with_applied(Applied::last), true));
+            Err(DbError::Sqlite { error, .. }) if task_database.unreadable().is_some() => {
+                warn!(database = task_database.name, "getting all pages: {error}");
+                return Ok((staging, Vec::new(), task_database.with_applied(Applied::last), true));
             }
             Err(error) => return Err(error),
         };
-        ours.keep_if_overruled(&view)?;
+        task_database.keep_if_overruled(&view)?;
         let read = fenced || !view.consistent;
         let mut hashes = if read { view.read_hashes() } else { view.hashes.clone() };
         // Request the dirty pages again: the file may lack them, and the received pages must also lead to the new state
@@ -146,18 +146,18 @@ pub(super) async fn receive(
     let (staging, hashes, since, read) = prepared?;
     // After an interrupted checkpoint, the hashed file may have pages of later entries.
     let base = since.max(database.with_applied(Applied::consistent_from));
-    // Begins only after the files were read, so that few entries have to wait.
+    // Hold back entries only after the files were read, so that few have to wait.
     let at_least = if fenced { at_least.max(database.hold_entries()) } else { at_least };
     let resumed = staging.len();
-    let mut have = hashes.clone();
-    staging.overlay(&mut have);
+    let mut local_hashes = hashes.clone();
+    staging.overlay(&mut local_hashes);
 
     let head = verified_head();
     let at_least = at_least.max(head.map_or(0, |head| head.last));
     let mut stream = consensus.open_bulk(peer).await?;
     let stream = &mut *stream;
-    let offer = request(stream, peer, database.id, at_least, &have).await?;
-    drop(have);
+    let offer = request(stream, peer, database.id, at_least, &local_hashes).await?;
+    drop(local_hashes);
     if offer.page_size != database.page_size.get() {
         return Err(TransferError::Malformed { peer, what: "state" });
     }
@@ -204,12 +204,12 @@ async fn receive_pages(
     (pages, total): (u32, u64),
 ) -> Result<Staging, TransferError> {
     let (frames, mut staged) = mpsc::channel::<Bytes>(MAX_QUEUED_FRAMES);
-    let ours = database.clone();
+    let task_database = database.clone();
     let writing = database.context.on_thread(move || {
         let (mut received, mut reported) = (0, Instant::now());
         while let Some(frame) = blocking::next(&mut staged) {
             let malformed = || TransferError::Malformed { peer, what: "page" };
-            for (page, image) in decode_pages(&frame, ours.page_size, pages).ok_or_else(malformed)? {
+            for (page, image) in decode_pages(&frame, task_database.page_size, pages).ok_or_else(malformed)? {
                 if received == total {
                     return Err(malformed());
                 }
@@ -217,10 +217,10 @@ async fn receive_pages(
                 received += 1;
             }
             fault::point("transfer.staged");
-            ours.set_transfer(Some(Progress { received, total }));
+            task_database.set_transfer(Some(Progress { received, total }));
             if reported.elapsed() >= PROGRESS_INTERVAL {
                 reported = Instant::now();
-                info!(database = ours.name, peer, received, total, "receiving state");
+                info!(database = task_database.name, peer, received, total, "receiving state");
             }
         }
         if received == total {

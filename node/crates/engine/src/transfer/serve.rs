@@ -48,15 +48,15 @@ async fn send_state(
     request: Bytes,
     stream: &mut dyn Frames,
 ) -> Result<(), TransferError> {
-    let here = registry.node_id();
-    let refused = move |why: String| TransferError::Refused { peer: here, why };
+    let own_id = registry.node_id();
+    let refused = move |why: String| TransferError::Refused { peer: own_id, why };
     let lost = || TransferError::Network(RequestError::Lost("the stream ended".into()));
     let request = TransferRequest::decode(request).map_err(|error| refused(error.to_string()))?;
     let database = registry.open(request.database).await.map_err(|error| refused(error.to_string()))?;
     let database = database.ok_or_else(|| refused(format!("it has no database {}", request.database)))?;
     // Hashes of pages that this node's replica doesn't have are ignored.
-    let ours = database.pages() as usize;
-    let (mut theirs, mut left) = (Vec::<u64>::new(), request.hashes as usize);
+    let own_pages = database.pages() as usize;
+    let (mut peer_hashes, mut left) = (Vec::<u64>::new(), request.hashes as usize);
     while left > 0 {
         let frame = stream.recv().await?.ok_or_else(lost)?;
         if frame.is_empty() || frame.len() % 8 != 0 || frame.len() > 8 * MAX_HASHES_PER_FRAME {
@@ -64,7 +64,7 @@ async fn send_state(
         }
         left = left.saturating_sub(frame.len() / 8);
         let hashes = frame.chunks_exact(8).map(|b| b.first_chunk().map_or(0, |b| u64::from_le_bytes(*b)));
-        theirs.extend(hashes.take(ours - theirs.len().min(ours)));
+        peer_hashes.extend(hashes.take(own_pages - peer_hashes.len().min(own_pages)));
     }
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, async {
         let _ = dispatched.wait_for(|at| at.is_some_and(|at| at >= request.at_least)).await;
@@ -72,12 +72,12 @@ async fn send_state(
         database.settled().await;
         as_of
     });
-    let late = |_| refused(format!("it hasn't applied entry {} yet", request.at_least));
-    let as_of = caught_up.await.map_err(late)?.max(request.at_least);
+    let timed_out = |_| refused(format!("it hasn't applied entry {} yet", request.at_least));
+    let as_of = caught_up.await.map_err(timed_out)?.max(request.at_least);
 
     let (frames, mut ready) = mpsc::channel(MAX_QUEUED_FRAMES);
-    let ours = database.clone();
-    let reading = ours.context.on_thread(move || {
+    let own_database = database.clone();
+    let reading = own_database.context.on_thread(move || {
         if let Some(why) = database.fenced() {
             return Err(refused(why));
         }
@@ -89,7 +89,7 @@ async fn send_state(
             }
             return Err(refused("it is replaying its log".into()));
         }
-        send_pages(&database, &view, as_of, &theirs, peer, &frames)
+        send_pages(&database, &view, as_of, &peer_hashes, peer, &frames)
     });
     while let Some(frame) = ready.recv().await {
         stream.send(frame).await?;
@@ -114,14 +114,14 @@ fn send_pages(
     database: &Arc<Database>,
     view: &View,
     as_of: u64,
-    theirs: &[u64],
+    peer_hashes: &[u64],
     peer: NodeId,
     frames: &mpsc::Sender<Vec<Bytes>>,
 ) -> Result<(), TransferError> {
     let size = database.page_size;
     let differs = |page: &PageNo| {
         let at = page.0 as usize - 1;
-        theirs.get(at) != view.hashes.get(at)
+        peer_hashes.get(at) != view.hashes.get(at)
     };
     let differing: Vec<PageNo> = (1..=view.pages).map(PageNo).filter(differs).collect();
     let offer = offer(view, as_of, differing.len() as u32);

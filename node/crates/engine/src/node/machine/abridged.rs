@@ -1,8 +1,8 @@
-//! Sends entries in fewer bytes ([`quire_node_core::abridged`]): a database that was forked, or restored from a
-//! backup of another one, shares most pages with that database, which the other nodes have, too.
+//! Sends entries in fewer bytes ([`quire_node_core::abridged`]): a database that was forked from another database, or
+//! restored from its backup, shares most pages with that source database, which the other nodes have, too.
 //!
-//! The leader finds its pages by their hashes. The receiver reads them without a lock, so they may have changed: Raft compares
-//! the digest of the completed append, and the leader sends the full append if it differs.
+//! The leader finds shared pages by their hashes. The receiver reads them without a lock, so they may have changed:
+//! Raft compares the digest of the completed append, and the leader sends the full append if it differs.
 
 use super::Machine;
 use crate::db::database::Database;
@@ -13,7 +13,7 @@ use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::transaction::Transaction;
 
-/// How many pages are compared to find a database that may have most of them.
+/// How many pages are compared to find a database that may have most of a transaction's pages.
 const SAMPLE_PAGES: usize = 16;
 
 impl PageSource for Database {
@@ -36,15 +36,15 @@ impl Machine {
         let txn = Transaction::decode(&body).ok()?;
         let pages: Vec<_> = txn.pages().map(|(page, image)| (page, page_hash(page, image))).collect();
         let sample: Vec<_> = pages.iter().step_by(pages.len().div_ceil(SAMPLE_PAGES)).copied().collect();
-        let half_of = |database: &Database, pages: &[(PageNo, u64)]| {
+        let match_if_half_shared = |database: &Database, pages: &[(PageNo, u64)]| {
             let has = database.with_applied(|applied| applied.has_pages(pages));
             (2 * has.iter().filter(|has| **has).count() >= has.len()).then_some(has)
         };
         let all = self.registry.open_databases();
         let mut others = all.iter().filter(|other| other.id != own && other.page_size == txn.page_size());
         let (other, has) = others.find_map(|other| {
-            half_of(other, &sample)?;
-            Some((other, half_of(other, &pages)?))
+            match_if_half_shared(other, &sample)?;
+            Some((other, match_if_half_shared(other, &pages)?))
         })?;
         let pages: Vec<_> = pages.iter().zip(has).map(|((page, _), has)| (*page, has)).collect();
         Some(abridged::abridge(other.id, command, &pages, txn.page_size().bytes()))
@@ -65,7 +65,8 @@ mod tests {
     use quire_vfs::format::transaction::{TxnId, encode_head};
     use quire_vfs::format::{PageSize, database};
 
-    /// A transaction that makes a database of these pages, each filled with a value; the first one stays as it is.
+    /// A transaction that makes a database of these pages, each filled with a value; page 1 is that of an empty
+    /// database.
     fn fill(id: u64, base: u64, values: &[u8]) -> Command {
         let size = PageSize::DEFAULT;
         let mut images = database::empty_database(size);
@@ -112,7 +113,7 @@ mod tests {
                 "{cut}"
             );
         }
-        // Nothing in common, or nothing but with itself.
+        // A command isn't abridged if it shares no pages, or shares them only with its own database.
         assert_eq!(machine.abridged(&fill(3, 3, &[203; 100]).encode()), None);
         assert_eq!(machine.abridged(&fill(2, 4, &values).encode()), None);
     }

@@ -40,7 +40,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// A snapshot leaves a database behind that couldn't get its state for this long.
+/// A database that can't fetch its state for this long is left behind, so that the snapshot can be installed.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the node checks for an app that prevents an installation.
 const BLOCKED_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -51,7 +51,7 @@ pub(super) struct Fetches {
     /// Databases that have their state for a snapshot that isn't installed yet, and the entry up to which
     /// they are complete.
     pub(super) done: BTreeMap<DbId, u64>,
-    /// Since when databases can't get their state for a snapshot.
+    /// Databases whose fetches are failing, each with the time of the first failure.
     failing: BTreeMap<DbId, Instant>,
 }
 
@@ -64,9 +64,9 @@ impl Fetches {
 /// Why a database didn't get its state for a snapshot.
 #[derive(Debug)]
 enum FetchError {
-    /// The other node is gone, or this one stops.
+    /// The other node is gone, or this node is stopping.
     Lost(String),
-    /// The other node can't send it, or this one can't install it.
+    /// The other node can't send the state, or this node can't install it.
     Failed(String),
 }
 
@@ -81,14 +81,14 @@ impl From<TransferError> for FetchError {
 }
 
 impl Machine {
-    /// Fetches the parts of a snapshot's state that this node lacks from another node.
+    /// Fetches from another node the databases' states that this node lacks for a snapshot.
     pub(super) async fn fetch_all(self: &Arc<Self>, from: NodeId, snapshot: &Bytes) -> io::Result<()> {
         let consensus = self.consensus.get().and_then(Weak::upgrade);
         let consensus = consensus.ok_or_else(|| io::Error::other("the node is starting or stopping"))?;
         let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
         let position =
             manifest.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
-        // Databases that it doesn't name were dropped by an entry that this node won't get.
+        // Databases that the snapshot doesn't name were dropped by an entry that this node won't get.
         let named = manifest.ids();
         self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
         let (machine, databases) = (self.clone(), manifest.databases.clone());
@@ -100,17 +100,17 @@ impl Machine {
             self.refuse_dropped(database, at)?;
             // A database that was fetched earlier still has at least that state.
             if !self.registry.contains(id) || !lock(&self.fetches).has(id, at) {
-                let got = self.fetch_one(&consensus, from, at, database).await;
-                self.settle(id, &database.name, at, got).await?;
+                let fetched = self.fetch_one(&consensus, from, at, database).await;
+                self.settle(id, &database.name, at, fetched).await?;
             }
         }
         Ok(())
     }
 
-    /// Marks the databases as arriving that a snapshot as of `at` names and this node lacks. Blocks.
+    /// Marks as arriving each database that the snapshot at index `at` names and this node lacks. Blocks.
     fn expect(&self, named: &[Described], at: u64) -> io::Result<()> {
         self.registry.expect(named).map_err(io::Error::other)?;
-        // Only now, as the log is applied concurrently. What it drops later isn't arriving.
+        // Check for drops only after marking, as the log is applied concurrently. A later drop clears the mark.
         if let Err(error) = named.iter().try_for_each(|database| self.refuse_dropped(database, at)) {
             self.registry.expect(&[]).map_err(io::Error::other)?;
             return Err(error);
@@ -122,7 +122,7 @@ impl Machine {
 
     /// Fails if this node's log has passed a snapshot as of `at`, and has dropped a database that the snapshot names.
     fn refuse_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
-        // With the lock, no batch of entries is half applied.
+        // While the lock is held, no batch of entries is half applied.
         let state = lock(&self.state);
         let is_passed = state.dispatched.is_some_and(|dispatched| dispatched.index >= at);
         if is_passed && !self.registry.contains(named.id) {
@@ -136,10 +136,16 @@ impl Machine {
 
     /// Handles the result of fetching a database's state as of `at`: the database has it, is left behind, or
     /// is tried again.
-    async fn settle(&self, id: DbId, name: &str, at: u64, got: Result<u64, FetchError>) -> io::Result<()> {
-        let as_of = match got {
+    async fn settle(
+        &self,
+        id: DbId,
+        name: &str,
+        at: u64,
+        fetched: Result<u64, FetchError>,
+    ) -> io::Result<()> {
+        let as_of = match fetched {
             Ok(as_of) => as_of,
-            // The next leader's snapshot brings it.
+            // The fetch is retried with the next leader's snapshot.
             Err(FetchError::Lost(why)) => return Err(io::Error::other(format!("{name}: {why}"))),
             Err(FetchError::Failed(why)) => {
                 let since = *lock(&self.fetches).failing.entry(id).or_insert_with(clock::now);
@@ -171,9 +177,9 @@ impl Machine {
         at_least: u64,
         described: &Described,
     ) -> Result<u64, FetchError> {
-        let known =
+        let existing =
             self.registry.open(described.id).await.map_err(|error| FetchError::Failed(error.to_string()))?;
-        let database = match known {
+        let database = match existing {
             Some(database) => database,
             None => {
                 let (registry, described) = (self.registry.clone(), described.clone());
@@ -182,15 +188,15 @@ impl Machine {
                 prepared.map_err(|error| FetchError::Failed(error.to_string()))?
             }
         };
-        let (machine, consensus, theirs) = (self.clone(), consensus.clone(), database.clone());
-        // On a task of its own: this function doesn't wait for a stalled app, but the installation must end.
+        let (machine, consensus, task_database) = (self.clone(), consensus.clone(), database.clone());
+        // Spawn a task: this function doesn't wait for a stalled app, but the installation must run to completion.
         let mut fetching = self
             .context
-            .spawn(async move { machine.install_one(&*consensus, &theirs, from, at_least).await });
+            .spawn(async move { machine.install_one(&*consensus, &task_database, from, at_least).await });
         loop {
             tokio::select! {
-                got = &mut fetching => {
-                    return got.unwrap_or_else(|_| Err(FetchError::Lost("the node is shutting down".into())));
+                fetched = &mut fetching => {
+                    return fetched.unwrap_or_else(|_| Err(FetchError::Lost("the node is shutting down".into())));
                 }
                 () = tokio::time::sleep(BLOCKED_POLL_INTERVAL) => {}
             }
@@ -203,7 +209,7 @@ impl Machine {
         }
     }
 
-    /// Fetches a state and installs it. If entries were applied meanwhile, fetches the rest of a newer one.
+    /// Fetches a state and installs it. If entries were applied meanwhile, fetches the difference to a newer state.
     /// Returns the entry up to which the database is complete then.
     async fn install_one(
         &self,
@@ -217,9 +223,12 @@ impl Machine {
             let at_least = at_least.max(database.processed_index());
             match transfer::get(consensus, database, from, at_least, transfer::Purpose::Snapshot).await {
                 Ok(as_of) => {
-                    // So that the database can be closed, and needs no second installation.
-                    let ours = database.clone();
-                    if !matches!(database.context.on_thread(move || ours.checkpoint()).await, Ok(Ok(true))) {
+                    // Checkpoint now, so that the database can be closed, and needs no second installation.
+                    let checkpointed = database.clone();
+                    if !matches!(
+                        database.context.on_thread(move || checkpointed.checkpoint()).await,
+                        Ok(Ok(true))
+                    ) {
                         let _ = self.context.checkpoints.send(database.id);
                     }
                     return Ok(as_of);
@@ -230,7 +239,7 @@ impl Machine {
                 Err(error) => return Err(error.into()),
             }
         }
-        Err(FetchError::Failed("it moved on each time before the state was installed".into()))
+        Err(FetchError::Failed("the replica changed before each attempt to install the state".into()))
     }
 
     /// Continues without a database's state up to `last`: the database is fenced, also after a restart, until
@@ -241,7 +250,7 @@ impl Machine {
             let why = format!("it got no state with a snapshot ({why}); a repair gets it");
             return database.leave_behind(last, why).await.map_err(io::Error::other);
         }
-        // It can't be opened, and is fenced when it can.
+        // The database can't be opened now. Leave a marker that fences it when it is opened.
         let path = database_path(self.registry.directory(), name);
         let recorded = self.context.on_thread(move || behind::record(&path)).await;
         recorded.map_err(io::Error::other)?
@@ -288,7 +297,7 @@ impl Machine {
         let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
         let lacks = |id: &&DbId| !lock(&self.fetches).has(**id, at) || !self.registry.contains(**id);
         if let Some(id) = manifest.ids().iter().find(lacks) {
-            let why = format!("the snapshot's databases were not all received: {id} was not");
+            let why = format!("the snapshot's databases were not all received: {id} is missing");
             return Err(io::Error::other(why));
         }
         let machine = self.clone();
@@ -297,24 +306,24 @@ impl Machine {
     }
 
     /// Advances the manifest to a snapshot, once all databases have at least its state.
-    pub(super) fn adopt(&self, applied: AppliedState, of: Manifest) -> io::Result<()> {
+    pub(super) fn adopt(&self, applied: AppliedState, snapshot: Manifest) -> io::Result<()> {
         // The log may have created databases meanwhile, and this node skips the entries that drop them.
         let at = applied.position.map_or(0, |position| position.index);
-        self.drop_unnamed(at, &of.ids()).map_err(io::Error::other)?;
+        self.drop_unnamed(at, &snapshot.ids()).map_err(io::Error::other)?;
         // The manifest must not name a dropped database.
         self.registry.wait_dropped();
-        let _one = blocking::lock(&self.storing);
+        let _guard = blocking::lock(&self.storing);
         let databases = self.registry.known();
-        let removed = of.removed.union(&lock(&self.state).removed).copied().collect();
+        let removed = snapshot.removed.union(&lock(&self.state).removed).copied().collect();
         let manifest = Manifest {
             position: applied.position,
             membership: applied.membership.map(|bytes| bytes.to_vec()).unwrap_or_default(),
             databases: databases.into_iter().map(|db| db.database).collect(),
-            dropped: of.dropped,
+            dropped: snapshot.dropped,
             removed,
             ahead: true,
-            heads: Some(of.heads.unwrap_or_else(|| self.seeds(applied.position))),
-            settings: std::cmp::max_by_key(of.settings, self.settings.borrow().clone(), |settings| {
+            heads: Some(snapshot.heads.unwrap_or_else(|| self.seeds(applied.position))),
+            settings: std::cmp::max_by_key(snapshot.settings, self.settings.borrow().clone(), |settings| {
                 settings.index
             }),
         };
