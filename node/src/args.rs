@@ -1,5 +1,5 @@
-//! The settings that a user may write on the command line, in the environment (`QUIRE_*`) and in a TOML file,
-//! as typed. [`quire_node_engine::config`] checks them.
+//! The settings that a user may write on the command line, in the environment (`QUIRE_*`) and in a TOML file, before
+//! validation. [`quire_node_engine::config`] validates them.
 //!
 //! All commands share one grammar: `--db NAME`, `--table TABLE`, `--at`, `--from` and `--to TIME`, `--force` to
 //! overwrite, `--yes` to skip a confirmation, and `--dry-run`. Former spellings are hidden aliases.
@@ -67,9 +67,12 @@ impl Cli {
         let matches = Cli::definition().get_matches();
         let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
         match (&mut cli.command, matches.subcommand()) {
-            (CliCommand::Run(args), Some((_, given))) => args.raw = run::RawNodeArgs::new(given),
-            (CliCommand::Restore(args), Some((_, given))) => {
-                args.is_archive_from_env = given.value_source("archive") == Some(ValueSource::EnvVariable);
+            (CliCommand::Run(args), Some((_, command_matches))) => {
+                args.raw = run::RawNodeArgs::new(command_matches)
+            }
+            (CliCommand::Restore(args), Some((_, command_matches))) => {
+                args.is_archive_from_env =
+                    command_matches.value_source("archive") == Some(ValueSource::EnvVariable);
             }
             _ => {}
         }
@@ -125,8 +128,9 @@ pub enum CliCommand {
     /// Stream row changes as JSON, or send them to a webhook.
     #[command(
         long_about = "Show which rows of a database each transaction has changed, with the values before and after: no triggers, \
-        and no change to the app. Each line is a transaction, as JSON; one that only names a log entry says that all was read up to \
-        there. Earlier changes need an archive (quire node --archive), and live ones need quire node --changes.",
+        and no change to the app. Each line is a transaction, as JSON; a line with only a log index marks that \
+        all changes were read up to there. Earlier changes need an archive (quire node --archive), \
+        and live ones need quire node --changes.",
         after_help = with_times("Who changed this row, and when:\n  quire changes --db app --table orders --key 42 --from -7d\n\n\
         All rows, then each change as it happens:\n  quire changes --db app --snapshot\n\n\
         A webhook, sent from one node at a time:\n  quire run --single=hook --restart -- quire changes --db app --to https://example.org/hook")
@@ -148,7 +152,7 @@ pub enum CliCommand {
         long_about = "Back up a database, or with --all each of them, from any node, while apps read and write. The \
         backup contains everything that was committed before, and is consistent: the database as it was at one entry \
         of the log. By default it is a SQLite file that can be opened anywhere, with a rollback journal; --format sql \
-        gives an SQL script. It is written under another name first, so that FILE is never half a backup.",
+        gives an SQL script. It is written under another name first, so that FILE is never an incomplete backup.",
         after_help = with_times("Examples:\n  quire backup night.db\n  quire backup --all /backups --force\n  \
         quire backup orders.sql --db shop --format sql --table orders --at -1h")
     )]
@@ -156,9 +160,10 @@ pub enum CliCommand {
     /// Load a backup into the cluster, or restore from an archive.
     #[command(
         long_about = "Replace a database's content with a backup, any SQLite file or an SQL script, in one \
-        transaction: apps that have it open see one switch, and if anything fails nothing is changed. A database \
-        that does not exist is created. With --all, each FILE.db and FILE.sql of a directory, as quire backup --all \
-        leaves it, becomes the database of its name. A database that has content is replaced with --force only.\n\n\
+        transaction: apps that have it open see one atomic change, and if anything fails nothing is changed. \
+        A database that does not exist is created. With --all, each FILE.db and FILE.sql of a directory, as \
+        quire backup --all leaves it, becomes the database of its name. A database that has content is \
+        replaced with --force only.\n\n\
         With --archive, it reads the archive and writes FILE instead, or with --into the cluster.",
         after_help = with_times("Examples:\n  quire restore night.db --db app --force\n  \
         quire restore --archive /var/archive --db app --at -1h copy.db\n  quire restore --archive s3://bucket/prefix --all --into")
@@ -172,7 +177,7 @@ pub enum CliCommand {
     /// Remove a node from the cluster permanently.
     #[command(
         long_about = "Remove a member from the cluster permanently, voter or read replica, running or not. \
-        A leader transfers leadership first. It takes a majority of the voters to remove one. \
+        A leader transfers leadership first. Removal requires a majority of the voters. \
         The removed node reports this in its log and its status, and serves no more writes; stop it. Its id \
         must never be used again: the machine may come back under a new id, with an empty directory and --join."
     )]
@@ -180,7 +185,7 @@ pub enum CliCommand {
     /// Show the leader, or transfer leadership.
     #[command(
         long_about = "Without --to and --step-down: show which node leads. Otherwise transfer leadership to the \
-        node named, or to the most suitable voter, and wait until that one leads."
+        node named, or to the most suitable voter, and wait until that node is the leader."
     )]
     Leader(LeaderArgs),
     /// Make a stopped node the only voter, after a majority was lost permanently.
@@ -192,13 +197,13 @@ pub enum CliCommand {
         entry. Members that are up again by themselves, or can be repaired, need no recovery."
     )]
     Recover(RecoverArgs),
-    /// Read a password from standard input, and print its hash for the file of --auth.
+    /// Read a password from standard input, and print its hash for the --auth file.
     Passwd,
     /// Look up the outcome of a transaction.
     #[command(
         long_about = "Look up the outcome of a transaction whose result the app didn't get: an error in COMMIT \
-        whose line in SQLite's error log says `outcome of transaction ID on NAME unknown`. It works on any node, which \
-        remembers the last 4096 transactions of each database, of those that it has read from its log since its start."
+        whose line in SQLite's error log says `outcome of transaction ID on NAME unknown`. Any node can answer: it \
+        remembers the last 4096 transactions of each database that it has read from its log since it started."
     )]
     Tx(TxArgs),
     /// Print a completion script for a shell.
@@ -215,14 +220,14 @@ pub enum CliCommand {
         /// The directory, created if it doesn't exist.
         dir: PathBuf,
     },
-    /// Start the app of a `quire run`, which ends with that command.
+    /// Start the app for `quire run`, so that the app exits when that command does.
     #[command(hide = true)]
     App {
         /// The app and its arguments.
         #[arg(last = true, required = true)]
         app: Vec<OsString>,
     },
-    /// The app of the demo and the tests; not for other use.
+    /// A plain SQLite app for the demo and the tests only.
     #[command(hide = true)]
     Host(HostArgs),
 }

@@ -1,6 +1,6 @@
 //! The `quire` program: its commands and flags. The node that they run is in the crates under `crates/`.
 //!
-//! Public is only what `main.rs` and the end-to-end tests use, so that the compiler finds code that nothing uses.
+//! Only the items that `main.rs` and the end-to-end tests use are public, so that the compiler can detect dead code.
 
 #![allow(unreachable_pub, reason = "in a private module, `pub` is short for `pub(crate)`")]
 

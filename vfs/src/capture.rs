@@ -12,9 +12,9 @@
 //!   overwrote (`walRewriteChecksums`).
 //!
 //! So a frame is identified by its offset in the file, and the last write to that offset wins. The pages of a
-//! transaction are known when its *commit frame* comes: the frame whose header carries a database size. That header is
-//! held back until the transaction's outcome is known; without it, no reader or recovery can treat the transaction as
-//! committed. Only page numbers are remembered here; the images are in the WAL file.
+//! transaction are known when its *commit frame* is written: the frame whose header carries a database size. That
+//! header is held back until the transaction's outcome is known; without it, no reader or recovery can treat the
+//! transaction as committed. Only page numbers are remembered here; the images are in the WAL file.
 //!
 //! **Is the page already written when the commit frame's header arrives?** The transaction must be read back as soon as
 //! both halves are written: after the second half, SQLite may publish it without another call. The previous write
@@ -34,15 +34,15 @@ use std::collections::BTreeMap;
 /// What the shim must do with a write.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Pass it to the file.
+    /// Pass the write to the file.
     Forward,
-    /// Hold it back: it is the commit frame's header.
+    /// Hold the write back: it is the commit frame's header.
     Hold,
-    /// Pass it to the file. The transaction is complete, and [`Capture::take_held`] may be written once its
+    /// Pass the write to the file. The transaction is complete, and [`Capture::take_held`] may be written once its
     /// outcome is known.
     Commit(Commit),
-    /// Hold it back: it is the commit frame's header, and the page is already written. The transaction is complete, as
-    /// with [`Action::Commit`].
+    /// Hold the write back: it is the commit frame's header, and the page is already written. The transaction is
+    /// complete, as with [`Action::Commit`].
     HoldAndCommit(Commit),
 }
 
@@ -55,7 +55,7 @@ pub struct Commit {
     pub db_size: u32,
     /// The commit frame.
     pub frame: FrameNo,
-    /// The salts of its WAL generation.
+    /// The salts of the transaction's WAL generation.
     pub salts: Salts,
 }
 
@@ -67,9 +67,9 @@ pub enum CaptureError {
         "a write of {len} bytes at offset {offset} does not fit the layout of a WAL with {page_size}-byte pages"
     )]
     Shape {
-        /// Its offset in the file.
+        /// The write's offset in the file.
         offset: u64,
-        /// Its length in bytes.
+        /// The write's length in bytes.
         len: usize,
         /// The database's page size.
         page_size: PageSize,
@@ -105,11 +105,11 @@ pub struct Capture {
     /// The first frame that this transaction may write.
     first: FrameNo,
     frames: BTreeMap<FrameNo, PageNo>,
-    /// If the last write was a page, its frame.
-    page_before: Option<FrameNo>,
-    /// Some header was written before its page.
+    /// The frame whose page the last write stored; `None` if the last write wasn't a page.
+    last_page_frame: Option<FrameNo>,
+    /// Whether any frame header was written before its page.
     header_first: bool,
-    /// The page of a new frame came before its header.
+    /// Whether the page of any new frame was written before its header.
     page_first: bool,
     state: State,
 }
@@ -123,16 +123,16 @@ impl Capture {
             salts,
             first,
             frames: BTreeMap::new(),
-            page_before: None,
+            last_page_frame: None,
             header_first: false,
             page_first: false,
             state: State::Writing,
         }
     }
 
-    /// Whether anything was written.
+    /// Whether nothing has been written yet.
     pub fn is_empty(&self) -> bool {
-        self.frames.is_empty() && self.page_before.is_none() && self.state == State::Writing
+        self.frames.is_empty() && self.last_page_frame.is_none() && self.state == State::Writing
     }
 
     /// Records a write, and returns what to do with it.
@@ -147,7 +147,7 @@ impl Capture {
         if self.state == State::Complete {
             return Ok(Action::Forward); // Checksum rewrites and padding; the outcome is known.
         }
-        let page_before = self.page_before.take();
+        let last_page_frame = self.last_page_frame.take();
         if offset == 0 && len == HEADER_SIZE {
             return self.wal_header(head);
         }
@@ -161,10 +161,10 @@ impl Capture {
                 if FrameHeader::decode_unchecked(&header).page.0 == 0 || self.state != State::Writing {
                     return Err(shape); // After a held header comes its page, or nothing.
                 }
-                self.frame_header(frame, header, page_before == Some(frame))
+                self.frame_header(frame, header, last_page_frame == Some(frame))
             }
             (at, len) if at == FRAME_HEADER_SIZE as u64 && len == self.page_size.bytes() => {
-                self.page_before = Some(frame);
+                self.last_page_frame = Some(frame);
                 match &self.state {
                     State::Held { frame: held, header } if *held == frame => {
                         let db_size = FrameHeader::decode_unchecked(header).commit_size;
@@ -315,7 +315,7 @@ mod tests {
             assert_eq!(pages(order, frame(&mut c, order, 9, 1, 3)), [(1, 9), (3, 8)]);
             let (at, held) = c.take_held().unwrap();
             assert_eq!((at, held), (offset(9), header(1, 3)));
-            // Checksum rewrites pass afterwards, the commit frame's too.
+            // Later checksum rewrites are forwarded, including that of the commit frame.
             assert_eq!(c.write(offset(9), &header(1, 3)).unwrap(), Action::Forward);
             assert_eq!(c.take_held(), None);
         }

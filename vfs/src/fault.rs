@@ -1,12 +1,12 @@
 //! Named points at which a process can be made to kill itself, for crash tests. Without the feature
 //! `fault-points` they compile to nothing.
 //!
-//! `QUIRE_FAULT=name` kills the first time that the point is reached, `QUIRE_FAULT=name:n` at the n-th, by SIGKILL, so
-//! that the process cleans nothing up. During a commit, an app's points are, in order: `commit.begin` `part.sent`
-//! `part.taken` (both once for each part of a large transaction) `commit.sent` `commit.decided` `commit.framed`
-//! `release.published` `release.unlocked`; and a node's are `part.hashed` `part.validated` `run.admitted` (a large
-//! transaction has committed, and nothing is in the WAL yet) `apply.framed` `apply.indexed` `apply.published`
-//! `gate.decided`. A node has more points
+//! `QUIRE_FAULT=name` kills the process the first time that the point is reached, and `QUIRE_FAULT=name:n` the n-th
+//! time. It uses SIGKILL, so that the process cleans nothing up. During a commit, an app's points are, in order:
+//! `commit.begin` `part.sent` `part.taken` (both once for each part of a large transaction) `commit.sent`
+//! `commit.decided` `commit.framed` `release.published` `release.unlocked`; and a node's are `part.hashed`
+//! `part.validated` `run.admitted` (a large transaction has committed, and nothing is in the WAL yet) `apply.framed`
+//! `apply.indexed` `apply.published` `gate.decided`. A node has more points
 //!
 //! - in a checkpoint `checkpoint.begun`, where the database file is about to get pages of later entries;
 //! - in the transfer of a state from another node `transfer.staged` (each frame of pages) `install.prepared`
@@ -49,9 +49,9 @@ fn die_at(name: &str) {
         };
         Some((name, AtomicU64::new(pass)))
     });
-    if let Some((wanted, left)) = wanted
+    if let Some((wanted, remaining)) = wanted
         && wanted == name
-        && left.fetch_sub(1, Ordering::Relaxed) == 1
+        && remaining.fetch_sub(1, Ordering::Relaxed) == 1
     {
         let _ = kill(Pid::this(), Signal::SIGKILL);
     }

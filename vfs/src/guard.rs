@@ -8,8 +8,8 @@
 //! any other address it chains to the previous handler, as the Go and Java runtimes require, or takes the default
 //! action. It runs on the alternate signal stack if the thread has one.
 //!
-//! The handler uses nothing but atomics and system calls. Blocks of the table are never freed, as it may be reading
-//! them.
+//! The handler uses nothing but atomics and system calls. Blocks of the table are never freed, as the handler may be
+//! reading them.
 
 use crate::format::wal_index::{REGION_SIZE, Region};
 use nix::libc;
@@ -24,9 +24,9 @@ const SLOTS_PER_BLOCK: usize = 64;
 
 /// A region that is mapped. Connections of one process share their mappings.
 struct Slot {
-    /// 0 if the slot is free.
+    /// The region's start address; 0 if the slot is free.
     address: AtomicUsize,
-    /// Changed under [`TABLE_LOCK`].
+    /// The number of guards of the region. Changed only under [`TABLE_LOCK`].
     users: AtomicUsize,
     is_lost: AtomicBool,
 }
@@ -78,7 +78,7 @@ fn lock_table() -> MutexGuard<'static, ()> {
     TABLE_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A region that is guarded until this is dropped, which must be before it is unmapped.
+/// Guards a mapped region until it is dropped. Drop the guard before unmapping the region.
 #[derive(Debug)]
 pub struct Guarded(&'static Slot);
 
@@ -160,23 +160,23 @@ fn install() {
     };
     let handler: extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void) = on_bus_error;
     // Keep the flags and the signal mask that the previous handler relies on.
-    let kept = previous.sa_flags & (libc::SA_NODEFER | libc::SA_RESTART);
-    let ours = libc::sigaction {
+    let inherited_flags = previous.sa_flags & (libc::SA_NODEFER | libc::SA_RESTART);
+    let action = libc::sigaction {
         sa_sigaction: handler as libc::sighandler_t,
-        sa_flags: libc::SA_SIGINFO | libc::SA_ONSTACK | kept,
+        sa_flags: libc::SA_SIGINFO | libc::SA_ONSTACK | inherited_flags,
         ..previous
     };
-    // Stored before the handler can run.
+    // Store the previous action before the handler can run.
     let _ = PREVIOUS_ACTION.set(previous);
     // SAFETY: the handler stays loaded: the extension is never unloaded (`shim::extension`).
-    unsafe { libc::sigaction(libc::SIGBUS, &ours, null_mut()) };
+    unsafe { libc::sigaction(libc::SIGBUS, &action, null_mut()) };
 }
 
 extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t`. `errno` is thread-local, and is restored for the interrupted code.
     unsafe {
         let errno = *libc::__errno_location();
-        // An access beyond the end of a file. A signal sent by `kill` has no address.
+        // `BUS_ADRERR` means an access beyond the end of a file. A signal sent by `kill` has no address.
         let is_truncated = (*info).si_code == libc::BUS_ADRERR;
         if !is_truncated || !map_zero_page((*info).si_addr() as usize) {
             chain_handler(signal, info, context);
@@ -194,8 +194,8 @@ fn map_zero_page(address: usize) -> bool {
     if !slots().any(|slot| slot.distance(address).is_some_and(|at| at <= 0 && at > -REGION)) {
         return false;
     }
-    // Marked first, so that another thread that reads the zeros sees the mark, too. A page may be larger than
-    // a region.
+    // Mark the regions as lost first, so that another thread that reads the zeros sees the mark, too. A page may be
+    // larger than a region.
     for slot in slots() {
         if slot.distance(start).is_some_and(|at| at < page.cast_signed() && at > -REGION) {
             slot.is_lost.store(true, Ordering::Release);
@@ -258,7 +258,7 @@ mod tests {
         let file: File = tempfile::tempfile().unwrap();
         file.set_len(REGION_SIZE as u64).unwrap();
         let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED);
-        // SAFETY: a new mapping, which stays.
+        // SAFETY: this creates a new mapping, which is never unmapped.
         let mapped = unsafe { libc::mmap(null_mut(), REGION_SIZE, protection, flags, file.as_raw_fd(), 0) };
         assert_ne!(mapped, libc::MAP_FAILED);
         let region = NonNull::new(mapped.cast::<Region>()).unwrap();
@@ -284,21 +284,21 @@ mod tests {
 
     #[test]
     fn only_guarded_regions_survive_truncation() {
-        let (ours, other) = (truncated_region(), truncated_region());
-        let guarded = Guarded::new(ours);
-        let again = Guarded::new(ours);
+        let (region, unguarded) = (truncated_region(), truncated_region());
+        let guarded = Guarded::new(region);
+        let again = Guarded::new(region);
         assert!(!guarded.is_lost());
-        assert!(matches!(read_in_child(ours), WaitStatus::Exited(_, 0)));
+        assert!(matches!(read_in_child(region), WaitStatus::Exited(_, 0)));
         assert!(
-            matches!(read_in_child(other), WaitStatus::Signaled(_, Signal::SIGBUS, _)),
+            matches!(read_in_child(unguarded), WaitStatus::Signaled(_, Signal::SIGBUS, _)),
             "the default action"
         );
         // SAFETY: mapped above.
-        assert_eq!(unsafe { ours.as_ref() }[9].load(Ordering::Relaxed), 0);
+        assert_eq!(unsafe { region.as_ref() }[9].load(Ordering::Relaxed), 0);
         assert!(guarded.is_lost() && again.is_lost() && any_lost());
         // Another user of the mapping still exists.
         drop(guarded);
-        assert!(matches!(read_in_child(ours), WaitStatus::Exited(_, 0)));
+        assert!(matches!(read_in_child(region), WaitStatus::Exited(_, 0)));
     }
 
     #[test]

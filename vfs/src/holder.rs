@@ -39,7 +39,7 @@ pub enum HoldError {
     Locked {
         /// The database file.
         path: PathBuf,
-        /// Which lock.
+        /// The lock's name.
         lock: &'static str,
     },
     /// A system call failed.
@@ -60,8 +60,8 @@ pub enum HoldError {
 
 /// The byte of `-shm` that is locked by every process that maps the wal-index (SQLite's `UNIX_SHM_DMS`).
 const DEAD_MAN_SWITCH: i64 = 128;
-/// Where readers lock the database file (SQLite's `SHARED_FIRST` and `SHARED_SIZE`).
-const SHARED: (i64, i64) = (0x4000_0002, 510);
+/// The byte range of the database file that readers lock (SQLite's `SHARED_FIRST` and `SHARED_SIZE`).
+const SHARED_RANGE: (i64, i64) = (0x4000_0002, 510);
 
 /// Whether another process holds a lock on a byte range.
 fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<bool> {
@@ -77,16 +77,17 @@ fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<
     Ok(region.l_type != libc::F_UNLCK as libc::c_short)
 }
 
-/// Whether other processes have a database file open, and whether they have its wal-index mapped. Except briefly,
-/// SQLite has both or neither. This process must have neither open, as it would lose its locks.
+/// Whether other processes have a database file open, and whether they have its wal-index mapped. Except for short
+/// intervals, a SQLite connection has both or neither. This process must have neither file open, as the check would
+/// drop its locks.
 pub fn used_by_others(database: &Path) -> std::io::Result<(bool, bool)> {
     let open = |path: &Path| std::fs::OpenOptions::new().read(true).write(true).open(path);
-    let of = |path: &Path, bytes| match open(path) {
+    let is_in_use = |path: &Path, bytes| match open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
         file => is_locked(&file?, bytes),
     };
     let index = PathBuf::from(format!("{}-shm", database.display()));
-    Ok((of(database, SHARED)?, of(&index, (DEAD_MAN_SWITCH, 1))?))
+    Ok((is_in_use(database, SHARED_RANGE)?, is_in_use(&index, (DEAD_MAN_SWITCH, 1))?))
 }
 
 /// A wal-index lock, by SQLite's number.
@@ -148,9 +149,8 @@ struct Mapped {
 // SAFETY: a mapped region is shared memory made of atomics, usable from every thread.
 unsafe impl Send for Mapped {}
 
-// SAFETY: the unix VFS guards what file objects of one process share with its own mutexes, and the methods
-// used through `&Holder` (xRead by pread, xShmMap under `regions`, xShmLock) touch no other state of the
-// object that isn't guarded by it.
+// SAFETY: the unix VFS guards what file objects of one process share with its own mutexes, and the methods used through
+// `&Holder` (xRead by pread, xShmMap under `regions`, xShmLock) touch no unguarded state of the object.
 unsafe impl Sync for Holder {}
 
 impl std::fmt::Debug for Holder {
@@ -262,8 +262,8 @@ impl Holder {
         self.file.shm_lock(offset, n, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE);
     }
 
-    /// Keeps new readers out (they get SQLITE_BUSY) until [`Holder::admit_readers`]. `Ok(false)` if there is
-    /// a reader already.
+    /// Keeps new readers out (they get SQLITE_BUSY) until [`Holder::admit_readers`]. Returns `Ok(false)` if there is a
+    /// reader already.
     pub fn exclude_readers(&self) -> Result<bool, HoldError> {
         match self.file.lock(SQLITE_LOCK_EXCLUSIVE) {
             SQLITE_OK => Ok(true),
@@ -277,8 +277,8 @@ impl Holder {
         self.file.unlock(SQLITE_LOCK_SHARED);
     }
 
-    /// Makes the drop delete the wal-index too. No other process may be using it, which [`Holder::exclude_readers`]
-    /// ensures.
+    /// Makes dropping the holder delete the wal-index. No other process may be using the index, which
+    /// [`Holder::exclude_readers`] ensures.
     pub fn remove_index(&mut self) {
         self.removes_index = true;
     }

@@ -121,19 +121,19 @@ unsafe fn database_class(jvmti: JvmtiEnv, method: jmethodID) -> Option<jclass> {
     let (mut name, mut signature, mut class) = (null_mut(), null_mut(), null_mut());
     // SAFETY: the functions have these numbers and types. The agent owns the returned strings, and deallocates them.
     unsafe {
-        let is = |text: *mut c_char, expected: &CStr| {
+        let take_and_compare = |text: *mut c_char, expected: &CStr| {
             let is_equal = !text.is_null() && CStr::from_ptr(text) == expected;
             function::<Deallocate>(jvmti, 47)(jvmti, text);
             is_equal
         };
         function::<MethodName>(jvmti, 64)(jvmti, method, &raw mut name, null_mut(), null_mut());
-        if !is(name, OPEN_METHOD)
+        if !take_and_compare(name, OPEN_METHOD)
             || function::<MethodClass>(jvmti, 65)(jvmti, method, &raw mut class) != JNI_OK
         {
             return None;
         }
         function::<ClassSignature>(jvmti, 48)(jvmti, class, &raw mut signature, null_mut());
-        is(signature, DATABASE_CLASS).then_some(class)
+        take_and_compare(signature, DATABASE_CLASS).then_some(class)
     }
 }
 

@@ -59,23 +59,23 @@ struct Module {
 /// Looks up a function or variable in this process.
 ///
 /// # Safety
-/// `T` must be its type, a pointer.
+/// `T` must be the symbol's type, a pointer.
 unsafe fn symbol<T: Copy>(name: &CStr) -> Option<T> {
     const { assert!(size_of::<T>() == size_of::<*const c_void>()) };
     // SAFETY: the name is a C string; the caller vouches for the type.
     unsafe {
-        let found = dlsym(RTLD_DEFAULT, name.as_ptr());
-        (!found.is_null()).then(|| transmute_copy(&found))
+        let address = dlsym(RTLD_DEFAULT, name.as_ptr());
+        (!address.is_null()).then(|| transmute_copy(&address))
     }
 }
 
-/// A module that PHP has loaded already.
+/// Looks up a module that PHP has loaded already.
 fn module(name: &CStr) -> Option<&'static Module> {
     type Find = unsafe extern "C" fn(*const c_void, *const c_char, usize) -> *const *const Module;
     // SAFETY: PHP has exported these since 7.0. Each table value starts with a pointer to a module that is never freed.
     unsafe {
-        let (find, all) = (symbol::<Find>(c"zend_hash_str_find")?, symbol(c"module_registry")?);
-        find(all, name.as_ptr(), name.count_bytes()).as_ref()?.as_ref()
+        let (find, registry) = (symbol::<Find>(c"zend_hash_str_find")?, symbol(c"module_registry")?);
+        find(registry, name.as_ptr(), name.count_bytes()).as_ref()?.as_ref()
     }
 }
 
@@ -83,7 +83,7 @@ fn module(name: &CStr) -> Option<&'static Module> {
 #[unsafe(no_mangle)]
 pub extern "C" fn get_module() -> *const c_void {
     let core = module(c"core");
-    let is_known = core.is_some_and(|core| usize::from(core.size) == size_of::<Module>());
+    let is_layout_known = core.is_some_and(|core| usize::from(core.size) == size_of::<Module>());
     // PHP keeps this struct and modifies it. If the core's fields can't be found, PHP reports a version mismatch.
     let entry = Module {
         size: size_of::<Module>() as u16,
@@ -94,7 +94,7 @@ pub extern "C" fn get_module() -> *const c_void {
         dependencies: null(),
         name: c"quire".as_ptr(),
         functions: null(),
-        start: is_known.then_some(start),
+        start: is_layout_known.then_some(start),
         hooks: [null(); 4],
         version: VERSION.as_ptr(),
         globals: [null(); 4],
@@ -103,7 +103,7 @@ pub extern "C" fn get_module() -> *const c_void {
         kind: 0,
         handle: null(),
         number: 0,
-        build: core.filter(|_| is_known).map_or(c"".as_ptr(), |core| core.build),
+        build: core.filter(|_| is_layout_known).map_or(c"".as_ptr(), |core| core.build),
     };
     Box::into_raw(Box::new(entry)).cast()
 }

@@ -25,7 +25,7 @@ pub struct ClientArgs {
 }
 
 impl ClientArgs {
-    /// Whether a node was named.
+    /// Whether the user gave a node address other than the default.
     pub(crate) fn names_node(&self) -> bool {
         self.http_addr != DEFAULT
     }
@@ -34,12 +34,12 @@ impl ClientArgs {
 /// Flags of `quire shell`.
 #[derive(Clone, Debug, Args)]
 pub struct ShellArgs {
-    /// HTTP address of a node, or of several, separated by commas; https://HOST:PORT if they use HTTPS. A
-    /// word that is not a known host names a database.
+    /// HTTP address of a node, or of several, separated by commas; https://HOST:PORT if they use HTTPS. A word that is
+    /// not a known host is taken as a database name.
     #[arg(value_name = "ADDRESS")]
     pub address: Option<String>,
-    /// Run these statements or dot commands, and end. Without ADDRESS, the first one must contain a space or
-    /// begin with a dot.
+    /// Run these statements or dot commands, and exit. Without ADDRESS, the first one must contain a space or begin
+    /// with a dot.
     #[arg(value_name = "SQL")]
     pub sql: Vec<String>,
     /// The same as ADDRESS.
@@ -48,8 +48,7 @@ pub struct ShellArgs {
     /// The database [default: the only one, or else main].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
-    /// The user, if the node has users. Without a password, the shell takes that of QUIRE_PASSWORD, or asks
-    /// for it.
+    /// The user, if the node has users. Without a password, the shell reads QUIRE_PASSWORD, or prompts for one.
     #[arg(long, env = "QUIRE_USER", value_name = "NAME[:PASSWORD]", hide_env_values = true)]
     pub user: Option<String>,
     /// The CA certificate for the node's HTTPS, in PEM.
@@ -59,10 +58,10 @@ pub struct ShellArgs {
     /// [default: table at a terminal, else list].
     #[arg(long, value_name = "MODE")]
     pub mode: Option<String>,
-    /// As --mode csv.
+    /// The same as --mode csv.
     #[arg(long, conflicts_with_all = ["mode", "json"])]
     pub csv: bool,
-    /// As --mode json.
+    /// The same as --mode json.
     #[arg(long, conflicts_with = "mode")]
     pub json: bool,
     /// Print headings, also in modes that have none by default.
@@ -77,7 +76,7 @@ pub struct ShellArgs {
     /// Read the database as it was at this time. The cluster needs an archive.
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub at: Option<String>,
-    /// End at the first error.
+    /// Exit at the first error.
     #[arg(long)]
     pub bail: bool,
 }
@@ -113,11 +112,11 @@ pub struct TxArgs {
     /// The transaction's id, as in the app's log line.
     #[arg(value_name = "ID")]
     pub id: String,
-    /// Its database, if known.
+    /// The transaction's database, if known.
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
-    /// The log index that it was based on, as in the app's log line. With it, the node can check that it
-    /// remembers all transactions since.
+    /// The transaction's base index, as in the app's log line. It lets the node check that it remembers all
+    /// transactions after that index.
     #[arg(long, value_name = "N")]
     pub base: Option<u64>,
     #[command(flatten)]
@@ -138,14 +137,14 @@ pub enum ConfigAction {
     Set {
         /// The setting, named like its flag of `quire node`.
         key: String,
-        /// Its value.
+        /// The new value.
         value: String,
         #[command(flatten)]
         confirm: ConfirmArgs,
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Return a setting to its default on all nodes, regardless of their flags.
+    /// Reset a setting to its default on all nodes, regardless of their flags.
     Unset {
         /// The setting.
         key: String,
@@ -169,7 +168,7 @@ pub struct VerifyArgs {
     /// archive's credentials.
     #[arg(long)]
     pub archive: bool,
-    /// Seconds to wait for a quorum, and then as long for the nodes.
+    /// Seconds to wait for a quorum, and then again for the nodes' results.
     #[arg(long, default_value_t = 30, value_name = "S")]
     pub timeout: u64,
 }

@@ -20,7 +20,7 @@ impl DatabaseArgs {
     }
 }
 
-/// The database of `db create` and `db drop`, which have no default.
+/// The database argument of `db create` and `db drop`, which have no default.
 #[derive(Clone, Debug, Args)]
 #[group(required = true, multiple = false)]
 pub struct RequiredDatabaseArgs {

@@ -20,9 +20,9 @@ pub enum Db {
     },
     /// Drop a database on all nodes.
     #[command(
-        long_about = "Drop a database on all nodes, with all that it has. Apps that have it open are refused when they \
-        write, and can read their last state until they close it. One of the same name that is created later is another \
-        database."
+        long_about = "Drop a database on all nodes, with all its content. Apps that have it open get an error when \
+        they write, and can read their last state until they close it. A database created later under the same name \
+        is a different database."
     )]
     Drop {
         #[command(flatten)]
@@ -44,12 +44,12 @@ pub enum Db {
     #[command(
         long_about = "Make a database of a SQLite file, in whatever journal mode (its WAL, beside it, is read, too) \
         and with whatever page size, or of an SQL script. A file that other processes write meanwhile is read as of \
-        one point in time; one in WAL mode is copied to the temporary directory for that. Into a database that exists, the pages \
-        are converted to its page size.\n\n\
+        one point in time; one in WAL mode is copied to the temporary directory for that. If the database exists, \
+        the pages are converted to its page size.\n\n\
         Or put the rows of a text file, such as CSV, into a table. Separator, headings, encoding and types are detected. \
-        A table that exists gets them in the columns that the headings name.\n\n\
-        The file may have any size and be compressed by gzip. All of it becomes one transaction: apps see one switch, and \
-        if anything fails nothing is changed."
+        In an existing table, the headings select the columns.\n\n\
+        The file may have any size and be compressed by gzip. All of it becomes one transaction: apps see one \
+        atomic change, and if anything fails nothing is changed."
     )]
     Import(ImportArgs),
     /// The former spelling of quire backup.
@@ -57,8 +57,9 @@ pub enum Db {
     Export(BackupArgs),
     /// Show the rows that differ between two points in time.
     #[command(
-        long_about = "Show the rows that differ between two points in time: - marks those that only the first state has, \
-        and + those of the second. The exit status is 1 if there are any. The cluster needs an archive.",
+        long_about = "Show the rows that differ between two points in time: - marks the rows that only the first \
+        state has, and + the rows that only the second has. The exit status is 1 if there are any. \
+        The cluster needs an archive.",
         after_help = with_times("Example:\n  quire db diff --from -10m --table orders")
     )]
     Diff(DiffArgs),
@@ -94,7 +95,7 @@ pub struct ForkArgs {
 }
 
 impl ForkArgs {
-    /// The source, if it is named, and the new database.
+    /// The names of the source database, if given, and of the new database.
     pub(crate) fn names(&self) -> (Option<&str>, &str) {
         match &self.second {
             Some(new) => (Some(&self.first), new),
@@ -134,7 +135,7 @@ pub struct DiffArgs {
     /// The first point in time.
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub from: String,
-    /// The second one.
+    /// The second point in time.
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, default_value = "now")]
     pub to: String,
     /// Only this table; may be repeated.
@@ -190,7 +191,7 @@ pub struct ChangesArgs {
 }
 
 impl ChangesArgs {
-    /// Whether new changes are wanted, too.
+    /// Whether the command continues with new changes as they happen.
     pub(crate) fn is_live(&self) -> bool {
         self.follow || self.snapshot
     }
@@ -204,7 +205,7 @@ pub struct ImportArgs {
     /// The database, created if it doesn't exist [default: the only one, or else main].
     #[arg(long, value_name = "NAME")]
     pub db: Option<String>,
-    /// Overwrite the database's content; with a file of rows, the table's rows.
+    /// Overwrite the database's content; when importing into a table, the table's rows.
     #[arg(long, alias = "replace")]
     pub force: bool,
     #[command(flatten)]
@@ -231,7 +232,7 @@ pub struct ImportArgs {
     /// Numbers have commas between thousands, such as 1,234.50 [default: detected].
     #[arg(long, conflicts_with = "decimal_comma", help_heading = "Rows of a text file")]
     pub thousands_comma: bool,
-    /// The encoding, such as windows-1252 [default: UTF-8, or UTF-16]; also of a script.
+    /// The encoding, such as windows-1252 [default: UTF-8, or UTF-16]. Also applies to an SQL script.
     #[arg(long, value_name = "NAME", help_heading = "Rows of a text file")]
     pub encoding: Option<String>,
     #[command(flatten)]
@@ -262,7 +263,7 @@ pub struct BackupArgs {
     /// Save the state at this time, from the archive [default: now].
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     pub at: Option<String>,
-    /// Compress by gzip.
+    /// Compress with gzip.
     #[arg(long)]
     pub compress: bool,
     /// Save this node's own state, even without a leader.
@@ -310,7 +311,7 @@ pub struct RestoreArgs {
     /// Restore from this archive: /DIR, or a URL such as s3://BUCKET/PREFIX.
     #[arg(long, alias = "from", env = "QUIRE_ARCHIVE", value_name = "URL", help_heading = "From an archive")]
     pub archive: Option<String>,
-    /// Whether only the environment names the archive.
+    /// Whether the archive's URL came from the environment rather than a flag.
     #[arg(skip)]
     pub is_archive_from_env: bool,
     /// Restore the state at this time [default: the newest].
@@ -358,7 +359,7 @@ pub enum Inspect {
         #[arg(long)]
         json: bool,
     },
-    /// A database's side file, in which the node keeps what it knows about the database.
+    /// A database's side file, in which the node keeps the database's replication state.
     Db {
         /// The database file, such as `DIR/db/main.db`.
         file: PathBuf,

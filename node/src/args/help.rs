@@ -29,12 +29,12 @@ const TIMES: &str = "TIME is one of:
   '2026-05-01 10:20 +02'                 with a zone; a date without one is UTC
   4711                                   the index of a commit";
 
-/// A command's examples, followed by the forms of a time.
+/// A command's examples, followed by the accepted time formats.
 pub(super) fn with_times(examples: &str) -> String {
     format!("{examples}\n\n{TIMES}")
 }
 
-/// Replaces clap's flat list of commands by one that is grouped by task.
+/// Replaces clap's flat list of commands with a list grouped by task.
 pub(super) fn with_overview(root: Command) -> Command {
     let mut overview = String::new();
     for (task, paths) in TASKS {

@@ -14,7 +14,7 @@ const SINGLE: &str = "On one node at a time";
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("databases").args(["db", "dir"]).multiple(true))]
 pub struct RunArgs {
-    /// The app's database: import it, and link its path to the replicated one. May be given several times.
+    /// The app's database: import it, and link its path to the replicated database. May be given several times.
     #[arg(long, value_name = "FILE")]
     pub db: Vec<PathBuf>,
     /// Replicate every SQLite database below this directory, including those that the app creates later.
@@ -55,13 +55,13 @@ pub struct RunArgs {
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     #[arg(conflicts_with = "undo", help_heading = SINGLE)]
     pub single: Option<String>,
-    /// Run this command before the app starts here.
+    /// Run this command before the app starts on this node.
     #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
     pub on_active: Option<String>,
-    /// Run this command after the app has ended here.
+    /// Run this command after the app has exited on this node.
     #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
     pub on_standby: Option<String>,
-    /// Listen for HTTP here, on every node, and forward it to the app, wherever it runs.
+    /// Listen for HTTP at this address, on every node, and forward requests to the app, wherever it runs.
     #[arg(long, value_name = "ADDR", value_parser = quire_node_engine::config::args::listening, help_heading = SINGLE)]
     #[arg(requires_all = ["single", "app_addr"])]
     pub listen: Option<SocketAddr>,
@@ -71,13 +71,13 @@ pub struct RunArgs {
     /// How the app learns the addresses of the clients of --listen.
     #[arg(long, value_enum, default_value_t, value_name = "MODE", requires = "listen", help_heading = SINGLE)]
     pub client_address: ClientAddress,
-    /// The loadable extension [default: the one inside this program].
+    /// The loadable extension [default: the extension embedded in this program].
     #[arg(long, env = "QUIRE_EXTENSION", value_name = "FILE")]
     pub extension: Option<PathBuf>,
     /// The app and its arguments.
     #[arg(last = true, required_unless_present = "undo", value_name = "APP")]
     pub app: Vec<OsString>,
-    #[command(flatten, next_help_heading = "Flags of the node, as of quire node")]
+    #[command(flatten, next_help_heading = "Flags of the node, as for quire node")]
     pub node: NodeArgs,
     #[arg(skip)]
     pub raw: RawNodeArgs,
@@ -95,9 +95,9 @@ pub struct RawNodeArgs {
 impl RawNodeArgs {
     pub(super) fn new(matches: &ArgMatches) -> RawNodeArgs {
         let node = NodeArgs::augment_args(Command::new("node"));
-        let is_typed =
+        let is_on_command_line =
             |arg: &&Arg| matches.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
-        let flags = node.get_arguments().filter(is_typed).filter_map(Arg::get_long);
+        let flags = node.get_arguments().filter(is_on_command_line).filter_map(Arg::get_long);
         let flags = flags.filter(|flag| !["data-dir", "config"].contains(flag));
         let variable = |arg: &Arg| {
             let values: Vec<&OsStr> = matches.get_raw(arg.get_id().as_str())?.collect();
@@ -142,13 +142,13 @@ pub struct InviteArgs {
 /// Flags of `quire extension`.
 #[derive(Clone, Debug, Args)]
 pub struct ExtensionArgs {
-    /// Unpack it, unless that was done before, and print its path. Each version of Quire has its own path.
+    /// Unpack the extension if necessary, and print its path. Each version of Quire has its own path.
     #[arg(long, required_unless_present = "install", conflicts_with = "install")]
     pub print_path: bool,
-    /// Unpack it there [default: ~/.cache/quire].
+    /// Unpack the extension into this directory [default: ~/.cache/quire].
     #[arg(long, value_name = "DIR", conflicts_with = "install")]
     pub dir: Option<PathBuf>,
-    /// Write it to this directory as libquire_vfs.so, replacing an earlier one, and print its path.
+    /// Write the extension to this directory as libquire_vfs.so, replacing an existing file, and print its path.
     #[arg(long, value_name = "DIR")]
     pub install: Option<PathBuf>,
     /// The C library of the apps [default: that of this machine's shell].
@@ -156,7 +156,7 @@ pub struct ExtensionArgs {
     pub libc: Option<Libc>,
 }
 
-/// A C library. A program loads only extensions that are built for its own.
+/// A C library. An extension must be built for the same C library as the program that loads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Libc {
     /// glibc, as on Debian, Ubuntu and Fedora.

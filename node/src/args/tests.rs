@@ -31,7 +31,7 @@ fn all_commands_share_one_grammar() {
             let former = ["database", "tables", "since", "until", "replace", "overwrite", "fmt", "preview"];
             assert!(!former.contains(&flag) && value != "MOMENT", "{context}");
             match (path, flag) {
-                // The app's own file, and the node that is to lead.
+                // Exceptions: `run --db` takes the app's file, and `leader --to` takes a node.
                 ("run", "db") | ("leader", "to") => {}
                 (_, "db") => {
                     assert_eq!((value, arg.get_default_values().len()), ("NAME", 0), "{context}");

@@ -1,6 +1,5 @@
-//! A stock SQLite app in a process of its own: the machine's `sqlite3` or `python3` if they can load
-//! extensions, else this program with its own SQLite (`quire host`). It uses Quire only through the extension
-//! and the connection string.
+//! A stock SQLite app in a separate process: the machine's `sqlite3` or `python3` if they can load extensions, else
+//! this program with its own SQLite (`quire host`). It uses Quire only through the extension and the connection string.
 
 use anyhow::{Context as _, bail};
 use std::io::{BufRead, BufReader, Write};
@@ -13,7 +12,7 @@ use std::time::Duration;
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(40);
 const END_MARKER: &str = "quire-end-of-output";
 
-/// Executes the lines of its input, as `sqlite3` does.
+/// A Python script that executes the lines of its input, as `sqlite3` does.
 const PYTHON: &str = r#"
 import sqlite3, sys
 loader = sqlite3.connect(":memory:")
@@ -80,7 +79,7 @@ impl StockApp {
 
     fn send(&mut self, line: &str) -> anyhow::Result<()> {
         let input = self.input.as_mut().context("the app has ended")?;
-        writeln!(input, "{line}").and_then(|()| input.flush()).context("the app does not read any more")
+        writeln!(input, "{line}").and_then(|()| input.flush()).context("the app no longer reads its input")
     }
 
     pub fn execute(&mut self, sql: &str) -> anyhow::Result<Vec<String>> {

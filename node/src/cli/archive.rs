@@ -22,9 +22,9 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use url::Url;
 
-/// The longest delay of an archive while a node is running, in milliseconds.
+/// The maximum lag of an archive while a node is running, in milliseconds.
 const MAX_ARCHIVE_LAG_MS: u64 = 3_700_000;
-/// How often the archive is checked for a recent point in time.
+/// How often a restore polls the archive while the requested point in time is not archived yet.
 const ARCHIVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 struct RestoreBar<'a>(&'a ProgressBar);
@@ -48,7 +48,7 @@ pub(super) struct ArchiveSource {
 
 pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode> {
     let url = &archive_url(url);
-    // A restore to a file continues where it was interrupted; one into a cluster doesn't.
+    // An interrupted restore to a file can resume, so its partial file is kept. A restore into a cluster can't.
     let cleanup = if args.into { CleanupGuard::watch()? } else { CleanupGuard::default() };
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let archive = Archive::open(url, false)?;
@@ -63,8 +63,8 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         return source.print_states(&all()?, args.client.json);
     }
     if args.client.names_node() || args.into {
-        let any = args.db.clone().or(all()?.into_iter().next());
-        request_upload(&args.client, url, any.as_deref().unwrap_or(database::MAIN), point);
+        let any_database = args.db.clone().or(all()?.into_iter().next());
+        request_upload(&args.client, url, any_database.as_deref().unwrap_or(database::MAIN), point);
     }
     let databases = match args.all {
         Some(_) => source.existing(all()?)?,
@@ -107,15 +107,15 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
         println!("{}", json!({ "restored": done }));
         return check_all_restored(&failed);
     }
-    for one in &done {
-        let (name, file, time) = (text(&one["database"]), text(&one["file"]), text(&one["time"]));
-        let (bytes, index) = (&one["bytes"], &one["index"]);
+    for entry in &done {
+        let (name, file, time) = (text(&entry["database"]), text(&entry["file"]), text(&entry["time"]));
+        let (bytes, index) = (&entry["bytes"], &entry["index"]);
         println!("{name}: {bytes} bytes in {file}, as of entry {index} ({time}), checksum verified");
     }
     check_all_restored(&failed)
 }
 
-/// Restores each of these databases as of its last entry, and returns a message for each checksum mismatch or
+/// Restores each database in `states` as of its last entry, and returns a message for each checksum mismatch or
 /// failure.
 pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow::Result<Vec<String>> {
     let status = || Client::with(flags)?.get("/status?key=store.archive");
@@ -130,9 +130,9 @@ pub(super) fn verify(flags: &ClientArgs, states: &[(&str, u64, &str)]) -> anyhow
         source.point = PointInTime::Entry(last);
         match source.restore_one(name, &directory.path().join("restored.db")) {
             Ok(restored) if restored.checksum.to_string() == checksum => {}
-            Ok(Restored { checksum: found, .. }) => {
+            Ok(Restored { checksum: actual, .. }) => {
                 problems.push(format!(
-                    "{name} in the archive: its checksum at entry {last} is {found}, not {checksum}"
+                    "{name} in the archive: its checksum at entry {last} is {actual}, not {checksum}"
                 ));
             }
             Err(why) => problems.push(format!("{name} in the archive: {why:#}")),
@@ -148,7 +148,7 @@ fn check_outside(file: &Path, url: &str) -> anyhow::Result<()> {
     let root = Url::parse(url).ok().filter(|url| url.scheme() == "file");
     let root = root.and_then(|url| url.to_file_path().ok()?.canonicalize().ok());
     let is_inside = root.zip(file.canonicalize().ok()).is_some_and(|(root, file)| {
-        // A database that an earlier restore wrote there is not part of the archive.
+        // A database that an earlier restore wrote to the archive's directory is not part of the archive.
         file.starts_with(root) && file.extension().is_none_or(|extension| extension != "db")
     });
     ensure!(!is_inside, "{} is in the archive that is being read; name another file", file.display());
@@ -157,20 +157,20 @@ fn check_outside(file: &Path, url: &str) -> anyhow::Result<()> {
 
 fn target(file: &Path, may_replace: bool) -> anyhow::Result<PathBuf> {
     let target = BackupTarget::new(file, may_replace).map_err(|why| match replicated(file) {
-        Some(found) => {
-            anyhow!("{why}. To restore the database itself, give --into --db {found} instead of the file")
+        Some(name) => {
+            anyhow!("{why}. To restore the database itself, give --into --db {name} instead of the file")
         }
         None => why,
     })?;
     match target {
         BackupTarget::File(path) => Ok(path),
         BackupTarget::Stream(_) => {
-            bail!("{}: pages are restored in any order, which takes a file", file.display())
+            bail!("{}: pages are restored out of order, so the output must be a regular file", file.display())
         }
     }
 }
 
-/// Restores each database independently. Returns the results, and the names of those that failed.
+/// Restores each database independently. Returns the results, and the names of the databases that failed.
 pub(super) fn restore_each(
     names: &[String],
     mut restore: impl FnMut(&str) -> anyhow::Result<Option<Value>>,
@@ -195,8 +195,8 @@ pub(super) fn check_all_restored(failed: &[&str]) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Makes the cluster upload new transactions now if the archive is its own, since it may otherwise upload only
-/// once an hour. Does nothing without a cluster.
+/// Makes the cluster upload new transactions now if `url` is its archive, since it may otherwise upload only once an
+/// hour. Does nothing if no node is reachable.
 fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTime) {
     let is_recent = match point {
         PointInTime::Newest => true,
@@ -204,8 +204,9 @@ fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTi
         PointInTime::Entry(_) | PointInTime::Ago(_) => false,
     };
     let Ok(client) = Client::with(node) else { return };
-    let is_its_own = || client.get("/status?key=store.archive").is_ok_and(|archive| archive["url"] == *url);
-    if !is_recent || !is_its_own() {
+    let is_cluster_archive =
+        || client.get("/status?key=store.archive").is_ok_and(|archive| archive["url"] == *url);
+    if !is_recent || !is_cluster_archive() {
         return;
     }
     // A point-in-time read waits until all earlier commits are archived.
@@ -215,7 +216,7 @@ fn request_upload(node: &ClientArgs, url: &str, database: &str, point: PointInTi
 }
 
 impl ArchiveSource {
-    /// The database that is named, or the default among those that the archive has.
+    /// The given database, or else the default among the archive's databases.
     fn choose(&self, given: Option<&str>, mut all: Vec<String>) -> anyhow::Result<String> {
         if let Some(name) = given {
             quire_node_util::name::check(name)?;
@@ -235,15 +236,15 @@ impl ArchiveSource {
 
     /// The databases that existed at the point in time.
     fn existing(&self, all: Vec<String>) -> anyhow::Result<Vec<String>> {
-        let mut found = Vec::new();
+        let mut existing = Vec::new();
         for name in all {
             match self.runtime.block_on(existed(&self.archive.of(&name), self.point))? {
-                true => found.push(name),
+                true => existing.push(name),
                 false if self.point == PointInTime::Newest => eprintln!("Skipped {name}: it was dropped."),
                 false => eprintln!("Skipped {name}: it did not exist at {}.", self.point),
             }
         }
-        Ok(found)
+        Ok(existing)
     }
 
     pub(super) fn restore_one(&self, name: &str, file: &Path) -> anyhow::Result<Restored> {
@@ -252,7 +253,7 @@ impl ArchiveSource {
         let began = Instant::now();
         let restored = loop {
             match runtime.block_on(restore_to(&archive.of(name), *point, file, &RestoreBar(&bar))) {
-                // A running node regularly updates the archive's record.
+                // A running node updates the archive regularly, so wait and retry.
                 Err(ArchiveError::NotYetArchived(why))
                     if runtime
                         .block_on(wait_timeout(archive, *point))?
@@ -267,10 +268,10 @@ impl ArchiveSource {
         bar.finish_and_clear();
         if let Err(ArchiveError::Empty(_)) = restored
             && let Ok(all) = runtime.block_on(archive.expected())
-            && !all.iter().any(|known| known == name)
+            && !all.iter().any(|archived| archived == name)
         {
-            let has = if all.is_empty() { "none".into() } else { database::listed(&all) };
-            bail!("no database \"{name}\" in the archive. It has: {has}.");
+            let available = if all.is_empty() { "none".into() } else { database::listed(&all) };
+            bail!("no database \"{name}\" in the archive. It has: {available}.");
         }
         Ok(restored?)
     }
@@ -278,16 +279,16 @@ impl ArchiveSource {
     fn print_states(&self, databases: &[String], as_json: bool) -> anyhow::Result<ExitCode> {
         let mut all: Vec<Value> = Vec::new();
         for name in databases {
-            let Some(found) = self.runtime.block_on(summary(&self.archive.of(name)))? else { continue };
+            let Some(archived) = self.runtime.block_on(summary(&self.archive.of(name)))? else { continue };
             let state = |(index, time): ArchivedState| json!({ "index": index, "time": rfc3339(time) });
             let gap = |&(after, before): &(ArchivedState, Option<ArchivedState>)| json!({ "after": state(after), "before": before.map(state) });
             all.push(json!({
                 "database": name,
-                "oldest": state(found.oldest),
-                "newest": state(found.newest),
-                "gaps": found.gaps.iter().map(gap).collect::<Vec<_>>(),
-                "bytes": found.bytes,
-                "files": found.files,
+                "oldest": state(archived.oldest),
+                "newest": state(archived.newest),
+                "gaps": archived.gaps.iter().map(gap).collect::<Vec<_>>(),
+                "bytes": archived.bytes,
+                "files": archived.files,
             }));
         }
         if as_json {
@@ -297,17 +298,17 @@ impl ArchiveSource {
         if all.is_empty() {
             println!("this archive has no database");
         }
-        for one in &all {
+        for entry in &all {
             let state = |state: &Value| format!("entry {} ({})", state["index"], text(&state["time"]));
-            let name = text(&one["database"]);
+            let name = text(&entry["database"]);
             println!(
                 "{name}: {} to {}, {} bytes in {} files",
-                state(&one["oldest"]),
-                state(&one["newest"]),
-                one["bytes"],
-                one["files"]
+                state(&entry["oldest"]),
+                state(&entry["newest"]),
+                entry["bytes"],
+                entry["files"]
             );
-            for gap in list(&one["gaps"]) {
+            for gap in list(&entry["gaps"]) {
                 let before = match &gap["before"] {
                     Value::Null => String::new(),
                     before => format!(" and before {}", state(before)),

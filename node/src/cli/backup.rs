@@ -32,7 +32,7 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
         (Some(file), None) => vec![(choose(&client, args.db.as_deref())?, file.clone())],
         (_, Some(dir)) => {
             let names = database::names(&databases(&client)?);
-            // The names become local paths, so they are checked whatever the node sent.
+            // The names come from the node and become local paths, so validate them.
             names.iter().try_for_each(|name| quire_node_util::name::check(name))?;
             std::fs::create_dir_all(dir).with_context(|| dir.display().to_string())?;
             names.into_iter().map(|name| (name.clone(), dir.join(file_name(args, &name)))).collect()
@@ -63,7 +63,8 @@ pub fn run(args: &BackupArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Chooses the database. Reads of earlier versions created an empty `main`, which is rarely the one to save.
+/// Chooses the database. Warns if the default is an empty `main`: in earlier versions, a read could create it, and it
+/// is rarely the database that the user means.
 fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
     let name = database::choose(client, given)?;
     if given.is_none() {
@@ -115,11 +116,11 @@ impl BackupTarget {
         if file == Path::new("-") {
             return Ok(BackupTarget::Stream(stdout));
         }
-        if let Ok(found) = file.metadata() {
-            let kind = found.file_type();
+        if let Ok(metadata) = file.metadata() {
+            let kind = metadata.file_type();
             ensure!(!kind.is_dir(), "{shown} is a directory; name a file in it");
             let out = stdout.metadata()?;
-            if (out.dev(), out.ino()) == (found.dev(), found.ino()) {
+            if (out.dev(), out.ino()) == (metadata.dev(), metadata.ino()) {
                 return Ok(BackupTarget::Stream(stdout));
             }
             if kind.is_fifo() || kind.is_char_device() {
@@ -135,7 +136,7 @@ impl BackupTarget {
             bail!("{shown}: there is no directory {}", parent.display());
         }
         match follow(file).with_context(|| shown.to_string())? {
-            // For a link, the target is written, and the link stays.
+            // For a symlink, write its target and keep the link.
             AppPath::Ordinary(file) => Ok(BackupTarget::File(file)),
             AppPath::Interrupted { .. } => bail!("{shown} is being imported by quire run; name another file"),
             AppPath::Replicated { database, .. } => bail!(
@@ -179,11 +180,11 @@ fn path(args: &BackupArgs, name: &str, at: Option<&str>) -> String {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Downloaded {
     pub(super) bytes: u64,
-    /// The log entry of the backup, if the node sent it.
+    /// The log index of the backup, if the node sent it.
     index: Option<u64>,
 }
 
-/// Requests a path of `/db/backup`.
+/// Sends the `/db/backup` request in `path`.
 pub(super) fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body>> {
     let response = client.download(path)?;
     if path.contains("&at=") && !response.headers().contains_key("x-quire-at") {
@@ -193,18 +194,19 @@ pub(super) fn fetch(client: &Client, path: &str) -> anyhow::Result<Response<Body
     Ok(response)
 }
 
-/// Downloads a path of `/db/backup` to `target`. Checks the size if the backup is uncompressed (`is_plain`).
+/// Sends the `/db/backup` request in `path`, and writes the backup to `target`. Checks the size if the backup is
+/// uncompressed (`is_uncompressed`).
 pub(super) fn download(
     client: &Client,
     path: &str,
     name: &str,
-    is_plain: bool,
+    is_uncompressed: bool,
     target: &BackupTarget,
 ) -> anyhow::Result<Downloaded> {
     let response = fetch(client, path)?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (size, index) = (number("x-quire-size"), number("x-quire-index"));
-    let expected = size.filter(|_| is_plain);
+    let expected = size.filter(|_| is_uncompressed);
     let bar = progress::bytes(name, expected);
     let mut body = bar.wrap_read(response.into_body().into_reader());
     let written = match target {
@@ -217,7 +219,7 @@ pub(super) fn download(
     Ok(Downloaded { bytes: written?, index })
 }
 
-/// The parameter that names tables, if there are any.
+/// The `tables` query parameter; empty if `names` is empty.
 pub(super) fn tables(names: &[String]) -> String {
     if names.is_empty() {
         return String::new();
@@ -230,7 +232,7 @@ pub(super) fn escape(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-/// Creates or truncates a text file. Refuses a database, and the files of a node's databases.
+/// Creates or truncates a text file. Refuses to overwrite a SQLite database or a file of a replicated database.
 pub(super) fn create(file: &Path) -> anyhow::Result<File> {
     let is_replicated = matches!(follow(file), Ok(AppPath::Replicated { .. } | AppPath::Interrupted { .. }));
     let is_sqlite =

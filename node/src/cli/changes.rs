@@ -40,7 +40,7 @@ pub(super) fn run(args: &ChangesArgs) -> anyhow::Result<ExitCode> {
         Some(_) if args.is_live() => {
             bail!("--follow and --snapshot have no end time: leave out --to, or give it a URL")
         }
-        _ if args.secret_file.is_some() => bail!("--secret-file signs what is sent: give its URL with --to"),
+        _ if args.secret_file.is_some() => bail!("--secret-file needs a webhook: give its URL with --to"),
         _ if args.webhook_name.is_some() => bail!("--name names a webhook: give its URL with --to"),
         None if args.is_live() => follow(args)?,
         to => print(args, to.unwrap_or("now"))?,
@@ -60,8 +60,8 @@ fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
     let mut lines = Lines::new(nodes::check_exact(&client, response, args.exact)?.into_body().into_reader());
     let mut out = io::stdout().lock();
     loop {
-        let cut_off = || format!("{} did not send all changes", client.address());
-        let (head, line) = lines.next().with_context(cut_off)?.with_context(cut_off)?;
+        let incomplete = || format!("{} did not send all changes", client.address());
+        let (head, line) = lines.next().with_context(incomplete)?.with_context(incomplete)?;
         if let Some(why) = head.error {
             bail!("{}: {why}", client.address());
         }
@@ -82,10 +82,13 @@ fn follow(args: &ChangesArgs) -> anyhow::Result<()> {
     live.follow(take)
 }
 
-/// Sends changes to a webhook, from its last position.
+/// Sends changes to a webhook, starting at its stored position.
 fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     if args.name == position::DATABASE {
-        bail!("{} has the positions of webhooks: each of its changes would make another", args.name);
+        bail!(
+            "{} has the positions of webhooks: sending each of its changes would cause another change",
+            args.name
+        );
     }
     let mut live = live(args)?;
     let mut position = Position::find(live.nodes.clone(), args, &url)?;
@@ -102,9 +105,9 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     let starts_over = position.at.is_none() && (args.snapshot || args.from.is_some());
     (live.epoch, live.webhook) = (position.epoch()?.filter(|_| !starts_over), Some(position.clone()));
     // The requested tables may exist only in the changes that are still to be sent.
-    let is_checked = std::mem::replace(&mut live.has_tables, true);
+    let had_tables = std::mem::replace(&mut live.has_tables, true);
     live.now()?;
-    (live.last, live.has_tables) = (position.at, is_checked);
+    (live.last, live.has_tables) = (position.at, had_tables);
     let is_new = position.at.is_none();
     let (sender, lines) = sync_channel(MAX_QUEUED_LINES);
     let args = args.clone();
@@ -116,13 +119,13 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
         live.follow(take)
     });
     webhook.send(&lines, &mut position)?;
-    reader.join().unwrap_or_else(|_| bail!("the changes can't be read any more"))
+    reader.join().unwrap_or_else(|_| bail!("the thread that reads the changes has panicked"))
 }
 
-/// Delivers everything before the live changes: all rows, or changes from the archive.
+/// Delivers what precedes the live changes: all rows, or changes from the archive.
 fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Result<()> {
     if args.snapshot {
-        // Open the feed first, so that it reaches back to the snapshot.
+        // Open the feed first, so that the node retains all changes after the snapshot.
         let now = live.now()?;
         let index = snapshot::read(&mut live.nodes, args, take)?;
         live.last = Some(index.max(now));

@@ -17,11 +17,11 @@ impl CleanupGuard {
         let mut signals = SigSet::empty();
         [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP].into_iter().for_each(|signal| signals.add(signal));
         signals.thread_block()?;
-        let ours = guard.clone();
+        let thread_guard = guard.clone();
         std::thread::Builder::new().name("signals".into()).spawn(move || {
             if let Ok(signal) = signals.wait() {
-                // Hold the lock until the exit, so that no other file is started.
-                let path = lock(&ours.0);
+                // Hold the lock until the exit, so that the command can't start another file.
+                let path = lock(&thread_guard.0);
                 if let Some(path) = &*path {
                     let _ = if path.is_dir() {
                         std::fs::remove_dir_all(path)

@@ -17,7 +17,7 @@ use ureq::{Agent, RequestBuilder, SendBody};
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout of a connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of a change of membership: longer than the node's own.
+/// Timeout of a membership change: longer than the node's own timeout.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Timeout of each read or write while a database is sent.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -38,7 +38,7 @@ pub type Response = ureq::http::Response<ureq::Body>;
 #[error("{message}")]
 pub(super) struct StatusError {
     pub(super) status: u16,
-    /// The response, if it is JSON.
+    /// The response body, if it is JSON.
     pub(super) body: Value,
     message: String,
 }
@@ -169,7 +169,7 @@ impl Client {
         self.read(config.build().send(SendBody::from_reader(body)))
     }
 
-    /// POST of JSON, with a timeout for the first byte of the response. Returns any status.
+    /// POST of JSON, with a timeout for the first byte of the response. An error status is returned as a response.
     pub fn send(&self, path: &str, body: &str, timeout: Duration) -> Result<Response, ureq::Error> {
         let request = self.request(Agent::post, path).header("content-type", "application/json");
         let config = request.config().timeout_global(None).timeout_connect(Some(CONNECT_TIMEOUT));
@@ -177,13 +177,14 @@ impl Client {
         config.timeout_per_read(Some(IDLE_TIMEOUT.max(timeout))).build().send(body)
     }
 
-    /// GET. Returns any status.
+    /// GET. An error status is returned as a response.
     pub fn fetch(&self, path: &str, timeout: Duration) -> Result<Response, ureq::Error> {
         let config = self.request(Agent::get, path).config().timeout_global(Some(timeout));
         config.timeout_connect(Some(CONNECT_TIMEOUT.min(timeout))).build().call()
     }
 
-    /// GET of a stream, with a timeout for its first byte and one between two reads. Returns any status.
+    /// GET of a stream, with a timeout for its first byte and one between two reads. An error status is returned as a
+    /// response.
     pub fn stream(
         &self,
         path: &str,
@@ -195,8 +196,8 @@ impl Client {
         config.timeout_per_read(Some(idle_timeout)).build().call()
     }
 
-    /// The URLs of the cluster's nodes that use this client's scheme, so that a password for HTTPS is never
-    /// sent in the clear. `None`: the user lacks the permission, or the node is unreachable.
+    /// The URLs of the cluster's nodes that use this client's scheme, so that a password for HTTPS is never sent in the
+    /// clear. Returns `None` if the user lacks the permission, or the node is unreachable.
     pub(super) fn members(&self) -> Option<Vec<String>> {
         let mut response = self.fetch("/nodes?nonvoters&ver=2&timeout=1s", DISCOVERY_TIMEOUT).ok()?;
         let nodes = members(&response.body_mut().read_json().ok()?);
@@ -214,7 +215,7 @@ impl Client {
                 401 => unauthorized_message(base),
                 429 => format!("{base} has received too many wrong passwords; try again in a few seconds"),
                 _ if why == "there is no such path" => {
-                    format!("{base}: {why}; it is of an earlier version than this command: upgrade it")
+                    format!("{base}: {why}; the node runs an earlier version than this command: upgrade it")
                 }
                 _ => format!("{base}: {why}"),
             };
@@ -237,7 +238,7 @@ impl Client {
 
     fn unreachable(&self, error: &ureq::Error) -> anyhow::Error {
         let hint = match error {
-            // The connection was established.
+            // The connection wasn't refused, so the node may be running.
             ureq::Error::Io(io) if io.kind() != ErrorKind::ConnectionRefused => "",
             ureq::Error::Io(_) | ureq::Error::HostNotFound | ureq::Error::ConnectionFailed => {
                 "; start the node, or name another with --http-addr"
@@ -248,7 +249,7 @@ impl Client {
     }
 }
 
-/// The members, in either form of `/nodes`.
+/// The members in a response of `/nodes`, which is either a list or a map by id.
 pub(super) fn members(nodes: &Value) -> Vec<Value> {
     match nodes["nodes"].as_array() {
         Some(list) => list.clone(),
@@ -305,16 +306,16 @@ fn error_and_body(response: Response) -> (String, Value) {
     (error, json.unwrap_or_default())
 }
 
-/// The message of an error, without its prefix.
+/// Describes a transport error, with a hint if the URL may have the wrong scheme.
 pub(super) fn describe_error(error: &ureq::Error) -> String {
     let tls = |error: &std::io::Error| error.get_ref()?.downcast_ref::<rustls::Error>().cloned();
     match error {
         ureq::Error::Io(io) => match tls(io) {
-            Some(rustls::Error::InvalidMessage(_)) => "it speaks HTTP there: leave out https://".into(),
+            Some(rustls::Error::InvalidMessage(_)) => "the node uses plain HTTP: leave out https://".into(),
             _ => io.to_string(),
         },
         // An HTTPS listener responds to plain HTTP with bytes that are not HTTP.
-        ureq::Error::Protocol(why) => format!("{why}; if it speaks HTTPS, give https://HOST:PORT"),
+        ureq::Error::Protocol(why) => format!("{why}; if the node uses HTTPS, give https://HOST:PORT"),
         error => error.to_string(),
     }
 }
@@ -326,7 +327,7 @@ pub(super) fn check(address: &str) -> anyhow::Result<()> {
         bail!("the address of a node is HOST:PORT; give the user with --user NAME:PASSWORD");
     }
     let base = base(address);
-    let (scheme, rest) = base.split_once("://").unwrap_or_default();
+    let (scheme, host_port) = base.split_once("://").unwrap_or_default();
     // Some systems read a lone port as an address: 26002 as 0.0.101.146.
     if address.bytes().all(|byte| byte.is_ascii_digit()) && !address.is_empty() {
         bail!("{address:?} is not a valid node address: give HOST:PORT, such as 127.0.0.1:4001");
@@ -334,7 +335,7 @@ pub(super) fn check(address: &str) -> anyhow::Result<()> {
     let is_host =
         |host: &str| !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || "/?#".contains(c));
     let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port != 0);
-    let is_address = rest.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
+    let is_address = host_port.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
     if !is_address || !matches!(scheme, "http" | "https") {
         bail!("{address:?} is not a valid node address: give HOST:PORT, such as 127.0.0.1:4001");
     }

@@ -1,6 +1,6 @@
-//! The settings of a node. Flags, environment and the configuration file come first; the data directory, an
-//! invitation and the machine supply the rest. So neither the first node of a cluster nor a restarted node
-//! needs a flag.
+//! The settings of a node. Flags, environment and the configuration file take precedence; the data directory, an
+//! invitation and the machine supply the rest. So neither the first node of a cluster nor a restarted node needs a
+//! flag.
 
 use super::named_directory;
 use anyhow::{Context as _, anyhow, bail};
@@ -14,9 +14,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket}
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Default port for other nodes.
+/// Default Raft port.
 const RAFT_PORT: u16 = 4002;
-/// File in the data directory with the node's last address for other nodes.
+/// File in the data directory with the node's last Raft address.
 const RAFT_ADDR_FILE: &str = "raft-addr";
 
 /// Data directory of the system service.
@@ -31,7 +31,7 @@ fn own_dir() -> anyhow::Result<PathBuf> {
         .join("quire"))
 }
 
-/// Default data directory for apps: the user's own if it exists, else that of the service.
+/// Default data directory for apps: the service's if there is one and the user has no node, else the user's own.
 pub(super) fn serving_dir() -> anyhow::Result<PathBuf> {
     own_or_service(own_dir(), Path::new(SERVICE_DIR))
 }
@@ -40,7 +40,7 @@ fn own_or_service(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::Resul
     let has_node = own.as_ref().is_ok_and(|own| own.join("identity").exists());
     // A removed service leaves a directory that belongs to root.
     let has_service =
-        || service.join("db").exists() && service.metadata().is_ok_and(|found| found.uid() != 0);
+        || service.join("db").exists() && service.metadata().is_ok_and(|metadata| metadata.uid() != 0);
     if !has_node && has_service() { Ok(service.to_owned()) } else { own }
 }
 
@@ -55,7 +55,8 @@ pub(super) fn configure_for_app(args: NodeArgs) -> anyhow::Result<Config> {
     configure_in(args, if is_own { own_dir } else { serving_dir })
 }
 
-/// Completes flags, environment and file from the data directory and the invitation.
+/// Merges the arguments with the configuration file, and fills in missing settings from the data directory and the
+/// invitation.
 fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> anyhow::Result<Config> {
     let mut args = match &args.config {
         None => args,
@@ -80,18 +81,18 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
     let (join, key) = Invitation::expand(args.join).map_err(|why| anyhow!("--join: {why}"))?;
     args.join = join;
     if args.node_id.is_none() {
-        args.node_id = Some(known_id(&directory).unwrap_or_else(|| new_id(args.join.is_empty())));
+        args.node_id = Some(saved_id(&directory).unwrap_or_else(|| new_id(args.join.is_empty())));
     }
     if args.raft_addr.is_none() {
-        let found = if key.is_some() { outbound_address(&args.join) } else { None };
-        args.raft_addr = found.or_else(|| saved_address(&directory, args.node_id));
+        let outbound = if key.is_some() { outbound_address(&args.join) } else { None };
+        args.raft_addr = outbound.or_else(|| saved_address(&directory, args.node_id));
     }
     args.data_dir = Some(directory);
     Ok(Config { invited: key, ..Config::new(args)? })
 }
 
 /// The id of the node that the directory belongs to. A corrupt identity is reported later, at startup.
-fn known_id(directory: &Path) -> Option<u64> {
+fn saved_id(directory: &Path) -> Option<u64> {
     let text = std::fs::read_to_string(directory.join("identity")).ok()?;
     Some(Identity::decode(&text).ok()?.node)
 }
@@ -110,14 +111,14 @@ fn outbound_address(cluster: &[String]) -> Option<SocketAddr> {
             if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(to).ok()?;
-        let own = socket.local_addr().ok()?.ip();
-        (!own.is_loopback()).then_some(SocketAddr::new(own, RAFT_PORT))
+        let local_ip = socket.local_addr().ok()?.ip();
+        (!local_ip.is_loopback()).then_some(SocketAddr::new(local_ip, RAFT_PORT))
     })
 }
 
-/// The node's last address. If the machine no longer has it, as happens on laptops, node 1 ignores it, since
-/// that node may be alone. Other nodes keep it and fail to start, rather than announce a wrong address to their
-/// cluster.
+/// The node's saved Raft address. If the machine no longer has that address, as happens on laptops, node 1 ignores it,
+/// since node 1 may be the only member. Other nodes keep it and fail to start, rather than announce a wrong address to
+/// their cluster.
 fn saved_address(directory: &Path, node_id: Option<u64>) -> Option<SocketAddr> {
     let text = std::fs::read_to_string(directory.join(RAFT_ADDR_FILE)).ok()?;
     let address: SocketAddr = text.trim().parse().ok()?;
@@ -132,7 +133,7 @@ pub(super) fn save_address(config: &Config) -> anyhow::Result<()> {
     // Other nodes can't connect to 0.0.0.0.
     if is_needed
         && !address.ip().is_unspecified()
-        && !std::fs::read(&path).is_ok_and(|found| found == text.as_bytes())
+        && !std::fs::read(&path).is_ok_and(|saved| saved == text.as_bytes())
     {
         replace_file(&path, text.as_bytes()).with_context(|| path.display().to_string())?;
     }

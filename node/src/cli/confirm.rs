@@ -20,7 +20,7 @@ pub(super) fn before_losing(args: ConfirmArgs, loss: impl FnOnce() -> Option<Str
     is_needed(args).then(loss).flatten().map_or(Ok(()), |loss| ask(&loss, None))
 }
 
-/// Shows a loss, and fails unless the user accepts it. For what can't be undone, the user types a `word`
+/// Shows what will be lost, and fails unless the user confirms. For an irreversible action, the user must type `word`
 /// instead of `y`.
 pub(super) fn ask(loss: &str, word: Option<&str>) -> anyhow::Result<()> {
     eprintln!("{}", visible(loss.trim_end()));
@@ -36,7 +36,8 @@ pub(super) fn ask(loss: &str, word: Option<&str>) -> anyhow::Result<()> {
 
 /// Reads a line from the terminal; `None` after Ctrl-C or Ctrl-D. What was typed before the prompt is discarded.
 ///
-/// Commands that clean up or cancel requests block SIGINT, so Ctrl-C ends the line instead of sending it.
+/// Commands that clean up or cancel requests block SIGINT, so the terminal is set to end the line on Ctrl-C instead of
+/// sending SIGINT.
 pub(super) fn read_line(prompt: &str, echo: bool) -> io::Result<Option<String>> {
     let input = stdin();
     let original = tcgetattr(&input)?;

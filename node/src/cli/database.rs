@@ -1,4 +1,4 @@
-//! Chooses the database of a command that names none: `main` if it exists, or else the only one.
+//! Chooses the database for a command without `--db`: `main` if it exists, or else the only database.
 
 use super::backup::databases;
 use super::client::{Client, StatusError, list, text};
@@ -7,12 +7,12 @@ use crate::args::{ClientArgs, ConfirmArgs};
 use anyhow::{anyhow, bail, ensure};
 use serde_json::{Value, json};
 
-/// The database of HTTP requests that name none, and so of a cluster that has no other.
+/// The default database of HTTP requests, and of commands on a cluster without databases.
 pub(super) const MAIN: &str = "main";
 /// Maximum number of names in an error message.
 const MAX_LISTED: usize = 20;
 
-/// The database that is named, or the cluster's default.
+/// The given database, or else the cluster's default.
 pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<String> {
     let name = match given {
         Some(name) => name.to_owned(),
@@ -22,8 +22,8 @@ pub(super) fn choose(client: &Client, given: Option<&str>) -> anyhow::Result<Str
     Ok(name)
 }
 
-/// Like `choose`, for a command that overwrites the database if `force` is set. Without a confirmation prompt,
-/// a database other than `main` must be named: in earlier versions, such a script overwrote `main`.
+/// Like `choose`, for a command that overwrites the database if `force` is set. Without a confirmation prompt, a
+/// database other than `main` must be named: in earlier versions, a script without `--db` overwrote `main`.
 pub(super) fn choose_to_load(
     client: &Client,
     given: Option<&str>,
@@ -78,11 +78,11 @@ pub(super) fn listed(names: &[String]) -> String {
     }
 }
 
-/// What overwriting or dropping a database loses; `None` if it is known to be missing or empty.
+/// Describes what overwriting or dropping a database would lose; `None` if it is known to be missing or empty.
 pub(super) fn content(client: &Client, name: &str) -> Option<String> {
     let Ok(all) = databases(client) else { return Some(format!("the content of database {name}")) };
-    let found = all.iter().find(|database| database["name"] == name && database["pages"] != 1)?;
-    let size = indicatif::HumanBytes(found["bytes"].as_u64().unwrap_or_default());
+    let entry = all.iter().find(|database| database["name"] == name && database["pages"] != 1)?;
+    let size = indicatif::HumanBytes(entry["bytes"].as_u64().unwrap_or_default());
     let sql = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' ORDER BY 1";
     let tables =
         client.post_json(&format!("/db/query?db={name}&level=none"), &json!([sql])).unwrap_or_default();

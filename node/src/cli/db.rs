@@ -22,17 +22,17 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
             let name = database.name();
             quire_node_util::name::check(name)?;
             let client = Client::with(args)?;
-            let found = backup::databases(&client)?.into_iter().find(|db| db["name"] == name);
-            let Some(found) = found else { bail!("there is no database {name}: `quire db list` lists them") };
-            if !force && found["pages"].as_u64() != Some(1) {
-                bail!("{name} is not empty: {} bytes; drop it with --force", found["bytes"]);
+            let entry = backup::databases(&client)?.into_iter().find(|db| db["name"] == name);
+            let Some(entry) = entry else { bail!("there is no database {name}: `quire db list` lists them") };
+            if !force && entry["pages"].as_u64() != Some(1) {
+                bail!("{name} is not empty: {} bytes; drop it with --force", entry["bytes"]);
             }
             if confirm::is_needed(*confirm)
                 && let Some(content) = database::content(&client, name)
             {
                 confirm::ask(&format!("This deletes {content} on all nodes."), Some(name))?;
             }
-            let path = format!("/db/drop?db={name}&id={}", found["id"]);
+            let path = format!("/db/drop?db={name}&id={}", entry["id"]);
             let dropped = client.post_json(&path, &json!({}))?;
             print(args.json, &dropped, format_args!("Dropped {name}."));
         }

@@ -68,10 +68,10 @@ impl<'a> Demo<'a> {
     fn play(&mut self) -> anyhow::Result<()> {
         self.log("starting three nodes on loopback");
         self.cluster.start().context("starting the cluster")?;
-        let first = self.cluster.wait_leader()?;
-        self.log(&format!("the cluster is up, node {first} leads"));
+        let old_leader = self.cluster.wait_leader()?;
+        self.log(&format!("the cluster is up, node {old_leader} leads"));
 
-        let mut app = self.app(first)?;
+        let mut app = self.app(old_leader)?;
         self.log(&format!("the app is {}; it opens {}", app.kind, app.connection));
         for sql in SCHEMA {
             app.execute(sql).context("creating the schema")?;
@@ -84,17 +84,17 @@ impl<'a> Demo<'a> {
         let rate = f64::from(half) / writing.elapsed().as_secs_f64();
         self.log(&format!("{half} orders committed on a majority, {rate:.0} per second"));
 
-        self.log(&format!("killing the leader, node {first} (SIGKILL)"));
+        self.log(&format!("killing the leader, node {old_leader} (SIGKILL)"));
         let killed = Instant::now();
-        self.cluster.kill(first)?;
+        self.cluster.kill(old_leader)?;
         drop(app);
-        let second = self.cluster.wait_leader().context("waiting for a new leader")?;
+        let new_leader = self.cluster.wait_leader().context("waiting for a new leader")?;
         let elected = killed.elapsed();
-        let mut app = self.app(second)?;
+        let mut app = self.app(new_leader)?;
         self.order(&mut app, half + 1).context("the first order after the failover")?;
         let failover = killed.elapsed();
         self.log(&format!(
-            "node {second} leads after {:.2}s; the app, moved there, has its next order committed after {:.2}s",
+            "node {new_leader} leads after {:.2}s; the app, moved there, has its next order committed after {:.2}s",
             elected.as_secs_f64(),
             failover.as_secs_f64()
         ));
@@ -108,12 +108,12 @@ impl<'a> Demo<'a> {
             self.orders - half - 1
         ));
 
-        self.log(&format!("bringing node {first} back"));
-        let back = Instant::now();
-        self.cluster.start_node(first)?;
+        self.log(&format!("bringing node {old_leader} back"));
+        let restarted = Instant::now();
+        self.cluster.start_node(old_leader)?;
         self.cluster.wait_applied("shop").context("waiting for the node to catch up")?;
         self.dashboard.draw(&self.cluster, self.orders);
-        self.log(&format!("node {first} has caught up after {:.2}s", back.elapsed().as_secs_f64()));
+        self.log(&format!("node {old_leader} has caught up after {:.2}s", restarted.elapsed().as_secs_f64()));
         drop(app);
 
         self.verify_replicas()?;
@@ -130,7 +130,7 @@ impl<'a> Demo<'a> {
         StockApp::start(self.extension, &self.cluster.node(node)?.database("shop"))
     }
 
-    /// Each order is one transaction, which must not be lost once the app has printed it as committed.
+    /// Places one order in its own transaction, which must not be lost once the app has seen it commit.
     fn order(&mut self, app: &mut StockApp, n: u32) -> anyhow::Result<()> {
         app.execute(&format!("INSERT INTO orders(id, customer) VALUES ({n}, 'customer {}')", n % 17))
             .with_context(|| format!("order {n}"))?;
@@ -143,9 +143,9 @@ impl<'a> Demo<'a> {
         let leader = self.cluster.wait_leader()?;
         let report = verify::verify(&self.cluster.node(leader)?.http, true, false, scaled_timeout())?;
         ensure!(report.identical, "the nodes differ: {}", report.faults.join("; "));
-        for found in report.databases.get("shop").into_iter().flatten() {
+        for replica in report.databases.get("shop").into_iter().flatten() {
             let (id, checksum, sha256) =
-                (&found["node_id"], text(&found["checksum"]), text(&found["sha256"]));
+                (&replica["node_id"], text(&replica["checksum"]), text(&replica["sha256"]));
             self.log(&format!("node {id}: checksum {checksum}, sha256 {sha256}"));
         }
         for node in &self.cluster.nodes {
@@ -188,7 +188,7 @@ impl Dashboard {
         if !self.all.is_hidden() {
             let _ = self.all.println(text);
         } else {
-            // A closed output is reported at the demo's last line.
+            // If the output is closed, printing the demo's last line reports the error.
             let _ = writeln!(std::io::stdout(), "{text}");
         }
     }

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::process::ExitCode;
 
-/// Rows of each table in a preview.
+/// Maximum number of rows of each table in a preview.
 pub(super) const PREVIEW_ROWS: u32 = 5;
 /// Longer values are truncated to this many characters.
 const MAX_VALUE_CHARS: usize = 60;
@@ -24,17 +24,17 @@ pub(super) fn run(args: &DiffArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let name = database::choose(&client, args.database.given())?;
     let mut response = request(&client, &name, (&from, &to), &format!("&limit={}", args.limit))?;
-    let found = response["differences"].as_array_mut().context("malformed response from the node")?;
+    let differences = response["differences"].as_array_mut().context("malformed response from the node")?;
     let is_selected =
         |difference: &Value, table: &String| text(&difference["table"]).eq_ignore_ascii_case(table);
-    found.retain(|difference| {
+    differences.retain(|difference| {
         args.tables.is_empty() || args.tables.iter().any(|table| is_selected(difference, table))
     });
-    let differs = !found.is_empty();
+    let differs = !differences.is_empty();
     if args.client.json {
         println!("{response}");
     } else {
-        found.iter().for_each(|difference| print(difference, args.limit as usize));
+        differences.iter().for_each(|difference| print(difference, args.limit as usize));
     }
     Ok(ExitCode::from(u8::from(differs)))
 }
@@ -76,16 +76,16 @@ fn print(difference: &Value, limit: usize) {
     if rows.len() > limit {
         println!("… and more; --limit sets how many rows are shown");
     } else if difference["more"] == true {
-        println!("… and more, which are too large to be compared as a whole");
+        println!("… and more, which are too large to compare in full");
     }
 }
 
-/// The parameters that select tables and a row.
+/// The query parameters that select tables and a row.
 pub(super) fn selection(names: &[String], key: &[String]) -> String {
     key.iter().fold(tables(names), |query, value| query + "&key=" + &escape(value))
 }
 
-/// The changes between two points in time, each row once: the response of `/db/diff?paired`.
+/// Requests `/db/diff?paired`: the changes between two points in time, with each row's old and new values paired.
 pub(super) fn paired(
     client: &Client,
     name: &str,
@@ -133,7 +133,7 @@ impl RowCounts {
         RowCounts::deserialize(table).unwrap_or_default()
     }
 
-    /// `table altered, 2 updated, 40 deleted`.
+    /// Formats the counts, such as `table altered, 2 updated, 40 deleted`.
     pub(super) fn describe(&self, schema: Option<&str>) -> String {
         let counts = [(self.inserted, "inserted"), (self.updated, "updated"), (self.deleted, "deleted")];
         let counts = counts.into_iter().filter(|(rows, _)| *rows > 0);

@@ -1,17 +1,17 @@
-//! Numbers, users' text and suggested commands in messages. Users' text can't control the terminal, begin a line,
-//! or add syntax to a command.
+//! Formats numbers, user data and suggested commands for messages. User data is escaped so that it can't control the
+//! terminal, begin a line, or add syntax to a command.
 
 use super::shell::visible;
 use crate::args::ClientArgs;
 use indicatif::HumanCount;
 use std::fmt;
 
-/// Users' text on one line, with control characters as text.
+/// Formats user data on one line, with control characters escaped.
 pub(super) fn line(text: &str) -> String {
     visible(text).replace('\n', "^J").replace('\t', "^I")
 }
 
-/// `1 row`, `12,000 rows`.
+/// Formats a count with its noun, such as `1 row` or `12,000 rows`.
 pub(super) fn count(number: u64, noun: &str) -> String {
     format!("{} {noun}{}", HumanCount(number), if number == 1 { "" } else { "s" })
 }
@@ -35,7 +35,7 @@ pub(super) fn quoted(word: &str) -> String {
 pub(super) struct Hint(String);
 
 impl Hint {
-    /// `command` is this program's own text. The user's password is never repeated.
+    /// `command` is not quoted, so it must not contain user data. The hint never includes the user's password.
     pub(super) fn new(command: &str, database: &str, client: &ClientArgs) -> Hint {
         Hint(format!("quire {command}"))
             .with("--db", [database])

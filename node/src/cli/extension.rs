@@ -1,8 +1,8 @@
-//! `quire extension`: writes the embedded loadable extension to a file that apps can load. Release builds embed
-//! one for each C library; other builds only the one for their own.
+//! `quire extension`: writes the embedded loadable extension to a file that apps can load. Release builds embed one for
+//! each C library; other builds embed only the extension for their own C library.
 //!
-//! Files are unpacked into a directory named after their content. So a newer `quire` doesn't replace what running apps have
-//! loaded, and a corrupt or truncated file is found and written again.
+//! Files are unpacked into a directory named after their content. So a newer `quire` doesn't replace what running apps
+//! have loaded, and a corrupt or truncated file is detected and rewritten.
 
 use super::{libc, named_directory};
 use crate::args::{ExtensionArgs, Libc};
@@ -18,7 +18,7 @@ use std::process::ExitCode;
 
 /// The extension's file name.
 pub const NAME: &str = "libquire_vfs.so";
-/// Empty if this build doesn't embed it.
+/// The extension for each C library; empty if this build doesn't embed it.
 static GNU: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/gnu.so"));
 static MUSL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/musl.so"));
 
@@ -51,7 +51,7 @@ fn content(libc: Libc) -> anyhow::Result<&'static [u8]> {
     Ok(content)
 }
 
-/// The user's cache directory: `XDG_CACHE_HOME`, the service's from systemd, or `.cache` in the home
+/// The user's cache directory: `XDG_CACHE_HOME`, the service's `CACHE_DIRECTORY` from systemd, or `.cache` in the home
 /// directory.
 fn cache() -> anyhow::Result<PathBuf> {
     if let Some(cache) = named_directory("XDG_CACHE_HOME").or_else(|| named_directory("CACHE_DIRECTORY")) {
@@ -61,32 +61,33 @@ fn cache() -> anyhow::Result<PathBuf> {
     Ok(home.context("this user has no home directory; name a directory with --dir")?.join(".cache/quire"))
 }
 
-/// Unpacks the extension, unless it is there, and returns its path.
+/// Unpacks the extension, unless it is unpacked already, and returns its path.
 pub fn unpack(directory: Option<&Path>, libc: Libc) -> anyhow::Result<PathBuf> {
     let content = content(libc)?;
-    let all = match directory {
+    let root = match directory {
         Some(directory) => std::path::absolute(directory)?,
         None => cache()?,
     };
     let hash = hex(&digest(&SHA256, content).as_ref()[..6]);
-    let own = all.join(format!("{}-{hash}", env!("CARGO_PKG_VERSION")));
-    make_readable(&own).with_context(|| format!("{}: name another directory with --dir", own.display()))?;
-    let path = own.join(NAME);
+    let version_dir = root.join(format!("{}-{hash}", env!("CARGO_PKG_VERSION")));
+    make_readable(&version_dir)
+        .with_context(|| format!("{}: name another directory with --dir", version_dir.display()))?;
+    let path = version_dir.join(NAME);
     put(&path, content)?;
     Ok(path)
 }
 
-/// Makes a directory that all users may read, whatever this one's umask is.
+/// Makes a directory that all users may read, regardless of the umask.
 pub(super) fn make_readable(directory: &Path) -> std::io::Result<()> {
     let is_new = !directory.exists();
     DirBuilder::new().recursive(true).mode(0o755).create(directory)?;
     if is_new { std::fs::set_permissions(directory, Permissions::from_mode(0o755)) } else { Ok(()) }
 }
 
-/// Replaces a file's content, unless it is the same. The replacement is atomic, and an app that has loaded
-/// the old file keeps it.
+/// Replaces a file's content, unless the file has that content already. The replacement is atomic, and an app that has
+/// loaded the old file keeps it.
 pub(super) fn put(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    if std::fs::read(path).is_ok_and(|found| found == content) {
+    if std::fs::read(path).is_ok_and(|existing| existing == content) {
         return Ok(());
     }
     let Some(directory) = path.parent() else { bail!("{}: not a valid file path", path.display()) };

@@ -1,7 +1,8 @@
 //! `quire history`: a database's commits with their row counts, newest first, or the rows of one commit.
 //!
-//! It reads pages of counts backwards from `/db/changes`, and prints matches as it finds them. It filters by table
-//! itself, as a node refuses a page in which the table didn't exist, such as any after it was dropped.
+//! The command pages backwards through the row counts of `/db/changes`, and prints matches as it finds them. It filters
+//! by table on the client, as a node refuses a page in which the table didn't exist, for example after the table was
+//! dropped.
 
 use super::client::{Client, LOAD_TIMEOUT, list, text};
 use super::diff::{self, RowCounts};
@@ -16,7 +17,7 @@ use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, IsTerminal as _, stdout};
 use std::process::ExitCode;
 
-/// Commits in a page: the most that a node sends.
+/// Commits per page: the maximum that a node sends.
 const PAGE_SIZE: u32 = 1000;
 /// A search stops after this many pages, and prints the command that continues it.
 const MAX_PAGES: u32 = 100;
@@ -44,7 +45,7 @@ struct History<'a> {
     from: Option<String>,
 }
 
-/// Commits, oldest first.
+/// A page of commits, oldest first.
 struct HistoryPage {
     commits: Vec<Value>,
     /// The index at which the previous page ends; `None` at the beginning of the archive.
@@ -82,7 +83,7 @@ impl History<'_> {
         let args = self.args;
         let from = self.from.as_deref().map(|from| from.parse::<PointInTime>()?.resolve(now()));
         let from = from.transpose().context("--from")?;
-        let (mut found, mut tables, mut older) = (Vec::new(), BTreeSet::new(), None);
+        let (mut matched, mut tables, mut older) = (Vec::new(), BTreeSet::new(), None);
         let bar = progress::spinner(&self.name, "searching the archive");
         'search: for _ in 0..MAX_PAGES {
             let page = self.page(&to).inspect_err(|_| bar.finish_and_clear())?;
@@ -96,33 +97,33 @@ impl History<'_> {
                     older = None;
                     break 'search;
                 }
-                if found.len() == args.limit as usize {
+                if matched.len() == args.limit as usize {
                     older = Some(index);
                     break 'search;
                 }
                 tables.extend(list(&commit["tables"]).map(|table| line(text(&table["table"]))));
                 if self.is_match(&commit) {
                     if !args.client.json {
-                        bar.suspend(|| print(&commit, found.is_empty()));
+                        bar.suspend(|| print(&commit, matched.is_empty()));
                     }
-                    found.push(commit);
+                    matched.push(commit);
                 }
             }
-            let Some(index) = older.filter(|_| found.len() < args.limit as usize) else { break };
+            let Some(index) = older.filter(|_| matched.len() < args.limit as usize) else { break };
             to = index.to_string();
         }
         bar.finish_and_clear();
         if args.client.json {
-            println!("{}", json!({ "database": self.name, "commits": found, "older": older }));
+            println!("{}", json!({ "database": self.name, "commits": matched, "older": older }));
             return Ok(());
         }
-        if found.is_empty() {
+        if matched.is_empty() {
             println!("No matching commits in {}.", self.name);
             if !args.rows.tables.is_empty() && !tables.is_empty() {
                 println!("Tables with changes: {}.", database::listed(&Vec::from_iter(tables)));
             }
         }
-        self.print_hints(&found, older);
+        self.print_hints(&matched, older);
         Ok(())
     }
 
@@ -131,7 +132,7 @@ impl History<'_> {
         !rows.tables.is_empty() || !rows.key.is_empty() || !kind.is_empty() || min_rows.is_some()
     }
 
-    /// The commits up to a point in time.
+    /// Requests the page of commits that ends at the point in time `to`.
     fn page(&self, to: &str) -> anyhow::Result<HistoryPage> {
         let History { args, client, name, .. } = self;
         let last = if self.is_filtered() { PAGE_SIZE } else { args.limit.saturating_add(1).min(PAGE_SIZE) };
@@ -160,7 +161,7 @@ impl History<'_> {
     fn is_match(&self, commit: &Value) -> bool {
         let HistoryArgs { rows: filter, kind, min_rows, .. } = self.args;
         let wants = |one| kind.is_empty() || kind.contains(&one);
-        // A dropped database has lost all its rows, however many.
+        // Dropping a database deletes all its rows, so it matches regardless of `--min-rows`.
         if commit["dropped"] == true {
             return wants(ChangeKind::Delete) || wants(ChangeKind::Schema);
         }
@@ -184,7 +185,7 @@ impl History<'_> {
         (rows > 0 || has_schema) && rows >= min_rows.unwrap_or(0)
     }
 
-    fn print_hints(&self, found: &[Value], older: Option<u64>) {
+    fn print_hints(&self, matched: &[Value], older: Option<u64>) {
         let args = self.args;
         println!();
         if let Some(older) = older {
@@ -202,7 +203,7 @@ impl History<'_> {
                 );
             }
         }
-        let index = match found {
+        let index = match matched {
             [] => return,
             [only] if only["dropped"] != true => only["index"].to_string(),
             _ => "INDEX".into(),

@@ -1,6 +1,6 @@
-//! `quire host`: a plain SQLite app, for machines without one that can load extensions. It knows nothing of
-//! Quire but the extension and the connection string. It runs the SQL lines of its standard input and prints
-//! rows as `sqlite3` does.
+//! `quire host`: a plain SQLite app, for machines whose SQLite programs can't load extensions. It knows nothing of
+//! Quire but the extension and the connection string. It runs the SQL lines of its standard input and prints rows as
+//! `sqlite3` does.
 
 use crate::args::HostArgs;
 use anyhow::Context as _;
@@ -18,10 +18,10 @@ use std::time::Duration;
 /// Opens a database as an app does: loads the extension if one is named, then opens the connection string.
 pub fn open(extension: Option<&Path>, database: &str) -> anyhow::Result<Connection> {
     if cfg!(target_feature = "crt-static") && extension.is_some() {
-        register_own()?;
+        register_linked_vfs()?;
     } else if let Some(extension) = extension {
         let loader = Connection::open_in_memory()?;
-        // SAFETY: the extension is Quire's own, whose entry point keeps SQLite's rules; it stays loaded.
+        // SAFETY: the extension is Quire's own, whose entry point follows SQLite's rules; it stays loaded.
         unsafe {
             loader.load_extension_enable()?;
             loader.load_extension(extension, None::<&str>)?;
@@ -35,7 +35,7 @@ pub fn open(extension: Option<&Path>, database: &str) -> anyhow::Result<Connecti
 }
 
 /// Registers the VFS that is linked into this program, since a static executable can't load a library.
-fn register_own() -> anyhow::Result<()> {
+fn register_linked_vfs() -> anyhow::Result<()> {
     unsafe extern "C" fn entry(
         db: *mut ffi::sqlite3,
         error: *mut *mut c_char,

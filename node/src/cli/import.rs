@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Extensions of text files with rows, and of other files.
+/// File extensions of tabular text files, and of databases and SQL scripts.
 const TABLE_EXTENSIONS: [&str; 4] = ["csv", "tsv", "tab", "psv"];
 const DATABASE_EXTENSIONS: [&str; 6] = ["db", "db3", "sql", "sqlite", "sqlite3", "dump"];
 
@@ -37,7 +37,7 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
         Some(encoding) => restore::StableFile::copied(Input::copy_of(input.text(encoding)?, &input.name)?)?,
         None if input.is_copy => restore::StableFile::copied(input)?,
         None => {
-            // Read before SQLite opens the file, as closing a file drops all locks that the process has on
+            // Close the input before SQLite opens the file, as closing a file drops all locks that the process has on
             // it.
             drop(input);
             restore::StableFile::open(&args.file)?
@@ -48,7 +48,7 @@ pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Name and extension, without `.gz`.
+/// A file's stem and extension, ignoring a trailing `.gz`.
 fn stem(path: &Path) -> Option<(&str, &str)> {
     let name = path.file_name()?.to_str()?;
     let name = name.strip_suffix(".gz").unwrap_or(name);
@@ -72,8 +72,8 @@ fn is_table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding
 
 /// Puts the rows of a text file into a table.
 fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) -> anyhow::Result<ExitCode> {
-    let named = || stem(&args.file).filter(|_| !input.is_copy).map(|(name, _)| name.to_owned());
-    let table = args.table.clone().or_else(named);
+    let name_from_file = || stem(&args.file).filter(|_| !input.is_copy).map(|(name, _)| name.to_owned());
+    let table = args.table.clone().or_else(name_from_file);
     let options = ImportOptions {
         table: table.with_context(|| format!("{}: name the table with --table", input.name))?,
         separator: args.separator.as_deref().map(separator).transpose().map_err(|why| anyhow!(why))?,
@@ -93,10 +93,10 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
     let name = &database::choose_to_load(&client, args.db.as_deref(), args.force, args.confirm)?;
     let mut session = shell::session(&args.client, name)?;
     let exists = backup::databases(&client)?.iter().any(|db| db["name"] == **name);
-    let known =
+    let existing_columns =
         if exists { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };
-    let plan = Plan::new(&|| session.should_continue(), input, &options, &known)?;
-    if args.force && !known.is_empty() {
+    let plan = Plan::new(&|| session.should_continue(), input, &options, &existing_columns)?;
+    if args.force && !existing_columns.is_empty() {
         confirm::before_losing(args.confirm, || {
             let sql = format!("SELECT count(*) FROM {}", quoted(&options.table));
             let response =

@@ -105,8 +105,9 @@ fn log(dir: &Path, as_json: bool) -> anyhow::Result<ExitCode> {
 
 fn database(path: &Path) -> anyhow::Result<ExitCode> {
     std::fs::metadata(path).with_context(|| path.display().to_string())?;
-    let found = SideFile::identify(path)?;
-    let (id, page_size) = found.with_context(|| format!("{} is not a database of a node", path.display()))?;
+    let identity = SideFile::identify(path)?;
+    let (id, page_size) =
+        identity.with_context(|| format!("{} is not a database of a node", path.display()))?;
     let (_, contents) = SideFile::open(path, id, page_size)?;
     let durable = contents.durable;
     println!("database {id}, pages of {page_size} bytes");

@@ -1,7 +1,7 @@
 //! `quire restore --archive URL --into` loads databases from an archive into a cluster. With `--all`, it
 //! restores every database of a lost cluster.
 //!
-//! It skips a database that has its state already, so an interrupted restore can be run again.
+//! The command skips a database that is already in the requested state, so an interrupted restore can be run again.
 
 use super::archive::{ArchiveSource, check_all_restored, restore_each};
 use super::backup::databases;
@@ -22,8 +22,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 
-/// Fields of the first page that SQLite changes in a copy: the change counter, the schema cookie, and the
-/// version that wrote last.
+/// Fields of the first page that SQLite changes in a copy: the change counter, the schema cookie, and the version of
+/// the SQLite that last wrote the file.
 const VOLATILE_FIELDS: [std::ops::Range<usize>; 3] = [24..28, 40..44, 92..100];
 
 impl ArchiveSource {
@@ -72,37 +72,40 @@ impl ArchiveSource {
         loaded.map(Some)
     }
 
-    /// Whether a database of the cluster has the requested state. Reads only the first page of each side.
+    /// Whether a database of the cluster has the requested state. Reads only the first page from the archive and from
+    /// the cluster.
     fn has_state(&self, client: &Client, name: &str) -> anyhow::Result<bool> {
         let find = async {
             let view = Arc::new(HistoricalView::find(&self.archive.of(name), self.point).await?);
-            let of = view.clone();
-            let first = spawn_blocking(move || of.image(PageNo(1))).await.map_err(std::io::Error::other);
-            Ok::<_, anyhow::Error>((view, first??))
+            let reader = view.clone();
+            let first_page =
+                spawn_blocking(move || reader.image(PageNo(1))).await.map_err(std::io::Error::other);
+            Ok::<_, anyhow::Error>((view, first_page??))
         };
         // The restore itself reports errors of the archive.
-        let Ok((view, first)) = self.runtime.block_on(find) else { return Ok(false) };
+        let Ok((view, first_page)) = self.runtime.block_on(find) else { return Ok(false) };
         let Some(checksum) = view.checksum else { return Ok(false) };
-        let mut first = first.to_vec();
-        set_journal(&mut first, JournalMode::Wal);
+        let mut first_page = first_page.to_vec();
+        set_journal(&mut first_page, JournalMode::Wal);
 
         let response = client.download(&format!("/db/backup?db={name}&fmt=binary"))?;
         let header = |key: &str| response.headers().get(key)?.to_str().ok().map(str::to_owned);
-        let found = header("x-quire-checksum").and_then(|text| u64::from_str_radix(&text, 16).ok());
-        let found = found.context("the node didn't send the database's checksum")?;
+        let cluster_checksum =
+            header("x-quire-checksum").and_then(|text| u64::from_str_radix(&text, 16).ok());
+        let cluster_checksum = cluster_checksum.context("the node didn't send the database's checksum")?;
         if header("x-quire-size") != Some(view.size().to_string()) {
             return Ok(false);
         }
-        let mut current = vec![0; first.len()];
+        let mut current = vec![0; first_page.len()];
         response.into_body().into_reader().read_exact(&mut current)?;
-        Ok(fingerprint(checksum.0, first) == fingerprint(found, current))
+        Ok(fingerprint(checksum.0, first_page) == fingerprint(cluster_checksum, current))
     }
 }
 
 /// A value that a backup shares with its original: the checksum of all pages but the first, and the first page
 /// without its volatile fields.
-fn fingerprint(checksum: u64, mut first: Vec<u8>) -> (u64, Vec<u8>) {
-    let rest = checksum ^ page_hash(PageNo(1), &first);
-    VOLATILE_FIELDS.into_iter().for_each(|range| first[range].fill(0));
-    (rest, first)
+fn fingerprint(checksum: u64, mut first_page: Vec<u8>) -> (u64, Vec<u8>) {
+    let other_pages = checksum ^ page_hash(PageNo(1), &first_page);
+    VOLATILE_FIELDS.into_iter().for_each(|range| first_page[range].fill(0));
+    (other_pages, first_page)
 }

@@ -1,5 +1,5 @@
-//! `quire invite`: prints the command with which another machine joins. One token holds the key and the
-//! addresses.
+//! `quire invite`: prints the command with which another machine joins. The invitation is a single token that holds the
+//! cluster key and the members' addresses.
 
 use super::client::{Client, list};
 use super::display::quoted;
@@ -16,7 +16,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 const SECRET_WARNING: &str = "quire: this is a secret: anyone who has it can read and change all databases of the cluster. Other \
-                      users of a machine see a process's flags; QUIRE_JOIN and --join-file keep it from them.";
+                      users of a machine see a process's flags; QUIRE_JOIN and --join-file keep the secret out of \
+                      the flags.";
 
 pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     let directory = args.data_dir.clone().map_or_else(super::configure::serving_dir, Ok)?;
@@ -37,29 +38,29 @@ pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
     }
     ensure!(
         store["key_generation"].as_u64().is_none_or(|generation| generation <= key.generation()),
-        "{} is from before the key's last rotation: give --data-dir of a running node",
+        "the key in {} was replaced by a key rotation: give --data-dir of a running node",
         path.display()
     );
     let addresses = addresses(&store);
-    ensure!(!addresses.is_empty(), "the node at {} is in no cluster yet", client.address());
-    let word = Invitation { key, addresses: addresses.clone() }.encode();
+    ensure!(!addresses.is_empty(), "the node at {} has not joined a cluster yet", client.address());
+    let token = Invitation { key, addresses: addresses.clone() }.encode();
     if args.token {
-        println!("{word}");
-    } else if let Some(here) = loopback_only(&addresses) {
-        println!("quire node {} --join {word}", second_node_flags(&directory, here, &addresses)?);
+        println!("{token}");
+    } else if let Some(loopback) = loopback_only(&addresses) {
+        println!("quire node {} --join {token}", second_node_flags(&directory, loopback, &addresses)?);
         eprintln!(
             "quire: the cluster listens on {} only, so this is for another node on this machine. For other machines, \
              start the nodes with --raft-addr ADDRESS:4002.",
-            here.ip()
+            loopback.ip()
         );
     } else {
-        println!("quire node --join {word}");
+        println!("quire node --join {token}");
     }
     eprintln!("{SECRET_WARNING}");
     Ok(ExitCode::SUCCESS)
 }
 
-/// The addresses of the members. For the contacted node, its own report is used: the membership learns of a new
+/// The addresses of the members. The contacted node's address comes from its own status: the membership learns of a new
 /// address only some seconds after a start.
 fn addresses(store: &Value) -> Vec<String> {
     let of = |node: &Value| {
@@ -69,25 +70,25 @@ fn addresses(store: &Value) -> Vec<String> {
     list(&store["nodes"]).filter_map(of).collect()
 }
 
-/// An address of the cluster, if other machines can't reach any of them.
+/// The first of the cluster's addresses, if all of them are loopback addresses.
 fn loopback_only(addresses: &[String]) -> Option<SocketAddr> {
-    let found: Vec<SocketAddr> =
+    let resolved: Vec<SocketAddr> =
         addresses.iter().filter_map(|address| address.to_socket_addrs().ok()?.next()).collect();
-    found.first().copied().filter(|_| found.iter().all(|address| address.ip().is_loopback()))
+    resolved.first().copied().filter(|_| resolved.iter().all(|address| address.ip().is_loopback()))
 }
 
 /// Flags for another node on this machine: an unused directory and free ports.
-fn second_node_flags(directory: &Path, here: SocketAddr, taken: &[String]) -> anyhow::Result<String> {
+fn second_node_flags(directory: &Path, loopback: SocketAddr, taken: &[String]) -> anyhow::Result<String> {
     let is_free = |port| {
-        let address = SocketAddr::new(here.ip(), port);
-        let is_known = taken.contains(&address.to_string());
-        !is_known && TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
+        let address = SocketAddr::new(loopback.ip(), port);
+        let is_taken = taken.contains(&address.to_string());
+        !is_taken && TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok()
     };
     let ports = (4011..=u16::MAX - 1).step_by(10).find(|&port| is_free(port) && is_free(port + 1));
     let port = ports.context("no port is free")?;
     let numbered = |n: u32| files::beside(directory, &format!("-{n}"));
     let new = (2..).map(numbered).find(|new| !new.exists()).context("no directory is free")?;
-    let (http, raft) = (SocketAddr::new(here.ip(), port), SocketAddr::new(here.ip(), port + 1));
+    let (http, raft) = (SocketAddr::new(loopback.ip(), port), SocketAddr::new(loopback.ip(), port + 1));
     Ok(format!("--data-dir {} --http-addr {http} --raft-addr {raft}", quoted(&new.display().to_string())))
 }
 
@@ -100,9 +101,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("my data");
         std::fs::create_dir(dir.path().join("my data-2")).unwrap();
-        let here: SocketAddr = "127.9.8.7:4002".parse().unwrap();
+        let loopback: SocketAddr = "127.9.8.7:4002".parse().unwrap();
         let held = TcpListener::bind("127.9.8.7:4011").unwrap();
-        let flags = second_node_flags(&data, here, &["127.9.8.7:4022".into()]).unwrap();
+        let flags = second_node_flags(&data, loopback, &["127.9.8.7:4022".into()]).unwrap();
         let new = dir.path().join("my data-3");
         let expected = "--http-addr 127.9.8.7:4031 --raft-addr 127.9.8.7:4032";
         assert_eq!(flags, format!("--data-dir '{}' {expected}", new.display()));

@@ -10,14 +10,14 @@ use std::path::Path;
 /// The type of the program header that names the loader.
 const PT_INTERP: u64 = 3;
 
-/// The C library of a program, if it loads one.
+/// The C library of a program, if the program is dynamically linked.
 pub(super) fn of(program: &Path) -> Option<Libc> {
     let loader = loader(&File::open(program).ok()?)?;
     let name = Path::new(OsStr::from_bytes(&loader)).file_name()?;
     Some(if name.as_bytes().starts_with(b"ld-musl") { Libc::Musl } else { Libc::Gnu })
 }
 
-/// The machine's own C library: the shell's, or else the one whose loader exists.
+/// The machine's own C library: the shell's, or else musl if its loader exists, or else glibc.
 pub(super) fn of_this_machine() -> Libc {
     let has_musl = || Path::new(&format!("/lib/ld-musl-{}.so.1", std::env::consts::ARCH)).exists();
     of(Path::new("/bin/sh")).unwrap_or_else(|| if has_musl() { Libc::Musl } else { Libc::Gnu })
@@ -54,7 +54,7 @@ fn number(bytes: &[u8]) -> u64 {
 pub(super) mod tests {
     use super::*;
 
-    /// A program that names this loader after a header of another type.
+    /// An ELF file whose second program header names `loader`.
     pub(in crate::cli) fn program(loader: &str) -> Vec<u8> {
         let mut file = vec![0; 64 + 2 * 56];
         file[..6].copy_from_slice(b"\x7fELF\x02\x01");

@@ -27,7 +27,7 @@ pub fn scaled_timeout() -> Duration {
     timeout_for_load(load / std::thread::available_parallelism().map_or(1, usize::from) as f64)
 }
 
-/// 40 s per runnable process and CPU, and at least two minutes.
+/// 40 s times the load average per CPU, and at least two minutes.
 fn timeout_for_load(load: f64) -> Duration {
     Duration::from_secs(((40.0 * load) as u64).max(120)).min(MAX_SCALED_TIMEOUT)
 }
@@ -40,9 +40,9 @@ pub fn poll<T>(
 ) -> anyhow::Result<Option<T>> {
     let began = Instant::now();
     loop {
-        let found = check()?;
-        if found.is_some() || began.elapsed() >= timeout {
-            return Ok(found);
+        let value = check()?;
+        if value.is_some() || began.elapsed() >= timeout {
+            return Ok(value);
         }
         sleep((began.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_millis(100)));
     }
@@ -51,19 +51,19 @@ pub fn poll<T>(
 /// One node's process, running or not.
 #[derive(Debug)]
 pub struct LocalNode {
-    /// Its id.
+    /// The node's id.
     pub id: u64,
-    /// Its data directory.
+    /// The node's data directory.
     pub dir: PathBuf,
-    /// Its HTTP address.
+    /// The node's HTTP address.
     pub http: String,
-    /// Its Raft address.
+    /// The node's Raft address.
     pub raft: String,
     /// Path of the `quire` program.
     pub program: PathBuf,
-    /// Further flags.
+    /// Additional command-line flags.
     pub flags: Vec<String>,
-    /// Further environment.
+    /// Additional environment variables.
     pub env: Vec<(String, String)>,
     child: Option<Child>,
 }
@@ -87,9 +87,13 @@ pub fn find_extension(named: Option<&Path>) -> anyhow::Result<PathBuf> {
         return path.canonicalize().with_context(|| path.display().to_string());
     }
     let program = std::env::current_exe()?;
-    let here = program.parent().unwrap_or(Path::new("."));
-    let candidates = [here.join(NAME), here.join("deps").join(NAME), here.join("../lib/quire").join(NAME)];
-    // The newest one, as cargo keeps those of earlier builds.
+    let program_dir = program.parent().unwrap_or(Path::new("."));
+    let candidates = [
+        program_dir.join(NAME),
+        program_dir.join("deps").join(NAME),
+        program_dir.join("../lib/quire").join(NAME),
+    ];
+    // Use the newest file, as cargo leaves files of earlier builds behind.
     let built = candidates
         .into_iter()
         .filter_map(|candidate| Some((candidate.metadata().ok()?.modified().ok()?, candidate)));
@@ -99,33 +103,33 @@ pub fn find_extension(named: Option<&Path>) -> anyhow::Result<PathBuf> {
 }
 
 impl LocalNode {
-    /// Its database file of that name.
+    /// The path of the node's file for database `name`.
     pub fn database(&self, name: &str) -> PathBuf {
         self.dir.join("db").join(format!("{name}.db"))
     }
 
-    /// A client of its API.
+    /// A client for the node's HTTP API.
     pub fn client(&self) -> Client {
         Client::new(&self.http)
     }
 
-    /// Whether its process runs.
+    /// Whether the node's process is running.
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Its process id.
+    /// The node's process id.
     pub fn pid(&self) -> Option<Pid> {
         self.child.as_ref().map(|child| Pid::from_raw(child.id() as i32))
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the node's process.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let pid = self.pid().with_context(|| format!("node {} is not running", self.id))?;
         Ok(kill(pid, signal)?)
     }
 
-    /// The contents of its log file.
+    /// The contents of the node's log file.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }
@@ -134,20 +138,20 @@ impl LocalNode {
         self.dir.with_extension("log")
     }
 
-    /// The `store` section of its `/status`; null if it is unreachable.
+    /// The `store` section of the node's `/status`; null if the node is unreachable.
     pub fn store(&self) -> Value {
         let status = self.child.as_ref().and_then(|_| self.client().get("/status").ok());
         status.map(|mut status| status["store"].take()).unwrap_or_default()
     }
 
-    /// Its status of a database; null if it has none of that name, or is unreachable.
+    /// The status of database `name` on this node; null if the node has no such database, or is unreachable.
     pub fn database_status(&self, name: &str) -> Value {
         let mut store = self.store();
         let databases = store["databases"].as_array_mut();
         databases.into_iter().flatten().find(|db| db["name"] == name).map(Value::take).unwrap_or_default()
     }
 
-    /// The leader, as far as it knows.
+    /// The id of the leader that this node knows.
     pub fn leader(&self) -> Option<u64> {
         self.store()["leader"]["node_id"].as_str()?.parse().ok()
     }
@@ -191,7 +195,7 @@ impl LocalCluster {
         Ok(id)
     }
 
-    /// Starts all nodes and waits until all vote.
+    /// Starts all nodes and waits until all are voters.
     pub fn start(&mut self) -> anyhow::Result<()> {
         self.start_by(LocalCluster::start_node)
     }
@@ -270,7 +274,7 @@ impl LocalCluster {
         self.end(id, Signal::SIGKILL).map(drop)
     }
 
-    /// Ends a node with SIGTERM and waits for it.
+    /// Stops a node with SIGTERM and waits for it to exit.
     pub fn stop(&mut self, id: u64) -> anyhow::Result<ExitStatus> {
         self.end(id, Signal::SIGTERM)
     }
@@ -282,7 +286,7 @@ impl LocalCluster {
         Ok(child.wait()?)
     }
 
-    /// Waits for a node's process to end by itself.
+    /// Waits for a node's process to exit by itself.
     pub fn wait_exit(&mut self, id: u64, timeout: Duration) -> anyhow::Result<ExitStatus> {
         let node = self.node_mut(id)?;
         let child = node.child.as_mut().with_context(|| format!("node {id} is not running"))?;
@@ -292,20 +296,19 @@ impl LocalCluster {
         Ok(status)
     }
 
-    /// Waits for a leader that accepts writes and that a majority of the running nodes name, and returns its
-    /// id.
+    /// Waits for a leader that accepts writes and that a majority of the running nodes recognise, and returns its id.
     pub fn wait_leader(&self) -> anyhow::Result<u64> {
-        let mut found = 0;
+        let mut leader_id = 0;
         self.wait("a leader", scaled_timeout(), |cluster| {
             let leads = |store: &Value| store["raft"]["state"] == "Leader" && store["ready"] == true;
             let leader = cluster.nodes.iter().find(|node| leads(&node.store()));
             let Some(leader) = leader else { return false };
-            found = leader.id;
-            let agree = cluster.nodes.iter().filter(|node| node.leader() == Some(found)).count();
+            leader_id = leader.id;
+            let agree = cluster.nodes.iter().filter(|node| node.leader() == Some(leader_id)).count();
             let running = cluster.nodes.iter().filter(|node| node.is_running()).count();
             2 * agree > running
         })?;
-        Ok(found)
+        Ok(leader_id)
     }
 
     /// Waits until all running nodes have applied what the leader has.

@@ -1,8 +1,8 @@
 //! Log lines, on standard error: each event is one line, whatever its text contains.
 //!
-//! A dedicated thread writes them, as standard error may block forever: a pipe without a reader, or a file on a
-//! stalled disk. A caller waits briefly for its line, so that it is out before a crash. While the thread is behind,
-//! callers don't wait, and lines beyond a bound are dropped and counted.
+//! A dedicated thread writes them, as standard error may block forever: a pipe without a reader, or a file on a stalled
+//! disk. A caller waits briefly for its line to be written, so that a crash doesn't lose the line. While the thread is
+//! behind, callers don't wait, and lines beyond a bound are dropped and counted.
 
 use anyhow::anyhow;
 use quire_node_util::lock::lock;
@@ -52,7 +52,7 @@ struct LogQueue(Arc<(Mutex<Queued>, Condvar)>);
 #[derive(Default)]
 struct Queued {
     bytes: Vec<u8>,
-    /// Lines that were accepted, and those of them that are written.
+    /// The numbers of lines that were accepted, written and dropped.
     accepted: u64,
     written: u64,
     dropped: u64,
@@ -63,27 +63,27 @@ struct Queued {
 impl LogQueue {
     fn start(out: impl Write + Send + 'static) -> io::Result<LogQueue> {
         let queue = LogQueue::default();
-        let ours = queue.clone();
-        std::thread::Builder::new().name("quire-stderr".into()).spawn(move || ours.drain(out))?;
+        let writer_queue = queue.clone();
+        std::thread::Builder::new().name("quire-stderr".into()).spawn(move || writer_queue.drain(out))?;
         Ok(queue)
     }
 
     fn drain(&self, mut out: impl Write) {
         let (queued, changed) = &*self.0;
-        while let Ok(mut now) = changed.wait_while(lock(queued), |now| now.bytes.is_empty()) {
-            let (bytes, accepted) = (std::mem::take(&mut now.bytes), now.accepted);
-            drop(now);
+        while let Ok(mut state) = changed.wait_while(lock(queued), |state| state.bytes.is_empty()) {
+            let (bytes, accepted) = (std::mem::take(&mut state.bytes), state.accepted);
+            drop(state);
             // There is nowhere to report an error.
             let _ = out.write_all(&bytes);
-            let mut now = lock(queued);
-            now.written = accepted;
-            now.is_behind &= !now.bytes.is_empty();
+            let mut state = lock(queued);
+            state.written = accepted;
+            state.is_behind &= !state.bytes.is_empty();
             changed.notify_all();
-            if !now.is_behind && now.dropped > 0 {
-                // Its own line must not wait for this thread.
-                now.is_behind = true;
-                let lines = std::mem::take(&mut now.dropped);
-                drop(now);
+            if !state.is_behind && state.dropped > 0 {
+                // This thread is about to log, and must not wait for itself to write the line.
+                state.is_behind = true;
+                let lines = std::mem::take(&mut state.dropped);
+                drop(state);
                 tracing::warn!(lines, "log lines were dropped, as standard error was blocked");
             }
         }
@@ -93,18 +93,18 @@ impl LogQueue {
 impl Write for LogQueue {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let (queued, changed) = &*self.0;
-        let mut now = lock(queued);
-        if now.bytes.len() >= MAX_QUEUED {
-            now.dropped += 1;
+        let mut state = lock(queued);
+        if state.bytes.len() >= MAX_QUEUED {
+            state.dropped += 1;
             return Ok(line.len());
         }
-        now.bytes.extend_from_slice(line);
-        now.accepted += 1;
-        let number = now.accepted;
+        state.bytes.extend_from_slice(line);
+        state.accepted += 1;
+        let number = state.accepted;
         changed.notify_all();
-        let is_waiting = |now: &mut Queued| now.written < number && !now.is_behind;
-        if let Ok((mut now, wait)) = changed.wait_timeout_while(now, WRITE_TIMEOUT, is_waiting) {
-            now.is_behind |= wait.timed_out();
+        let is_waiting = |state: &mut Queued| state.written < number && !state.is_behind;
+        if let Ok((mut state, wait)) = changed.wait_timeout_while(state, WRITE_TIMEOUT, is_waiting) {
+            state.is_behind |= wait.timed_out();
         }
         Ok(line.len())
     }
@@ -145,7 +145,7 @@ mod tests {
         assert!(!is_on("quire_node_engine::gate") && !is_on("quire_node_server::api"));
     }
 
-    /// A blocked standard error stalled the whole node.
+    /// Regression: a blocked standard error stalled the whole node.
     #[test]
     fn a_blocked_output_drops_lines_without_blocking() {
         const LINES: usize = 4 * MAX_QUEUED / 1024;
@@ -160,7 +160,7 @@ mod tests {
         assert!(lines.take(kept).map(|line| line.unwrap().trim().parse::<usize>().unwrap()).is_sorted());
     }
 
-    /// A client could forge any line in the node's log, such as one of the alarms of the operations manual.
+    /// Regression: a client could forge any line in the node's log, such as one of the alarms of the operations manual.
     #[test]
     fn text_in_an_event_begins_no_line() {
         let mut out = Vec::new();

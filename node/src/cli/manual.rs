@@ -10,7 +10,7 @@ use std::process::ExitCode;
 
 /// Prints a completion script.
 pub(super) fn completions(shell: Shell) -> anyhow::Result<ExitCode> {
-    // The generator panics if a write fails.
+    // Generate into a buffer, as the generator panics if a write fails.
     let mut script = Vec::new();
     let mut command = without_hidden(&Cli::definition()).version(env!("CARGO_PKG_VERSION"));
     clap_complete::generate(shell, &mut command, "quire", &mut script);
@@ -18,7 +18,7 @@ pub(super) fn completions(shell: Shell) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// The completion scripts would offer hidden commands.
+/// A copy of `command` without its hidden subcommands, which the completion scripts would otherwise offer.
 fn without_hidden(command: &Command) -> Command {
     Command::new(&*command.get_name().to_owned().leak())
         .about(command.get_about().cloned().unwrap_or_default())

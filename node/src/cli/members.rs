@@ -21,7 +21,7 @@ pub fn leader(args: &LeaderArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes a member; fails unless it is gone.
+/// Removes a member, after a confirmation if that is needed.
 pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
     let id = &args.node;
     let client = Client::with(&args.client)?;
@@ -37,7 +37,7 @@ pub fn remove(args: &RemoveArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows the members, and asks before one is removed.
+/// Shows the members, and prompts for confirmation before member `id` is removed.
 pub(super) fn confirm_removal(client: &Client, id: &str) -> anyhow::Result<()> {
     let mut loss = String::from("Members now:\n");
     // The user may lack the permission to list them.
@@ -63,7 +63,7 @@ pub(super) fn confirm_removal(client: &Client, id: &str) -> anyhow::Result<()> {
     confirm::ask(&loss, Some(id))
 }
 
-/// Rotates the cluster key; fails unless the old one is revoked on all members.
+/// Rotates the cluster key; fails unless the old key is revoked on all members.
 pub fn rotate_key(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     let response = Client::with(args)?.post_json("/rotate-key", &json!({}))?;
     print(

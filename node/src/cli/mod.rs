@@ -46,13 +46,13 @@ use crate::args::{ChangesArgs, Cli, CliCommand};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The directory in an environment variable, if that has an absolute path.
+/// The directory that an environment variable names, if the path is absolute.
 fn named_directory(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
-/// Prints a line for a command that has child processes. If the reader of its output is gone, such as `head`,
-/// it returns the error, so that the command stops its children before it exits.
+/// Prints a line for a command that has child processes. If the reader of its output is gone, such as `head`, the macro
+/// returns the error, so that the command stops its children before it exits.
 macro_rules! print_line {
     ($($text:tt)*) => {
         std::io::Write::write_fmt(&mut std::io::stdout(), format_args!("{}\n", format_args!($($text)*)))?
@@ -60,14 +60,14 @@ macro_rules! print_line {
 }
 use print_line;
 
-/// The status of a program that is ended by SIGPIPE.
+/// The exit status of a program that is killed by SIGPIPE.
 const CLOSED_OUTPUT: u8 = 141;
 
 /// Restores the default action of SIGPIPE, so that a command exits when a reader such as `head` closes its
 /// output.
 fn end_on_broken_pipe() {
     use nix::sys::signal::{SigHandler, Signal, signal};
-    // SAFETY: the default action runs no code of this program, and no thread relies on another one yet.
+    // SAFETY: the default action runs no code of this program, and no thread relies on a different action yet.
     let _ = unsafe { signal(Signal::SIGPIPE, SigHandler::SigDfl) };
 }
 
@@ -77,14 +77,14 @@ pub fn print_error(error: &anyhow::Error) {
     eprintln!("quire: {}", shell::visible(&format!("{error:#}")));
 }
 
-fn handle_broken_pipe(ended: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
-    ended.or_else(|error| match error.downcast_ref::<std::io::Error>() {
+fn handle_broken_pipe(result: anyhow::Result<ExitCode>) -> anyhow::Result<ExitCode> {
+    result.or_else(|error| match error.downcast_ref::<std::io::Error>() {
         Some(why) if why.kind() == std::io::ErrorKind::BrokenPipe => Ok(CLOSED_OUTPUT.into()),
         _ => Err(error),
     })
 }
 
-/// Fills in the default database and local times.
+/// Resolves the default database, and converts local times to absolute times.
 fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
     args.from = time::resolve_optional("--from", args.from.as_deref())?;
     if let Some(to) = args.to.as_mut().filter(|to| !to.contains("://")) {
@@ -97,7 +97,8 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
 /// Runs a command.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let logging = || log::begin(&cli.log, cli.log_json);
-    // The other commands have child processes to end first, or write to sockets that may be closed.
+    // These commands may die of SIGPIPE. The others must stop their child processes first, or write to sockets that may
+    // be closed.
     let is_output_only = |command: &CliCommand| {
         use CliCommand::{
             Changes, Completions, Config, Db, History, Inspect, Invite, Leader, Remove, Status, Tx, Undo,

@@ -18,12 +18,13 @@ use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{error, info, warn};
 
-/// Environment variable with the process id of the `quire run` that started this node, which ends with it.
+/// Environment variable with the process id of the `quire run` that started this node. The node exits when that process
+/// does.
 pub(super) const PARENT: &str = "QUIRE_RUN_PID";
 /// The signal by which `quire run` stops its node. A service manager sends SIGTERM to all processes of a
 /// service at once, but the app needs the node until the app has ended.
 pub(super) const STOP: Signal = Signal::SIGINT;
-/// State for the supervisor once the node has a leader, after `READY=1`.
+/// The notification to the supervisor that the node has a leader. It follows `READY=1`.
 pub(super) const HAS_LEADER: &[u8] = b"X_QUIRE_LEADER=1";
 /// Prefix of a notification that carries a status line for the user.
 pub(super) const STATUS_PREFIX: &str = "STATUS=";
@@ -49,20 +50,20 @@ async fn report(node: Arc<Node>) {
     notify_supervisor(HAS_LEADER);
 }
 
-/// Reports the progress of a restore at the start, in the log and to the supervisor.
+/// Reports the progress of a restore during startup, in the log and to the supervisor.
 async fn report_restore(node: Arc<Node>) {
     let (mut restoring, mut reported) = (node.restoring.subscribe(), None);
     loop {
         let next = restoring
-            .wait_for(|now| now.is_some() && *now != reported)
+            .wait_for(|status| status.is_some() && *status != reported)
             .await
             .ok()
-            .and_then(|now| now.clone());
-        let Some(what) = next else { return };
-        info!("{what}");
-        notify_supervisor(format!("{STATUS_PREFIX}{what}").as_bytes());
+            .and_then(|status| status.clone());
+        let Some(progress) = next else { return };
+        info!("{progress}");
+        notify_supervisor(format!("{STATUS_PREFIX}{progress}").as_bytes());
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        reported = Some(what);
+        reported = Some(progress);
     }
 }
 
@@ -73,7 +74,7 @@ pub(super) fn end_with_parent(signal: Signal) -> anyhow::Result<()> {
     };
     set_pdeathsig(signal)?;
     if getppid().as_raw() != parent {
-        anyhow::bail!("the quire run that has started this process is gone");
+        anyhow::bail!("the quire run that started this process has exited");
     }
     Ok(())
 }
@@ -85,25 +86,27 @@ fn abort_on_panic() {
     std::panic::set_hook(Box::new(move |info| {
         report(info);
         if std::thread::current().name() != Some(HTTP_THREAD) {
-            error!("a bug: {info}; the node ends, and can be started again");
+            error!("a bug: {info}; the node aborts, and can be restarted");
             std::process::abort();
         }
     }));
 }
 
-/// Makes glibc return the memory of large transactions and values to the system. By default it keeps blocks of
-/// up to 32 MiB once one of that size was freed, so a node that had applied 100 MB kept as much permanently.
+/// Makes glibc return the memory of large transactions and values to the system. By default, glibc retains freed blocks
+/// of up to 32 MiB once a block of that size was freed, so a node that had applied 100 MB kept as much permanently.
 #[cfg(target_env = "gnu")]
 fn return_large_blocks() {
-    const LARGE: i32 = 1 << 20;
-    // SAFETY: it sets a parameter of the allocator, at any time. Where that fails, the default remains.
-    unsafe { nix::libc::mallopt(nix::libc::M_MMAP_THRESHOLD, LARGE) };
+    const MMAP_THRESHOLD: i32 = 1 << 20;
+    // SAFETY: `mallopt` only sets an allocator parameter, and may be called at any time. If it fails, the default
+    // remains.
+    unsafe { nix::libc::mallopt(nix::libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD) };
 }
 
 pub fn node(args: NodeArgs) -> anyhow::Result<ExitCode> {
     end_with_parent(STOP)?;
     systemd::close_sockets();
-    // `quire run` starts it as /proc/self/exe, and `ps` and `top` would call it `exe`. Nothing depends on the name.
+    // `quire run` starts the node as /proc/self/exe, so `ps` and `top` would show it as `exe`. Nothing depends on the
+    // name.
     let _ = std::fs::write("/proc/self/comm", "quire");
     #[cfg(target_env = "gnu")]
     return_large_blocks();

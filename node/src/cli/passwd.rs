@@ -1,4 +1,4 @@
-//! `quire passwd`: a hash of a password for the file of `--auth`.
+//! `quire passwd`: hashes a password for the `--auth` file.
 
 use anyhow::{Context as _, ensure};
 use quire_node_server::api::auth;
@@ -12,7 +12,7 @@ pub fn run() -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A password from standard input, without echo at a terminal.
+/// Reads a password from standard input, without echo at a terminal.
 pub(super) fn ask(prompt: &str) -> anyhow::Result<String> {
     let input = stdin();
     let mut line = String::new();

@@ -7,7 +7,8 @@ use quire_raft::recover::RecoveryPlan;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
-/// Prints the plan, and executes it with `--yes` or a confirmation. Fails if it wasn't executed, unless that is a dry run.
+/// Prints the plan, and executes it with `--yes` or a confirmation. Fails if the plan wasn't executed, except in a dry
+/// run.
 pub fn run(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(recover(args))
@@ -41,7 +42,7 @@ async fn recover(args: &RecoverArgs) -> anyhow::Result<ExitCode> {
 }
 
 fn describe(plan: &RecoveryPlan, cluster: &str) -> Value {
-    let given_up: Vec<_> =
+    let abandoned_nodes: Vec<_> =
         plan.abandoned().map(|(id, peer)| json!({ "id": id.to_string(), "addr": peer.raft_addr })).collect();
     json!({
         "cluster_id": cluster,
@@ -52,7 +53,7 @@ fn describe(plan: &RecoveryPlan, cluster: &str) -> Value {
         "lost_index": plan.lost,
         "new_term": plan.term,
         "voter_before": plan.voters.contains(&plan.node_id),
-        "given_up": given_up,
+        "given_up": abandoned_nodes,
     })
 }
 
@@ -87,13 +88,14 @@ fn print(plan: &RecoveryPlan, cluster: &str) {
         "What may be lost: every transaction after entry {} that the others committed; this node",
         last.index
     );
-    println!("knows nothing of it. If another node has survived, run this command there too, and recover");
+    println!("knows nothing of those. If another node has survived, run this command there too, and recover");
     println!("the one whose last entry has the greatest term, and of those the greatest index.");
     if plan.committed.is_none_or(|index| index < last.index) {
         let first = plan.committed.map_or(0, |index| index + 1);
         println!();
         println!(
-            "What may appear: entries {first} to {} are not known to be committed. They will be. If the others",
+            "What may appear: entries {first} to {} are not known to be committed. Recovery commits them. If the \
+             others",
             last.index
         );
         println!(
@@ -102,6 +104,6 @@ fn print(plan: &RecoveryPlan, cluster: &str) {
     }
     println!();
     println!("The abandoned nodes must not run again: keep them stopped, remove their directories, and let");
-    println!("the machines join again under new node ids. This cluster will not listen to the old ones.");
+    println!("the machines join again under new node ids. This cluster will reject the old nodes.");
     println!();
 }

@@ -1,5 +1,5 @@
-//! `quire restore` and `quire db import` load files into databases. They read a SQLite file that may be in
-//! use through SQLite, and so send one consistent state that includes its WAL.
+//! `quire restore` and `quire db import` load files into databases. A SQLite file may be in use, so they read it
+//! through SQLite, and send one consistent state that includes its WAL.
 
 use super::client::{Client, LOAD_TIMEOUT, text};
 use super::{confirm, database, progress};
@@ -47,10 +47,11 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
             Err(error) if files.len() == 1 => return Err(error),
             Err(error) => {
                 report(&done, args.client.json);
-                let left: Vec<String> = files.iter().skip(done.len()).map(|(_, name)| name.clone()).collect();
-                let (count, left) = (done.len(), database::listed(&left));
+                let remaining: Vec<String> =
+                    files.iter().skip(done.len()).map(|(_, name)| name.clone()).collect();
+                let (count, remaining) = (done.len(), database::listed(&remaining));
                 return Err(error.context(format!(
-                    "restored {count} of {}, but not {left}; {}",
+                    "restored {count} of {}, but not {remaining}; {}",
                     files.len(),
                     file.display()
                 )));
@@ -61,8 +62,8 @@ pub fn run(args: &RestoreArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Whether a command that has an archive's URL is to read it. `QUIRE_ARCHIVE` alone must not turn the backup that is
-/// to be loaded into the file that is overwritten.
+/// Whether to restore from the archive rather than load a backup. If only `QUIRE_ARCHIVE` names the archive, the file
+/// may be a backup that the user wants to load, and must not be overwritten.
 fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
     let has_backups = |dir: &&PathBuf| dir.read_dir().is_ok_and(|mut entries| entries.next().is_some());
     let input = args
@@ -75,7 +76,7 @@ fn reads_archive(args: &RestoreArgs) -> anyhow::Result<bool> {
     else {
         return Ok(true);
     };
-    // Either reading would overwrite something, and earlier versions chose the opposite direction.
+    // Either interpretation would overwrite something, and earlier versions chose the opposite direction.
     ensure!(
         !args.force && input != Path::new("-"),
         "QUIRE_ARCHIVE is set, so {0} could be the input or the output; nothing was changed. To write it from the archive, \
@@ -103,29 +104,32 @@ pub(super) fn report(done: &[Value], as_json: bool) {
         println!("{}", json!({ "loaded": done }));
         return;
     }
-    for one in done {
-        let name = text(&one["database"]);
-        println!("{name}: {} bytes loaded, {} pages, entry {}", one["bytes"], one["pages"], one["index"]);
+    for loaded in done {
+        let name = text(&loaded["database"]);
+        println!(
+            "{name}: {} bytes loaded, {} pages, entry {}",
+            loaded["bytes"], loaded["pages"], loaded["index"]
+        );
     }
 }
 
 /// The backups in a directory, with the names of their databases.
 fn files(dir: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
-    let mut found: Vec<(PathBuf, String)> = Vec::new();
+    let mut backups: Vec<(PathBuf, String)> = Vec::new();
     for entry in std::fs::read_dir(dir).with_context(|| dir.display().to_string())? {
         let path = entry?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let name = name.strip_suffix(".gz").unwrap_or(name);
         let Some(name) = name.strip_suffix(".db").or_else(|| name.strip_suffix(".sql")) else { continue };
         quire_node_util::name::check(name).with_context(|| path.display().to_string())?;
-        if let Some((other, _)) = found.iter().find(|(_, taken)| taken == name) {
+        if let Some((other, _)) = backups.iter().find(|(_, taken)| taken == name) {
             bail!("{} and {} are both backups of {name}; keep one", other.display(), path.display());
         }
-        found.push((path.clone(), name.to_owned()));
+        backups.push((path.clone(), name.to_owned()));
     }
-    ensure!(!found.is_empty(), "{}: there is no FILE.db or FILE.sql", dir.display());
-    found.sort();
-    Ok(found)
+    ensure!(!backups.is_empty(), "{}: there is no FILE.db or FILE.sql", dir.display());
+    backups.sort();
+    Ok(backups)
 }
 
 pub(super) fn load(
@@ -163,13 +167,13 @@ impl Read for ProgressReader<'_> {
         let n = self.file.read(out)?;
         self.bar.inc(n as u64);
         if n == 0 || self.bar.length().is_some_and(|all| self.bar.position() >= all) {
-            progress::set_spinner(&self.bar, "checked and committed by the node");
+            progress::set_spinner(&self.bar, "the node is checking and committing it");
         }
         Ok(n)
     }
 }
 
-/// A file that no other process can change meanwhile.
+/// A file that no other process can change while it is uploaded.
 #[derive(Debug)]
 pub(super) struct StableFile {
     /// The name for error messages.
@@ -187,7 +191,7 @@ pub(super) fn is_sqlite(from: &mut dyn Read) -> std::io::Result<bool> {
 }
 
 impl StableFile {
-    /// A private file, which needs no lock.
+    /// Wraps a private copy, which needs no lock.
     pub(super) fn copied(input: Input) -> anyhow::Result<StableFile> {
         Ok(StableFile { file: input.file()?, name: input.name, _lock: None })
     }
@@ -200,7 +204,7 @@ impl StableFile {
     fn hold(path: &Path) -> anyhow::Result<StableFile> {
         let name = path.display().to_string();
         let mut file = File::open(path)?;
-        ensure!(!file.metadata()?.is_dir(), "this is a directory; --all takes one");
+        ensure!(!file.metadata()?.is_dir(), "this is a directory; restore a directory with --all");
         let mut head = [0; 20];
         let n = file.read(&mut head)?;
         file.rewind()?;
@@ -210,7 +214,7 @@ impl StableFile {
         let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags)?;
         connection.busy_timeout(BUSY_TIMEOUT)?;
-        // The node checks the file. This command only locks it.
+        // Only take a read lock: the node validates the file.
         let begun = connection.execute_batch("BEGIN; PRAGMA user_version; PRAGMA schema_version");
         let begun =
             begun.and_then(|()| connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(())));
@@ -237,7 +241,7 @@ impl StableFile {
     }
 }
 
-/// The WAL beside a file, if it has one with content.
+/// The path of a database file's WAL, if the WAL exists and isn't empty.
 fn wal_of(path: &Path) -> Option<PathBuf> {
     let wal = quire_node_util::files::beside(path, "-wal");
     wal.metadata().is_ok_and(|metadata| metadata.len() > 0).then_some(wal)

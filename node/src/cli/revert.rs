@@ -31,7 +31,7 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
         )
     };
     let force = if args.skip_checks { "&force" } else { "" };
-    // Runs the checks of a revert of tables, and returns its side effects.
+    // For a revert of selected tables, runs the node's checks and returns its notes on side effects.
     let notes = || {
         if args.tables.is_empty() {
             return Ok(String::new());
@@ -87,7 +87,7 @@ pub(super) fn revert(args: &RevertArgs) -> anyhow::Result<ExitCode> {
         println!("  {}: {rows} (before: {before})", line(text(&table["table"])));
     }
     list(&done["notes"]).for_each(|note| println!("Note: {}", line(text(note))));
-    // A table that was missing can't be reverted to that state.
+    // Offer no undo if a table was missing before: a revert can't make a table missing again.
     let were_present = list(&done["tables"]).all(|table| !table["before"].is_null());
     if let Some(index) = done["commit"].as_u64().filter(|_| were_present) {
         let hint = Hint::new(&format!("db revert --at {}", index - 1), name, &args.client);
@@ -121,7 +121,7 @@ fn state(done: &Value) -> String {
 fn write(client: Client, name: &str, route: &str, at: &str, parameters: &str) -> anyhow::Result<Value> {
     let timeout = LOAD_TIMEOUT.as_secs();
     let path = format!("/db/{route}?db={name}&at={}{parameters}&timeout={timeout}s", escape(at));
-    // Tables are reverted where they were previewed: the leader may run a version without the same checks.
+    // Tables are reverted on the node that previewed them: the leader may run a version without the same checks.
     let client = if route == "revert" { leader(client) } else { client };
     let bar = spinner(name, "committing the earlier state");
     let done = client.post_long(&path);

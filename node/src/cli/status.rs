@@ -17,22 +17,22 @@ const ARCHIVE_FAILS: u8 = 3;
 /// Below this lag in milliseconds, an archive counts as up to date.
 const MAX_ARCHIVE_LAG_MS: u64 = 5000;
 
-/// Prints the status. Fails if a node is unreachable, there is no leader, a node can't serve a database, its disk is full or it was
-/// removed, or an app is down or crash-looping; with another code if only the archive fails.
+/// Prints the status. Fails if there is no leader; if a node is unreachable, can't serve a database, has a full disk or
+/// was removed; or if an app is down or crash-looping. Exits with `ARCHIVE_FAILS` if only the archive fails.
 pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(args)?;
     let status = client.get("/status")?;
     let nodes = client.get("/nodes?nonvoters&ver=2&details")?;
-    // A node of an earlier version lists none.
+    // A node of an earlier version lists no apps.
     let apps: Vec<AppStatus> = list(&nodes["apps"]).map(AppStatus::deserialize).collect::<Result<_, _>>()?;
     let (store, nodes) = (&status["store"], &nodes["nodes"]);
-    let reached = list(nodes).all(|node| node["reachable"] == true)
+    let is_cluster_up = list(nodes).all(|node| node["reachable"] == true)
         && list(nodes).any(|node| node["leader"] == true)
         && store["removed"].is_null()
         && store["membership_change"].is_null();
-    let (own, faults) = (faults_of(store), peer_faults(nodes, text(&store["node_id"])));
+    let (own_faults, faults) = (faults_of(store), peer_faults(nodes, text(&store["node_id"])));
     let apps_run = apps.iter().all(|app| app.state == AppState::Running);
-    let healthy = reached && own.is_empty() && faults.is_empty() && apps_run;
+    let healthy = is_cluster_up && own_faults.is_empty() && faults.is_empty() && apps_run;
     let archive = archive_faults(store, nodes);
     let code = match (healthy, archive.is_empty()) {
         (false, _) => ExitCode::FAILURE,
@@ -113,10 +113,11 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         ignored.for_each(|line| println!("node {}: {}", text(&node["id"]), text(line)));
     }
     kept_files(store, nodes).iter().for_each(|line| println!("{line}"));
-    // Only the leader has the writers of all nodes.
+    // Only the leader knows about the writers on all nodes.
     let leader = list(nodes).find(|node| node["leader"] == true);
-    let known = leader.map(|leader| &leader["details"]["databases"]).filter(|known| known.is_array());
-    for db in list(known.unwrap_or(&store["databases"])) {
+    let leader_databases =
+        leader.map(|leader| &leader["details"]["databases"]).filter(|databases| databases.is_array());
+    for db in list(leader_databases.unwrap_or(&store["databases"])) {
         if let Some(line) = writer(db) {
             println!("{line}");
         }
@@ -145,7 +146,7 @@ fn faults_of(report: &Value) -> Vec<String> {
     full.into_iter().chain(stalled).chain(rolled_back).chain(awaited).chain(databases).collect()
 }
 
-/// The faults of the other nodes. Nodes of earlier versions report fewer.
+/// The faults of the other nodes. Nodes of earlier versions report fewer kinds of fault.
 fn peer_faults(nodes: &Value, own_id: &str) -> Vec<String> {
     let others = list(nodes).filter(|node| text(&node["id"]) != own_id);
     others
@@ -181,18 +182,19 @@ fn kept_files(store: &Value, nodes: &Value) -> Vec<String> {
 fn archive_faults(store: &Value, nodes: &Value) -> BTreeMap<String, String> {
     let own = (text(&store["node_id"]), &store["archive"]);
     let reports = list(nodes).map(|node| (text(&node["id"]), &node["details"]["archive"]));
-    let found = reports.chain([own]).filter_map(|(id, archive)| {
-        let on = archive["failed_on"].as_u64().map_or_else(|| id.to_owned(), |on| on.to_string());
-        Some((on, archive["error"].as_str()?.to_owned()))
+    let errors = reports.chain([own]).filter_map(|(id, archive)| {
+        let failed_on =
+            archive["failed_on"].as_u64().map_or_else(|| id.to_owned(), |failed_on| failed_on.to_string());
+        Some((failed_on, archive["error"].as_str()?.to_owned()))
     });
-    found.collect()
+    errors.collect()
 }
 
 fn archive_state(archive: &Value) -> Option<String> {
     let url = archive["url"].as_str()?;
-    // If no transaction is waiting, `delay_ms` is that of the last one, so it is ignored.
-    let waits = archive["waits_since"].is_u64();
-    let delay = archive["delay_ms"].as_u64().filter(|_| waits).unwrap_or_default();
+    // If no transaction is waiting, `delay_ms` is the delay of the last archived transaction, so it is ignored.
+    let has_backlog = archive["waits_since"].is_u64();
+    let delay = archive["delay_ms"].as_u64().filter(|_| has_backlog).unwrap_or_default();
     let is_failing = archive["error"].is_string();
     let state = match delay {
         0..MAX_ARCHIVE_LAG_MS if is_failing => "not up to date".into(),

@@ -1,5 +1,5 @@
-//! Times as a user types and reads them. Only the client knows the user's zone, so it resolves local times, and
-//! nodes get absolute ones.
+//! Times as a user types and reads them. Only the client knows the user's zone, so it resolves local times, and sends
+//! absolute times to nodes.
 
 use anyhow::{Context as _, anyhow, bail};
 use chrono::{DateTime, Days, FixedOffset, Local, NaiveDateTime, NaiveTime, SecondsFormat, TimeZone, Utc};
@@ -11,7 +11,7 @@ use std::ffi::CStr;
 /// time without a zone was interpreted.
 pub(super) fn resolve(flag: &str, text: &str) -> anyhow::Result<String> {
     let text = text.trim();
-    let (rest, zone) = split_zone(text);
+    let (without_zone, zone) = split_zone(text);
     let time = match text.parse() {
         Ok(PointInTime::Time(millis)) if !text.starts_with('@') => {
             let time = from_millis(millis).with_context(|| format!("{flag} {text} is out of range"))?;
@@ -23,8 +23,8 @@ pub(super) fn resolve(flag: &str, text: &str) -> anyhow::Result<String> {
         Ok(_) => return Ok(text.to_owned()),
         Err(why) => {
             let time = match zone.and_then(zone_offset) {
-                Some(offset) => in_zone(&offset, &rest, None),
-                None => in_zone(&Local, &rest, zone),
+                Some(offset) => in_zone(&offset, &without_zone, None),
+                None => in_zone(&Local, &without_zone, zone),
             };
             let time = time.with_context(|| format!("{flag} {text}"))?;
             let time =
@@ -41,19 +41,20 @@ pub(super) fn resolve_optional(flag: &str, text: Option<&str>) -> anyhow::Result
     text.map(|text| resolve(flag, text)).transpose()
 }
 
-/// Parses a time in `zone`, whose abbreviation at that time must be `name`, if given. `None`: the text is not a
-/// time.
+/// Parses a time in `zone`, whose abbreviation at that time must be `name`, if given. Returns `None` if the text is not
+/// a time.
 fn in_zone(
     zone: &impl TimeZone,
     text: &str,
     name: Option<&str>,
 ) -> anyhow::Result<Option<DateTime<FixedOffset>>> {
     let Some(wall) = wall_time(text, Utc::now().with_timezone(zone).naive_local()) else { return Ok(None) };
-    let found = zone.from_local_datetime(&wall);
-    let mut found: Vec<_> = [found.clone().earliest(), found.latest()].into_iter().flatten().collect();
-    found.dedup();
-    found.retain(|time| name.is_none() || abbreviation(time.timestamp()).as_deref() == name);
-    match (&found[..], name) {
+    let candidates = zone.from_local_datetime(&wall);
+    let mut candidates: Vec<_> =
+        [candidates.clone().earliest(), candidates.latest()].into_iter().flatten().collect();
+    candidates.dedup();
+    candidates.retain(|time| name.is_none() || abbreviation(time.timestamp()).as_deref() == name);
+    match (&candidates[..], name) {
         ([time], _) => Ok(Some(time.fixed_offset())),
         ([], Some(name)) => bail!("the zone {name} is ambiguous or unknown; give an offset, such as +02:00"),
         ([], None) => bail!("the clocks skipped this time; give another one, or an offset such as +02:00"),
@@ -61,7 +62,7 @@ fn in_zone(
     }
 }
 
-/// `11:04`, `yesterday`, `yesterday 11:04:30`, or a date with a time. A day alone means its beginning.
+/// Parses `11:04`, `yesterday`, `yesterday 11:04:30`, or a date with a time. A day alone means 00:00 of that day.
 fn wall_time(text: &str, now: NaiveDateTime) -> Option<NaiveDateTime> {
     let (days, clock) = match text.split_once(' ').unwrap_or((text, "00:00")) {
         ("today", clock) => (0, clock),

@@ -19,13 +19,13 @@ pub fn run(args: &TxArgs) -> anyhow::Result<ExitCode> {
         quire_node_util::name::check(db).map_err(|why| anyhow::anyhow!("--db {db}: {why}"))?;
     }
     let base = args.base.map_or(String::new(), |base| format!("&base={base}"));
-    let found = Client::with(&args.client)?.get(&format!("/outcome?id={}{db}{base}", args.id))?;
-    let outcome = found["outcome"].as_str().unwrap_or("unknown");
-    let known = outcome != "unknown";
+    let response = Client::with(&args.client)?.get(&format!("/outcome?id={}{db}{base}", args.id))?;
+    let outcome = response["outcome"].as_str().unwrap_or("unknown");
+    let is_known = outcome != "unknown";
     if args.client.json {
-        println!("{found}");
+        println!("{response}");
     } else {
-        let (db, why, index) = (text(&found["db"]), text(&found["why"]), &found["index"]);
+        let (db, why, index) = (text(&response["db"]), text(&response["why"]), &response["index"]);
         match outcome {
             "committed" => println!("committed in {db}, at index {index}"),
             "refused" => println!("refused in {db}, at index {index}: {why}"),
@@ -34,16 +34,16 @@ pub fn run(args: &TxArgs) -> anyhow::Result<ExitCode> {
                 println!(
                     "not in the log, and never will be, as far as this node remembers (to be certain, give --base):"
                 );
-                for seen in list(&found["databases"]) {
+                for seen in list(&response["databases"]) {
                     let name = text(&seen["db"]);
                     match seen["since"].as_u64() {
                         Some(since) => println!("  {name}, from entry {since} on"),
-                        None => println!("  {name}, of whose transactions this node remembers none"),
+                        None => println!("  {name}, for which this node remembers no transactions"),
                     }
                 }
             }
             _ => println!("unknown: {why}"),
         }
     }
-    Ok(if known { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_known { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

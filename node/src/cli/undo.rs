@@ -79,7 +79,7 @@ pub(super) fn explain_refusal(error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-/// The rows of each table, every skipped row, and the node's notes.
+/// Formats the result of an undo: the row counts of each table, the skipped rows, and the node's notes.
 fn outcome(response: &Value) -> String {
     let mut out = String::new();
     for table in list(&response["tables"]) {
@@ -87,18 +87,18 @@ fn outcome(response: &Value) -> String {
         let skipped = if kept > 0 { format!(", {} skipped", count(kept, "row")) } else { String::new() };
         out += &format!("  {}: {} reverted{skipped}\n", line(text(&table["table"])), count(rows, "row"));
         // Older nodes give no reasons.
-        let named: Vec<(&Value, &str)> = match table["skipped"].as_array() {
+        let skipped_rows: Vec<(&Value, &str)> = match table["skipped"].as_array() {
             Some(rows) => rows.iter().map(|row| (&row["key"], text(&row["reason"]))).collect(),
             None => list(&table["kept_keys"]).map(|key| (key, "it has changed since")).collect(),
         };
-        for (key, reason) in &named {
+        for (key, reason) in &skipped_rows {
             let key = key.as_array().map_or("a row".into(), |key| {
                 format!("key {}", key.iter().map(text).collect::<Vec<_>>().join(", "))
             });
             out += &format!("    skipped {}: {}\n", line(&key), line(reason));
         }
-        if kept > named.len() as u64 {
-            out += &format!("    … and {}\n", count(kept - named.len() as u64, "more skipped row"));
+        if kept > skipped_rows.len() as u64 {
+            out += &format!("    … and {}\n", count(kept - skipped_rows.len() as u64, "more skipped row"));
         }
     }
     if out.is_empty() {

@@ -22,11 +22,11 @@ pub struct Report {
     pub identical: bool,
     /// The differences.
     pub faults: Vec<String>,
-    /// What each node found, with its `node_id`, by database.
+    /// Each node's result, with its `node_id`, by database name.
     pub databases: BTreeMap<String, Vec<Value>>,
 }
 
-/// Prints the verification. Fails unless all replicas are identical.
+/// Runs a verification and prints the report. Fails unless all replicas are identical.
 pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(&args.client)?;
     let mut report = verify_with(&client, args.files, args.scrub, Duration::from_secs(args.timeout))?;
@@ -40,7 +40,7 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     } else {
         print(&report);
         if args.archive && report.identical {
-            println!("the archive restores the same");
+            println!("the archive restores identical databases");
         }
     }
     Ok(if report.identical { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -48,9 +48,9 @@ pub fn run(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
 
 /// The name, last entry and checksum of each database that was ever written.
 fn states(report: &Report) -> Vec<(&str, u64, &str)> {
-    let states = report.databases.iter().filter_map(|(name, found)| {
+    let states = report.databases.iter().filter_map(|(name, results)| {
         let entry =
-            found.iter().find(|entry| entry["error"].is_null() && entry["last_index"] != entry["id"])?;
+            results.iter().find(|entry| entry["error"].is_null() && entry["last_index"] != entry["id"])?;
         Some((name.as_str(), entry["last_index"].as_u64()?, entry["checksum"].as_str()?))
     });
     states.collect()
@@ -61,7 +61,8 @@ pub fn verify(address: &str, files: bool, scrub: bool, timeout: Duration) -> any
     verify_with(&Client::new(address), files, scrub, timeout)
 }
 
-/// Repeats the verification while a replica is being compared with the log, as after a crash: it has no result yet.
+/// Repeats the verification while a replica is being compared with the log, as after a crash: such a replica has no
+/// result yet.
 fn verify_with(client: &Client, files: bool, scrub: bool, timeout: Duration) -> anyhow::Result<Report> {
     let deadline = Instant::now() + timeout;
     loop {
@@ -82,16 +83,17 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
         (true, true) => "/verify?files&scrub",
     };
     let started = client.post_until(path, Instant::now() + timeout)?;
-    let index = started["index"].as_u64().context("the node did not name an index")?;
+    let index = started["index"].as_u64().context("the node's response has no log index")?;
     let deadline = Instant::now() + timeout;
     let mut report = Report { index, identical: true, faults: Vec::new(), databases: BTreeMap::new() };
     for node in list(&nodes["nodes"]) {
-        let id: u64 = node["id"].as_str().and_then(|id| id.parse().ok()).context("a node without an id")?;
-        let found = fetch_result(client, node, index, deadline);
-        match found {
+        let id: u64 =
+            node["id"].as_str().and_then(|id| id.parse().ok()).context("a node in /nodes has no valid id")?;
+        let results = fetch_result(client, node, index, deadline);
+        match results {
             Err(error) => report.faults.push(format!("node {id}: {error:#}")),
-            Ok(found) => {
-                for database in list(&found["databases"]) {
+            Ok(results) => {
+                for database in list(&results["databases"]) {
                     let name = database["name"].as_str().unwrap_or_default().to_owned();
                     let mut entry = database.clone();
                     entry["node_id"] = id.into();
@@ -104,17 +106,17 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     // A database that was dropped meanwhile is missing on the nodes that have applied the drop.
     let databases = client.get("/db/list")?;
     let exists = |name: &str| list(&databases["databases"]).any(|db| db["name"] == name);
-    for (name, found) in &report.databases {
-        if found.len() + report.faults.len() < members && exists(name) {
+    for (name, results) in &report.databases {
+        if results.len() + report.faults.len() < members && exists(name) {
             report.faults.push(format!("{name}: not on every node"));
         }
-        for entry in found {
+        for entry in results {
             if let Some(why) = entry["error"].as_str() {
                 report.faults.push(format!("{name} on node {}: {why}", entry["node_id"]));
             }
         }
-        // A node that couldn't read the database has only its error.
-        let read: Vec<_> = found.iter().filter(|entry| !entry["checksum"].is_null()).collect();
+        // A node that couldn't read the database reports an error and no checksum.
+        let read: Vec<_> = results.iter().filter(|entry| !entry["checksum"].is_null()).collect();
         for key in ["last_index", "checksum", "pages", "sha256"] {
             if read.iter().any(|entry| entry[key] != read[0][key]) {
                 report.faults.push(format!("{name}: {key} differs"));
@@ -125,20 +127,21 @@ fn verify_once(client: &Client, files: bool, scrub: bool, timeout: Duration) -> 
     Ok(report)
 }
 
-/// Reads what a node found at an entry. If the node has moved, its new address comes from the cluster.
+/// Polls a node for its result at `index`. If the node is unreachable, looks up its address again, as it may have
+/// moved.
 fn fetch_result(cluster: &Client, node: &Value, index: u64, deadline: Instant) -> anyhow::Result<Value> {
     let at = |node: &Value| cluster.at(node["api_addr"].as_str().unwrap_or_default());
     let mut client = at(node);
     loop {
         match client.get(&format!("/verify?index={index}")) {
-            Ok(found) if found["complete"] == true => return Ok(found),
+            Ok(result) if result["complete"] == true => return Ok(result),
             Ok(_) if Instant::now() >= deadline => bail!("{} lags behind entry {index}", client.address()),
             Ok(_) => {}
             Err(error) if Instant::now() >= deadline => return Err(error),
             Err(_) => {
                 let nodes = cluster.get("/nodes?nonvoters&ver=2").unwrap_or_default();
                 let mut nodes = list(&nodes["nodes"]);
-                client = nodes.find(|now| now["id"] == node["id"]).map_or(client, at);
+                client = nodes.find(|member| member["id"] == node["id"]).map_or(client, at);
             }
         }
         sleep(Duration::from_millis(50));
@@ -147,9 +150,9 @@ fn fetch_result(cluster: &Client, node: &Value, index: u64, deadline: Instant) -
 
 fn print(report: &Report) {
     println!("at entry {}:", report.index);
-    for (name, found) in &report.databases {
+    for (name, results) in &report.databases {
         println!("{name}");
-        for entry in found {
+        for entry in results {
             let checksum = text(&entry["checksum"]);
             let sha = entry["sha256"].as_str().map(|hash| format!("  sha256 {hash}")).unwrap_or_default();
             println!("  node {}: checksum {checksum}, {} pages{sha}", entry["node_id"], entry["pages"]);

@@ -1,4 +1,4 @@
-//! Adds a transaction to a WAL that others read at the same time.
+//! Adds a transaction to a WAL that has concurrent readers.
 //!
 //! An [`Appender`] starts from the published wal-index header and turns pages into frames, one by one; it does no I/O.
 //! The caller must write in this order:

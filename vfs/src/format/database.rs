@@ -75,8 +75,8 @@ mod tests {
         for bytes in [512u32, 1024, 2048, 4096, 8192, 16384, 32768, 65536] {
             let size = PageSize::new(bytes).unwrap();
             let dir = tempfile::tempdir().unwrap();
-            let ours = dir.path().join("ours.db");
-            std::fs::write(&ours, empty_database(size)).unwrap();
+            let generated_path = dir.path().join("ours.db");
+            std::fs::write(&generated_path, empty_database(size)).unwrap();
 
             let theirs = dir.path().join("theirs.db");
             let conn = rusqlite::Connection::open(&theirs).unwrap();
@@ -85,17 +85,17 @@ mod tests {
             drop(conn);
             let mut theirs = std::fs::read(&theirs).unwrap();
             // The change counter and the writer's version are all that may differ.
-            let mine = empty_database(size);
+            let generated = empty_database(size);
             for at in (24..28).chain(92..100) {
-                theirs[at] = mine[at];
+                theirs[at] = generated[at];
             }
-            assert!(theirs == mine, "page size {bytes}");
+            assert!(theirs == generated, "page size {bytes}");
             assert_eq!(
-                DatabaseHeader::decode(&mine).unwrap(),
+                DatabaseHeader::decode(&generated).unwrap(),
                 DatabaseHeader { page_size: size, wal_mode: true, pages: 1, reserved: 0 }
             );
 
-            let conn = rusqlite::Connection::open(&ours).unwrap();
+            let conn = rusqlite::Connection::open(&generated_path).unwrap();
             let check: String = conn.query_row("PRAGMA integrity_check", [], |r| r.get(0)).unwrap();
             assert_eq!(check, "ok");
             let mode: String = conn.query_row("PRAGMA journal_mode", [], |r| r.get(0)).unwrap();

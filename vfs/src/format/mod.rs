@@ -39,7 +39,7 @@ impl PageSize {
     /// SQLite's default since 3.12.0.
     pub const DEFAULT: PageSize = PageSize(4096);
 
-    /// Accepts a size in bytes if SQLite does.
+    /// Returns `None` unless SQLite allows a page size of `bytes`.
     pub fn new(bytes: u32) -> Option<PageSize> {
         (bytes.is_power_of_two() && (512..=65536).contains(&bytes)).then_some(PageSize(bytes))
     }
@@ -143,8 +143,8 @@ pub struct VersionError {
 }
 
 impl VersionError {
-    /// Checks the header that all of Quire's files share: 8 bytes of magic and a `u32` version. Data with another magic
-    /// passes.
+    /// Checks the header that all of Quire's files share: 8 bytes of magic and a `u32` version. Data with a different
+    /// magic is not checked.
     pub fn check(what: &'static str, bytes: &[u8], magic: &[u8; 8], reads: u32) -> Result<(), VersionError> {
         match bytes.first_chunk::<12>() {
             Some(head) if head[..8] == magic[..] && le32(head, 8) != reads => {

@@ -21,17 +21,17 @@
 //! that each occurs once. A transaction that fits into one piece is never split.
 //!
 //! A *fill* is a page by which the database grew and which SQLite did not write: it is sent as zeros, so that no node
-//! keeps old content there. So every page beyond the old size is included, except the lock-byte page. On the node whose
-//! SQLite wrote the WAL, the applier must add the fills to it.
+//! keeps stale content in that page. So every page beyond the old size is included, except the lock-byte page. On the
+//! node whose SQLite wrote the WAL, the applier must add the fills to that WAL.
 //!
 //! TLS and the checksums of log records protect these bytes. The database checksum in the entry verifies the result.
 
 use super::{FormatError, PageNo, PageSize, le32};
 
 const VERSION: u8 = 1;
-/// Size of the fixed part, in bytes.
+/// Size of the fixed header, in bytes.
 pub const HEADER_SIZE: usize = 40;
-/// Size of the fixed part of a last part.
+/// Size of the fixed header of a large transaction's last part, in bytes.
 pub const LAST_HEADER_SIZE: usize = HEADER_SIZE + 8;
 
 /// Which piece of a transaction the bytes encode.
@@ -42,7 +42,7 @@ pub enum Piece {
     Complete,
     /// A part, with at least one piece after it.
     Part {
-        /// Number of parts before it.
+        /// Number of preceding parts.
         sequence: u32,
     },
     /// The last part, which closes the transaction.
@@ -54,9 +54,9 @@ pub enum Piece {
 pub struct Before {
     /// Number of parts, at least 1.
     pub parts: u32,
-    /// Pages in them, fills included.
+    /// Number of pages in those parts, including fills.
     pub pages: u32,
-    /// How many of those are fills.
+    /// Number of fills among those pages.
     pub fills: u32,
 }
 
@@ -117,7 +117,8 @@ pub fn encoded_size(pages: usize, page_size: PageSize) -> usize {
     Piece::Complete.header_size() + pages * (4 + page_size.bytes())
 }
 
-/// Writes the fixed part and the page numbers of a single-piece transaction; the images must follow in the same order.
+/// Writes the fixed header and the page numbers of a single-piece transaction; the images must follow in the same
+/// order.
 pub fn encode_head(
     out: &mut Vec<u8>,
     id: TxnId,
@@ -158,18 +159,18 @@ pub fn encode_piece(
     }
 }
 
-/// Removes the pages in `known` (ascending) from a transaction or a piece, in place. At least one page is kept. Returns
-/// the new length in bytes and the number of pages removed.
-pub fn omit_pages(bytes: &mut [u8], known: &[PageNo]) -> Result<(usize, u32), FormatError> {
+/// Removes the pages in `omitted` (ascending) from a transaction or a piece, in place. At least one page is kept.
+/// Returns the new length in bytes and the number of pages removed.
+pub fn omit_pages(bytes: &mut [u8], omitted: &[PageNo]) -> Result<(usize, u32), FormatError> {
     let txn = Transaction::decode(bytes)?;
     let (header, count, size) = (txn.piece.header_size(), txn.page_count(), txn.page_size.bytes());
-    let mut known = known.iter().copied().peekable();
-    let mut is_known = |page: PageNo| {
-        while known.next_if(|known| *known < page).is_some() {}
-        known.next_if_eq(&page).is_some()
+    let mut omitted = omitted.iter().copied().peekable();
+    let mut is_omitted = |page: PageNo| {
+        while omitted.next_if(|omitted| *omitted < page).is_some() {}
+        omitted.next_if_eq(&page).is_some()
     };
     let mut kept: Vec<usize> =
-        (0..).zip(txn.pages()).filter(|(_, (page, _))| !is_known(*page)).map(|(at, _)| at).collect();
+        (0..).zip(txn.pages()).filter(|(_, (page, _))| !is_omitted(*page)).map(|(at, _)| at).collect();
     if kept.is_empty() {
         kept.push(0);
     }
@@ -185,11 +186,11 @@ pub fn omit_pages(bytes: &mut [u8], known: &[PageNo]) -> Result<(usize, u32), Fo
     Ok((to + size * kept.len(), (count - kept.len()) as u32))
 }
 
-/// Updates a last part after `fewer` pages were removed from the parts before it.
-pub fn subtract_omitted_pages(last: &mut [u8], fewer: u32) {
+/// Updates a last part after `omitted_count` pages were removed from the parts before it.
+pub fn subtract_omitted_pages(last: &mut [u8], omitted_count: u32) {
     if let Some(pages) = last.get_mut(40..44) {
-        let now = le32(pages, 0).saturating_sub(fewer);
-        pages.copy_from_slice(&now.to_le_bytes());
+        let remaining = le32(pages, 0).saturating_sub(omitted_count);
+        pages.copy_from_slice(&remaining.to_le_bytes());
     }
 }
 
@@ -210,7 +211,9 @@ impl<'a> Transaction<'a> {
             2 if bytes.len() >= LAST_HEADER_SIZE => {
                 Piece::Last(Before { parts: word, pages: le32(bytes, 40), fills: le32(bytes, 44) })
             }
-            0 | 2 => return Err(err(20, "the fixed part is too short, or not zero where it must be".into())),
+            0 | 2 => {
+                return Err(err(20, "the header is too short, or a field that must be zero is not".into()));
+            }
             kind => return Err(err(1, format!("unknown piece {kind}"))),
         };
         if bytes[2..4] != [0; 2] {
@@ -311,8 +314,8 @@ impl<'a> Transaction<'a> {
 
     /// The all-zero pages beyond `old_size`. This is a superset of the fills, and writing it has the same effect.
     pub fn fills(&self, old_size: u32) -> impl Iterator<Item = (PageNo, &'a [u8])> + use<'a> {
-        let wanted = self.fills > 0;
-        self.pages().filter(move |(no, data)| wanted && no.0 > old_size && data.iter().all(|&b| b == 0))
+        let has_fills = self.fills > 0;
+        self.pages().filter(move |(no, data)| has_fills && no.0 > old_size && data.iter().all(|&b| b == 0))
     }
 }
 
@@ -405,10 +408,10 @@ mod tests {
             encode_piece(&mut bytes, piece, TxnId([3; 16]), size, 60, &numbers, 0);
             pages.values().for_each(|&fill| bytes.extend([fill; 512]));
             let left_out: Vec<_> = known.iter().map(|&page| PageNo(page)).collect();
-            let (length, fewer) = omit_pages(&mut bytes, &left_out).unwrap();
+            let (length, omitted_count) = omit_pages(&mut bytes, &left_out).unwrap();
             let txn = Transaction::decode(&bytes[..length]).unwrap();
             prop_assert_eq!(txn.piece(), piece);
-            prop_assert_eq!(txn.page_count() + fewer as usize, pages.len());
+            prop_assert_eq!(txn.page_count() + omitted_count as usize, pages.len());
             let found: Vec<_> = txn.pages().map(|(page, image)| (page.0, image[0])).collect();
             let mut expected: Vec<_> = pages.iter().filter(|(page, _)| !known.contains(page)).collect();
             if expected.is_empty() {

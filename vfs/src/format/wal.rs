@@ -10,9 +10,9 @@
 //! 24  checksum over the first 24 bytes         24  the page
 //! ```
 //!
-//! A frame belongs to the log only if its salts are the header's and its checksum continues the chain; a
-//! transaction only if it is closed by a commit frame. The checksum is computed over 32-bit words in the
-//! byte order that the magic names, and stored big-endian.
+//! A frame belongs to the log only if its salts are the header's and its checksum continues the chain; a transaction
+//! belongs to the log only if a commit frame closes it. The checksum is computed over 32-bit words in the byte order
+//! that the magic names, and stored big-endian.
 
 use super::{FormatError, FrameNo, PageNo, PageSize, be32};
 
@@ -34,7 +34,7 @@ pub enum ByteOrder {
 }
 
 impl ByteOrder {
-    /// What SQLite writes on this machine.
+    /// The byte order that SQLite uses on this machine.
     pub const NATIVE: ByteOrder =
         if cfg!(target_endian = "big") { ByteOrder::Big } else { ByteOrder::Little };
 }
@@ -199,7 +199,7 @@ pub fn frame_offset(frame: FrameNo, page_size: PageSize) -> u64 {
 /// One valid frame, as [`Scan`] yields it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScannedFrame<'a> {
-    /// Its number.
+    /// The frame's number.
     pub frame: FrameNo,
     /// Page number and commit size.
     pub header: FrameHeader,

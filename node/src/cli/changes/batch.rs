@@ -1,5 +1,5 @@
-//! Packs the feed's lines into the payloads of a webhook's requests. A transaction that doesn't fit is divided
-//! between two events; all its parts but the last have `"more":true`.
+//! Packs the feed's lines into the payloads of a webhook's requests. A transaction that doesn't fit is split at an
+//! event boundary; all its parts but the last have `"more":true`.
 
 use super::lines::LineHead;
 use quire_node_server::feed::event::begin_line;
@@ -14,7 +14,7 @@ const LINE_OVERHEAD: usize = 128;
 #[derive(Default)]
 pub(super) struct PendingLines {
     lines: VecDeque<(LineHead, Content)>,
-    /// Approximate size in requests.
+    /// The approximate number of bytes that the lines take in request bodies.
     pub(super) bytes: usize,
 }
 
@@ -29,14 +29,14 @@ struct Content {
 /// A prefix of the pending changes that fits into one request.
 #[derive(Default)]
 pub(super) struct Payload {
-    /// Lines, with commas between them. Empty if there is nothing to send.
+    /// The lines, separated by commas. Empty if there is nothing to send.
     pub(super) json: Vec<u8>,
     pub(super) events: usize,
-    /// The entry of its last event.
+    /// The log index of the payload's last event.
     pub(super) index: u64,
     /// The index up to which the receiver has all changes once it acknowledges this payload.
     pub(super) complete: Option<u64>,
-    /// The number of pending lines that it completes.
+    /// The number of pending lines that the payload completes.
     lines: usize,
 }
 
@@ -89,7 +89,7 @@ impl PendingLines {
         payload
     }
 
-    /// Removes what was acknowledged.
+    /// Removes the events and lines of an acknowledged payload.
     pub(super) fn pop(&mut self, payload: &Payload) {
         let mut left = payload.events;
         for (_, content) in self.lines.iter_mut().take(payload.lines + 1) {

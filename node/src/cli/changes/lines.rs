@@ -1,5 +1,5 @@
-//! The lines of `GET /db/changes`. Each has a transaction, a part of one, or the last log entry that was
-//! read.
+//! The lines of `GET /db/changes`. A line holds a transaction, a part of a transaction, or only the index of the last
+//! log entry that was read (a *mark*).
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -8,7 +8,7 @@ use std::io::{self, BufRead as _, BufReader, Read};
 /// The fields of a line, without its events.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq)]
 pub(super) struct LineHead {
-    /// The log entry.
+    /// The log index.
     #[serde(default)]
     pub(super) index: u64,
     #[serde(default)]
@@ -21,18 +21,18 @@ pub(super) struct LineHead {
     /// The error that ends the response.
     #[serde(default)]
     pub(super) error: Option<String>,
-    /// The HTTP status of an error that a retry would get again.
+    /// The HTTP status of the error, if it is not retryable.
     #[serde(default)]
     pub(super) status: Option<u16>,
 }
 
 impl LineHead {
-    /// For a line that only reports the last entry that was read.
+    /// The head of a line that only reports the last entry that was read.
     pub(super) fn mark(index: u64) -> LineHead {
         LineHead { index, ..LineHead::default() }
     }
 
-    /// For a line with events. `more`: the next line continues the transaction.
+    /// The head of a line with events. `more` is set if the next line continues the transaction.
     pub(super) fn part(index: u64, more: bool) -> LineHead {
         LineHead { events: Some(IgnoredAny), more, ..LineHead::mark(index) }
     }
@@ -56,7 +56,7 @@ impl<R: Read> Lines<R> {
         Lines { from: BufReader::new(from), line: Vec::new() }
     }
 
-    /// `None`: there are no more complete lines.
+    /// Reads the next line. Returns `None` if there are no more complete lines.
     pub(super) fn next(&mut self) -> io::Result<Option<(LineHead, &[u8])>> {
         self.line.clear();
         self.from.read_until(b'\n', &mut self.line)?;

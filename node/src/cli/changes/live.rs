@@ -1,9 +1,9 @@
-//! Follows the changes of a database until it is dropped. Each transaction arrives complete and once, whichever
-//! nodes fail.
+//! Follows the changes of a database until it is dropped. Each transaction is delivered in full and exactly once,
+//! whichever nodes fail.
 //!
-//! If a node fails, the reader resumes on the next one after the last complete transaction. So it keeps the
-//! parts of a large transaction in a file until the last part has arrived. Transactions that the nodes have
-//! deleted are read from the archive, if there is one.
+//! If a node fails, the reader resumes on the next node after the last complete transaction. So it keeps the parts of a
+//! large transaction in a file until the last part has arrived. Transactions that the nodes have deleted are read from
+//! the archive, if there is one.
 
 use super::lines::{LineHead, Lines, TakeLine};
 use super::nodes::{FeedNodes, FollowError, check_exact, check_response};
@@ -15,38 +15,38 @@ use std::time::{Duration, Instant};
 use tempfile::SpooledTempFile;
 use ureq::{Body, http::Response};
 
-/// A transaction beyond this size goes to a file.
+/// A transaction beyond this size is spilled to a temporary file.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 /// Timeout for the first byte of a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout between two lines: a node sends its position every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
-/// Timeout of the first transaction from the archive.
+/// Timeout for the first byte of a response from the archive, and for each later read.
 const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// How often the reader polls for an epoch. A cluster has none until all of its nodes are upgraded.
 const EPOCH_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// HTTP status if the node has deleted the requested transactions.
 const GONE: u16 = 410;
 const NEW_EPOCH: &str =
-    "the cluster was recovered or restored, so the receiver may have commits that it has lost";
+    "the cluster was recovered or restored, so the receiver may have commits that the cluster has lost";
 
-/// The reader of one database.
+/// Reads the live changes of one database.
 pub(super) struct Live {
     pub(super) nodes: FeedNodes,
-    /// `db=NAME&tables=a,b`
+    /// The query parameters that all requests share, such as `db=NAME&tables=a,b`.
     pub(super) base_query: String,
     /// Whether `base_query` requests exact values.
     pub(super) exact: bool,
     /// Whether a node has accepted the requested tables. After that, a migration may drop them for a while.
     pub(super) has_tables: bool,
-    /// The last entry that was passed on. `None`: begin with the next transaction.
+    /// The index of the last entry that was delivered. If `None`, the reader starts with the next transaction.
     pub(super) last: Option<u64>,
     /// The epoch of the history in which `last` was read, once it is known.
     pub(super) epoch: Option<String>,
-    /// A webhook's position. It gets the first epoch, and the reader stops at any other one: after a recovery, the
-    /// stored position may be older than what the receiver has.
+    /// A webhook's position. The first epoch that the reader sees is stored in it, and the reader stops if the epoch
+    /// changes: after a recovery, the stored position may be older than what the receiver has.
     pub(super) webhook: Option<Position>,
-    /// Advice for the user if neither the nodes nor the archive have what follows the last entry.
+    /// Advice for the user if neither the nodes nor the archive have the changes after `last`.
     pub(super) advice: String,
 }
 
@@ -60,12 +60,12 @@ enum StreamEnd {
     Lost(String),
     /// The node reported an error.
     Failed(String),
-    /// The node reported an error that a retry would get again.
+    /// The node reported an error that is not retryable.
     Refused(FollowError),
 }
 
 impl Live {
-    /// Passes on all changes until the database is dropped.
+    /// Delivers all changes until the database is dropped.
     pub(super) fn follow(&mut self, take: TakeLine<'_>) -> anyhow::Result<()> {
         loop {
             let before = self.last;
@@ -100,7 +100,7 @@ impl Live {
         }
     }
 
-    /// The newest committed entry, or one shortly before it.
+    /// The index of the newest committed entry, or a slightly earlier index.
     pub(super) fn now(&mut self) -> anyhow::Result<u64> {
         loop {
             let mut lines = Lines::new(self.open()?);
@@ -116,7 +116,7 @@ impl Live {
         }
     }
 
-    /// Passes on the changes that the archive has since a point in time.
+    /// Delivers the archived changes since a point in time.
     pub(super) fn read_archive(&mut self, from: &str, take: TakeLine<'_>) -> anyhow::Result<()> {
         let mut from = escape(from);
         loop {
@@ -143,12 +143,16 @@ impl Live {
     fn get(
         &mut self,
         path: &str,
-        begin: Duration,
+        response_timeout: Duration,
         idle_timeout: Duration,
     ) -> Result<Response<Body>, FollowError> {
         let exact = self.exact;
         self.nodes.request(|client| {
-            check_exact(client, check_response(client, client.stream(path, begin, idle_timeout))?, exact)
+            check_exact(
+                client,
+                check_response(client, client.stream(path, response_timeout, idle_timeout))?,
+                exact,
+            )
         })
     }
 
@@ -159,7 +163,7 @@ impl Live {
         if let Some(epoch) = response.headers().get("x-quire-epoch").and_then(|epoch| epoch.to_str().ok()) {
             match (&mut self.webhook, &self.epoch) {
                 (Some(position), None) => position.store_epoch(epoch)?,
-                (Some(_), Some(ours)) if ours != epoch => {
+                (Some(_), Some(expected)) if expected != epoch => {
                     return Err(FollowError { status: None, why: format!("{NEW_EPOCH}; {}", self.advice) });
                 }
                 _ => {}
@@ -169,12 +173,12 @@ impl Live {
         Ok(response.into_body().into_reader())
     }
 
-    /// Passes on each complete transaction, until `is_last` returns why the stream ends.
+    /// Delivers each complete transaction, until `check_end` returns a reason to end the stream.
     fn read(
         &mut self,
         stream: impl Read,
         take: TakeLine<'_>,
-        mut is_last: impl FnMut(&mut FeedNodes, &LineHead) -> Option<StreamEnd>,
+        mut check_end: impl FnMut(&mut FeedNodes, &LineHead) -> Option<StreamEnd>,
     ) -> anyhow::Result<StreamEnd> {
         let mut lines = Lines::new(stream);
         let mut buffered = SpooledTempFile::new(MAX_BUFFERED_BYTES);
@@ -195,7 +199,7 @@ impl Live {
             }
             // A node checks the tables before its first mark.
             self.has_tables |= head.is_mark();
-            // Two marks may have the same position.
+            // Skip what was delivered already. A mark may repeat the last index.
             if self.last.is_some_and(|last| head.index < last + u64::from(!head.is_mark())) {
                 continue;
             }
@@ -214,7 +218,7 @@ impl Live {
             take(&head, line)?;
             self.last = Some(head.index);
             self.nodes.record_progress();
-            if let Some(end) = is_last(&mut self.nodes, &head) {
+            if let Some(end) = check_end(&mut self.nodes, &head) {
                 return Ok(end);
             }
         }
@@ -223,8 +227,5 @@ impl Live {
 
 fn spill_error_context() -> String {
     let directory = std::env::temp_dir();
-    format!(
-        "a large transaction waits in {} until it is complete; name another directory with TMPDIR",
-        directory.display()
-    )
+    format!("can't buffer a large transaction in {}; name another directory with TMPDIR", directory.display())
 }

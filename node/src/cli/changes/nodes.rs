@@ -1,7 +1,7 @@
 //! Failover between a cluster's nodes, for a command that runs as long as one of them is reachable.
 //!
-//! The command reads `/nodes` once a minute to learn of new members. It connects to them by the scheme of the
-//! first node only, so that it never sends a password for HTTPS in the clear.
+//! The command reads `/nodes` once a minute to learn of new members. It uses only members with the same URL scheme as
+//! the first node, so that it never sends a password for HTTPS in the clear.
 
 use crate::args::ClientArgs;
 use crate::cli::client::{Client, check, describe_error, error_message, unauthorized_message};
@@ -30,7 +30,7 @@ pub(super) struct FollowError {
 }
 
 impl FollowError {
-    /// Whether a retry would get the same response.
+    /// Whether the error is permanent, so that a retry would get the same response.
     fn is_final(&self) -> bool {
         self.status.is_some_and(|status| (400..500).contains(&status) && status != 408 && status != 429)
     }
@@ -40,8 +40,8 @@ impl FollowError {
 #[derive(Clone, Debug)]
 pub(super) struct FeedNodes {
     client: Client,
-    known: Vec<String>,
-    /// The first `named` ones are those that the user gave.
+    addresses: Vec<String>,
+    /// How many addresses at the start of `addresses` were given by the user.
     named: usize,
     at: usize,
     discovered_at: Option<Instant>,
@@ -56,15 +56,15 @@ impl FeedNodes {
         let mut named = args.http_addr.split(',');
         let first = named.next().unwrap_or_default().to_owned();
         let client = Client::with(&ClientArgs { http_addr: first, ..args.clone() })?;
-        let mut known = vec![client.address().to_owned()];
+        let mut addresses = vec![client.address().to_owned()];
         for address in named {
             check(address)?;
-            known.push(client.at(address).address().to_owned());
+            addresses.push(client.at(address).address().to_owned());
         }
-        let named = known.len();
+        let named = addresses.len();
         Ok(FeedNodes {
             client,
-            known,
+            addresses,
             named,
             at: 0,
             discovered_at: None,
@@ -73,8 +73,8 @@ impl FeedNodes {
         })
     }
 
-    /// Tries the nodes in turn until one returns a result, or a round ends in which one gave a final error.
-    /// Prints a warning once while it waits.
+    /// Tries the nodes in turn until a request succeeds. Fails after a full round in which any node returned a
+    /// permanent error. Prints a warning once while it waits.
     pub(super) fn request<T>(
         &mut self,
         send: impl Fn(&Client) -> Result<T, FollowError>,
@@ -90,10 +90,10 @@ impl FeedNodes {
             };
             self.next_node();
             tries += 1;
-            let is_round = tries % self.known.len() == 0;
+            let is_round_complete = tries % self.addresses.len() == 0;
             let why = refused.why.clone();
             final_error = final_error.or(Some(refused).filter(FollowError::is_final));
-            if is_round {
+            if is_round_complete {
                 match final_error {
                     Some(refused) => return Err(refused),
                     None => self.wait(&why),
@@ -102,17 +102,17 @@ impl FeedNodes {
         }
     }
 
-    /// Sends the next request to the next node.
+    /// Switches to the next node.
     pub(super) fn next_node(&mut self) {
-        self.at = (self.at + 1) % self.known.len();
-        self.client = self.client.at(&self.known[self.at]);
+        self.at = (self.at + 1) % self.addresses.len();
+        self.client = self.client.at(&self.addresses[self.at]);
     }
 
     pub(super) fn address(&self) -> &str {
         self.client.address()
     }
 
-    /// Records that the wait is over, so that the next one is reported again.
+    /// Records that the wait is over, so that the next wait prints a warning again.
     pub(super) fn record_progress(&mut self) {
         self.has_warned = false;
         self.discover();
@@ -125,7 +125,7 @@ impl FeedNodes {
         sleep(RETRY_DELAY);
     }
 
-    /// Updates the nodes from `/nodes` once a minute. They stay as they are if that fails.
+    /// Refreshes the node addresses from `/nodes` once a minute. Keeps the old addresses if the request fails.
     fn discover(&mut self) {
         if self.discovered_at.is_some_and(|discovered_at| discovered_at.elapsed() < DISCOVERY_INTERVAL) {
             return;
@@ -133,13 +133,13 @@ impl FeedNodes {
         self.discovered_at = Some(Instant::now());
         let Some(members) = self.client.members() else { return };
         let current = self.client.address();
-        self.known.truncate(self.named);
+        self.addresses.truncate(self.named);
         for address in members {
-            if !self.known.contains(&address) {
-                self.known.push(address);
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
             }
         }
-        self.at = self.known.iter().position(|address| address == current).unwrap_or(0);
+        self.at = self.addresses.iter().position(|address| address == current).unwrap_or(0);
     }
 
     /// Id of the node that gets the next request, if the user has the permission to read it.
@@ -148,7 +148,7 @@ impl FeedNodes {
         status.ok().and_then(|id| Some(id.as_str()?.to_owned())).unwrap_or_default()
     }
 
-    /// Whether the last node has no leader, and so can't have new transactions.
+    /// Whether the current node has no leader, and so can't have new transactions.
     pub(super) fn is_leaderless(&mut self) -> bool {
         if self.checked_at.is_some_and(|checked_at| checked_at.elapsed() < LEADER_CHECK_INTERVAL) {
             return false;
@@ -193,15 +193,17 @@ pub(super) fn check_response(
     client: &Client,
     response: Result<Response<Body>, ureq::Error>,
 ) -> Result<Response<Body>, FollowError> {
-    let at = client.address();
+    let address = client.address();
     let response = response.map_err(|why| FollowError {
         status: None,
-        why: format!("{at} is not responding ({})", describe_error(&why)),
+        why: format!("{address} is not responding ({})", describe_error(&why)),
     })?;
     let status = response.status().as_u16();
     match status {
         200..300 => Ok(response),
-        401 => Err(FollowError { status: Some(status), why: unauthorized_message(at) }),
-        _ => Err(FollowError { status: Some(status), why: format!("{at}: {}", error_message(response)) }),
+        401 => Err(FollowError { status: Some(status), why: unauthorized_message(address) }),
+        _ => {
+            Err(FollowError { status: Some(status), why: format!("{address}: {}", error_message(response)) })
+        }
     }
 }

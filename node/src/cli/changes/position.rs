@@ -1,14 +1,15 @@
 //! The position of a webhook, in a replicated table, so that the command can continue on any node:
-//! `webhook(database, target, position)` in the database `changes`. `webhook_epoch(database, target, epoch)` has the
-//! history that it belongs to; it is a table of its own, as earlier versions insert without naming columns.
+//! `webhook(database, target, position)` in the database `changes`. `webhook_epoch(database, target, epoch)` records
+//! the epoch that the position belongs to; it is a separate table, as earlier versions insert into `webhook` without
+//! naming columns.
 //!
-//! `webhook_name(database, name, target)` leads from a webhook's names to its position: from its `--name`, from each URL
-//! that it has had, and, only to refuse an ambiguous start, from its URL without the query. A position keeps its first `target`, under
-//! which earlier versions find it, so a cluster can be upgraded node by node.
+//! `webhook_name(database, name, target)` maps a webhook's names to its position. The names are its `--name`, each URL
+//! that it has had, and its URL without the query, which serves only to refuse an ambiguous start. A position keeps its
+//! first `target`, under which earlier versions find it, so a cluster can be upgraded node by node.
 //!
-//! A URL may contain a secret, and users with the permission to query can read the tables. So they have only a
-//! URL's origin and a hash of the rest. An update succeeds only if the stored position is the one that the
-//! command stored last: of two commands with the same target, the second one fails.
+//! A URL may contain a secret, and users with the permission to query can read the tables. So the tables store only a
+//! URL's origin and a hash of the rest. An update succeeds only if the stored position is still the one that this
+//! command wrote. So if two commands have the same target, the later update fails.
 
 use super::nodes::{FeedNodes, FollowError};
 use crate::args::ChangesArgs;
@@ -18,13 +19,14 @@ use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use url::Url;
 
-/// The database of all positions.
+/// The database that stores all positions.
 pub(super) const DATABASE: &str = "changes";
-const CREATE: &str = "CREATE TABLE IF NOT EXISTS webhook(database TEXT, target TEXT, position INTEGER NOT NULL, \
-                      PRIMARY KEY (database, target)) WITHOUT ROWID";
-const FIND: &str = "SELECT position FROM webhook WHERE database = ? AND target = ?";
-const BEGIN: &str = "INSERT INTO webhook VALUES (?, ?, ?) ON CONFLICT DO NOTHING";
-const MOVE: &str = "UPDATE webhook SET position = ?3 WHERE database = ?1 AND target = ?2 AND position = ?4";
+const CREATE_POSITIONS: &str = "CREATE TABLE IF NOT EXISTS webhook(database TEXT, target TEXT, \
+                      position INTEGER NOT NULL, PRIMARY KEY (database, target)) WITHOUT ROWID";
+const FIND_POSITION: &str = "SELECT position FROM webhook WHERE database = ? AND target = ?";
+const INSERT_POSITION: &str = "INSERT INTO webhook VALUES (?, ?, ?) ON CONFLICT DO NOTHING";
+const UPDATE_POSITION: &str =
+    "UPDATE webhook SET position = ?3 WHERE database = ?1 AND target = ?2 AND position = ?4";
 const CREATE_EPOCHS: &str = "CREATE TABLE IF NOT EXISTS webhook_epoch(database TEXT, target TEXT, epoch TEXT NOT NULL, \
                              PRIMARY KEY (database, target)) WITHOUT ROWID";
 const FIND_EPOCH: &str = "SELECT epoch FROM webhook_epoch WHERE database = ? AND target = ?";
@@ -43,8 +45,9 @@ const CONFLICT: u16 = 409;
 #[derive(Clone)]
 pub(super) struct Position {
     nodes: FeedNodes,
-    of: [String; 2],
-    /// The last entry that the receiver has. `None`: nothing was sent yet.
+    /// The primary key: the database and the target.
+    key: [String; 2],
+    /// The index of the last entry that the receiver has; `None` if nothing was sent yet.
     pub(super) at: Option<u64>,
 }
 
@@ -56,8 +59,8 @@ impl Position {
             _ => {}
         }
         let database = &args.name;
-        let mut position = Position { nodes, of: [database.clone(), String::new()], at: None };
-        for create in [CREATE, CREATE_EPOCHS, CREATE_NAMES] {
+        let mut position = Position { nodes, key: [database.clone(), String::new()], at: None };
+        for create in [CREATE_POSITIONS, CREATE_EPOCHS, CREATE_NAMES] {
             position.execute(&json!([create]))?;
         }
         let mut rows = |sql: &str| -> anyhow::Result<Vec<Vec<String>>> {
@@ -67,18 +70,18 @@ impl Position {
         let names = rows(ALL_NAMES)?.into_iter().filter_map(|row| row.try_into().ok()).collect();
         let stored = StoredWebhooks { names, targets: rows(ALL_TARGETS)?.concat() };
         let name = args.webhook_name.as_deref();
-        let found = stored.resolve(name, url, args.snapshot || args.from.is_some())?;
+        let resolved_target = stored.resolve(name, url, args.snapshot || args.from.is_some())?;
         for name in [name.map_or_else(|| default_name(url), str::to_owned), target(url)] {
-            position.execute(&json!([[ADD_NAME, database, name, found]]))?;
+            position.execute(&json!([[ADD_NAME, database, name, resolved_target]]))?;
         }
-        position.of[1] = found;
+        position.key[1] = resolved_target;
         position.at = position.read()?;
         Ok(position)
     }
 
     /// The webhook's key in the table.
     pub(super) fn target(&self) -> &str {
-        &self.of[1]
+        &self.key[1]
     }
 
     /// The epoch of the changes that the receiver has, if it is known.
@@ -87,16 +90,16 @@ impl Position {
     }
 
     pub(super) fn store_epoch(&mut self, epoch: &str) -> Result<(), FollowError> {
-        let [database, target] = &self.of;
+        let [database, target] = &self.key;
         self.execute(&json!([[SET_EPOCH, database, target, epoch]])).map(drop)
     }
 
     /// Records that the receiver has all changes up to `index`.
     pub(super) fn store(&mut self, index: u64) -> anyhow::Result<()> {
-        let [database, target] = &self.of;
+        let [database, target] = &self.key;
         let change = match self.at {
-            None => json!([[BEGIN, database, target, index]]),
-            Some(at) => json!([[MOVE, database, target, index, at]]),
+            None => json!([[INSERT_POSITION, database, target, index]]),
+            Some(at) => json!([[UPDATE_POSITION, database, target, index, at]]),
         };
         let done = self.execute(&change)?;
         // The update may have been committed although its response was lost.
@@ -104,8 +107,8 @@ impl Position {
             bail!(
                 "another command sends the changes of {} to {}: run one at a time, by quire run --single, and \
                  give different webhooks a --name each",
-                self.of[0],
-                self.of[1]
+                self.key[0],
+                self.key[1]
             );
         }
         self.at = Some(index);
@@ -117,11 +120,11 @@ impl Position {
     }
 
     fn read(&mut self) -> Result<Option<u64>, FollowError> {
-        Ok(self.query(FIND)?.as_u64())
+        Ok(self.query(FIND_POSITION)?.as_u64())
     }
 
     fn query(&mut self, sql: &str) -> Result<Value, FollowError> {
-        let [database, target] = &self.of;
+        let [database, target] = &self.key;
         Ok(self.rows(&json!([[sql, database, target]]))?[0][0].clone())
     }
 
@@ -131,45 +134,47 @@ impl Position {
     }
 }
 
-/// The webhooks of a database.
+/// The stored webhooks of a database.
 #[derive(Default)]
 struct StoredWebhooks {
-    /// Names, each with a target.
+    /// The `[name, target]` rows of `webhook_name`.
     names: Vec<[String; 2]>,
     /// The targets that have a position.
     targets: Vec<String>,
 }
 
 impl StoredWebhooks {
-    /// The target of a webhook. `has_start`: the command gives a start position for a new one.
+    /// Finds the target of a webhook. `has_start` is set if the command gives a start position for a new webhook.
     fn resolve(&self, name: Option<&str>, url: &Url, has_start: bool) -> anyhow::Result<String> {
-        let own = target(url);
+        let url_target = target(url);
         let targets_of = |name: &str| -> Vec<&String> {
             self.names.iter().filter(|row| row[0] == name).map(|row| &row[1]).collect()
         };
-        let mut of_url = self
+        let mut url_matches = self
             .targets
             .iter()
-            .find(|target| **target == own)
-            .map_or_else(|| targets_of(&own), |own| vec![own]);
-        let found = match name {
+            .find(|target| **target == url_target)
+            .map_or_else(|| targets_of(&url_target), |url_target| vec![url_target]);
+        let matching = match name {
             Some(name) if self.targets.iter().any(|target| target == name) => return Ok(name.to_owned()),
             Some(name) => {
                 let is_valid =
                     !name.is_empty() && name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
                 ensure!(is_valid, "--name {name:?}: use letters, digits, '-', '_' and '.'");
-                // A webhook that gets its first name keeps its position. Another name is another webhook.
-                of_url.retain(|target| {
+                // A webhook that gets its first name keeps its position. A target that already has a different name
+                // belongs to another webhook.
+                url_matches.retain(|target| {
                     !self.names.iter().any(|row| row[1] == **target && !row[0].contains(HASH_SEPARATOR))
                 });
-                Some(targets_of(name)).filter(|found| !found.is_empty()).unwrap_or(of_url)
+                Some(targets_of(name)).filter(|matching| !matching.is_empty()).unwrap_or(url_matches)
             }
-            None => of_url,
+            None => url_matches,
         };
-        let candidates = match found[..] {
+        let candidates = match matching[..] {
             [target] => return Ok(target.clone()),
-            // This may be a stored webhook with a new token, or another one that differs only in its query. Earlier versions
-            // stored no names, so any of their webhooks to this origin may be it.
+            // The URL may belong to a stored webhook that has a new token, or to another webhook that differs only in
+            // its query. Earlier versions stored no names, so any of their webhooks to this origin may be the same
+            // webhook.
             [] if !has_start => {
                 let origin = format!("{}{HASH_SEPARATOR}", url.origin().ascii_serialization());
                 let is_unclaimed = |target: &&String| !self.names.iter().any(|row| row[1] == **target);
@@ -177,7 +182,7 @@ impl StoredWebhooks {
                     self.targets.iter().filter(|target| target.starts_with(&origin)).filter(is_unclaimed);
                 unclaimed.chain(name.map_or_else(|| targets_of(&default_name(url)), |_| Vec::new())).collect()
             }
-            _ => found,
+            _ => matching,
         };
         let candidates: Vec<_> = candidates.into_iter().map(|target| format!("--name '{target}'")).collect();
         ensure!(
@@ -186,7 +191,7 @@ impl StoredWebhooks {
              new webhook with a new --name and --from now",
             candidates.join(" or ")
         );
-        Ok(name.map_or(own, str::to_owned))
+        Ok(name.map_or(url_target, str::to_owned))
     }
 }
 
@@ -198,7 +203,7 @@ fn default_name(url: &Url) -> String {
     format!("{}?*", target(&url))
 }
 
-/// `https://example.org/…1f2e3d4c5b6a7988`.
+/// A URL's origin and hash, such as `https://example.org/…1f2e3d4c5b6a7988`.
 fn target(url: &Url) -> String {
     let hash = hex(&digest(&SHA256, url.as_str().as_bytes()).as_ref()[..8]);
     format!("{}{HASH_SEPARATOR}{hash}", url.origin().ascii_serialization())
@@ -210,10 +215,10 @@ mod tests {
 
     #[test]
     fn a_target_distinguishes_urls_and_hides_secrets() {
-        let of = |url: &str| target(&url.parse().unwrap());
-        let found = of("https://ann:secret@example.org/hooks/secret?token=secret");
+        let target_of = |url: &str| target(&url.parse().unwrap());
+        let found = target_of("https://ann:secret@example.org/hooks/secret?token=secret");
         assert!(found.starts_with("https://example.org/…") && !found.contains("secret"), "{found}");
-        assert_ne!(found, of("https://example.org/hooks/secret"));
+        assert_ne!(found, target_of("https://example.org/hooks/secret"));
     }
 
     /// Regression: a new `?token=` started at the current position, and skipped the changes before it.
@@ -230,7 +235,7 @@ mod tests {
             }
             anyhow::Ok(found)
         };
-        // As earlier versions have stored it.
+        // A position without names, as earlier versions stored it.
         let first = target(&url("token=a"));
         let stored = &mut StoredWebhooks { targets: vec![first.clone()], ..StoredWebhooks::default() };
         assert!(start(stored, None, "token=b").unwrap_err().to_string().contains(&first));
@@ -240,11 +245,11 @@ mod tests {
             assert_eq!(start(stored, name, query).unwrap(), first, "{name:?} {query}");
         }
         assert_eq!(start(stored, Some("audit"), "token=a").unwrap(), "audit");
-        // Another query may be another receiver, which must not take this one's changes.
+        // A different query may mean a different receiver, which must not take over this webhook's position.
         assert!(start(stored, None, "team=b").unwrap_err().to_string().contains(&first));
         assert_eq!(stored.resolve(None, &url("team=b"), true).unwrap(), target(&url("team=b")));
 
-        // Two of them that differ only in their queries stay apart.
+        // Two webhooks that differ only in their queries stay apart.
         let targets = ["id=1", "id=2"].map(|query| target(&url(query)));
         let stored = &mut StoredWebhooks { targets: targets.to_vec(), ..StoredWebhooks::default() };
         assert_eq!(["id=1", "id=2"].map(|query| start(stored, None, query).unwrap()), targets);

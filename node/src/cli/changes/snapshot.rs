@@ -1,7 +1,7 @@
-//! All rows of a database, as a backup has them, in the form of changes: `"op":"READ"`, after the SQL of their table.
+//! Emits all rows of a database's backup as change events (`"op":"READ"`). Each table's SQL precedes its rows.
 //!
-//! A header of the backup has its log entry. The command keeps the backup in an unlinked file, which the
-//! kernel removes when the command ends.
+//! A response header gives the backup's log index. The command keeps the backup in an unlinked file, which the kernel
+//! removes when the command ends.
 
 use super::lines::{LineHead, TakeLine};
 use super::nodes::{FeedNodes, FollowError, check_response};
@@ -26,7 +26,7 @@ const BACKUP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Approximate length of a line, in bytes.
 const LINE_BYTES: usize = 1 << 20;
 
-/// A database as a file.
+/// A downloaded backup of a database.
 struct Snapshot {
     file: File,
     index: u64,
@@ -47,7 +47,7 @@ impl Pages for Snapshot {
     }
 }
 
-/// Passes all rows of a database, or of these tables, to `take`, and returns the log entry of that state.
+/// Passes all rows of a database, or of the selected tables, to `take`, and returns the log index of that state.
 pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: TakeLine<'_>) -> anyhow::Result<u64> {
     let (name, selected) = (&args.name, &args.tables);
     let values = ValueFormat { exact: args.exact, blob_array: args.exact };
@@ -59,27 +59,32 @@ pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: TakeLine<'_>
     Ok(snapshot.index)
 }
 
-/// The outer error comes from the node, the inner one from this machine.
+/// Downloads a backup. The outer error comes from the node, and the inner error from this machine.
 fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, FollowError> {
     let path = format!("/db/backup?db={name}&fmt=binary");
     let response = check_response(client, client.stream(&path, BACKUP_TIMEOUT, BACKUP_TIMEOUT))?;
     let number = |key: &str| response.headers().get(key)?.to_str().ok()?.parse::<u64>().ok();
     let (index, size) = (number("x-quire-index"), number("x-quire-size"));
-    let broken = |why: String| FollowError {
+    let interrupted = |why: String| FollowError {
         status: None,
         why: format!("{}: the backup was interrupted: {why}", client.address()),
     };
-    let (index, size) = index.zip(size).ok_or_else(|| broken("it doesn't name its entry".into()))?;
+    let (index, size) =
+        index.zip(size).ok_or_else(|| interrupted("the response lacks the log index or the size".into()))?;
     let mut from = response.into_body().into_reader();
-    let spill_error_context =
-        || format!("{size} bytes in {}: name another directory with TMPDIR", std::env::temp_dir().display());
+    let spill_error_context = || {
+        format!(
+            "can't store {size} bytes in {}: name another directory with TMPDIR",
+            std::env::temp_dir().display()
+        )
+    };
     let mut file = match tempfile::tempfile() {
         Ok(file) => file,
         Err(why) => return Ok(Err(why).with_context(spill_error_context)),
     };
     let (mut received, mut bytes) = (0, vec![0; 256 << 10]);
     loop {
-        let length = from.read(&mut bytes).map_err(|why| broken(why.to_string()))?;
+        let length = from.read(&mut bytes).map_err(|why| interrupted(why.to_string()))?;
         if length == 0 {
             break;
         }
@@ -89,7 +94,7 @@ fn download(client: &Client, name: &str) -> Result<anyhow::Result<Snapshot>, Fol
         }
     }
     if received != size {
-        return Err(broken(format!("{received} of {size} bytes arrived")));
+        return Err(interrupted(format!("{received} of {size} bytes arrived")));
     }
     Ok(Snapshot::new(file, index, size))
 }
@@ -117,8 +122,8 @@ impl Snapshot {
         let side = Side::new(self)?;
         // All rows are compared with the empty state.
         let empty = Snapshot { file: self.file.try_clone()?, index: 0, page_size: 0, pages: 0 };
-        let nothing = Side::new(&empty)?;
-        let comparison = Comparison::of_all(&nothing, &side);
+        let empty_side = Side::new(&empty)?;
+        let comparison = Comparison::of_all(&empty_side, &side);
         let all = tables(&side.schema()?)?;
         let is_named = |table: &Arc<Table>, name: &String| name.eq_ignore_ascii_case(&table.name);
         for missing in selected.iter().filter(|name| !all.iter().any(|table| is_named(table, name))) {
@@ -149,7 +154,7 @@ struct Lines<'a> {
 }
 
 impl Lines<'_> {
-    /// The line for the next event.
+    /// Returns the line to which the next event is appended.
     fn next(&mut self) -> io::Result<&mut Json> {
         if self.line.as_ref().is_some_and(|line| line.out.len() >= LINE_BYTES) {
             self.close(true)?;
@@ -165,7 +170,7 @@ impl Lines<'_> {
             .map_err(io::Error::other)
     }
 
-    /// A database without tables has a line, too.
+    /// Emits the last line, which is a mark if there were no tables.
     fn end(&mut self) -> io::Result<()> {
         if self.line.is_some() {
             return self.close(false);

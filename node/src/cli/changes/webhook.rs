@@ -4,9 +4,9 @@
 //! {"service_id":"app","node_id":"1","payload":[{"index":1207,"commit_timestamp":1777630830123,"events":[…]}]}
 //! ```
 //!
-//! The receiver acknowledges a request by any status 2xx; otherwise the command retries it. It stores each
-//! acknowledged position in the cluster ([`super::position`]) before it sends the next request. So a restarted
-//! command repeats at most the last request. After a 413, it halves the size of its requests.
+//! The receiver acknowledges a request with any 2xx status; otherwise the command retries it. The command stores each
+//! acknowledged position in the cluster ([`super::position`]) before it sends the next request. So a restarted command
+//! repeats at most the last request. After a 413, it halves the size of its requests.
 
 use super::batch::{Payload, PendingLines};
 use super::lines::LineHead;
@@ -37,10 +37,10 @@ const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 /// After this many entries, the command stores the position even if it had nothing to send.
 const IDLE_STORE_ENTRIES: u64 = 100;
 
-/// A line to send, and its fields.
+/// A line's parsed fields, and the line to send.
 pub(super) type Delivery = (LineHead, Vec<u8>);
 
-/// A request wasn't acknowledged.
+/// Why a request wasn't acknowledged.
 #[derive(Debug, thiserror::Error)]
 enum PostError {
     #[error("is not responding ({0})")]
@@ -55,7 +55,7 @@ pub(super) struct Webhook {
     authorization: Option<String>,
     secret: Option<hmac::Key>,
     /// The envelope up to its payload.
-    begin: Vec<u8>,
+    envelope_prefix: Vec<u8>,
 }
 
 /// Parses an HTTP URL.
@@ -89,13 +89,15 @@ impl Webhook {
         let _ = url.set_username("").and_then(|()| url.set_password(None));
 
         let (database, node) = (json!(database), json!(node));
-        let begin = format!("{{\"service_id\":{database},\"node_id\":{node},\"payload\":[").into_bytes();
-        Ok(Webhook { agent, url, authorization, secret: secret.map(key).transpose()?, begin })
+        let envelope_prefix =
+            format!("{{\"service_id\":{database},\"node_id\":{node},\"payload\":[").into_bytes();
+        Ok(Webhook { agent, url, authorization, secret: secret.map(key).transpose()?, envelope_prefix })
     }
 
     /// Sends the queued lines, and stores the position after each request. Returns once the channel is closed.
     pub(super) fn send(&self, lines: &Receiver<Delivery>, position: &mut Position) -> anyhow::Result<()> {
-        let (mut pending, mut limit) = (PendingLines::default(), MAX_BODY.saturating_sub(self.begin.len()));
+        let (mut pending, mut limit) =
+            (PendingLines::default(), MAX_BODY.saturating_sub(self.envelope_prefix.len()));
         loop {
             if pending.is_empty() {
                 let Ok((head, line)) = lines.recv() else { return Ok(()) };
@@ -121,9 +123,10 @@ impl Webhook {
         }
     }
 
-    /// Repeats a request until the receiver acknowledges it. False: it is too large, and can be divided.
+    /// Retries a request until the receiver acknowledges it. Returns false if the payload is too large and can be
+    /// split.
     fn deliver(&self, payload: &Payload) -> bool {
-        let body = [&self.begin, &payload.json, &b"]}"[..]].concat();
+        let body = [&self.envelope_prefix, &payload.json, &b"]}"[..]].concat();
         let (mut backoff, mut reported) = (MIN_BACKOFF, None);
         while let Err(why) = self.post(&body) {
             let is_too_large = matches!(why, PostError::Status(StatusCode::PAYLOAD_TOO_LARGE));
@@ -173,7 +176,7 @@ impl Webhook {
 fn key(file: &Path) -> anyhow::Result<hmac::Key> {
     let secret = std::fs::read(file).with_context(|| file.display().to_string())?;
     let secret = secret.trim_ascii_end();
-    ensure!(!secret.is_empty(), "{}: there is no secret in it", file.display());
+    ensure!(!secret.is_empty(), "{}: the secret file is empty", file.display());
     Ok(hmac::Key::new(hmac::HMAC_SHA256, secret))
 }
 
@@ -207,7 +210,7 @@ mod tests {
         let webhook = Webhook::new(url, None, "app", "1").unwrap();
         assert_eq!(webhook.url.as_str(), "https://example.org/x");
         assert_eq!(webhook.authorization.unwrap(), authorization("ann:a b+&c"));
-        assert_eq!(webhook.begin, br#"{"service_id":"app","node_id":"1","payload":["#);
+        assert_eq!(webhook.envelope_prefix, br#"{"service_id":"app","node_id":"1","payload":["#);
     }
 
     #[test]
