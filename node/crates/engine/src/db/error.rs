@@ -94,13 +94,13 @@ pub enum DbError {
 }
 
 impl DbError {
-    /// An I/O error with its file and what was attempted.
+    /// Returns a function that adds the path and the attempted operation to an I/O error.
     pub(crate) fn io(path: &std::path::Path, what: &'static str) -> impl FnOnce(io::Error) -> DbError {
         let path = path.to_owned();
         move |error| DbError::Io { path, what, error }
     }
 
-    /// Whether the disk or the user's quota is full. The files are intact then.
+    /// Whether the disk or the user's quota is full. Such an error leaves the files intact.
     pub(crate) fn is_disk_full(&self) -> bool {
         let is_full = |error: &io::Error| {
             matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
@@ -113,7 +113,7 @@ impl DbError {
         }
     }
 
-    /// A file of another version.
+    /// Returns a function that adds the path to a version mismatch.
     pub(super) fn version(path: &std::path::Path) -> impl FnOnce(VersionError) -> DbError {
         let path = path.to_owned();
         move |error| DbError::Version { path, error }

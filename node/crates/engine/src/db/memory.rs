@@ -1,14 +1,12 @@
-//! Bounds what reads hold in memory for long values.
+//! Limits the memory that reads use for long values.
 //!
-//! SQLite copies an entire value into memory before its reader gets the first byte. So requests that read long
-//! values at the same time take turns: a thread that called [`take_turns`] waits inside SQLite's allocator
-//! until the long values of this process fit into `BUDGET`. A thread that holds one gets more without
-//! waiting, up to `MAX_HELD`; otherwise two could wait for each other. A client that receives its value
-//! slowly delays the others by `SLOW_CLIENT_TIMEOUT` at most, and many clients by `MAX_WAIT`: after that the limit is
-//! `CEILING`.
+//! SQLite copies an entire value into memory before its reader gets the first byte. So concurrent requests that read
+//! long values are throttled: a thread that called [`take_turns`] waits inside SQLite's allocator until the long values
+//! of this process fit into `BUDGET`. A thread that already holds a long value may allocate up to `MAX_HELD` without
+//! waiting; otherwise two threads could deadlock. One slow client delays other requests by at most
+//! `SLOW_CLIENT_TIMEOUT`, and a queue of clients by at most `MAX_WAIT`; after that, the limit rises to `CEILING`.
 //!
-//! SQLite would call its allocator under a process-wide lock to keep statistics of memory. `install` turns them
-//! off.
+//! `install` turns off SQLite's memory statistics, as they make SQLite call its allocator under a process-wide lock.
 
 use quire_node_util::lock::lock;
 use quire_vfs::fault;
@@ -20,17 +18,17 @@ use std::time::{Duration, Instant};
 
 /// An allocation of at least this many bytes counts as a long value.
 const LONG: usize = 4 << 20;
-/// Bytes of long values in memory at the same time, unless a single one is longer.
+/// The total size of the long values in memory at a time, in bytes. A single value may exceed it.
 const BUDGET: usize = 128 << 20;
 /// Replaces `BUDGET` while slow clients hold long values.
 const CEILING: usize = 1 << 30;
 /// Bytes of long values that one thread may hold: a value of 256 MiB and one that SQL computes from it.
 const MAX_HELD: usize = 520 << 20;
-/// How long a client that receives its value slowly delays others.
+/// How long a thread waits without any long value being freed before `CEILING` applies.
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long many clients delay others. Shorter than the usual `timeout` of a request.
+/// How long a thread waits in total before `CEILING` applies. Shorter than the usual `timeout` of a request.
 const MAX_WAIT: Duration = Duration::from_secs(15);
-/// The time between two checks whether a waiting request has ended.
+/// How often a waiting thread checks whether its request was cancelled.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The error message for a statement whose allocation was refused.
 pub const EXHAUSTED: &str = "out of memory: the long values of one statement may take 520 MiB at a time";
@@ -40,7 +38,7 @@ static SYSTEM_ALLOCATOR: OnceLock<Allocator> = OnceLock::new();
 static TOTAL: Mutex<Total> = Mutex::new(Total { bytes: 0, freed: None });
 static FREED: Condvar = Condvar::new();
 
-/// All long values.
+/// The memory used by long values in this process.
 struct Total {
     bytes: usize,
     /// When a long value was last freed.
@@ -100,7 +98,7 @@ pub(crate) fn install() {
     }
 }
 
-/// Makes its thread take turns until it is dropped.
+/// A guard that throttles its thread's allocations of long values until it is dropped.
 #[derive(Debug)]
 pub struct Turns(());
 
@@ -108,7 +106,7 @@ pub struct Turns(());
 /// its statement fails instead.
 pub fn take_turns(is_cancelled: impl Fn() -> bool + 'static) -> Turns {
     IS_CANCELLED.set(Some(Box::new(is_cancelled)));
-    // Memory that another thread has freed would count for ever.
+    // Reset the count, which still includes any allocation that another thread has freed.
     HELD.set(0);
     Turns(())
 }
@@ -125,7 +123,7 @@ fn budget_applies(now: Instant, began: Instant, freed: Option<Instant>) -> bool 
     now - progress < SLOW_CLIENT_TIMEOUT && now - began < MAX_WAIT
 }
 
-/// Whether a thread may allocate this much more. `None`: not yet.
+/// Whether a thread that holds `held` bytes may allocate `bytes` more. `None` means that it must wait.
 fn may_allocate(bytes: usize, held: usize, total: usize, budget_applies: bool) -> Option<bool> {
     if held > 0 {
         return Some(held + bytes <= MAX_HELD);
@@ -134,7 +132,7 @@ fn may_allocate(bytes: usize, held: usize, total: usize, budget_applies: bool) -
     (total == 0 || total + bytes <= limit).then_some(true)
 }
 
-/// Waits until this thread may allocate a long value, and keeps the total locked until it has done so.
+/// Waits until this thread may allocate a long value. Returns the lock to hold while allocating, or `None` if refused.
 fn wait_for_turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
     let mut total = lock(&TOTAL);
     let began = Instant::now();
@@ -146,7 +144,7 @@ fn wait_for_turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
             Some(is_cancelled) => may_allocate(bytes, HELD.get(), total.bytes, budget_applies)
                 .or_else(|| is_cancelled().then_some(false)),
         });
-        // The thread is ending, and takes no turns any more.
+        // The thread-local is gone when the thread is exiting; allow the allocation then.
         match may.unwrap_or(Some(true)) {
             Some(true) => return Some(total),
             Some(false) => return None,
@@ -164,7 +162,7 @@ fn update_totals(mut total: MutexGuard<'_, Total>, before: usize, now: usize) {
     if now < before {
         total.freed = Some(Instant::now());
     }
-    // Memory of another thread doesn't count here.
+    // Saturate, as this thread may free memory that another thread allocated.
     HELD.set((HELD.get() + now).saturating_sub(before));
     drop(total);
     if now < before {
@@ -185,12 +183,12 @@ unsafe fn long_size(memory: *mut c_void) -> usize {
 
 /// SQLite's `xMalloc`.
 unsafe extern "C" fn allocate(bytes: c_int) -> *mut c_void {
-    // SAFETY: there is nothing to move.
+    // SAFETY: `reallocate` accepts a null pointer.
     unsafe { reallocate(std::ptr::null_mut(), bytes) }
 }
 
-/// SQLite's `xRealloc`, and `xMalloc` where there is nothing yet. Returns null if there is no memory; then the old
-/// allocation stays as it is.
+/// SQLite's `xRealloc`; acts as `xMalloc` if `memory` is null. On failure, returns null and leaves the old allocation
+/// unchanged.
 unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_void {
     let Some(system) = SYSTEM_ALLOCATOR.get() else { return std::ptr::null_mut() };
     let resize = || {
@@ -244,7 +242,7 @@ mod tests {
         assert_eq!(may_allocate(100 * mb, 500 * mb, 500 * mb, true), Some(false));
     }
 
-    /// Readers that waited for several fast ones in turn took more than the budget, as if a client had been slow.
+    /// Readers queued behind several fast clients exceeded the budget, as if one client had been slow.
     #[test]
     fn a_queue_of_fast_clients_keeps_to_the_budget() {
         let began = Instant::now();

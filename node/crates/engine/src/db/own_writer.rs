@@ -8,7 +8,7 @@ use quire_vfs::gate::{DatabaseInfo, Gate, Grant};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How long a writer waits for its turn before it checks whether its clients still wait.
+/// How long a writer waits for the lease before it checks whether its clients are still waiting.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The gate's responses to a writer.
@@ -22,11 +22,11 @@ pub struct GateResponses {
     pub committed: Option<u64>,
 }
 
-/// Gets the id of each transaction before it is proposed; an error prevents the proposal, and its text becomes the
-/// [`Outcome::Refused`].
+/// A hook called with each transaction's id before it is proposed. An error prevents the proposal, and its text becomes
+/// the [`Outcome::Refused`].
 pub(crate) type BeforeProposal = Box<dyn FnMut(TxnId) -> Result<(), String> + Send>;
 
-/// Gives a writer the gate's responses.
+/// A shared record of the gate's responses, which the writer reads after each operation.
 #[derive(Clone, Default)]
 pub struct GateLog {
     responses: Arc<Mutex<GateResponses>>,
@@ -73,8 +73,7 @@ impl Gate for WatchedGate {
     }
 
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal> {
-        // Connections that write for clients have no busy handler, and try again for as long as the clients
-        // wait.
+        // Connections that write for clients have no busy handler; they retry for as long as the clients wait.
         let response = self.inner.acquire(wait.max(ACQUIRE_TIMEOUT));
         lock(&self.gate_log.responses).refusal = response.as_ref().err().cloned();
         response

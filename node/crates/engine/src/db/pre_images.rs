@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
 
-/// Pages that were read from the database file, and are held in memory for the next transactions.
+/// The maximum number of pages from the database file that are cached for later transactions.
 const MAX_CACHED_PAGES: usize = 128;
 
 /// A database's pages before the next transaction that the change feed reads.
@@ -20,7 +20,7 @@ pub struct PreImages {
     /// The last entry of the database file, when that was last checked.
     durable: u64,
     written: PageOverlay,
-    /// Some pages of the database file.
+    /// Cached pages of the database file.
     cache: RefCell<HashMap<u32, Bytes>>,
 }
 
@@ -64,7 +64,7 @@ impl PreImages {
         }
     }
 
-    /// Whether the database file has all pages.
+    /// Whether no pages are held beyond those in the database file.
     pub fn is_empty(&self) -> bool {
         self.written.is_empty()
     }

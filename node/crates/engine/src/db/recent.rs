@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-/// How many recent transactions and verifications are remembered: as many as the side file has publications.
+/// How many recent transactions and verifications are remembered; equal to the side file's publication ring size.
 pub(crate) const REMEMBERED: usize = 16;
 
 /// Appends an item, and evicts the oldest if the list is full.

@@ -1,5 +1,5 @@
-//! Opens the node's own SQL connections. They go through the quire VFS like an app's, with the gate that the
-//! caller provides. A connection without one is the checkpointer's, which alone may write a database file.
+//! Opens the node's own SQL connections. They go through the quire VFS like an app's, with the gate that the caller
+//! provides. A connection without a gate is the checkpointer's, which alone may write a database file.
 
 use super::DbError;
 use super::own_writer::{GateLog, WatchedGate};
@@ -96,8 +96,8 @@ pub fn checkpointer(database: &Path) -> Result<Connection, DbError> {
     Connection::open_with_flags_and_vfs(database, flags, c"quire").map_err(error(database, "opening it"))
 }
 
-/// Opens a connection that writes through this gate. For threads that may block. The [`GateLog`] has the gate's
-/// responses.
+/// Opens a connection that writes through this gate, with a [`GateLog`] of the gate's responses. Use it only on threads
+/// that may block.
 pub fn writer(database: &Path, gate: Box<dyn Gate>) -> Result<(Connection, GateLog), DbError> {
     let (gate, gate_log) = WatchedGate::to(gate);
     Ok((open(database, OpenFlags::SQLITE_OPEN_READ_WRITE, Box::new(gate))?, gate_log))
@@ -125,7 +125,7 @@ impl ReadOnlyGate {
             commit_deadline: Duration::ZERO,
             max_transaction: 0,
             part_bytes: 0,
-            // It never waits for a checkpoint.
+            // These connections never wait for a checkpoint.
             wal_limit: u64::MAX,
         };
         ReadOnlyGate { info, is_checkpointer }

@@ -7,8 +7,8 @@
 //! position ─── verified, its checksum is right ────┘
 //! ```
 //!
-//! After a start the files may be ahead of `position`: the node replays the log from the durable entry on, and up
-//! to `consistent_from` it hashes pages that are in the files already.
+//! After a restart, the files may be ahead of `position`. The node replays the log from the durable entry; up to
+//! `consistent_from`, the replay hashes pages that the files already contain.
 
 use crate::db::repair::offline::{FileChange, OfflineChange};
 use crate::db::storage::incoming::Incoming;
@@ -29,15 +29,15 @@ pub struct Applied {
     dirty: BTreeSet<PageNo>,
     /// Dirty pages that a running checkpoint is copying.
     copying: BTreeSet<PageNo>,
-    /// The last entry that is in the WAL or the file.
+    /// The index of the last entry that is in the WAL or the database file.
     published: u64,
-    /// The file may have pages of entries up to here, so it can't be read before they are applied.
+    /// The database file may contain pages of entries up to this index, so it is unreadable until they are applied.
     consistent_from: u64,
     /// The side file's record of the database file.
     durable: Durable,
     /// An installed state that the database file doesn't have yet.
     installed: Option<Incoming>,
-    /// A change that was found at startup in the database file, until it is accounted for.
+    /// An unresolved change to the database file that was detected when the file was opened.
     offline_change: Option<OfflineChange>,
     /// Set while nothing proves that the files are as the node left them (`database/unproven.rs`).
     unproven: Option<FileHistory>,
@@ -69,7 +69,7 @@ impl Applied {
         self.position
     }
 
-    /// The entry that must have been applied before the database's files are those of one state.
+    /// The index of the entry that must be applied before the database's files are consistent.
     pub(crate) fn consistent_from(&self) -> u64 {
         self.consistent_from
     }
@@ -83,7 +83,7 @@ impl Applied {
         self.durable
     }
 
-    /// Records the slot that was written to the side file.
+    /// Records the durable slot that was written to the side file.
     pub(crate) fn set_durable(&mut self, durable: Durable) {
         self.durable = durable;
     }
@@ -97,7 +97,7 @@ impl Applied {
         self.installed.as_ref()
     }
 
-    /// Keeps the file of a state that equals the current one, until a checkpoint has all pages.
+    /// Keeps the incoming file of a state that equals the current state, until a checkpoint has copied all its pages.
     pub(crate) fn keep_installed(&mut self, incoming: &Incoming) {
         self.installed = Some(incoming.clone());
     }
@@ -149,7 +149,7 @@ impl Applied {
         self.lacks().is_none().then(|| self.hashes.checksum())
     }
 
-    /// For each of these pages, whether it has that hash.
+    /// Returns, for each given page, whether its current hash equals the given hash.
     pub(crate) fn has_pages(&self, pages: &[(PageNo, u64)]) -> Vec<bool> {
         pages.iter().map(|(page, hash)| self.hashes.get(*page) == Some(*hash)).collect()
     }
@@ -168,9 +168,9 @@ impl Applied {
         self.hashes.len()
     }
 
-    /// The pages of a transaction that the log doesn't need, as the database file has them already. Pages
-    /// that no checkpoint has copied yet stay in, as SQLite skips a page that is written again meanwhile,
-    /// even without a change.
+    /// Returns the pages of a transaction that the log can omit, as the database file already has the same images.
+    /// Pages that no checkpoint has copied yet are never omitted: SQLite's checkpoint skips a page that is rewritten
+    /// meanwhile, even if its content is unchanged.
     pub(crate) fn known(&self, delta: &HashDelta) -> Vec<PageNo> {
         let mut known = self.hashes.known(delta);
         known.retain(|page| !self.dirty.contains(page) && !self.copying.contains(page));
@@ -187,17 +187,17 @@ impl Applied {
         index <= self.published
     }
 
-    /// Whether readers see the last entry, or one before it.
+    /// Whether the database may be read: the replay is complete, and the file is neither changed offline nor unproven.
     pub(crate) fn is_readable(&self) -> bool {
         self.lacks().is_none() && self.offline_change.is_none() && self.unproven.is_none()
     }
 
-    /// Whether files and hashes should be of the same entry.
+    /// Whether the files are expected to match the page hashes, so that a mismatch means corruption.
     pub(crate) fn is_comparable(&self) -> bool {
         self.lacks().is_none() && self.offline_change.is_none() && self.published <= self.last()
     }
 
-    /// Whether files and hashes are of the same entry.
+    /// Whether the files are known to match the page hashes.
     pub(crate) fn is_consistent(&self) -> bool {
         self.is_comparable() && self.unproven.is_none()
     }
@@ -207,7 +207,7 @@ impl Applied {
         self.durable.position.index == self.last() && self.installed.is_none()
     }
 
-    /// Whether the database file has exactly the last entry, and the side file all hashes.
+    /// Whether the database file is exactly at the last entry, and the side file has all page hashes.
     pub(crate) fn is_complete(&self) -> bool {
         self.durable.position == self.position
             && self.durable.target == self.last()
@@ -230,7 +230,7 @@ impl Applied {
         self.forget_beyond_end();
     }
 
-    /// Advances to an installed state. The caller knows whether the files have it.
+    /// Advances to an installed state. The caller tracks whether that state is published.
     pub(crate) fn install(&mut self, incoming: &Incoming) {
         self.position = incoming.target.position;
         let old = std::mem::replace(&mut self.hashes, incoming.hashes.clone());
@@ -241,17 +241,17 @@ impl Applied {
         mark(&mut self.dirty, changed.into_iter());
         self.forget_beyond_end();
         self.installed = Some(incoming.clone());
-        // Its pages were chosen by the file's actual content.
+        // The state's pages were selected against the file's actual content, so they overwrite any external change.
         (self.offline_change, self.unproven) = (None, None);
     }
 
-    /// Begins a checkpoint: returns the hashes of the dirty pages, for it to write.
+    /// Begins a checkpoint. Returns the hashes of the dirty pages, which the checkpoint must write to the side file.
     pub(crate) fn begin_copying(&mut self) -> Vec<(PageNo, u64)> {
         self.copying = std::mem::take(&mut self.dirty);
         self.copying.iter().filter_map(|&page| Some((page, self.hashes.get(page)?))).collect()
     }
 
-    /// Ends a checkpoint. Unless it has written the hashes, their pages become dirty again.
+    /// Ends a checkpoint. If it didn't write the hashes, the pages that it was copying become dirty again.
     pub(crate) fn end_copying(&mut self, is_written: bool) {
         let copied = std::mem::take(&mut self.copying);
         if !is_written {
@@ -269,7 +269,7 @@ impl Applied {
     }
 }
 
-/// Adds pages in ascending order: many at once cost far less than one by one.
+/// Marks pages as dirty. They must be in ascending order; a bulk merge is much faster than inserting many one by one.
 fn mark(dirty: &mut BTreeSet<PageNo>, pages: impl ExactSizeIterator<Item = PageNo>) {
     if pages.len() > 1024.max(dirty.len() / 8) {
         dirty.append(&mut pages.collect());

@@ -1,5 +1,5 @@
-//! The applier: publishes verified transactions that no app publishes, and checks the publications of apps. Each is
-//! recorded in the side file before readers can see it. The caller holds the gate lock.
+//! The applier: publishes verified transactions that no app publishes, and checks the publications of apps. Each
+//! publication is recorded in the side file before readers can see it. The caller holds the gate lock.
 
 use super::commit::Unpublished;
 use crate::db::DbError;
@@ -20,19 +20,19 @@ pub(crate) struct Applier<'a> {
     log: Option<&'a Commands>,
 }
 
-/// A publication by the applier.
+/// The result of a publication by the applier.
 pub(crate) struct AppliedPublication {
     pub record: Record,
-    /// Whether the WAL's header is still hidden, for an offline change.
+    /// Whether the WAL's header is still hidden because of an offline change.
     pub is_wal_hidden: bool,
 }
 
-/// Consecutive transactions as one, with the last image of each page.
+/// Consecutive transactions merged into one, with the last image of each page.
 pub(crate) struct MergedBatch<'a> {
     newest: &'a Unpublished,
     pages: BTreeMap<PageNo, &'a [u8]>,
     db_size: u32,
-    /// The frames that they would have taken one by one.
+    /// The number of WAL frames that the transactions would need without merging.
     frames: usize,
 }
 
@@ -73,21 +73,21 @@ impl<'a> Applier<'a> {
         Ok(MergedBatch { newest, pages, db_size, frames })
     }
 
-    /// Writes the pages that a batch leaves into the WAL, and publishes them.
+    /// Writes the pages of a merged batch into the WAL, and publishes them.
     pub(crate) fn apply_merged(&self, batch: &MergedBatch<'_>) -> Result<AppliedPublication, DbError> {
         let mut files = self.storage.files();
         let prepared = files.prepare(batch.pages.iter().map(|(page, data)| (*page, *data)), batch.db_size)?;
         publish(files, batch.newest, prepared)
     }
 
-    /// Marks an app's publication as seen, if it is complete and that takes no write to the WAL.
+    /// Marks an app's publication as seen and returns true, if the app has published and no fills need to be written.
     pub(crate) fn confirm(&self, files: &mut LockedFiles<'_>, record: &Record, entry: &Unpublished) -> bool {
         let is_simple = entry.before.is_empty()
             && self.storage.decode(&entry.body).is_ok_and(|txn| txn.fill_count() == 0);
         is_simple && files.confirm_published(record).unwrap_or(false) && files.mark_seen(record).is_ok()
     }
 
-    /// Completes an app's publication with its fills. False if the app hasn't published.
+    /// Completes an app's publication by writing its fills. Returns false if the app hasn't published.
     pub(crate) fn complete(&self, record: &Record, entry: &Unpublished) -> Result<bool, DbError> {
         let txn = self.storage.decode(&entry.body)?;
         let mut files = self.storage.files();
@@ -120,8 +120,8 @@ impl<'a> Applier<'a> {
         })
     }
 
-    /// The numbers of the pages in a large transaction's parts that may be fills: those beyond the database's
-    /// old size that are all zeros.
+    /// Returns the pages in a large transaction's parts that may be fills: all-zero pages beyond the database's old
+    /// size.
     fn fills_before(&self, entry: &Unpublished) -> Result<Vec<PageNo>, DbError> {
         let mut fills = Vec::new();
         for part in entry.before.iter().filter(|part| part.has_fills()) {

@@ -1,5 +1,5 @@
-//! The log entries of one database, on their way from the log to its worker. They are decided already
-//! ([`quire_node_core::heads`]): the replica only carries the decisions out.
+//! The log entries of one database, as they are passed to its worker. Each entry has already been accepted or rejected
+//! ([`quire_node_core::heads`]); the replica only carries out that decision.
 
 use bytes::Bytes;
 use quire_node_core::command::TransactionHead;
@@ -8,7 +8,7 @@ use quire_node_core::heads::Heads;
 use quire_raft::LogPosition;
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
 
-/// A transaction, or a part of one, as the log has it.
+/// A transaction, or a part of one, as stored in the log.
 #[derive(Debug)]
 pub(crate) struct Logged {
     pub position: LogPosition,
@@ -21,7 +21,7 @@ pub(crate) struct Logged {
 pub(crate) enum Entry {
     /// A committed transaction, or the last part of one.
     Transaction(Logged),
-    /// A part of the open run.
+    /// A part of the unfinished large transaction (the open run).
     Part(Logged),
     /// A transaction or a part that wasn't accepted.
     Skipped {
@@ -52,7 +52,7 @@ impl Entry {
         }
     }
 
-    /// Its index, if the replica may have to read it again after a restart.
+    /// The entry's index, if the replica may have to replay the entry after a restart.
     pub(crate) fn changes_at(&self) -> Option<u64> {
         match self {
             Entry::Transaction(logged) | Entry::Part(logged) => Some(logged.position.index),
@@ -61,7 +61,7 @@ impl Entry {
         }
     }
 
-    /// Bytes that it takes in memory, apart from itself.
+    /// The size of the entry's body in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Entry::Transaction(logged) | Entry::Part(logged) => logged.body.len(),

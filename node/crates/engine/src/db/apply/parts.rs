@@ -1,12 +1,12 @@
-//! Keeps track of the parts of large transactions on this node, from their entries until the last part's.
+//! Tracks the parts of a large transaction on this node, from the first part's entry until the last part commits.
 //!
 //! ```text
 //! log ──accepted part──► hashes ──► open run ──last part──► queue ──► worker: publish, with pages from the log
 //! ```
 //!
-//! A part's pages stay in the log, and each takes 16 bytes of memory. The log keeps them until the database file has
-//! them, as a restart needs them, too. A replica that lacks a part of a committed transaction is fenced, and gets
-//! its state from another node.
+//! A part's page images stay in the log; only 16 bytes per page are kept in memory. The log retains the images until
+//! the database file has them, as a restart needs them, too. A replica that lacks a part of a committed transaction is
+//! fenced, and gets its state from another node.
 
 use super::entry::Logged;
 use crate::db::DbError;
@@ -23,12 +23,12 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The pages of a part, without their content.
+/// The page numbers and hashes of a part, without the page images.
 #[derive(Debug)]
 pub(crate) struct PartPages {
-    /// The entry that has the content.
+    /// The index of the log entry that contains the page images.
     index: u64,
-    /// Ascending, with the hash of each page.
+    /// Page numbers in ascending order, each with its hash.
     pages: Vec<(PageNo, u64)>,
     fills: u32,
 }
@@ -38,7 +38,7 @@ impl PartPages {
         PartPages { index, pages: hashes(part).collect(), fills: part.fill_count() }
     }
 
-    /// Hashes the pages of a part in the log. `None` if they aren't pages of this database.
+    /// Hashes the pages of a logged part. Returns `None` if the part is malformed or has the wrong page size.
     pub(crate) fn hash(storage: &Storage, logged: &Logged) -> Option<PartPages> {
         let pages = PartPages::new(logged.position.index, &storage.decode(&logged.body).ok()?);
         fault::point("part.hashed");
@@ -53,12 +53,13 @@ impl PartPages {
         self.fills > 0
     }
 
-    /// Bytes that it keeps in memory.
+    /// The memory used by the page list, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.pages.len() * size_of::<(PageNo, u64)>()
     }
 
-    /// Reads the pages back from the log, and checks them against their hashes. Errors name the `database`.
+    /// Reads the pages back from the log, and checks them against their hashes. `database` is the path for error
+    /// messages.
     pub(super) fn each(
         &self,
         database: &Path,
@@ -81,7 +82,7 @@ fn hashes(txn: &Transaction<'_>) -> impl Iterator<Item = (PageNo, u64)> {
     txn.pages().map(|(page, data)| (page, page_hash(page, data)))
 }
 
-/// Removes the files `NAME.db-parts-ID` at the start, in which earlier versions kept copies of parts.
+/// At startup, removes the files `NAME.db-parts-ID`, in which earlier versions kept copies of parts.
 pub(crate) fn sweep(directory: &Path) -> Result<(), DbError> {
     for entry in std::fs::read_dir(directory).map_err(DbError::io(directory, "reading it"))? {
         let path = entry.map_err(DbError::io(directory, "reading it"))?.path();
@@ -116,14 +117,14 @@ impl RunParts {
         }
     }
 
-    /// Forgets the parts, unless they belong to this run.
+    /// Forgets the parts, unless they belong to the run `open`.
     pub(crate) fn retain(&mut self, open: Option<&Run>) {
         if open.is_none_or(|run| run.id != self.id) {
             self.pages = Vec::new();
         }
     }
 
-    /// Returns the parts before a transaction's last one; none, if it has only one piece. `None`: some are missing.
+    /// Returns the parts that precede `txn`, which are empty for an unsplit transaction, or `None` if any is missing.
     pub(crate) fn before(&self, txn: &Transaction<'_>) -> Option<Vec<Arc<PartPages>>> {
         match txn.before().parts {
             0 => Some(Vec::new()),
@@ -172,7 +173,7 @@ mod tests {
             Committed { position: at(n.into()), payload: Payload::Command(command.encode()) }
         };
         let mut log = Log::open(&Disk::default(), 1).unwrap();
-        // More than the log caches; the last one isn't on disk yet.
+        // Append more entries than the log caches, and leave the last entry unwritten.
         log.append((1..40).map(entry).collect()).unwrap();
         log.write().unwrap();
         log.append(vec![entry(40)]).unwrap();

@@ -6,30 +6,30 @@ use quire_node_core::heads::HeadAt;
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
 
-/// Bytes of entries that wait for a repair, at most.
+/// The maximum size of the entries that are queued while a repair runs, in bytes.
 const MAX_HELD: usize = 64 << 20;
 
 #[derive(Debug)]
 pub(crate) enum Work {
     /// Applies a committed transaction.
     Commit(Commit),
-    /// Marks entries up to this one that change nothing, or were discarded (`database/lag.rs`).
+    /// Marks as processed the entries up to this index, which change nothing or were discarded (`database/lag.rs`).
     Skipped(u64),
-    /// A verified transaction that no app publishes.
+    /// Publishes a verified transaction that no app publishes.
     Publish(Unpublished),
     /// Compares the replica with a head.
     Check(HeadAt),
     /// Records the checksum for the verification at an entry.
     Verify { index: u64, files: bool, scrub: bool },
-    /// Repairs the wal-index after a writer that has died.
+    /// Repairs the wal-index after a writer has died.
     RepairIndex,
-    /// Notifies when all earlier work is done.
+    /// Notifies the receiver when all earlier work is done.
     Signal(oneshot::Sender<()>),
-    /// Pauses the worker until the other end is dropped.
+    /// Pauses the worker until the sender of `resume` is dropped.
     Pause {
         /// Notified when the pause begins.
         paused: std::sync::mpsc::SyncSender<()>,
-        /// Dropped to end the pause.
+        /// Disconnects when the pause ends.
         resume: std::sync::mpsc::Receiver<()>,
     },
     /// Copies all of the WAL into the database file while nothing is published.
@@ -49,7 +49,7 @@ impl Work {
         }
     }
 
-    /// Bytes that it keeps in memory while it waits, if it is an entry.
+    /// The memory that a queued commit uses, in bytes; 0 for other work.
     pub(crate) fn held_bytes(&self) -> usize {
         match self {
             Work::Commit(commit) => size_of::<Work>() + commit.bytes(),
@@ -61,9 +61,9 @@ impl Work {
 #[derive(Debug, Default)]
 pub(super) struct Queue {
     work: VecDeque<Work>,
-    /// Bytes that the entries in it keep in memory.
+    /// The memory used by the queued entries, in bytes.
     bytes: usize,
-    /// During a repair: entries after this one wait for it.
+    /// During a repair, entries after this index stay queued until the repair ends.
     pub hold: Option<u64>,
 }
 
@@ -76,7 +76,7 @@ impl Queue {
         self.work.len()
     }
 
-    /// Bytes that the entries in it keep in memory.
+    /// The memory used by the queued entries, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -111,14 +111,14 @@ impl Queue {
         !self.work.is_empty() && hold.zip(next).is_none_or(|(hold, next)| next <= hold)
     }
 
-    /// The next work, if it can be done now.
+    /// Removes and returns the next work item, unless it must wait for a repair.
     pub(crate) fn pop(&mut self, is_fenced: bool) -> Option<Work> {
         let work = if self.is_ready(is_fenced) { self.work.pop_front() } else { None }?;
         self.bytes = self.bytes.saturating_sub(work.held_bytes());
         Some(work)
     }
 
-    /// Discards all entries, and returns the last one.
+    /// Discards all queued entries, and returns the highest discarded index.
     pub(crate) fn discard_entries(&mut self) -> Option<u64> {
         let last = self.work.iter().filter_map(Work::entry).max();
         self.work.retain(|work| work.entry().is_none());
@@ -126,8 +126,8 @@ impl Queue {
         last
     }
 
-    /// Prepares for an entry of this many bytes. If too many wait for a repair, they are skipped instead, and
-    /// the next attempt at a repair requests a newer state.
+    /// Releases the hold if an entry of this size would take the queue beyond `MAX_HELD`. The held entries are then
+    /// skipped, and the next repair attempt requests a newer state.
     pub(crate) fn limit_hold(&mut self, index: u64, bytes: usize) {
         if self.hold.is_some_and(|hold| index > hold) && self.bytes + bytes > MAX_HELD {
             self.hold = None;

@@ -1,12 +1,12 @@
 //! Bounds the entries in the queues of open databases. The log is read as fast as the disk or the network delivers it,
-//! and workers may be slower. While more than `--queue-mib` wait in all databases together, the node stops reading
+//! and workers may be slower. While the queues of all databases together exceed `--queue-mib`, the node stops reading
 //! entries from the log.
 //!
-//! It waits only for workers that can make progress. For a worker that a stalled app blocks, it waits only
-//! briefly, as the other databases must continue; entries beyond the bound are then discarded (`super::lag`).
-//! A fenced database skips its entries, or keeps them for the repair up to a bound of its own
-//! (`crate::db::apply::queue`). Everything else that a worker waits for ends without further entries: the disk, a
-//! checkpoint, a snapshot, and the sync of the log.
+//! The node waits only for workers that can make progress. If a stalled app blocks a worker, the node waits only
+//! briefly, as the other databases must continue; entries beyond the bound are then discarded (`super::lag`). A fenced
+//! database skips its entries, or keeps them for the repair up to a separate bound (`crate::db::apply::queue`). No
+//! other wait of a worker depends on further entries: disk I/O, checkpoints, snapshots and log syncs all finish
+//! independently.
 
 use super::{Database, State};
 use crate::db::context::Context;
@@ -18,15 +18,15 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// A queue counts as long when it has this fraction of the bound.
+/// A queue counts as long when it exceeds the node's bound divided by this number.
 const SHARE: usize = 64;
-/// How often to check for capacity when no worker reports any.
+/// How often to recheck the capacity without a notification from a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The long queues of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    /// The databases with long queues. Locked after a database's state.
+    /// The databases with long queues. Lock order: after a database's state lock.
     long: Mutex<BTreeMap<DbId, Weak<Database>>>,
     /// Notified when a long queue shrinks.
     shorter: Notify,
@@ -38,7 +38,7 @@ impl Backlog {
         let long: Vec<_> = lock(&self.long).values().cloned().collect();
         let bytes = |database: Arc<Database>| {
             let state = database.state();
-            // The worker doesn't take these out of the queue by itself.
+            // The worker of a fenced or stalled database can't drain its queue.
             if state.health.is_fenced() || state.apply.stalled_for().is_some() {
                 0
             } else {
@@ -53,7 +53,7 @@ impl Context {
     /// Resolves when the node may read more entries from the log.
     pub(crate) async fn wait_for_capacity(&self) {
         loop {
-            // Subscribed before the check, so that no change is missed.
+            // Subscribe before checking, so that no notification is missed.
             let shorter = self.backlog.shorter.notified();
             if self.backlog.bytes() <= self.settings.queue_bytes {
                 return;
@@ -121,7 +121,7 @@ mod tests {
         (registry, context, busy, other)
     }
 
-    /// The transaction at an entry, on top of another one.
+    /// Builds the transaction at entry `index`, based on entry `base`.
     fn transaction(id: DbId, index: u64, base: u64) -> (TransactionHead, Bytes) {
         let mut first = database::empty_database(SIZE);
         first[60..64].copy_from_slice(&(index as u32).to_be_bytes());
@@ -140,7 +140,7 @@ mod tests {
     /// A generous timeout, as other programs may keep the machine busy.
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Dispatches entries as the log does, until there has been no capacity for `limit`; returns the next one.
+    /// Dispatches up to `MANY` entries, stopping if a wait for capacity exceeds `limit`. Returns the next index.
     async fn dispatch_many(
         context: &Context,
         database: &Arc<Database>,
@@ -160,7 +160,7 @@ mod tests {
         next
     }
 
-    /// A worker that is slower than the log: what is not applied waits there, not in memory.
+    /// If a worker is slower than the log, unapplied entries wait in the log, not in memory.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_slow_worker_keeps_entries_in_the_log() {
         let dir = tempfile::tempdir().unwrap();

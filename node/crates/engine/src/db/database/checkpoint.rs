@@ -15,17 +15,17 @@
 //! pages, and the last entry by then is recorded as the target. A restarted node serves the file only after
 //! it has read the log up to there.
 //!
-//! Where the database has a change feed, steps 2 and 4 also wait until that has read and synced all that they copy and record
-//! ([`crate::db::storage::feed_watermark`]).
+//! If the database has a change feed, steps 2 and 4 also wait until the feed has read and synced the entries that they
+//! copy and record ([`crate::db::storage::feed_watermark`]).
 //!
-//! The node makes the syncs of step 4 itself. SQLite syncs the file only if it has copied the WAL up to its
-//! end, which one commit after the snapshot prevents. The log is purged up to the durable entry, so those
-//! pages would be lost after a power cut.
+//! The node performs the syncs of step 4 itself, because SQLite syncs the file only if it has copied the entire WAL,
+//! and a single commit after the snapshot prevents that. The log is purged up to the durable entry, so unsynced pages
+//! would be lost in a power cut.
 //!
-//! Under steady load, such a checkpoint never reaches the WAL's end, which the WAL needs to restart. So a WAL
-//! far beyond the limit gets a second, short checkpoint on the worker, while nothing is published
-//! (`checkpoint_all`). A continuous writer would still keep the WAL from restarting, as it takes its read
-//! mark before that checkpoint ends. So the VFS lets it wait briefly (`Connection::await_checkpoint`).
+//! Under steady load, such a checkpoint never reaches the end of the WAL, so the WAL can't restart. A WAL far beyond
+//! the limit therefore gets a second, short checkpoint on the worker, while nothing is published (`checkpoint_all`). A
+//! continuous writer would still prevent the restart, as it takes its read mark before that checkpoint ends, so the VFS
+//! makes the writer wait briefly (`Connection::await_checkpoint`).
 
 use super::view::PausedRead;
 use super::worker::Worker;
@@ -54,19 +54,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// A checkpoint in progress, with the snapshot that it is to make durable. Its creator holds the checkpoint lock.
 struct Checkpoint<'a> {
     database: &'a Database,
-    /// Its target is the entry up to which the files may be ahead.
+    /// The state to record as durable. Its `target` is the last entry whose pages the files may contain.
     durable: Durable,
     /// Pages that changed since the last checkpoint, and their hashes.
     hashes: Vec<(PageNo, u64)>,
     salts: Salts,
     frame: FrameNo,
     is_backfilled: bool,
-    /// Whether it contains an installed state. A later repair may have the same last entry.
+    /// Whether the snapshot contains an installed state. The index can't tell: a later repair may end at the same
+    /// entry.
     has_installed: bool,
 }
 
 impl Database {
-    /// Runs a checkpoint concurrently with commits. `Ok(false)`: it isn't possible now; try again later.
+    /// Runs a checkpoint concurrently with commits. Returns `Ok(false)` if it is blocked; the caller may retry later.
     pub(crate) fn checkpoint(self: &Arc<Self>) -> Result<bool, DbError> {
         self.checkpoint_with_feed_timeout(CHECKPOINT_TIMEOUT)
     }
@@ -88,7 +89,7 @@ impl Database {
         self.checkpoint_now(feed_timeout)
     }
 
-    /// Runs a checkpoint even for a database that is behind, and so doesn't need the log.
+    /// Runs a checkpoint unconditionally, even for a database that is behind and so doesn't hold back log purging.
     pub(super) fn checkpoint_now(self: &Arc<Self>, feed_timeout: Duration) -> Result<bool, DbError> {
         if self.has_offline_change() {
             return Ok(false);
@@ -106,10 +107,10 @@ impl Database {
         Ok(done)
     }
 
-    /// Frees the file of an installed state after publishing a later entry has failed. Copies the WAL although it
-    /// doesn't match the current hashes, and records the installed state as durable, with the failed entry as the
-    /// target up to which the log must be replayed. `Ok(false)`: there is no such state, or the checkpoint is
-    /// blocked.
+    /// Checkpoints an installed state after publishing a later entry has failed, so that the incoming file can be
+    /// removed. Copies the WAL although it doesn't match the current hashes, and records the installed state as
+    /// durable, with the failed entry as the target up to which the log must be replayed. Returns `Ok(false)` if there
+    /// is no such state, or the checkpoint is blocked.
     pub(super) fn checkpoint_installed(self: &Arc<Self>) -> Result<bool, DbError> {
         let failed = |state: &State| !state.applied.is_published(state.applied.last());
         if !failed(&self.state()) {
@@ -140,7 +141,7 @@ impl Database {
             is_backfilled: false,
             has_installed: true,
         };
-        // Dirty pages stay dirty, as the side file has their hashes of the installed state.
+        // Dirty pages stay dirty, as the hashes written to the side file are those of the installed state.
         let done = self.context.wait_flushed(index, CHECKPOINT_TIMEOUT)
             && checkpoint.copy_and_record(CHECKPOINT_TIMEOUT)?;
         drop((reader, checkpointing));
@@ -151,8 +152,8 @@ impl Database {
         Ok(done)
     }
 
-    /// Replaces the durable slot. Only one caller does this at a time. A corruption mark stays until a repair has
-    /// lifted the fence, and an unproven or externally written file gets no stamp.
+    /// Replaces the durable slot, under the files' lock. A corruption mark stays until a repair has lifted the fence,
+    /// and an unproven or externally written file gets a blank stamp.
     pub(super) fn update_durable(&self, next: impl FnOnce(Durable) -> Durable) -> Result<(), DbError> {
         let mut files = self.storage.files();
         let (before, is_fenced, is_unproven) = {
@@ -171,7 +172,7 @@ impl Database {
         Ok(())
     }
 
-    /// Whether an installed state of another node isn't in the file yet. If so, requests a checkpoint.
+    /// Whether a state installed from another node is not yet in the database file. If so, requests a checkpoint.
     pub fn poll_installed(&self) -> bool {
         let is_installed = self.state().applied.installed().is_some();
         if is_installed {
@@ -195,17 +196,16 @@ impl Database {
         }
     }
 
-    /// Whether its file lacks commits, and the database has been idle for a while. To be called regularly. True once
-    /// for each idle period.
+    /// Whether the database is idle and has commits that no checkpoint has copied. Call it periodically; it returns
+    /// true once per idle period.
     pub(crate) fn needs_idle_checkpoint(&self) -> bool {
         let State { applied, growth, .. } = &mut *self.state();
         growth.poll_idle(applied.last(), applied.durable().position.index, clock::now())
     }
 
-    /// Logs when a reader makes the WAL grow, and again each time that its length has doubled. To be called
-    /// regularly.
+    /// Logs a warning when a reader makes the WAL grow, and again each time the WAL has doubled. Call it periodically.
     pub(crate) fn watch_readers(&self) {
-        // A checkpoint reads, too, and logs its own waits.
+        // A running checkpoint also holds a read mark, and logs its own waits.
         if self.storage.try_lock_checkpoints().is_none() {
             return;
         }
@@ -222,8 +222,8 @@ impl Database {
 }
 
 impl Worker {
-    /// Checkpoints the entire WAL. Runs on the worker, so nothing is published meanwhile. `Ok(false)`: readers or
-    /// another checkpoint have prevented it.
+    /// Checkpoints the entire WAL. Runs on the worker, so nothing is published meanwhile. Returns `Ok(false)` if a
+    /// reader or another checkpoint blocks it.
     pub(super) fn checkpoint_all(&self) -> Result<bool, DbError> {
         // The worker doesn't wait for other checkpoints.
         let Some(_guard) = self.database.storage.try_lock_checkpoints() else { return Ok(false) };
@@ -233,11 +233,11 @@ impl Worker {
 }
 
 impl<'a> Checkpoint<'a> {
-    /// Captures the current state; the caller ensures that nothing is published meanwhile. `None` if the files lack
-    /// it, as publishing its last entry failed.
+    /// Captures the current state; the caller ensures that nothing is published meanwhile. Returns `None` if publishing
+    /// the last entry failed, or another program may have changed the files.
     fn begin(database: &'a Database) -> Result<Option<Checkpoint<'a>>, DbError> {
         let applied = &mut database.state().applied;
-        // An unproven file stays as it is, unless an installed state has to make way for the next one.
+        // An unproven file isn't checkpointed, unless an installed state must be flushed to free the incoming file.
         let is_in_doubt = applied.offline_change().is_some()
             || applied.unproven().is_some() && applied.installed().is_none();
         if !applied.is_published(applied.last()) || is_in_doubt {
@@ -280,20 +280,20 @@ impl<'a> Checkpoint<'a> {
         if before.position == position && self.is_backfilled && !clears_mark {
             return finish().map(|()| true);
         }
-        // An installed state has a file of its own, and may be ahead of the log.
+        // An installed state is durable in its incoming file, so it may be ahead of the log.
         let installed =
             self.database.state().applied.installed().is_some_and(|i| i.target.position == position);
         if !installed && !self.database.context.wait_flushed(index, CHECKPOINT_TIMEOUT) {
             warn!(database = self.database.name, index, "checkpoint: the log is not on disk yet");
             return Ok(false);
         }
-        // After a start, the WAL may have more than the snapshot's entry.
+        // After a restart, the WAL may contain entries beyond the snapshot's entry.
         let target = before.target.max(ahead).max(index);
         if !self.await_feed(target, feed_timeout) {
             return Ok(false);
         }
         self.database.external.check_stamp(before.stamp, self.database.path());
-        // From now on file and hashes may be ahead of the durable entry, and the file's times prove nothing.
+        // From here on, file and hashes may be ahead of the durable entry, and the file's timestamps prove nothing.
         if target != before.target || !before.stamp.is_blank() {
             self.database.update_durable(|_| Durable { target, stamp: before.stamp.blank(), ..before })?;
         }
@@ -301,12 +301,12 @@ impl<'a> Checkpoint<'a> {
         let is_copied = self.is_backfilled || self.database.storage.copy_wal(self.salts, self.frame)?;
         let newest = if self.is_backfilled { index } else { self.database.state().applied.last() };
         if !is_copied || newest > index && !self.await_feed(newest, feed_timeout) {
-            // A reader may prevent the next checkpoint for long, and foreign writes must show meanwhile.
+            // Record a stamp, so that external writes are detected even if a reader delays the next checkpoint.
             let stamp = Stamp { mark: before.stamp.mark, ..self.database.storage.stamp()? };
             self.database.update_durable(|_| Durable { target, stamp, ..before })?;
             return Ok(false);
         }
-        // Done even if there was nothing to copy, as an earlier checkpoint may have ended before this.
+        // Sync even if there was nothing to copy, as an earlier checkpoint may have stopped before its sync.
         if holds!(Checkpoint) {
             self.database.storage.holder().sync()?;
         }
@@ -316,9 +316,8 @@ impl<'a> Checkpoint<'a> {
         finish().map(|()| true)
     }
 
-    /// Waits until the change feed, if there is one, has read everything that a checkpoint up to this entry
-    /// changes. It doesn't wait for an installed state: the feed has a gap there, as the pages didn't come
-    /// from the log.
+    /// Waits until the change feed, if there is one, has read all entries up to `index`. Doesn't wait when
+    /// checkpointing an installed state: its pages didn't come from the log, so the feed has a gap there.
     fn await_feed(&self, index: u64, feed_timeout: Duration) -> bool {
         if self.database.state().applied.installed().is_some() {
             return true;
@@ -334,8 +333,7 @@ impl<'a> Checkpoint<'a> {
         has_read
     }
 
-    /// Called when a checkpoint has everything up to `index` in the database file: removes the file of an
-    /// earlier installed state.
+    /// Removes the incoming file of an installed state, once a checkpoint up to `index` has made that state durable.
     fn remove_installed(&self, index: u64) -> Result<(), DbError> {
         let mut state = self.database.state();
         let Some(incoming) = state.applied.take_installed(index) else { return Ok(()) };
@@ -347,7 +345,7 @@ impl<'a> Checkpoint<'a> {
     }
 }
 
-/// Retries a blocked checkpoint. False: it is still blocked at the deadline.
+/// Retries a blocked checkpoint. Returns false if it is still blocked at the deadline.
 pub(super) fn try_until(
     deadline: Instant,
     retry_delay: Duration,

@@ -1,9 +1,8 @@
-//! Finds out whether a program has changed the files of an open database without the VFS, and without
-//! SQLite's locks, which would prevent that.
+//! Detects changes to the files of an open database by programs that bypass both the VFS and SQLite's locks.
 //!
-//! - *Removed, renamed, replaced, emptied or truncated*, by a framework, a script or a person. The node still
-//!   has the right files open, but apps that open the database from then on find others. So the database gets
-//!   new files ([`crate::db::repair::rebuild`]), and this object is *retired*.
+//! - *Removed, renamed, replaced, emptied or truncated*, by a framework, a script or a person. The node still has the
+//!   original files open, but apps that open the database by name no longer reach them. So the database gets new files
+//!   ([`crate::db::repair::rebuild`]), and the old `Database` is *retired*.
 //! - *Written.* The header of the index is compared with that of the last publication every two seconds, and before
 //!   frames are appended or copied out. If it differs, `Wal::repair_index` restores it. If the database file has changed
 //!   without a checkpoint, all of it is read. Pages that were changed in place in the WAL are found by the scrub, or
@@ -20,12 +19,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// Limit for applying the entries that were handed to the old files, as an app may keep the gate lock.
+/// How long a rebuild waits for dispatched entries to be applied to the old files, as an app may hold the gate lock.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Database {
-    /// The file that was removed, replaced or truncated, and how; `None` if all are intact.
+    /// Describes which file was removed, replaced or truncated; `None` if all files are intact.
     pub(crate) fn displaced(&self) -> Option<String> {
         self.storage.find_displaced(|| {
             let state = self.state();
@@ -53,7 +52,7 @@ impl Database {
         while !is_drained() && clock::now() < deadline {
             blocking::sleep(DRAIN_POLL_INTERVAL);
         }
-        // The next lessor would not know that proposal, and its barriers could overtake it.
+        // The next lessor would not know about an unsent proposal, so its barriers could overtake the proposal.
         if self.state().write.has_unsent_proposal() {
             let busy = io::Error::new(io::ErrorKind::ResourceBusy, "a proposal has not reached Raft yet");
             return Err(DbError::io(self.path(), "writing new files")(busy));
@@ -85,20 +84,20 @@ impl Database {
         }))
     }
 
-    /// Fences the database if its files lacked pages when they were opened, and the replacements aren't
-    /// complete.
+    /// Fences a database whose files were found to lack pages when it was opened, unless the replacement files have
+    /// been verified as complete.
     pub(in crate::db) fn fence_for_missing_pages(self: &Arc<Self>, why: String) {
         let mut state = self.state();
         let durable = state.applied.durable();
         let is_checked = durable.target == durable.position.index;
-        // The replacements have no valid content.
+        // Placeholder files have no valid content, so they must not be adopted as an offline change.
         let is_changed = state.applied.take_offline_change().is_some();
         if state.health.is_fenced() || !is_checked || is_changed {
             self.fence(&mut state, why);
         }
     }
 
-    /// Checks whether another program has changed the index or the file. To be called regularly.
+    /// Checks whether another program has changed the wal-index or the database file. Call it periodically.
     pub(crate) fn watch_files(self: &Arc<Self>) {
         if self.is_dropped() || self.storage.retired().is_some() {
             return;
@@ -136,7 +135,7 @@ impl Database {
         }
     }
 
-    /// Takes the file's stamp before it is read, so that a write during the read shows. Blocks.
+    /// Takes the file's stamp before a scan, so that a write during the scan is detected. Blocks.
     pub(super) fn begin_scan(&self) -> Result<(), DbError> {
         let _no_checkpoint = self.storage.lock_checkpoints();
         self.external.begin_scan();
@@ -148,8 +147,8 @@ impl Database {
         self.update_durable(|_| Durable { stamp, ..durable })
     }
 
-    /// Records the stamp if all pages were read and the file wasn't written meanwhile. Otherwise it is read again,
-    /// unless it is marked corrupt. Blocks.
+    /// Records the stamp if the scan read all pages and the file wasn't written meanwhile. Otherwise requests another
+    /// scan, unless the file is marked corrupt. Blocks.
     pub(super) fn end_scan(&self, is_complete: bool) -> Result<(), DbError> {
         let _no_checkpoint = self.storage.lock_checkpoints();
         let durable = self.state().applied.durable();
@@ -164,8 +163,7 @@ impl Database {
             && durable.is_exact()
             && self.storage.holder().file_size()? > u64::from(durable.pages) * u64::from(self.page_size.get())
         {
-            // Bytes after the last page don't belong to any page. Truncation changes the stamp, so another read
-            // follows.
+            // Truncate bytes beyond the last page. That changes the stamp, so another scan must follow.
             self.external.request_scan();
             self.storage.holder().truncate_and_sync(durable.pages, self.page_size)?;
         }
@@ -179,7 +177,7 @@ mod tests {
     use crate::db::storage::side_file::SideFile;
     use std::io::Write;
 
-    /// The stamp was taken after the read, so it vouched for a page that was written behind the reader.
+    /// The stamp was taken after the scan, so it hid a write to a page that the scan had already passed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_write_during_the_scan_of_an_externally_written_file_is_not_stamped() {
         let dir = tempfile::tempdir().unwrap();

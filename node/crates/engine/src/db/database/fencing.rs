@@ -12,7 +12,7 @@ impl Database {
         self.fence(&mut self.state(), why);
     }
 
-    /// As [`Database::fence_now`], for a caller that holds the lock.
+    /// As [`Database::fence_now`], for a caller that holds the state lock.
     pub(super) fn fence(self: &Arc<Self>, state: &mut State, why: impl Into<Fence>) {
         let fence = why.into();
         error!(database = self.name, "fenced: {fence}");
@@ -24,7 +24,7 @@ impl Database {
         self.storage.request_repair();
     }
 
-    /// Why the database isn't served, if so.
+    /// The reason why the database is fenced, or `None` if it isn't.
     pub fn fenced(&self) -> Option<String> {
         self.state().health.fence().map(Fence::to_string)
     }
@@ -39,8 +39,8 @@ impl Database {
         self.state().health.set_transfer(progress);
     }
 
-    /// Prepares a fenced database for its repair: new entries wait for it. Returns the last entry before
-    /// them.
+    /// Prepares a fenced database for repair: new entries stay queued until the repair ends. Returns the index of the
+    /// last processed entry.
     pub(crate) fn hold_entries(&self) -> u64 {
         let mut state = self.state();
         let processed = self.processed_index();

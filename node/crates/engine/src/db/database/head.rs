@@ -1,9 +1,9 @@
 //! Checks a replica against its database's head ([`quire_node_core::head`]).
 //!
-//! Each commit names its base and its checksum, so applying it checks the replica. But a replica can also lose
-//! entries without a commit to show that: it is opened on older files, gets new files, or is sent a stale state.
-//! So it is compared with the head itself when it is opened, after an installation, a snapshot or a new term, and
-//! before it serves a fresh read, a writer, a transfer or a verification. A replica that differs is fenced.
+//! Each commit names its base and its checksum, so applying it checks the replica. But a replica can also lose entries
+//! without a later commit to reveal the loss: when it is opened on older files, gets new files, or is sent a stale
+//! state. So it is compared with the head itself when it is opened, after an installation, a snapshot or a new term,
+//! and before it serves a fresh read, a writer, a transfer or a verification. A replica that differs is fenced.
 
 use super::view::{ExportError, View};
 use super::{Database, State};
@@ -24,7 +24,8 @@ use tracing::warn;
 const VERIFIED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Database {
-    /// Loads the current head, and checks the replica against it. No entry may be on its way to this database.
+    /// Loads the current head, and checks the replica against it. No entry may be dispatched to the database
+    /// concurrently.
     pub(in crate::db) fn sync_head(self: &Arc<Self>) {
         self.follow_head(&mut self.state());
     }
@@ -47,14 +48,14 @@ impl Database {
         }
     }
 
-    /// Fences the replica if it differs from a head, up to which it has applied all entries.
+    /// Fences the replica if it differs from `head`. All entries up to that head must have been processed.
     pub(super) fn compare_with(self: &Arc<Self>, state: &mut State, head: &HeadAt) {
         if let Some(why) = self.divergence(state, head) {
             self.fence(state, why);
         }
     }
 
-    /// Why the replica has to be fenced, if it differs from a head up to which it has applied all entries.
+    /// Describes how the replica differs from `head`, if it does. All entries up to that head must have been processed.
     pub(super) fn divergence(&self, state: &State, head: &HeadAt) -> Option<String> {
         // A retired replica has no hashes any more; its successor is compared instead.
         if state.health.is_fenced() || !holds!(Head) || self.is_dropped() || self.storage.retired().is_some()
@@ -65,8 +66,7 @@ impl Database {
             .map(|why| format!("{why}; its state comes from another node"))
     }
 
-    /// Waits until readers see every commit that was handed to this database, by a verified head, or until it is
-    /// fenced.
+    /// Waits until the head is verified and readers see every commit dispatched so far, or the database is fenced.
     pub async fn fresh(self: &Arc<Self>) {
         let is_in_doubt = || self.is_unverified() || self.is_unproven() && self.storage.retired().is_none();
         while is_in_doubt() && self.fenced().is_none() && !self.is_dropped() {
@@ -75,7 +75,7 @@ impl Database {
         self.caught_up().await;
     }
 
-    /// Whether only this replica vouches for the head.
+    /// Whether the head was seeded from this replica, and no other node has confirmed it yet.
     pub fn is_unverified(&self) -> bool {
         let head = self.state().apply.head().map(|at| at.head);
         head.or_else(|| self.context.heads().get(self.id)).is_some_and(|head| !head.is_verified())
@@ -87,7 +87,7 @@ impl Database {
         Some((state.applied.last(), state.applied.checksum().filter(|_| !state.health.is_fenced())?))
     }
 
-    /// Saves a replica that the other members have overruled, before a repair overwrites it. Blocks.
+    /// Saves a copy of a replica that the other members have outvoted, before a repair overwrites it. Blocks.
     pub(crate) fn keep_if_overruled(self: &Arc<Self>, view: &View) -> Result<(), DbError> {
         let (last, checksum) = (view.position.index, view.checksum);
         let head = self.context.heads().get(self.id);
@@ -154,7 +154,7 @@ mod tests {
         Logged { position: at(index), head, body: body.into() }
     }
 
-    /// The log has an entry that the replica never gets.
+    /// Advances the head by an entry without dispatching that entry to the replica.
     fn miss(database: &Database, logged: Logged) {
         let body = logged.body.clone();
         Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());

@@ -33,7 +33,7 @@ impl Database {
         })
     }
 
-    /// Copies the last installed state into the database file, so that its own file is free for the next one.
+    /// Copies the last installed state into the database file, which frees the incoming file for the next transfer.
     pub(crate) fn flush_installed(self: &Arc<Self>) -> Result<(), DbError> {
         let pending = || self.state().applied.installed().is_some();
         let done = retry_while_busy(|| {
@@ -56,15 +56,15 @@ impl Worker {
         let mut state = self.database.state();
         let Target { position, as_of, .. } = incoming.target;
         let index = position.index;
-        // An offline change blocks checkpoints, so a state that needs one has to overwrite the change.
+        // An offline change blocks checkpoints, so a state that isn't durable yet has to overwrite the change.
         let is_blocked = state.applied.offline_change().is_some() && !state.applied.is_durable();
         if state.applied.position() == position && !state.health.is_fenced() && !is_blocked {
-            // The same entry means the same state, but it may be only in the WAL.
+            // The replica already has this state, but perhaps only in the WAL.
             self.database.mark_processed(as_of);
             if state.applied.is_durable() {
                 return Ok(incoming.remove()?);
             }
-            // Its file stays until a checkpoint has all pages.
+            // Keep the incoming file until a checkpoint has copied all pages.
             state.applied.keep_installed(incoming);
             let _ = self.database.context.checkpoints.send(self.database.id);
             return Ok(());
@@ -95,7 +95,7 @@ impl Worker {
         Ok(())
     }
 
-    /// With the gate lock: writes the pages as one transaction and publishes it.
+    /// Writes the incoming pages as one transaction, and publishes it. The caller holds the gate lock.
     fn write_incoming(&self, incoming: &Incoming, read: bool) -> Result<(), InstallError> {
         let Target { position, as_of, base, .. } = incoming.target;
         {
@@ -103,7 +103,7 @@ impl Worker {
             if state.health.is_fenced() && !read {
                 return Err(InstallError::Fenced);
             }
-            // While an app kept the lock, entries after this state may have been discarded.
+            // While an app held the gate lock, entries after this state may have been discarded.
             if let Some(last) = state.apply.behind().map(|behind| behind.last).filter(|last| as_of < *last) {
                 return Err(InstallError::Behind(last));
             }

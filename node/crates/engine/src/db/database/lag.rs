@@ -4,13 +4,12 @@
 //! that, they are discarded, and the database is *behind*: it is fenced until the app continues or dies, and
 //! then gets its state from another node.
 //!
-//! A database also falls behind if a stalled app or a fault in its files keeps it from installing the state
-//! of a Raft snapshot, so that the other databases and this node's vote needn't wait for it
-//! ([`Database::leave_behind`]).
+//! A database also falls behind if a stalled app or a fault in its files keeps it from installing the state of a Raft
+//! snapshot. The other databases and this node's Raft membership then needn't wait for it ([`Database::leave_behind`]).
 //!
-//! The empty file `NAME.db-behind` records that durably. From then on the log can be purged, as the database
-//! doesn't need it. A node that finds the file at its start fences the database. The file is removed when the
-//! database file holds the installed state.
+//! The empty marker file `NAME.db-behind` durably records that the database is behind. The log can then be purged, as
+//! the database no longer needs it. A node that finds the marker at startup fences the database. The marker is removed
+//! once the database file holds the installed state.
 
 use super::{Database, State};
 use crate::db::DbError;
@@ -27,7 +26,7 @@ impl Database {
         let (index, work) = (commit.index(), Work::Commit(commit));
         let bytes = work.held_bytes();
         let is_full = state.apply.queued_bytes() + bytes > self.context.settings.queue_bytes;
-        // Without a stalled app, the worker frees capacity, for which the node waits (`super::backlog`).
+        // Without a stalled app, the node waits for the worker to free capacity instead (`super::backlog`).
         if state.apply.stalled_for().is_some() && (is_full || state.apply.behind().is_some()) {
             if state.apply.behind().is_none() {
                 let why = "an app on this node has stopped in the middle of a transaction, and later commits are no longer \
@@ -36,7 +35,7 @@ impl Database {
                 let database = self.clone();
                 self.context.run_blocking(move || {
                     if let Err(error) = database.record_behind() {
-                        // In that case the log is kept for it.
+                        // Without the marker file, the log keeps this database's entries.
                         warn!("{}: {error}", behind_path(database.path()).display());
                     }
                 });
@@ -47,7 +46,7 @@ impl Database {
         self.update_backlog(state);
     }
 
-    /// Discards all entries up to `last`, which the log no longer has. Returns when the mark is durable.
+    /// Discards all entries up to `last`, which the log no longer has. Returns once the marker file is durable.
     pub(crate) async fn leave_behind(self: &Arc<Self>, last: u64, why: String) -> Result<(), DbError> {
         {
             let mut state = self.state();
@@ -75,7 +74,7 @@ impl Database {
     /// Records durably that the database lacks entries. Blocks.
     fn record_behind(&self) -> io::Result<()> {
         behind::record(self.path())?;
-        // If the database was repaired meanwhile, the lock is held until the mark is removed.
+        // Hold the state lock while removing the marker, in case the database was repaired meanwhile.
         let mut state = self.state();
         if state.apply.mark_behind_recorded() {
             // The manifest no longer has to wait for this database.

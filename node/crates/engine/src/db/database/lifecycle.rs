@@ -1,4 +1,4 @@
-//! Closes and drops a database, and carries what outlives its open files over to the next ones.
+//! Closes and drops a database, and preserves the state that must survive closing or rebuilding its files.
 
 use super::Database;
 use crate::db::apply::parts::RunParts;
@@ -9,7 +9,7 @@ use quire_node_core::command::Described;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// What stays in memory of a database that is closed, or whose files are rebuilt.
+/// The state kept in memory while a database is closed, or its files are rebuilt.
 #[derive(Clone, Debug)]
 pub(crate) struct DatabaseSummary {
     pub database: Described,
@@ -20,8 +20,8 @@ pub(crate) struct DatabaseSummary {
 }
 
 impl Database {
-    /// Whether the file has everything that was committed, and nothing is in progress. Only the caller may
-    /// have a reference.
+    /// Whether all commits are in the database file, and no work is in progress. The caller must hold the only
+    /// reference to the database.
     pub(in crate::db) fn is_at_rest(&self) -> bool {
         let Ok(_no_transfer) = self.transfers.try_lock() else { return false };
         let state = self.state();
@@ -37,7 +37,7 @@ impl Database {
             && state.health.transfer().is_none()
     }
 
-    /// The part that stays in memory when it is closed.
+    /// The state to keep in memory while the database is closed.
     pub(in crate::db) fn summary(&self) -> DatabaseSummary {
         let state = self.state();
         let durable = state.applied.durable();
@@ -50,18 +50,18 @@ impl Database {
         }
     }
 
-    /// Continues from the remembered state.
+    /// Restores the state that was kept while the database was closed.
     pub(in crate::db) fn resume(&self, verifications: VecDeque<Verification>, run: RunParts) {
         let mut state = self.state();
         state.health.restore_verifications(verifications);
         state.apply.restore_run(run);
     }
 
-    /// Marks it as dropped. Its writers are notified once all earlier work is done.
+    /// Marks the database as dropped. Its writers are notified once all earlier work is done.
     pub(crate) fn mark_dropped(self: &Arc<Self>) {
         self.storage.mark_dropped();
         let mut state = self.state();
-        // No entry waits for a repair any more.
+        // Release the entries that were held for a repair.
         state.apply.release_hold();
         state.apply.push(Work::Drop);
         self.wake(&mut state);

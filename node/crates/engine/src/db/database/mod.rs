@@ -1,4 +1,4 @@
-//! One open database on this node: the lock over the state of its parts, and the procedures that span them.
+//! One open database on this node: the lock over its components' state, and the operations that span components.
 //!
 //! ```text
 //! app ──acquire──► lease, grant ──► app writes its WAL ──commit──► pending ──propose──► Raft
@@ -7,8 +7,8 @@
 //!                                                              └─ else: the applier publishes
 //! ```
 //!
-//! One lock, held only briefly, protects the state; the worker and checkpoints do their file work outside it. The parts
-//! ([`super::write`], `super::apply`, [`super::repair`], [`super::storage`]) know nothing of this module.
+//! One lock, held only briefly, protects the state; the worker and checkpoints do their file I/O outside it. The
+//! components ([`super::write`], `super::apply`, [`super::repair`], [`super::storage`]) don't depend on this module.
 //!
 //! | to | modules |
 //! |---|---|
@@ -65,10 +65,10 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use tokio::sync::watch;
 
-/// The maximum number of concurrent lease requests of one database, so that a busy one leaves capacity for others.
+/// The maximum number of concurrent lease requests per database, so that a busy database can't starve the others.
 const MAX_LEASE_REQUESTS: usize = 24;
 
-/// The state of all parts, under one lock. The fields of each part are private to it.
+/// The state of all components, under one lock. Each component's fields are private.
 #[derive(Debug)]
 struct State {
     write: WritePath,
@@ -80,7 +80,7 @@ struct State {
 
 impl State {
     fn is_durable(&self) -> bool {
-        // A fenced database needs skipped entries again, and the parts of an open run, so the log must keep them.
+        // The log must keep the entries that a fenced database has skipped, and the parts of an open run.
         let is_complete = !self.health.is_fenced() && self.apply.run().parts() == 0;
         self.apply.is_idle() && is_complete && self.applied.is_durable()
     }
@@ -101,15 +101,15 @@ pub struct Database {
     pub id: DbId,
     /// The name by which apps and clients open it.
     pub name: String,
-    /// The size of its pages.
+    /// The page size.
     pub page_size: PageSize,
     pub(crate) context: Arc<Context>,
-    /// Its files and their locks.
+    /// The database's files and their locks.
     pub storage: Storage,
     state: Mutex<State>,
-    /// Notified when an app requests its transaction's outcome, for a worker that waits for the gate lock.
+    /// Wakes a worker that waits for the gate lock when an app requests its transaction's outcome.
     app_returned: Condvar,
-    /// The last processed entry, for callers that wait for it.
+    /// The index of the last processed entry, for callers that wait for an entry.
     progress: watch::Sender<u64>,
     external: ExternalWrites,
     /// Limits the requests that wait for the lease on the leader.
@@ -143,7 +143,7 @@ impl Database {
         self.storage.is_dropped()
     }
 
-    /// The database file's last entry, and the one up to which a checkpoint may have copied pages.
+    /// The recorded state of the database file: its last entry, and the target of the latest checkpoint.
     pub fn stored(&self) -> Durable {
         self.state().applied.durable()
     }
@@ -153,17 +153,17 @@ impl Database {
         self.state().applied.pages()
     }
 
-    /// Position of the last entry in the database file, and whether the database needs later ones from the
-    /// log. That includes the parts of an unfinished large transaction.
+    /// Returns the position of the last entry in the database file, and whether the log must keep later entries for
+    /// this database, including the parts of an unfinished large transaction.
     pub(crate) fn durable(&self) -> (LogPosition, bool) {
         let state = self.state();
-        // A fenced database gets the rest from another node, not from the log.
+        // A database that is marked as behind gets the missing entries from another node, not from the log.
         let is_left_behind =
             state.health.is_fenced() && state.apply.behind().is_some_and(|behind| behind.is_recorded);
         (state.applied.durable().position, !is_left_behind && !state.is_durable())
     }
 
-    /// Whether its file has all entries that were handed to it.
+    /// Whether the database file contains all entries that were dispatched to the database.
     pub(in crate::db) fn is_durable(&self) -> bool {
         self.state().is_durable()
     }

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 impl Database {
-    /// Whether a change was found that isn't resolved yet. Until then, the database can't be read.
+    /// Whether the database has an unresolved offline change, which makes it unreadable.
     pub(crate) fn has_offline_change(&self) -> bool {
         let state = self.state();
         state.applied.offline_change().is_some() && !state.health.is_fenced()
@@ -48,16 +48,17 @@ impl Database {
         }
     }
 
-    /// Whether the changed state, if there is one, passes the integrity check. Blocks.
+    /// Whether the changed file passes the integrity check; true if there is no unresolved change. Blocks.
     pub(crate) fn is_offline_change_intact(&self) -> Result<bool, DbError> {
         self.with_applied(Applied::unresolved_size)
             .map_or(Ok(true), |(pages, _)| kept::is_intact(self.storage.holder(), self.page_size, pages))
     }
 
-    /// Sets the changed state aside. `None`: there is no change, or it is corrupt. Blocks.
+    /// Saves a copy of the changed file, and returns its path; `None` if there is no change or the file is corrupt.
+    /// Blocks.
     pub(crate) fn keep_offline_change(&self) -> Result<Option<PathBuf>, DbError> {
         let Some((pages, checksum)) = self.with_applied(Applied::unresolved_size) else { return Ok(None) };
-        // The same state gets the same name at the next start.
+        // Naming the copy by its checksum avoids a duplicate after a restart.
         kept::keep(self.storage.holder(), self.page_size, pages, checksum)
     }
 

@@ -46,8 +46,8 @@ impl Database {
         take_node_locks(&holder)?;
         let (mut side, contents) = SideFile::open(path, id, page_size)?;
         let Contents { mut durable, records, scrub, mut hashes } = contents;
-        // A state that can't be read may have been acknowledged, so the database is served only once it has
-        // that state again.
+        // An unreadable incoming state may already have been acknowledged, so the database is fenced until it has been
+        // fetched again.
         let (incoming, mut fenced) = match Incoming::find(path, id, page_size) {
             Ok(incoming) => (incoming, None),
             Err(error) => (None, Some(error.to_string())),
@@ -58,7 +58,7 @@ impl Database {
         let attached = attached || context.sim.is_attached(path);
         let header = wal_index::recover_header(holder.region(0)?);
         let boot = context.boot.get();
-        // A stock reader that came after a power cut has recovered an index from what was left of the WAL.
+        // After a power cut, a stock SQLite reader may have recovered an index from the remains of the WAL.
         let is_recovered = boot.is_some_and(Boot::is_other);
         let publications: Vec<_> = records.iter().map(|r| r.publication).collect();
         let plan =
@@ -70,7 +70,7 @@ impl Database {
         let index = header.filter(|_| attached);
         let is_wal_in_use = plan == WalPlan::Rebuild && index.is_some_and(|index| index.max_frame.0 > 0);
         if is_wal_in_use {
-            // Fails during a read, which dropping the WAL would corrupt. The registry retries.
+            // Fails during a read, as dropping the WAL would corrupt that read. The registry retries the open.
             holder.lock(IndexLock::Readers)?;
         }
         let files =
@@ -108,8 +108,8 @@ impl Database {
         });
         let published = match plan {
             WalPlan::Rebuild => {
-                // After an interrupted checkpoint, the file may have pages of later entries, so even a stock
-                // reader must wait until the log has delivered these.
+                // After an interrupted checkpoint, the file may have pages of later entries, so even a stock SQLite
+                // reader must wait until those entries are replayed.
                 let behind = durable.target > durable.position.index || found.is_some();
                 if (behind || unproven.is_some() || incoming.is_some()) && !holder.exclude_readers()? {
                     warn!(database = name, "a stock reader is there while the database is rebuilt");
@@ -150,13 +150,12 @@ impl Database {
             ?plan,
             "opened"
         );
-        // Recorded publications are committed, and readers may have seen them, so no older state is served.
-        // (If the WAL stays, an app that hasn't published the newest record resolves it itself, so no other reader
-        // waits for it.)
+        // Recorded publications are committed, and readers may have seen them, so no older state is served. If the WAL
+        // is kept, readers needn't wait for a newest record that is still unpublished: its app resolves it.
         let newest = publications.iter().map(|p| p.index).max().unwrap_or(0);
         let void = publications.iter().filter(|p| p.is_void()).map(|p| p.index).max().unwrap_or(0);
         let served = if plan == WalPlan::Rebuild { newest } else { published.max(void) };
-        // Apps were attached, so WAL and index may have the state that came from another node.
+        // If apps were attached, the WAL and its index may already contain the incoming state.
         let has_state = incoming.as_ref().is_some_and(|incoming| {
             let index = incoming.target.position.index;
             let of_this_wal: Vec<_> = records.iter().filter(|r| !r.publication.is_void()).collect();

@@ -1,4 +1,4 @@
-//! Completes a database after a start. Its files may lack committed entries, and need all of them before the database
+//! Recovers a database after a restart. Its files may lack committed entries, which must be applied before the database
 //! is read.
 //!
 //! ```text
@@ -21,12 +21,11 @@
 //!
 //! None of these paths needs a new write or a particular leader:
 //!
-//! - *This node's log.* Recorded publications were committed. So the node applies its own log up to there
-//!   when it starts, even if the log doesn't mark these entries as committed yet (`Health::published_before`). A
-//!   node with a complete log is therefore readable, and can send its state to others, before any quorum has
-//!   formed.
-//! - *The leader's log, or a state.* If the leader has purged the entries that this node needs, it sends its
-//!   state. The node's own connections can read the incomplete database for that.
+//! - *This node's log.* Recorded publications were committed. So at startup the node applies its own log up to the last
+//!   of them, even if the log doesn't mark these entries as committed yet (`Health::published_before`). A node with a
+//!   complete log is therefore readable, and can send its state to other nodes, before any quorum has formed.
+//! - *The leader's log, or a state.* If the leader has purged the entries that this node needs, it sends its state. To
+//!   receive that state, the node's own connections may read the incomplete database.
 //! - *A repair.* If the log has been applied beyond N, without entry N, that entry will never arrive: the database is
 //!   fenced.
 
@@ -41,7 +40,7 @@ use std::time::Duration;
 const STRANDED_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Database {
-    /// Why the database can't be read, if so.
+    /// The reason why the database can't be read, or `None` if it is readable.
     pub(crate) fn unreadable(&self) -> Option<String> {
         let state = self.state();
         let incomplete = || match state.applied.lacks() {
@@ -59,13 +58,13 @@ impl Database {
         state.health.fence().map(Fence::to_string).or_else(incomplete)
     }
 
-    /// Fences a database that will stay incomplete: it got all entries up to `dispatched`, without the one that it
-    /// needs. To be called regularly.
+    /// Fences an incomplete database if the log has been dispatched beyond the entry that it needs, as that entry will
+    /// never arrive. Call it periodically.
     pub(crate) fn watch_recovery(self: &Arc<Self>, dispatched: u64) {
         let state = &mut *self.state();
         let is_waiting = state.apply.is_idle() && !state.health.is_fenced() && !self.is_dropped();
         let needs = state.applied.lacks().filter(|needs| is_waiting && dispatched >= *needs);
-        // An entry may be between the log and the queue.
+        // Wait before fencing, as the entry may have been dispatched but not queued yet.
         if let (Some(needs), Some(waited)) =
             (needs, state.health.track_stranded(needs.is_some(), clock::now()))
             && waited >= STRANDED_TIMEOUT

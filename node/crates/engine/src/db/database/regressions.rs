@@ -43,7 +43,7 @@ fn context() -> Arc<Context> {
     Arc::new(Context { flushed: OnceLock::from(watch::channel(1000).1), ..Context::alone() })
 }
 
-/// Two pages: a database header with this user version, and anything.
+/// Two pages: a database header with this user version, and a filler page.
 pub(super) fn pages(path: &Path, version: u8) -> [(PageNo, Vec<u8>); 2] {
     let mut head = std::fs::read(path).unwrap()[..SIZE.bytes()].to_vec();
     (head[31], head[63]) = (2, version);
@@ -85,7 +85,7 @@ async fn until(what: &str, met: impl Fn() -> bool) {
     }
 }
 
-/// Drops a database as a crash does. Its worker may still have it, and with it the locks of its files.
+/// Waits for the worker to release the database and its file locks, then drops the database as a crash would.
 async fn close(database: Arc<Database>) {
     until("the worker has exited", || Arc::strong_count(&database) == 1).await;
 }
@@ -114,12 +114,12 @@ fn sealed(path: &Path, pages: &[(PageNo, Vec<u8>)]) -> Incoming {
     staging.seal(target, 2, Vec::new()).unwrap()
 }
 
-/// Installs that state. The database file doesn't have it yet.
+/// Installs `pages` as the state at entry 10, without checkpointing it.
 async fn install(database: &Arc<Database>, pages: &[(PageNo, Vec<u8>)]) {
     install_with(database, pages, 1, false).await;
 }
 
-/// Installs that state with these fields of [`Received`].
+/// As `install`, with these values for the fields of [`Received`].
 pub(super) async fn install_with(
     database: &Arc<Database>,
     pages: &[(PageNo, Vec<u8>)],
@@ -133,12 +133,12 @@ pub(super) async fn install_with(
     installed.await.unwrap().unwrap();
 }
 
-/// Dispatches the transaction at entry 20, on top of another one.
+/// Dispatches a transaction at entry 20, based on entry `base`.
 fn dispatch(database: &Arc<Database>, base: u64, pages: &[(PageNo, Vec<u8>)]) {
     dispatch_at(database, 20, base, pages);
 }
 
-/// Dispatches the transaction at an entry, on top of another one.
+/// Dispatches a transaction at entry `index`, based on entry `base`.
 pub(super) fn dispatch_at(database: &Arc<Database>, index: u64, base: u64, pages: &[(PageNo, Vec<u8>)]) {
     dispatch_some(database, index, base, pages, pages.len());
 }
@@ -213,8 +213,8 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     }
 }
 
-/// A long read kept an installed state from the database file, so the next snapshot left the database behind. Checkpoints
-/// skip such a database, and its repair waited for one for ever.
+/// A long read blocked the checkpoint of an installed state, so the next snapshot left the database behind. Checkpoints
+/// skip a database that is behind, so its repair waited for a checkpoint for ever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_that_fell_behind_after_an_installation_can_be_repaired() {
     let dir = tempfile::tempdir().unwrap();
@@ -261,8 +261,8 @@ async fn a_repair_that_waited_for_the_gate_accounts_for_entries_discarded_meanwh
     assert_eq!(database.state().applied.position(), at(1));
 }
 
-/// A state was received before entries were discarded, and installed at the next start. That removed the mark that
-/// records the missing entries.
+/// A state was received before entries were discarded, and installed at the next start. The installation removed the
+/// marker file that records the missing entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind() {
     let dir = tempfile::tempdir().unwrap();
@@ -338,8 +338,8 @@ async fn a_replayed_entry_does_not_move_the_processed_index_back() {
     );
 }
 
-/// A database whose checkpoint was interrupted waits for an entry before it can be read. The node's own connections
-/// had to wait for that, too, so it could neither get its state from another node nor be checkpointed.
+/// After an interrupted checkpoint, readers wait until the log is replayed. The node's own connections had to wait,
+/// too, so the database could neither get its state from another node nor be checkpointed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_node_itself_reads_a_database_from_which_readers_are_kept() {
     let dir = tempfile::tempdir().unwrap();
@@ -398,7 +398,7 @@ async fn a_drop_that_comes_with_a_snapshot_does_not_refuse_what_may_have_committ
     assert!(matches!(outcome, Outcome::Unknown(_)), "{outcome:?}");
 }
 
-/// Closes a database as a crash does, and opens it by stock SQLite, which copies the WAL into the file when it closes it.
+/// Closes a database as a crash would, then runs `sql` with stock SQLite, which checkpoints the WAL on close.
 async fn crash_and_open_by_stock(database: Arc<Database>, registry: Arc<Registry>, sql: &str) {
     let path = database.path().to_owned();
     drop(registry);
@@ -462,8 +462,8 @@ async fn a_write_by_a_stock_program_is_an_offline_change() {
     }
 }
 
-/// An app writes a page again that it doesn't change, while a checkpoint copies it. The log left it out, and so did SQLite: after a
-/// power cut, the database file lacked it permanently.
+/// An app rewrote a page unchanged while a checkpoint was copying it. The log omitted the page, and SQLite's checkpoint
+/// skipped it: after a power cut, the database file lacked the page permanently.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     let dir = tempfile::tempdir().unwrap();
@@ -482,8 +482,8 @@ async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     assert_eq!(known(), 2);
 }
 
-/// A checkpoint had copied a page, and the WAL grew without a restart. SQLite read the page from the file then, but
-/// the scrub read it from the WAL, and called a corrupt file valid.
+/// A checkpoint had copied a page, and the WAL grew without a restart. SQLite then read the page from the file, but the
+/// scrub read it from the WAL, and reported a corrupt file as valid.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_scrub_finds_corruption_in_the_file_while_the_wal_still_has_the_page() {
     let dir = tempfile::tempdir().unwrap();
@@ -510,8 +510,8 @@ async fn the_scrub_finds_corruption_in_the_file_while_the_wal_still_has_the_page
     assert!(scrub().await.is_some_and(|why| why.starts_with("page 2 is not what it was")));
 }
 
-/// SQLite doesn't copy a page that was written again since the checkpoint's snapshot. So the file lacks it, and must not be
-/// served after a restart before the log has brought that later entry.
+/// SQLite doesn't copy a page that was rewritten after the checkpoint's snapshot. The file then lacks the page, and
+/// must not be served after a restart until the later entry has been replayed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     let dir = tempfile::tempdir().unwrap();
@@ -573,7 +573,8 @@ async fn a_state_that_is_completed_at_a_start_does_not_hide_an_offline_change() 
     }
 }
 
-/// The state waited for a checkpoint, the checkpoint for the change's decision, and the repair for the state.
+/// A deadlock: the installed state waited for a checkpoint, the checkpoint for the offline change to be resolved, and
+/// the repair for the state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
@@ -594,8 +595,8 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     assert!(database.stored().is_exact());
 }
 
-/// An app with the old files died after the database had got new ones. The node made their index valid again, and raised
-/// an alarm.
+/// An app that still had the old files open died after a rebuild. The node repaired the retired wal-index, and reported
+/// a fault.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retired_index_is_not_repaired() {
     let dir = tempfile::tempdir().unwrap();

@@ -15,8 +15,8 @@ use tracing::warn;
 pub(crate) const PIECE_BYTES: u64 = 1 << 20;
 
 impl Database {
-    /// Reads `count` pages from `from` on, and fences the database if one is corrupt. Returns the next page;
-    /// `None` at the end. Blocks.
+    /// Reads `count` pages starting at `from`, and fences the database if any is corrupt. Returns the next page to
+    /// scrub, or `None` at the end. Blocks.
     pub(crate) fn scrub(self: &Arc<Self>, from: PageNo, count: u32) -> Result<Option<PageNo>, DbError> {
         if self.fenced().is_some() {
             return Ok(None);
@@ -62,17 +62,18 @@ impl Database {
             Ok(kept) => kept.map(|kept| format!("; {kept}")).unwrap_or_default(),
             Err(error) => format!("; it can't be kept: {error}"),
         };
-        // Held until the fence is up, so that no checkpoint records a stamp without the mark.
+        // Hold the lock until the database is fenced, so that no checkpoint records a stamp without the corruption
+        // mark.
         let mut files = self.storage.files();
         let durable = {
             let state = self.state();
-            // Changes by another program aren't imported yet.
+            // A mismatch is expected while an offline change is unresolved.
             if state.applied.offline_change().is_some() {
                 return;
             }
             state.applied.durable()
         };
-        // A restart loses the fence, and must not mistake the page for an offline change.
+        // The fence doesn't survive a restart, so mark the file, or the page would be taken for an offline change.
         let durable = Durable { stamp: self.storage.stamp().unwrap_or_default().corrupt(), ..durable };
         if let Err(error) = files.set_durable(&durable) {
             warn!(database = self.name, "{error}");
@@ -87,7 +88,7 @@ impl Database {
     }
 }
 
-/// Scrubs a piece of a database, and returns the next page.
+/// Scrubs up to `PIECE_BYTES` starting at page `from`, and returns the next page to scrub.
 pub(crate) async fn piece(database: &Arc<Database>, from: PageNo) -> Result<Option<PageNo>, DbError> {
     let count = (PIECE_BYTES / u64::from(database.page_size.get())).max(1) as u32;
     let ours = database.clone();

@@ -38,20 +38,20 @@ pub struct DatabaseStatus {
     pub wal_kept_by_reader: bool,
     /// Parts of an unfinished large transaction.
     pub unfinished_parts: u32,
-    /// Entries that wait to be applied here.
+    /// The number of entries that wait to be applied on this node.
     pub queued: usize,
-    /// The app that keeps this node from applying them, if one does.
+    /// Describes the stalled app that keeps this node from applying entries, if any.
     pub lagging: Option<String>,
-    /// Waiting writers: on the leader those of all nodes, otherwise those of this node.
+    /// The number of waiting writers: cluster-wide on the leader, otherwise only on this node.
     pub waiting: usize,
-    /// A writer that has had the lease for a second or more: on the leader that of any node, otherwise only
-    /// an app of this node.
+    /// The writer that has held the lease for a second or more. The leader reports writers on any node; other nodes
+    /// report only their own apps.
     pub writer: Option<LongWriter>,
     /// Why the database is not served, if it isn't.
     pub fenced: Option<String>,
-    /// Why it can't be read, if so: it is fenced, or incomplete after a start.
+    /// Why the database can't be read, such as being fenced or incomplete after a restart; `None` if it is readable.
     pub unreadable: Option<String>,
-    /// What is being received from another node.
+    /// The progress of a state transfer from another node.
     pub transfer: Option<Progress>,
     /// The page that the background scrub has reached; 0 between two scrubs.
     pub scrub_page: u32,

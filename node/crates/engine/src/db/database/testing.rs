@@ -1,4 +1,4 @@
-//! What tests see of a database.
+//! Test-only accessors of a database.
 
 use super::{Database, State};
 use crate::db::storage::pages::FrameRange;
@@ -42,7 +42,7 @@ impl Database {
         self.state().applied.hashes().checksum()
     }
 
-    /// Describes its state, for failure messages.
+    /// Describes the database's state, for failure messages.
     pub(crate) fn debug(&self) -> String {
         let State { write, apply, applied, .. } = &*self.state();
         let (last, head, publisher, queued) =

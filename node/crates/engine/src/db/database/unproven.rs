@@ -20,8 +20,8 @@ use tracing::{debug, info, warn};
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
 impl Database {
-    /// Requests a check of the file if it was or may have been changed. Called as the database enters the registry:
-    /// the task that does the check finds it only there.
+    /// Requests a check of the file if it was or may have been changed. Call it when the database enters the registry,
+    /// as the checking task looks the database up there.
     pub(in crate::db) fn request_file_check(&self) {
         let applied = &self.state().applied;
         if applied.offline_change().is_some() || applied.unproven().is_some() {
@@ -35,14 +35,14 @@ impl Database {
         state.applied.unproven().is_some() && !state.health.is_fenced()
     }
 
-    /// Whether its file may have entries that this node doesn't know to be committed: a program has written it after
-    /// a reboot, perhaps by a checkpoint of commits whose records were lost.
+    /// Whether the file may contain entries that this node doesn't know to be committed. That is the case if a program
+    /// wrote the file after a reboot: it may have checkpointed commits whose records were lost.
     pub(crate) fn may_be_ahead(&self) -> bool {
         let is_written = self.state().applied.unproven() == Some(FileHistory::Written);
         is_written && self.is_unproven() && self.context.boot.get().is_some_and(Boot::is_other)
     }
 
-    /// Reads all pages of an unproven replica. Afterwards it is served, or fenced.
+    /// Verifies all pages of an unproven replica, which is then either served or fenced.
     pub(crate) async fn prove(self: &Arc<Self>) {
         while self.is_unproven() && !self.is_dropped() && self.storage.retired().is_none() {
             let is_replayed = self.state().applied.lacks().is_none();
@@ -57,7 +57,7 @@ impl Database {
     }
 
     async fn try_prove(self: &Arc<Self>) -> Result<(), DbError> {
-        // Taken first, so that it doesn't cover a write during the verification.
+        // Take the stamp first, so that it can't hide a write during the verification.
         let stamp = self.storage.stamp()?;
         scrub::all(self).await?;
         let ours = self.clone();
@@ -75,13 +75,13 @@ impl Database {
             self.storage.holder().admit_readers();
             self.step(state, |path| path.poll());
         }
-        // Without the stamp, the next start only verifies the file again.
+        // If recording the stamp fails, the next start merely verifies the file again.
         if let Err(error) = self.update_durable(|durable| Durable { stamp, ..durable }) {
             warn!(database = self.name, "{error}");
         }
     }
 
-    /// Sets the file of an unproven replica aside, as it may be its owner's work. Blocks.
+    /// Saves a copy of an unproven replica's file, as it may contain deliberate changes by its owner. Blocks.
     pub(super) fn keep_unproven(&self) -> Result<Option<KeptFile>, DbError> {
         let history = self.state().applied.unproven();
         match history {

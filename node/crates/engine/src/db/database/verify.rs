@@ -10,7 +10,7 @@ use crate::runtime::{blocking, clock};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 
-/// The delay between attempts at a checkpoint on the worker, where writers wait meanwhile.
+/// The delay between checkpoint attempts on the worker. It is short, as writers are blocked meanwhile.
 const CHECKPOINT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Worker {
@@ -26,14 +26,14 @@ impl Worker {
             self.begin_hashing(index);
         }
         if scrub {
-            // Done later, but never on older pages.
+            // The scrub runs asynchronously, so it sees the state at `index` or a later state.
             self.database.context.spawn(scrub::for_verification(self.database.clone(), index));
         }
         self.database.mark_processed(index);
     }
 
-    /// Hashes the database file with everything up to `index`, for the verification there. The worker
-    /// continues once no checkpoint can change the file.
+    /// Checkpoints everything up to `index`, and hashes the database file in the background for the verification at
+    /// that index. The worker continues once the hashing thread holds the checkpoint lock.
     fn begin_hashing(&self, index: u64) {
         if let Err(error) = self.complete_file(index) {
             return record_hash(&self.database, index, Err(error));
@@ -42,7 +42,7 @@ impl Worker {
         let database = self.database.clone();
         self.database.context.run_blocking(move || {
             let checkpointing = database.storage.lock_checkpoints();
-            // If the worker has continued, the file may have later entries.
+            // If the worker has timed out and continued, the file may contain later entries.
             if locked.send(()).is_ok() {
                 let hash = database.storage.hash_file();
                 drop(checkpointing);

@@ -1,4 +1,4 @@
-//! A view: all of a database at one entry, page by page, while writers, readers and checkpoints continue.
+//! A view is a consistent snapshot of a database at one entry, read page by page without blocking other users.
 //!
 //! Each view holds an ordinary read transaction of the node's SQLite. Its reader slot keeps the frames and pages of its
 //! snapshot from being overwritten. The view reads the pages itself, bypassing SQLite, from the WAL and the file.
@@ -23,13 +23,13 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 use tracing::{debug, warn};
 
-/// How long to wait until the worker is idle.
+/// How long to wait for the worker to pause.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Makes SQLite take a snapshot, and read nothing but the database header: a corrupt schema must not get in the way.
+/// Makes SQLite take a snapshot while reading only the database header, so that it works with a corrupt schema.
 const READ: &str = "PRAGMA user_version";
 
-/// A read transaction that has just taken its snapshot. Until the caller has captured the state that belongs to it,
-/// the worker is paused, and there is no checkpoint.
+/// A read transaction that has just taken its snapshot. The worker and checkpoints are paused until the caller has
+/// captured the matching in-memory state.
 pub(super) struct PausedRead<'a> {
     pub reader: Connection,
     pub checkpointing: MutexGuard<'a, ()>,
@@ -39,16 +39,16 @@ pub(super) struct PausedRead<'a> {
 
 /// A database at one entry.
 pub struct View {
-    // Dropped before the database, as it must not be the last one to close the file.
+    // Dropped before `database`, as this connection must not be the last to close the file.
     _reader: Connection,
     database: Arc<Database>,
-    /// The last entry in it.
+    /// The position of the last entry in the view.
     pub position: LogPosition,
-    /// Its checksum, as this node's state has it.
+    /// The database checksum, computed from this node's page hashes.
     pub checksum: DbChecksum,
-    /// Whether files and hashes are of the same entry. They aren't while the log is replayed after a start.
+    /// Whether the files are known to match the page hashes. False while the log is replayed after a restart.
     pub consistent: bool,
-    /// Whether they should be, so that a page that differs from its hash is corrupt.
+    /// Whether the files are expected to match the page hashes, so that a mismatch means corruption.
     pub(crate) comparable: bool,
     /// The database's size in pages.
     pub pages: u32,
@@ -56,15 +56,15 @@ pub struct View {
     pub(crate) first: PageNo,
     /// The expected hashes of the requested pages.
     pub(crate) hashes: Vec<u64>,
-    /// The pages that may be different in the file.
+    /// The pages that no checkpoint has copied to the database file yet.
     pub(crate) dirty: Vec<PageNo>,
     wal: File,
     frames: FrameRange,
 }
 
 impl Database {
-    /// Pauses the worker, and begins a read transaction. With `wait`, waits for a running checkpoint first. `None`: it can't
-    /// be paused now; try again later.
+    /// Pauses the worker, and begins a read transaction. With `wait`, waits for a running checkpoint first. Returns
+    /// `None` if the worker or a checkpoint is busy; the caller may retry later.
     pub(super) fn pause(self: &Arc<Self>, wait: bool) -> Result<Option<PausedRead<'_>>, DbError> {
         if wait {
             drop(self.storage.lock_checkpoints());
@@ -74,26 +74,26 @@ impl Database {
         let sql_error = sql::error(self.path(), "taking a snapshot");
         let reader = sql::checkpointer(self.path())?;
         self.storage.ensure_present()?;
-        // Done by the worker itself, as it is never idle under load.
+        // Queue the pause as a work item, as the worker is never idle under load.
         let (paused, is_paused) = sync_channel(1);
         let (resume_worker, resume) = sync_channel::<()>(1);
         self.enqueue_before_held(Work::Pause { paused, resume });
         if blocking::receive(&is_paused, PAUSE_TIMEOUT).is_err() {
             return Ok(None);
         }
-        // Taken only now, as the worker's current task may need it.
+        // Take the checkpoint lock only after the pause, as the worker's current task may need it.
         let Some(checkpointing) = self.storage.try_lock_checkpoints() else { return Ok(None) };
         reader.execute_batch("BEGIN").map_err(&sql_error)?;
         reader.query_row(READ, [], |_| Ok(())).map_err(&sql_error)?;
         Ok(Some(PausedRead { reader, checkpointing, resume_worker }))
     }
 
-    /// A view of the current state, with the hashes of `count` pages from `first` on. Blocks. `None`: it
-    /// isn't possible now; try again later.
+    /// Takes a view of the current state, with the hashes of `count` pages starting at `first`. Returns `None` if the
+    /// database is busy; the caller may retry later. Blocks.
     fn view(self: &Arc<Self>, first: PageNo, count: u32) -> Result<Option<View>, DbError> {
         let Some(paused) = self.pause(true)? else { return Ok(None) };
         let region0 = self.storage.holder().region(0)?;
-        // Read before the header, as a writer may restart the WAL in between.
+        // Read the backfill count before the header, as a writer may restart the WAL in between.
         let copied = wal_index::backfilled(region0);
         let header = wal_index::read_header(region0).ok_or_else(|| DbError::Index {
             path: self.path().to_owned(),
@@ -141,7 +141,7 @@ impl View {
         self.database.page_size
     }
 
-    /// Reads a page from where SQLite reads it.
+    /// Reads a page from the WAL or the database file, whichever SQLite would use.
     pub(crate) fn read(&self, page: PageNo, out: &mut [u8]) -> Result<(), DbError> {
         self.database.storage.read_at(&self.wal, self.frames, page, out)
     }
@@ -183,7 +183,7 @@ impl Database {
     }
 }
 
-/// Why a view was not written as a file.
+/// Why exporting a view as a file failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
     /// Reading the database failed.
@@ -234,7 +234,7 @@ impl View {
 }
 
 impl View {
-    /// The actual hashes of its pages; 0 for an unreadable page.
+    /// Reads and hashes all pages of the view. An unreadable page gets the hash 0.
     pub(crate) fn read_hashes(&self) -> Vec<u64> {
         let mut page = vec![0; self.page_size().bytes()];
         let mut hashes = Vec::with_capacity(self.hashes.len());

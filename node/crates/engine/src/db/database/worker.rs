@@ -1,7 +1,7 @@
 //! The worker of one database: does the work in its queue, in log order. [`super::publish`] makes entries visible.
 //!
-//! The worker blocks, on the gate lock most of all, so it runs on the runtime's blocking threads, one for each database
-//! that has work. While an app publishes there is no work: the worker ends, and starts again when the app is done.
+//! The worker blocks, mostly on the gate lock, so it runs on the runtime's blocking threads, one per database with
+//! queued work. It exits while an app publishes, and starts again when the app is done.
 
 use super::Database;
 use crate::db::apply::WorkerStep;
@@ -34,7 +34,7 @@ impl Worker {
                 WorkerStep::Yield => return,
                 WorkerStep::Drained => {
                     self.database.watch_wal(&mut state);
-                    // The replica doesn't lag any more.
+                    // The replica has caught up, so waiting writers may proceed.
                     return self.database.step(&mut state, |path| {
                         path.unpark();
                         path.poll();
@@ -54,8 +54,8 @@ impl Worker {
             Work::Signal(done) => _ = done.send(()),
             Work::Pause { paused, resume } => {
                 if paused.send(()).is_ok() {
-                    // Without a timeout, as the snapshot would be wrong if the worker continued. The other
-                    // end is always dropped.
+                    // No timeout: the snapshot would be wrong if the worker continued. The sender is always dropped
+                    // eventually.
                     blocking::await_end(&resume);
                 }
             }
@@ -67,7 +67,7 @@ impl Worker {
             Work::Drop => self.finish_drop(),
             Work::Install { received, done } => {
                 let result = self.install(&received).map(|()| received.incoming.target.as_of);
-                // From now on the file of the state may be written again.
+                // Release the transfer lock, so that the incoming file may be written again.
                 drop(received);
                 let _ = done.send(result);
             }
@@ -82,7 +82,7 @@ impl Worker {
         }
     }
 
-    /// Refuses the writers of a dropped database, as all earlier work is done.
+    /// Refuses the pending writers of a dropped database. Runs after all earlier work is done.
     fn finish_drop(&self) {
         let mut state = self.database.state();
         self.database

@@ -1,9 +1,9 @@
 //! Tracks *arriving* databases: those that a Raft snapshot names and this node doesn't have yet. They can't be found by
 //! name or id until their state has been fetched (`node/machine/fetch.rs`).
 //!
-//! The snapshot may never be installed. In that case the log creates the database, whose files may exist already, or
-//! creates an older one with the same name, which replaces it ([`Registry::create`]). A later snapshot that doesn't
-//! name the database discards it.
+//! The snapshot may never be installed. In that case, a log entry either creates the same database, whose files may
+//! exist already, or creates an older database with the same name, which replaces the arriving one
+//! ([`Registry::create`]). A later snapshot that doesn't name an arriving database discards it.
 
 use super::slots::{Open, Slot, Slots};
 use super::{Registry, clock};
@@ -24,7 +24,7 @@ use std::io;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-/// How often a thread checks whether another one has finished with a database's files.
+/// How often a thread checks whether another thread has finished with a database's files.
 pub(super) const FILES_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A database that a snapshot names, and that this node doesn't have yet.
@@ -88,7 +88,7 @@ impl Registry {
             }
             slots.put(id, arrival(Files::Busy));
         }
-        // Done without the lock, as it may take long.
+        // Open the files without the lock, as that may be slow.
         let position = LogPosition { index: id.0, ..LogPosition::default() };
         let files = match has_files(&path, id, page_size) {
             Ok(false) => create_files(&path, position, page_size).map(drop),
@@ -103,8 +103,8 @@ impl Registry {
         opened
     }
 
-    /// Admits an arriving database, which belongs to this node from now on. If its files couldn't be opened,
-    /// that is tried again.
+    /// Makes an arriving database a regular database of this node. If its files couldn't be opened, opening is retried
+    /// later.
     pub(crate) fn admit(&self, id: DbId) {
         let mut slots = lock(&self.slots);
         slots.admit(id);
@@ -137,7 +137,7 @@ impl Registry {
         all.into_iter().map(|(name, files)| (name, progress(files))).collect()
     }
 
-    /// Waits while a thread uses the files of one of these arriving databases.
+    /// Waits until no thread uses the files of an arriving database that matches `is_relevant`.
     pub(super) fn wait_arrived(&self, is_relevant: impl Fn(&Arrival) -> bool) -> MutexGuard<'_, Slots> {
         let mut slots = lock(&self.slots);
         while slots
@@ -162,7 +162,7 @@ impl Registry {
     /// Removes an arriving database that was never admitted.
     pub(super) fn discard(&self, database: &Arc<Database>) -> Result<(), DbError> {
         database.mark_dropped();
-        // No manifest names it.
+        // No manifest names the database, so its tombstone can be removed at once.
         tombstone::remove_database(database.path(), database.id)?.remove();
         Ok(())
     }
@@ -176,7 +176,7 @@ impl Slots {
         })
     }
 
-    /// Admits an arriving database whose files are open, in one step: a thread that found it in neither state
+    /// Moves an arriving database with open files to the open state atomically: a thread that found it in neither state
     /// would open the files a second time.
     pub(super) fn admit(&mut self, id: DbId) {
         if let Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) = self.get(id) {
@@ -187,7 +187,8 @@ impl Slots {
         }
     }
 
-    /// Takes the open files of the arriving database with this name, as one that the log creates needs the paths.
+    /// Takes the open files of the arriving database with this name, as a database created by the log needs their
+    /// paths.
     pub(super) fn take_arrived(&mut self, name: &str) -> Option<Arc<Database>> {
         let arrived = self.arriving().find_map(|(_, arrival)| match &arrival.files {
             Files::Open(database) if arrival.database.name == name => {

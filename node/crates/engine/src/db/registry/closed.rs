@@ -1,9 +1,9 @@
-//! A closed database: no app on this node uses it, and its file has everything that was committed. It takes
-//! no descriptor, lock or thread. Memory only has its description.
+//! A closed database: no app on this node uses it, and its file contains all commits. It holds no descriptor, lock or
+//! thread; only its description stays in memory.
 //!
-//! While it is closed, a process without the quire VFS can write it. The node notices that when it opens the
-//! database again, and takes the change over, as after a start (`crate::db::repair::offline`). If the change is in a WAL
-//! that its writer still has open, the database is fenced, and the repair overwrites the change.
+//! While a database is closed, a process without the quire VFS can write it. The node detects that when it reopens the
+//! database, and adopts the change, as after a restart (`crate::db::repair::offline`). If the change is in a WAL that
+//! its writer still has open, the database is fenced, and the repair overwrites the change.
 
 use crate::db::DbError;
 use crate::db::apply::entry::Entry;
@@ -34,7 +34,7 @@ pub(super) struct Closed {
     pub verifications: VecDeque<Verification>,
     /// The parts of the open run, kept while the database's files are rebuilt.
     pub large: RunParts,
-    /// Why the last attempt to open it failed.
+    /// Why the last attempt to open the database failed.
     pub failure: Option<String>,
 }
 
@@ -79,13 +79,13 @@ impl Closed {
         Ok(Some(Closed::new(database.clone(), durable, scrub)))
     }
 
-    /// Whether its file has the state of the head, as far as that is known.
+    /// Whether the database file matches the head; true if no head is known.
     pub(super) fn matches(&self, head: Option<HeadAt>) -> bool {
         let Durable { position, checksum, .. } = self.durable;
         head.is_none_or(|head| head.difference(position.index, Some(checksum)).is_none())
     }
 
-    /// Handles an entry that changes nothing. False: the database has to be opened for it.
+    /// Handles an entry without opening the database. Returns false if the entry needs the database's files.
     pub(super) fn try_absorb(&mut self, entry: &Entry) -> bool {
         match entry {
             Entry::Transaction(logged) | Entry::Part(logged) => {

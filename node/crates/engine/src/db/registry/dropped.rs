@@ -1,12 +1,11 @@
 //! Drops databases. The thread that applies the log doesn't wait while another thread works on a database's files: that
 //! other thread removes them when it is done. Until then the database is *dropped*, and can't be found by name or id.
 //!
-//! A new database with the same name is known at once. Its files need the same paths, so they are created
-//! when the old ones are gone, and opening it waits for that.
+//! A new database with the same name is registered at once. Its files need the same paths, so they are created once the
+//! old files are gone; opening the new database waits until then.
 //!
-//! While the old files exist, the manifest keeps naming the old database, and its position stays before the
-//! entry that drops it. So a restart finds the files, and reads the entries again that drop it and create the
-//! next one.
+//! While the old files exist, the manifest keeps naming the old database, and the manifest's position stays before the
+//! drop entry. So a restart finds the files, and replays the entries that drop the database and create its successor.
 
 use super::arriving::FILES_POLL_INTERVAL;
 use super::slots::{Moving, Open, Slot, Slots, Step};
@@ -76,15 +75,15 @@ impl Registry {
                 return;
             }
         };
-        // Request a manifest that no longer names it.
+        // Request a new manifest, which no longer names the database.
         let _ = self.context.checkpoints.send(id);
         if let Some(next) = next {
             self.finish_drop(next);
         }
     }
 
-    /// Removes the files of a dropped database, and creates those of the next one with its name. Returns the
-    /// next one if it was dropped, too, by then.
+    /// Removes the files of a dropped database, and creates those of its successor with the same name. Returns the
+    /// successor's id if it has been dropped meanwhile, too.
     fn replace(self: &Arc<Self>, id: DbId, name: &str) -> Result<Option<DbId>, DbError> {
         let path = database_path(&self.directory, name);
         let tombstone = match tombstone::find(&path, id)? {
@@ -101,7 +100,7 @@ impl Registry {
         let mut slots = lock(&self.slots);
         let Some(moving) = slots.moving(next) else {
             if let Err(error) = created {
-                // Its files were not created, so there is nothing to remove.
+                // The successor's files were not created, so there is nothing to remove.
                 slots.remove(next);
                 return Err(error);
             }
@@ -126,7 +125,7 @@ impl Registry {
         self.moved.notify_all();
     }
 
-    /// Claims the creation of the next database with a dropped one's name. If there is none, forgets the dropped one.
+    /// Claims the creation of a dropped database's successor. If there is no successor, forgets the dropped database.
     fn claim_successor(&self, id: DbId, name: &str) -> Option<(DbId, LogPosition, PageSize)> {
         let mut slots = lock(&self.slots);
         let next = slots.names.get(name).copied();
@@ -209,7 +208,7 @@ mod tests {
     }
 
     /// Opening a database can block for as long as a stock writer has it locked. The thread that applies the log serves
-    /// all databases, so it must drop that one and create its successor without waiting.
+    /// all databases, so it must drop the locked database and create its successor without waiting.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_drop_does_not_wait_for_an_open() {
         let dir = tempfile::tempdir().unwrap();
@@ -230,7 +229,7 @@ mod tests {
         });
         // The files are still the old database's, so the manifest names it and doesn't advance.
         assert_eq!((identity(&registry), named(&registry)), (Some(1), vec![(1, true)]));
-        // The thread is done.
+        // The opening thread finishes.
         let ours = registry.clone();
         tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
         let opened = timeout(Duration::from_secs(60), opening).await.unwrap().unwrap().unwrap().unwrap();
@@ -257,12 +256,12 @@ mod tests {
         tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
         registry.wait_dropped();
         assert_eq!((identity(&registry), named(&registry)), (Some(7), vec![(7, false)]));
-        // Dropped like any other.
+        // The last database can be dropped normally.
         registry.drop_database(DbId(7)).unwrap().unwrap();
         assert_eq!((identity(&registry), named(&registry)), (None, vec![]));
     }
 
-    /// The node is killed before the thread is done. Replaying the log gives the same outcome.
+    /// The node is killed before the opening thread finishes. Replaying the log gives the same outcome.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restart_finishes_a_drop() {
         let dir = tempfile::tempdir().unwrap();

@@ -34,8 +34,7 @@ impl Registry {
         }
     }
 
-    /// Closes the least recently used databases, until another one fits, or all others are in
-    /// use.
+    /// Closes the least recently used databases until one more can be opened, or all open databases are in use.
     pub(super) fn evict_lru(self: &Arc<Self>) {
         let mut tried = BTreeSet::new();
         loop {
@@ -55,11 +54,11 @@ impl Registry {
         }
     }
 
-    /// Closes a database unless it is in use, or has been used since `unused`. Blocks.
+    /// Closes a database unless it is in use, or was used after the instant `unused`. Blocks.
     pub(super) fn close(self: &Arc<Self>, id: DbId, unused: Option<Instant>) {
         let Some(database) = self.get(id) else { return };
-        // The next attempt may succeed. The change feed may wait for the database that this one is
-        // evicted for.
+        // Use a short timeout, as the change feed may be waiting for the database whose opening caused this eviction. A
+        // later attempt may succeed.
         match database.checkpoint_with_feed_timeout(SHORT_FEED_TIMEOUT / 10) {
             Ok(true) => {}
             Ok(false) => return,
@@ -68,7 +67,7 @@ impl Registry {
         let mut database = {
             let mut slots = lock(&self.slots);
             let Some(Slot::Open(open)) = slots.get(id) else { return };
-            // One reference is the registry's, one is this one.
+            // The registry and this function each hold one reference.
             let is_used = Arc::strong_count(&database) > 2 || unused.is_some_and(|at| open.used > at);
             if is_used || !Arc::ptr_eq(&open.database, &database) || !database.is_at_rest() {
                 return;
@@ -87,7 +86,7 @@ impl Registry {
             }
         };
         if database.storage.close() {
-            // Its locks have to be released before another thread may open the files.
+            // Release the database's locks before another thread may open the files.
             drop(database);
             self.context.heads().shrink(id, REMEMBERED_WHILE_CLOSED);
             self.finish_close(id);
@@ -106,8 +105,7 @@ impl Registry {
         self.finish_drop(id);
     }
 
-    /// Called when no thread uses a database's files any more. Opens it again if that was requested
-    /// meanwhile.
+    /// Called when no thread uses a database's files any more. Reopens the database if that was requested meanwhile.
     pub(super) fn release_files(self: &Arc<Self>, slots: &mut Slots, id: DbId) {
         if slots.moving(id).is_some_and(|moving| moving.is_wanted()) {
             self.queue(slots, id);

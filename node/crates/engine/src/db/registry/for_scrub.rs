@@ -1,5 +1,5 @@
-//! Opens a database for the scrub, one at a time. That doesn't count as a use: no other database is closed
-//! for it, and a closed one is closed again at once.
+//! Opens databases for the scrub, one at a time. That doesn't count as a use: it evicts no other database, and a
+//! database that was closed is closed again afterwards.
 
 use super::OpenFailed;
 use super::Registry;
@@ -11,11 +11,11 @@ use quire_node_core::command::DbId;
 use quire_node_util::lock::lock;
 use std::sync::Arc;
 
-/// A database, as the scrub sees it.
+/// A database that can be scrubbed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Scrubbable {
     pub id: DbId,
-    /// None of its files is open.
+    /// Whether the database is closed.
     pub is_closed: bool,
     /// The progress of its scrub.
     pub mark: ScrubMark,
@@ -63,7 +63,7 @@ impl Registry {
         }
     }
 
-    /// Ends the scrub of a database: it is closed again, unless it was used meanwhile. Blocks.
+    /// Ends the scrub of a database. If it was opened only for the scrub and not used meanwhile, closes it. Blocks.
     pub(crate) fn put_back(self: &Arc<Self>, database: Arc<Database>) {
         let id = database.id;
         drop(database);
@@ -75,12 +75,12 @@ impl Registry {
 }
 
 impl Slots {
-    /// The number of open databases, without one that is only open for the scrub.
+    /// The number of open databases, excluding a database that is open only for the scrub.
     pub(super) fn occupied(&self) -> usize {
         self.open().filter(|open| self.for_scrub != Some(open.database.id)).count()
     }
 
-    /// Notes that a database is used, or that its scrub has ended.
+    /// Stops treating a database as open only for the scrub, as it is in use or its scrub has ended.
     pub(super) fn mark_used(&mut self, id: DbId) {
         self.for_scrub = self.for_scrub.filter(|open| *open != id);
     }
@@ -120,8 +120,8 @@ mod tests {
         registry.scrubbable().into_iter().find(|it| it.id == DbId(id)).unwrap()
     }
 
-    /// During a scrub of all databases, as after a start, the most recently used ones stay open, and at most one other
-    /// is open at a time.
+    /// During a scrub of all databases, as after a start, the most recently used databases stay open, and at most one
+    /// more is open at a time.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_scrub_evicts_no_database() {
         let dir = tempfile::tempdir().unwrap();
@@ -152,7 +152,7 @@ mod tests {
         drop(registry.open(DbId(2)).await.unwrap().unwrap());
         put_back(&registry, database).await;
         assert_eq!(open_databases(&registry), [1, 2]);
-        // It counts now: the least recently used one is evicted.
+        // Database 2 now counts towards the limit, so the least recently used database is evicted.
         drop(registry.open(DbId(3)).await.unwrap().unwrap());
         assert_eq!(open_databases(&registry), [2, 3]);
     }

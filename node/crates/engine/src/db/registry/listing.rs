@@ -21,7 +21,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Known {
     pub database: Described,
-    /// The last entry up to which its file is complete, if later ones were dispatched to it.
+    /// The last entry up to which the database file is complete, if later entries were dispatched to the database.
     pub(crate) lacks_after: Option<LogPosition>,
 }
 
@@ -32,9 +32,9 @@ pub(super) struct LogRetention(BTreeMap<DbId, Dispatched>);
 /// The entries that were dispatched to a database since the node was started.
 #[derive(Clone, Copy, Debug)]
 struct Dispatched {
-    /// An entry up to which its file was complete.
+    /// An entry up to which the database file was complete.
     complete: Option<LogPosition>,
-    /// The last entry that may change it.
+    /// The index of the last dispatched entry that may change the database.
     last: u64,
 }
 
@@ -55,7 +55,7 @@ impl LogRetention {
         self.0.get(&id).map_or(0, |dispatched| dispatched.last)
     }
 
-    /// The entry after which a database needs the log. `None`: its file has everything that was dispatched to it.
+    /// The position after which the log must be kept for a database; `None` if its file has all dispatched entries.
     fn after(&self, id: DbId, durable: LogPosition) -> Option<LogPosition> {
         let dispatched = self.0.get(&id).filter(|dispatched| dispatched.last > durable.index)?;
         Some(dispatched.complete.filter(|at| at.index > durable.index).unwrap_or(durable))
@@ -130,8 +130,8 @@ impl Registry {
             let (name, page_size) = slot.name_and_page_size()?;
             let (durable, is_dirty) = match slot {
                 Slot::Open(Open { database, .. }) => database.durable(),
-                // Databases without files can't be listed. They needn't be: the manifest names the dropped
-                // database before them, so the entries that drop it and create them are read again.
+                // A database without files can't be listed, and needn't be: the manifest names its dropped predecessor,
+                // so a restart replays both the drop and the creation.
                 Slot::Moving(moving) if !moving.has_files() => return None,
                 Slot::Moving(moving) => (moving.closed.durable.position, !moving.is_durable()),
                 _ => (slot.unopened()?.durable.position, false),
@@ -141,9 +141,9 @@ impl Registry {
         };
         let mut all: Vec<_> = slots.iter().filter_map(|(id, slot)| of(id, slot)).collect();
         for dropped in slots.dropped() {
-            // The older of two databases with one name, as the other one has no files yet.
+            // Of two databases with the same name, list the older, as the newer has no files yet.
             if !all.iter().any(|known| known.database.name == dropped.database.name) {
-                // So that the entry that drops it is read again.
+                // Hold the manifest's position back, so that a restart replays the drop.
                 let lacks_after = Some(dropped.durable.position);
                 all.push(Known { database: dropped.database.clone(), lacks_after });
             }
@@ -152,8 +152,7 @@ impl Registry {
         all
     }
 
-    /// For each database that existed at the entry `index`: name, id, and the result of the verification
-    /// there.
+    /// Returns the name, id and verification result of each database that existed at the entry `index`.
     pub(crate) fn verifications(&self, index: u64) -> Vec<(String, DbId, Option<Verification>)> {
         let unopened = |slot: &Slot| {
             let Closed { database, verifications, .. } = slot.unopened()?;
@@ -168,8 +167,8 @@ impl Registry {
         all
     }
 
-    /// The outcome of a transaction in this node's log, in all databases or only in `one`: the database's
-    /// name, the fate (`None` if unknown), and whether all transactions on the entry `base` are remembered.
+    /// Looks up a transaction in every database, or only in the database `one`. Returns for each database its name, the
+    /// outcome (`None` if unknown), and whether all transactions based on the entry `base` are still remembered.
     pub(crate) fn fates(
         &self,
         id: TxnId,

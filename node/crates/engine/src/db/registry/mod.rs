@@ -1,8 +1,8 @@
-//! The databases of this node, by id and by name, and their directory. `slots` has the state of each one.
+//! The databases of this node, by id and by name, and their directory. `slots` holds each database's state.
 //!
-//! A database is closed when only the registry refers to it, its file has everything that was committed, and it has not
-//! been used for a while or too many others are open. Databases in use stay open, and so do some that were used last,
-//! however long ago: a node with few databases never closes any.
+//! A database is closed when only the registry refers to it, its file contains all commits, and it has been idle for a
+//! while or too many databases are open. The most recently used databases stay open however long they are idle, so a
+//! node with few databases never closes any.
 
 mod arriving;
 mod closed;
@@ -46,7 +46,7 @@ use tombstone::Tombstone;
 use tracing::{info, warn};
 use waiting::Waiting;
 
-/// Threads that open databases.
+/// The maximum number of threads that open databases.
 const MAX_OPENERS: usize = 4;
 /// The delay before another attempt to open a database for which entries wait.
 const FILES_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -66,14 +66,14 @@ pub struct OpenLimits {
 }
 
 impl OpenLimits {
-    /// Lowers `max_open` so that these databases take at most a quarter of this many file descriptors.
+    /// Lowers `max_open` so that open databases use at most a quarter of `descriptors` file descriptors.
     pub fn within(self, descriptors: u64) -> OpenLimits {
         const DESCRIPTORS_PER_DATABASE: u64 = 6;
         let most = usize::try_from(descriptors / 4 / DESCRIPTORS_PER_DATABASE).unwrap_or(usize::MAX);
         OpenLimits { max_open: self.max_open.min(most).max(1), ..self }
     }
 
-    /// How many stay open however long they are idle.
+    /// The number of databases that stay open however long they are idle.
     fn min_open(&self) -> usize {
         self.max_open.div_ceil(4)
     }
@@ -85,7 +85,7 @@ pub struct Registry {
     directory: PathBuf,
     context: Arc<Context>,
     limits: OpenLimits,
-    /// When the node started: the last use of a database that is only open for the scrub.
+    /// When the node started. Serves as the last-use time of a database that is open only for the scrub.
     began: Instant,
     slots: Mutex<Slots>,
     /// Notified when a thread has finished with the files of a dropped or arriving database.
@@ -95,7 +95,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// An empty registry over `DIR/db`, which is created and marked.
+    /// Returns an empty registry for `DIR/db`, creating the directory and its marker file if necessary.
     pub fn new(directory: &Path, context: Arc<Context>, limits: OpenLimits) -> Result<Registry, DbError> {
         std::fs::create_dir_all(directory).map_err(DbError::io(directory, "creating it"))?;
         let marker = directory.join(MARKER);
@@ -122,7 +122,7 @@ impl Registry {
         &self.directory
     }
 
-    /// Device and inode of the directory, by which an app shows that it sees the same files.
+    /// Device and inode of the directory, used to check that an app sees the same files as the node.
     pub(crate) fn directory_identity(&self) -> std::io::Result<(u64, u64)> {
         std::fs::metadata(&self.directory).map(|m| (m.dev(), m.ino()))
     }
@@ -180,7 +180,7 @@ impl Registry {
                 let Some(moving) = slots.moving(id) else { return Ok(None) };
                 moving.attempts.subscribe()
             };
-            // `changed` fails when the slot has left the moving state: check it again.
+            // `changed` fails when the slot has left the moving state; the loop then checks the slot again.
             if attempts.changed().await.is_ok()
                 && let Some(error) = attempts.borrow().clone()
             {
@@ -197,15 +197,15 @@ impl Registry {
         }
     }
 
-    /// Decides an entry, which follows `before` in the log, and dispatches it to its database, if that exists.
-    /// Doesn't wait for files.
+    /// Decides an entry, which follows `before` in the log, and dispatches it to its database, if the database exists.
+    /// Doesn't wait for file I/O.
     pub(crate) fn dispatch(
         self: &Arc<Self>,
         id: DbId,
         before: Option<LogPosition>,
         decide: impl FnOnce(&mut Heads) -> Entry,
     ) {
-        // Hold the lock, so that a database that is being opened gets the entry before the head that follows from it.
+        // Hold the lock, so that a database that is being opened receives the entry before it sees the resulting head.
         let mut slots = lock(&self.slots);
         let (entry, head) = {
             let mut heads = self.context.heads();
@@ -236,12 +236,12 @@ impl Registry {
         }
     }
 
-    /// Notes that the next entry is the first of this term.
+    /// Notifies the open databases that the next entry is the first of this term.
     pub(crate) fn begin_term(&self, term: u64) {
         self.open_databases().iter().for_each(|database| database.begin_term(term));
     }
 
-    /// Checks a database against its head, which has changed without an entry. No entry may be on its way to it.
+    /// Checks a database against its head, which has changed without an entry. No entry may be dispatched concurrently.
     pub(crate) fn sync_head(self: &Arc<Self>, id: DbId) {
         let mut slots = lock(&self.slots);
         let head = self.context.heads().current(id);
@@ -286,7 +286,8 @@ impl Registry {
                 slots.for_scrub != Some(*next)
             };
             if needs_capacity {
-                // Opening may take long. Meanwhile, the database can be dropped like a closed one.
+                // Evict before dequeuing: this may be slow, and a queued database can still be dropped like a closed
+                // one.
                 self.evict_lru();
             }
             let (id, database) = {
@@ -361,7 +362,7 @@ impl Registry {
     /// enough databases are open. A failure to open it is retried later.
     pub(crate) fn start(&self, database: &Described) {
         let path = database_path(&self.directory, &database.name);
-        // Opening the files reports their faults.
+        // Ignore errors, as opening the files reports them.
         let closed = Closed::find(&path, database).ok().flatten();
         match closed.filter(|_| lock(&self.slots).open().nth(self.limits.min_open() - 1).is_some()) {
             Some(closed) => self.insert_closed(closed),
@@ -385,7 +386,7 @@ impl Registry {
         lock(&self.slots).put(closed.database.id, Slot::Closed(closed));
     }
 
-    /// Whether a database that a manifest names was dropped after that.
+    /// Whether a database that the manifest names was dropped after the manifest was stored.
     pub(crate) fn was_dropped(&self, id: DbId, name: &str) -> Result<bool, DbError> {
         let tombstone = tombstone::find(&database_path(&self.directory, name), id)?;
         let found = tombstone.is_some();
@@ -393,7 +394,7 @@ impl Registry {
         Ok(found)
     }
 
-    /// Removes tombstones after a manifest was stored that names only these databases.
+    /// Removes the tombstones of databases not in `named`, the databases of the manifest that was just stored.
     pub(crate) fn prune_tombstones(&self, named: &BTreeSet<DbId>) {
         lock(&self.tombstones).retain(|tombstone| {
             let stays = named.contains(&tombstone.id);
@@ -404,13 +405,13 @@ impl Registry {
         });
     }
 
-    /// At the start: removes tombstones of databases that the manifest doesn't name.
+    /// At startup, removes the tombstones of databases that the manifest doesn't name.
     pub(crate) fn sweep(&self, named: &BTreeSet<DbId>) -> Result<(), DbError> {
         tombstone::sweep(&self.directory, named)
     }
 
-    /// Applies the entry at `position`, which creates a database, as a closed one. Its files may exist
-    /// already, from a snapshot or because the log is read again. False if an older database has the name.
+    /// Creates a database for the entry at `position`, initially closed. Its files may exist already, from a snapshot
+    /// or because the log is being replayed. Returns false if an older database has the name.
     pub fn create(
         self: &Arc<Self>,
         position: LogPosition,

@@ -1,5 +1,5 @@
-//! Repairs databases whose files another program has changed: prepares closed ones to be opened, and gives
-//! open ones new files. Meanwhile the node serves its other databases.
+//! Repairs databases whose files another program has changed: prepares closed databases to be opened, and rebuilds the
+//! files of open databases. Meanwhile the node serves its other databases.
 
 use super::slots::{Moving, Slot, Step};
 use super::{FILES_RETRY_DELAY, Registry};
@@ -34,7 +34,7 @@ impl Registry {
             }
             opened => opened?,
         };
-        // Apps that have outlived the node have another WAL or index open than the present one.
+        // Apps that outlived the previous node process may use a WAL or wal-index that has since been replaced.
         if let Some(why) = database.displaced() {
             warn!(database = name, "{why}; it gets new files");
             let old = database;
@@ -102,7 +102,7 @@ impl Registry {
             }
             blocking::sleep(FILES_RETRY_DELAY);
         };
-        // The old files' worker has ended by now, perhaps with further results.
+        // The old worker has exited by now, and may have recorded more verification results.
         let verifications =
             database.summary().verifications.into_iter().map(|found| found.interrupt(&why)).collect();
         if let Some(moving) = lock(&self.slots).moving(id) {
@@ -132,8 +132,8 @@ impl Registry {
         database.fenced().is_some()
     }
 
-    /// Opens closed databases whose files were changed, and those that couldn't be opened before. Checks only
-    /// some of them each time. Blocks.
+    /// Opens closed databases whose files were changed, or that failed to open earlier. Checks at most
+    /// `MAX_CHECKED_PER_PASS` databases per call. Blocks.
     pub(crate) fn check_closed(self: &Arc<Self>) {
         let some: Vec<_> = {
             let mut slots = lock(&self.slots);

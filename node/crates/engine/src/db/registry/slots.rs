@@ -10,7 +10,7 @@
 //!                               Dropped                          Arriving ◄── a snapshot names it
 //! ```
 //!
-//! Dropped and arriving databases are not this node's: they can't be found by name or id.
+//! Dropped and arriving databases can't be looked up by name or id.
 
 use super::OpenFailed;
 use super::arriving::Arrival;
@@ -29,15 +29,15 @@ use tokio::sync::watch;
 /// The state of a database.
 #[derive(Debug)]
 pub(super) enum Slot {
-    /// None of its files is open.
+    /// None of the database's files is open.
     Closed(Closed),
-    /// Its files are being opened, closed or created, or will be soon. Entries for it wait.
+    /// The files are being opened, closed or created, or are queued for that. Entries are buffered meanwhile.
     Moving(Moving),
-    /// Its files are open, with all locks.
+    /// The files are open and locked.
     Open(Open),
-    /// It was dropped while a thread used its files; that thread removes them (`dropped.rs`).
+    /// The database was dropped while a thread used its files; that thread removes them (`dropped.rs`).
     Dropped(Closed),
-    /// A snapshot names it, and its state hasn't arrived yet (`arriving.rs`).
+    /// A snapshot names the database, and its state hasn't arrived yet (`arriving.rs`).
     Arriving(Arrival),
 }
 
@@ -47,23 +47,23 @@ pub(super) struct Open {
     pub used: Instant,
 }
 
-/// A database whose files only one thread may use: if another one closed a descriptor of a file, the first
-/// would lose its locks on it.
+/// A database that is being opened, closed or created. Only one thread may use its files, as closing any descriptor of
+/// a file drops the process's POSIX locks on that file.
 #[derive(Debug)]
 pub(super) struct Moving {
     pub closed: Closed,
     pub step: Step,
     pub waiting: Waiting,
-    /// Whether its files lack entries that were dispatched to it before.
+    /// Whether the files lack entries that were dispatched before the database entered this state.
     pub lacks_entries: bool,
-    /// The error of the last attempt to open it. Dropping the sender notifies waiters that the slot has changed.
+    /// The error of the last open attempt. Dropping the sender notifies waiters that the slot has changed.
     pub attempts: watch::Sender<Option<OpenFailed>>,
 }
 
 /// The stage of a moving database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// It waits for a thread to open its files.
+    /// The database waits for a thread to open its files.
     Queued,
     /// A thread is opening or closing its files.
     Busy,
@@ -85,7 +85,7 @@ impl Moving {
         !matches!(self.step, Step::Blocked | Step::Creating)
     }
 
-    /// Whether it was closed with all commits in its file, and has received no entries since.
+    /// Whether the database was closed with all commits in its file, and has received no entries since.
     pub(super) fn is_durable(&self) -> bool {
         self.waiting.is_empty() && !self.lacks_entries
     }
@@ -96,7 +96,7 @@ impl Moving {
 }
 
 impl Slot {
-    /// A database of this node that isn't open.
+    /// The description of a closed or moving database; `None` in any other state.
     pub(super) fn unopened(&self) -> Option<&Closed> {
         match self {
             Slot::Closed(closed) | Slot::Moving(Moving { closed, .. }) => Some(closed),
@@ -104,7 +104,7 @@ impl Slot {
         }
     }
 
-    /// Name and page size of a database of this node.
+    /// The database's name and page size, unless it is dropped or arriving.
     pub(super) fn name_and_page_size(&self) -> Option<(&str, PageSize)> {
         match self {
             Slot::Open(Open { database, .. }) => Some((&database.name, database.page_size)),
@@ -119,13 +119,13 @@ pub(super) struct Slots {
     all: BTreeMap<DbId, Slot>,
     /// The ids of this node's databases, by name.
     pub names: BTreeMap<String, DbId>,
-    /// The log entries that each one still needs.
+    /// The log entries that each database still needs.
     pub retention: LogRetention,
     /// The closed database that was checked last (`repair.rs`).
     pub last_checked: Option<DbId>,
     /// The database that is only open for the scrub (`for_scrub.rs`).
     pub for_scrub: Option<DbId>,
-    /// Bytes of all entries that wait for moving databases (`waiting.rs`).
+    /// The total size of the entries buffered for moving databases, in bytes (`waiting.rs`).
     pub(super) waiting: usize,
     /// Databases to be opened, in order.
     pub queue: VecDeque<DbId>,
@@ -166,7 +166,7 @@ impl Slots {
         self.get(id).is_some_and(|slot| slot.name_and_page_size().is_some())
     }
 
-    /// Whether a database has all entries that were dispatched to it in its file.
+    /// Whether a database's file contains all entries that were dispatched to the database.
     pub(super) fn is_durable(&self, id: DbId) -> bool {
         match self.get(id) {
             Some(Slot::Open(open)) => open.database.is_durable(),
@@ -219,7 +219,7 @@ impl Slots {
         })
     }
 
-    /// The same as a list, for use after the lock is released.
+    /// The open databases as a list, for use after the lock is released.
     pub(super) fn open_databases(&self) -> Vec<Arc<Database>> {
         self.open().map(|open| open.database.clone()).collect()
     }

@@ -12,8 +12,8 @@
 //!    can still read them;
 //! 4. once a manifest is stored that does not name the database, the tombstone is removed.
 //!
-//! A restart reads some entries again. Those that name a dropped database have no effect, and one that creates it again
-//! is followed by the one that drops it.
+//! A restart replays some entries. Entries for a dropped database have no effect, and if the entry that created the
+//! database is replayed, so is the entry that dropped it.
 
 use crate::db::DbError;
 use crate::db::storage::behind::behind_path;
@@ -27,7 +27,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use tracing::{debug, info, warn};
 
-/// Between a database's path and its id in the name of a tombstone.
+/// The separator between the database's path and its id in a tombstone's name.
 const INFIX: &str = "-dropped-";
 
 /// The tombstone of a dropped database.
@@ -42,7 +42,7 @@ pub(super) fn remove_database(database: &Path, id: DbId) -> Result<Tombstone, Db
     let tombstone = Tombstone { id, path: tombstone_path(database, id) };
     let side = side_path(database);
     match std::fs::rename(&side, &tombstone.path) {
-        // Another program has removed it.
+        // Another program has removed the side file.
         Err(error) if error.kind() == io::ErrorKind::NotFound => File::create(&tombstone.path).map(drop),
         renamed => renamed,
     }
@@ -59,7 +59,7 @@ pub(super) fn find(database: &Path, id: DbId) -> Result<Option<Tombstone>, DbErr
     if !path.exists() {
         return Ok(None);
     }
-    // Another database of that name would have a side file.
+    // If a side file exists, the files belong to a newer database with the same name.
     if SideFile::identify(database)?.is_none() {
         remove_files(database);
     }
@@ -84,7 +84,7 @@ impl Tombstone {
     /// Removes the tombstone, once no restart needs it.
     pub(super) fn remove(&self) {
         debug!(path = %self.path.display(), "no manifest names it any more");
-        // If it stays, the next start tries again.
+        // If the removal fails, the next start retries it.
         if let Err(error) = std::fs::remove_file(&self.path) {
             warn!("{}: {error}", self.path.display());
         }
@@ -95,7 +95,7 @@ fn tombstone_path(database: &Path, id: DbId) -> PathBuf {
     beside(database, &format!("{INFIX}{id}"))
 }
 
-/// Removes the existing files. One that can't be removed is renamed when another database gets the name.
+/// Removes a database's files. A file that can't be removed is moved aside when another database gets the name.
 fn remove_files(database: &Path) {
     let with = |suffix| beside(database, suffix);
     let files = [
@@ -138,7 +138,7 @@ mod tests {
         };
         let left = ["a-dropped-1.db-dropped-7", "other.db-quire"].map(String::from);
         assert_eq!(names(), left.clone().into());
-        // As a crash in between would leave it.
+        // Simulate a crash between writing the tombstone and removing the database file.
         std::fs::write(&database, b"x").unwrap();
         assert_eq!(find(&database, DbId(7)).unwrap(), Some(tombstone));
         assert_eq!(find(&database, DbId(8)).unwrap(), None);

@@ -1,7 +1,6 @@
-//! Bounds the entries that wait for databases that are being opened, or couldn't be. There is a bound for
-//! each database, and one for all together. If a database exceeds its own, its waiting entries are discarded:
-//! once it is open, it is fenced, and gets its state from another node. If all together exceed theirs, the
-//! database with the most bytes loses its entries.
+//! Limits the entries buffered for databases that are being opened, or failed to open. If a database exceeds the
+//! per-database limit, its buffered entries are discarded: once open, it is fenced, and gets its state from another
+//! node. If the total limit is exceeded, the database with the most buffered bytes loses its entries.
 
 use super::slots::Slots;
 use crate::db::apply::entry::Entry;
@@ -19,12 +18,12 @@ const MAX_TOTAL_BYTES: usize = 256 << 20;
 pub(super) struct Waiting {
     pub(super) entries: VecDeque<Entry>,
     pub(super) bytes: usize,
-    /// Entries were discarded.
+    /// Whether entries were discarded.
     pub(super) has_discarded: bool,
 }
 
 impl Waiting {
-    /// Nothing waits, and nothing was discarded.
+    /// Whether no entry is buffered, and none was discarded.
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty() && !self.has_discarded
     }
@@ -40,7 +39,7 @@ impl Waiting {
         bytes
     }
 
-    /// Discards all; returns their bytes.
+    /// Discards all entries, and returns their size in bytes.
     fn discard_all(&mut self) -> usize {
         self.has_discarded = true;
         self.entries = VecDeque::new();
@@ -122,7 +121,7 @@ mod tests {
         assert_eq!((entries.len(), has_discarded, slots.waiting), (1, false, 0));
     }
 
-    /// No database exceeds its own limit. Those with the most bytes lose their entries, and the others keep them.
+    /// No database exceeds its own limit. The databases with the most bytes lose their entries; the rest keep theirs.
     #[test]
     fn waiting_entries_are_bounded_in_total() {
         const ALL: u64 = 100;

@@ -1,8 +1,8 @@
 //! Tracks a write by another program to the file of an open database, from its discovery until a full scan finishes
 //! without a further write.
 //!
-//! Meanwhile the side file gets only blank stamps. So a node that stops or closes the database scans all of it when it
-//! opens it again.
+//! Meanwhile the side file gets only blank stamps. So if the node stops or closes the database, it scans the entire
+//! file when it reopens the database.
 
 use crate::db::storage::stamp::Stamp;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub(crate) struct ExternalWrites {
 }
 
 impl ExternalWrites {
-    /// Notes a write if the file has lost the stamp of the last checkpoint. No checkpoint may be copying.
+    /// Requests a scan if the file no longer matches the last checkpoint's stamp. No checkpoint may be running.
     pub(crate) fn check_stamp(&self, stamp: Stamp, path: &Path) {
         if stamp.is_clean() && !stamp.is_of(path) {
             self.request_scan();
@@ -39,7 +39,7 @@ impl ExternalWrites {
         self.needs_scan.store(true, Ordering::SeqCst);
     }
 
-    /// True if a scan is needed and none runs: the caller has to start it.
+    /// Returns true if a scan is needed and none is running; the caller must then start the scan.
     pub(crate) fn claim_scan(&self) -> bool {
         self.needs_scan() && !self.is_scanning.swap(true, Ordering::SeqCst)
     }

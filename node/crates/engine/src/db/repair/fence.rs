@@ -8,7 +8,7 @@ use std::fmt;
 #[derive(Clone, Debug)]
 pub(crate) struct Fence {
     why: String,
-    /// Whether the disk was full, so that the log has what the files lack.
+    /// Whether the cause was a full disk, in which case the log still has the entries that the files lack.
     is_disk_full: bool,
     /// Why the last attempt to fetch the state from another node failed.
     unrepaired: Option<String>,

@@ -1,4 +1,4 @@
-//! Installs a state that was received from another node ([`crate::db::storage::incoming`]) into closed files.
+//! Installs a state that was received from another node ([`crate::db::storage::incoming`]) into the files at startup.
 
 use crate::db::DbError;
 use crate::db::storage::incoming::Incoming;
@@ -20,27 +20,27 @@ pub(crate) enum InstallError {
     /// The database has skipped entries that the state doesn't contain.
     #[error("it ends before entry {0}")]
     Behind(u64),
-    /// The pages were chosen by hashes that aren't reliable any more.
+    /// The database was fenced after the request, so the hashes that selected the state's pages are unreliable.
     #[error("the database was fenced meanwhile")]
     Fenced,
     #[error(transparent)]
     Db(#[from] DbError),
 }
 
-/// A complete state, and the right to install it. No other transfer begins before this is dropped.
+/// A complete incoming state, with the transfer lock. No other transfer begins until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Received {
     pub incoming: Incoming,
     /// The database's last entry when the state was requested.
     pub since: u64,
-    /// Whether its pages were chosen by the actual content of this node's files.
+    /// Whether the state's pages were selected by hashing this node's files, rather than by the recorded hashes.
     pub read: bool,
     /// The database's transfer lock (`Database::transfers`).
     pub _turn: OwnedMutexGuard<()>,
 }
 
-/// At the start: writes an incoming state to the database file, which no process has open. Returns the
-/// durable state then. A corruption mark stays, as the state's pages were chosen before the file was inspected.
+/// At startup, writes an incoming state to the database file, which no process has open. Returns the new durable state.
+/// A corruption mark stays, as the state's pages were selected before the file was inspected.
 pub(crate) fn install_into_file(
     holder: &Holder,
     side: &mut SideFile,

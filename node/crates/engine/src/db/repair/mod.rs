@@ -34,9 +34,9 @@ pub(crate) struct Health {
     transfer: Option<Progress>,
     scrub_mark: ScrubMark,
     verifications: VecDeque<Verification>,
-    /// Transactions that were published here before the start, with their entries, and that the file may lack.
+    /// Index and id of the transactions published on this node before the restart, which the database file may lack.
     published_before: Vec<(u64, TxnId)>,
-    /// Since when the replica is incomplete without further entries on their way.
+    /// When the replica was first seen to lack an entry that the log has already passed.
     stranded_since: Option<Instant>,
 }
 
@@ -73,7 +73,7 @@ impl Health {
         self.verifications.iter().find(|found| found.index == index).cloned()
     }
 
-    /// Transactions that this node had applied before its start, with their entries, and that the file may lack.
+    /// Index and id of the transactions published on this node before the restart, which the database file may lack.
     pub(crate) fn published_before(&self) -> &[(u64, TxnId)] {
         &self.published_before
     }
@@ -135,12 +135,12 @@ impl Health {
         &self.verifications
     }
 
-    /// Takes over the verifications from before the database was closed.
+    /// Restores the verification results from before the database was closed.
     pub(super) fn restore_verifications(&mut self, verifications: VecDeque<Verification>) {
         self.verifications = verifications;
     }
 
-    /// Notes whether the replica lacks an entry that the log has passed. Returns for how long it has.
+    /// Records whether the replica lacks an entry that the log has passed. If it does, returns for how long.
     pub(super) fn track_stranded(&mut self, is_stranded: bool, now: Instant) -> Option<Duration> {
         self.stranded_since = is_stranded.then(|| self.stranded_since.unwrap_or(now));
         self.stranded_since.map(|since| now.saturating_duration_since(since))

@@ -21,8 +21,7 @@ use std::path::Path;
 use std::time::Duration;
 use tracing::warn;
 
-/// Makes a database ready to be opened, and returns what it lacks. To be called while none of its files is
-/// open.
+/// Prepares a database's files to be opened, and describes any lost data. None of the files may be open.
 pub(crate) fn repair_files(database: &Path, page_size: PageSize) -> Result<Option<String>, DbError> {
     rebuild::complete(database)?;
     detach_stale_apps(database)?;
@@ -62,8 +61,8 @@ pub(crate) fn repair_files(database: &Path, page_size: PageSize) -> Result<Optio
     Ok(Some(format!("{} was {why} while the node did not have it open", database.display())))
 }
 
-/// Apps that have outlived their node may have the database open. If the database file or its index has been
-/// replaced since, they use other files than the node will.
+/// Detaches apps that outlived the previous node process, if the database file or its wal-index has been replaced
+/// since: such apps use different files than the node will.
 fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
     /// SQLite takes its locks one after the other, so a mismatch may be transient.
     const ATTEMPTS: u32 = 10;
@@ -77,12 +76,12 @@ fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
         std::thread::sleep(Duration::from_millis(10));
     }
     match used {
-        // Their index is gone, so they may use this database file.
+        // The apps' wal-index is gone, but they still use this database file.
         (true, _) => {
             warn!("{}-shm was taken away from apps that have the database open", database.display());
             rebuild::copy(database)
         }
-        // Their index exists and isn't retired.
+        // The apps' database file is gone, but they still use this wal-index.
         (false, _) => {
             warn!("{} was taken away from apps that have it open", database.display());
             let index = File::options().write(true).open(beside(database, "-shm"));
@@ -92,8 +91,8 @@ fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
     }
 }
 
-/// Removes a rollback journal. Only a writer without the VFS makes one, and leaves it when it is killed.
-/// SQLite would wait for ever to undo that writer's change.
+/// Removes a rollback journal. Only a writer without the VFS creates a journal, and leaves it behind if killed. SQLite
+/// would wait for ever to roll that writer's change back.
 pub(crate) fn remove_journal(database: &Path) -> Result<(), DbError> {
     let journal = beside(database, "-journal");
     if remove_if_there(&journal).map_err(DbError::io(&journal, "removing it"))? {
@@ -113,7 +112,7 @@ pub(crate) fn is_of_side_file(database: &Path, error: &DbError) -> bool {
     }
 }
 
-/// Replaces a missing or corrupt side file. Returns what the database lacks then, if anything.
+/// Replaces a missing or corrupt side file. Returns a reason to fence the database, unless its file is intact.
 pub(crate) fn rebuild_side_file(
     database: &Path,
     id: DbId,
@@ -124,7 +123,7 @@ pub(crate) fn rebuild_side_file(
         SideFile::create(database, id, durable, hashes)?;
         sync_dir(database).map_err(DbError::io(database, "syncing its directory"))
     };
-    // Only the hashes are corrupt, as the present pages match the recorded checksum.
+    // If the file's pages match the recorded checksum, only the stored hashes are corrupt.
     if let Ok((durable, published, _)) = SideFile::read_summary(database, id, page_size)
         && durable.target == durable.position.index
         && let Ok(hashes) = hash_pages(database, page_size)
@@ -136,7 +135,7 @@ pub(crate) fn rebuild_side_file(
         return Ok(None);
     }
     behind::record(database).map_err(DbError::io(&behind::behind_path(database), "writing it"))?;
-    // The state of a new database.
+    // Record the state of an empty database; the repair fetches the content.
     let position = LogPosition { index: id.0, ..LogPosition::default() };
     let (_, hashes, durable) = empty_state(position, page_size);
     replace(&durable, &hashes)?;

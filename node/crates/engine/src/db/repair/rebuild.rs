@@ -1,8 +1,7 @@
 //! Makes new files for a database whose old ones were removed, replaced or truncated while the node had them open.
 //!
-//! The node still has the old files open, so it can read most of their pages. The page hashes in memory show which
-//! image is right, that in the WAL or that in the database file. So only overwritten pages are lost, even without
-//! another node.
+//! The node still has the old files open, so it can read most of their pages. The page hashes in memory show whether
+//! the WAL or the database file has the valid image. So only overwritten pages are lost, even without another node.
 //!
 //! 1. All pages are written to `NAME.db-renewing`, and their hashes to `NAME.db-renewed-quire`, synced. Then
 //!    `NAME.db-renewing` is renamed to `NAME.db-renewed`. From here on a start completes the rest ([`complete`]), as
@@ -40,10 +39,10 @@ use tracing::warn;
 
 /// The suffix of the new database file once it is complete.
 const COMPLETE_SUFFIX: &str = "-renewed";
-/// Its suffix while it is being written.
+/// The suffix of the new database file while it is being written.
 const PARTIAL_SUFFIX: &str = "-renewing";
 
-/// The frames of the WAL that may have a page, oldest first.
+/// For each page, the WAL frames that may contain it, oldest first.
 type Frames = BTreeMap<PageNo, Vec<FrameNo>>;
 
 /// Writes new files for a database from its old, open ones. No checkpoint may run meanwhile.
@@ -133,8 +132,8 @@ impl Rebuild<'_> {
         let mut out = BufWriter::with_capacity(1 << 20, &file);
         let files = self.storage.files();
 
-        // The owner may have restored the right file. It isn't the one that the node has locked, so opening
-        // and closing it drops no locks.
+        // The owner may have restored the correct file at this path. It isn't the file that the node has locked, so
+        // opening and closing it drops no locks.
         let replacement =
             self.storage.ensure_in_place().err().and_then(|_| File::open(self.storage.path()).ok());
         let (mut missing, mut image) = (Vec::new(), vec![0; self.storage.page_size().bytes()]);
@@ -195,7 +194,7 @@ pub(in crate::db) fn complete(database: &Path) -> Result<(), DbError> {
         sync_dir(&side).map_err(DbError::io(&side, "syncing its directory"))?;
         fault::point("rebuild.begun");
     }
-    // From now on only the processes that have these open can see them.
+    // After this, only processes that already have the old files open can see them.
     for suffix in ["-shm", "-wal", "-journal"] {
         remove(beside(database, suffix))?;
     }
@@ -203,7 +202,7 @@ pub(in crate::db) fn complete(database: &Path) -> Result<(), DbError> {
     sync_dir(database).map_err(DbError::io(database, "syncing its directory"))
 }
 
-/// Replaces the database file by a copy, so that processes that have the old one open keep it.
+/// Replaces the database file with a copy, to detach the processes that have the old file open.
 pub(in crate::db) fn copy(database: &Path) -> Result<(), DbError> {
     let (path, part) = (beside(database, COMPLETE_SUFFIX), beside(database, PARTIAL_SUFFIX));
     let copied = std::fs::copy(database, &part).and_then(|_| File::open(&part)?.sync_all());
@@ -211,7 +210,7 @@ pub(in crate::db) fn copy(database: &Path) -> Result<(), DbError> {
     complete(database)
 }
 
-/// Renames another database that has replaced the database file.
+/// Moves a file aside if it is another SQLite database that has replaced the database file.
 fn put_aside(database: &Path) -> Result<(), DbError> {
     let mut head = [0; 16];
     // It isn't the file that the node has locked, so closing it drops no locks.
@@ -224,7 +223,7 @@ fn put_aside(database: &Path) -> Result<(), DbError> {
     Ok(())
 }
 
-/// Whether a database's files exist, including new ones that will replace them.
+/// Completes an interrupted rebuild, and returns whether this database's files exist.
 pub(crate) fn has_files(path: &Path, id: DbId, page_size: PageSize) -> Result<bool, DbError> {
     complete(path)?;
     Ok(SideFile::identify(path)? == Some((id, page_size)) && path.exists())

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 /// The counters of one replica, in `/status`.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 pub struct RepairStats {
-    /// How often it was fenced.
+    /// How often the replica was fenced.
     pub fences: u64,
     /// The reason of the last fence.
     pub(crate) last_fence: Option<String>,
@@ -19,7 +19,7 @@ pub struct RepairStats {
     pub(crate) installed_pages: u64,
 }
 
-/// The counters of all replicas that have any. They outlast closed and dropped databases, so their sums never fall.
+/// The counters of all replicas. They are kept for closed and dropped databases, so their sums never decrease.
 #[derive(Debug, Default)]
 pub struct Repairs(Mutex<BTreeMap<DbId, RepairStats>>);
 

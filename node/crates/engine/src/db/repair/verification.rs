@@ -29,7 +29,7 @@ impl Verification {
         }
     }
 
-    /// Fails the parts that are in progress.
+    /// Marks the checks that are still in progress as failed.
     pub(crate) fn interrupt(mut self, why: &str) -> Verification {
         if self.file == Hashed::InProgress {
             self.file = Hashed::Failed(format!("not read: {why}"));
@@ -46,9 +46,9 @@ impl Verification {
 pub(crate) enum Hashed {
     NotRequested,
     InProgress,
-    /// In hexadecimal digits.
+    /// The hash in hexadecimal.
     Sha256(String),
-    /// Why there is no hash.
+    /// Why hashing failed.
     Failed(String),
 }
 
@@ -59,6 +59,6 @@ pub(crate) enum Scrubbed {
     InProgress,
     /// All pages match their hashes.
     Valid,
-    /// Why the database is fenced.
+    /// Why the database is fenced, or why its pages could not be read.
     Corrupt(String),
 }

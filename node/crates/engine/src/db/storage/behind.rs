@@ -21,7 +21,7 @@ pub(crate) fn record(database: &Path) -> io::Result<()> {
 /// Removes the mark, as the database has its state again.
 pub(crate) fn clear(database: &Path) {
     let path = behind_path(database);
-    // If it stays, the next start fetches the state once more.
+    // If the removal fails, the next start merely fetches the state again.
     if let Err(error) = remove_if_there(&path) {
         warn!("{}: {error}", path.display());
     }

@@ -26,7 +26,7 @@ pub(crate) fn empty_state(position: LogPosition, page_size: PageSize) -> (Vec<u8
     (image, hashes, durable)
 }
 
-/// Writes the files of an empty database. Other files with its names are renamed.
+/// Writes the files of an empty database. Existing files with the same names are moved aside.
 pub(crate) fn create_files(
     path: &Path,
     position: LogPosition,
@@ -95,7 +95,7 @@ pub fn import_file(
     }
     put_aside(path, &empty_database(size))?;
     let rename = || {
-        // With the group and mode of a file that is created there.
+        // Use the group and mode that a new file in this directory gets.
         let like = File::create(path)?.metadata()?;
         fchown(&file, None, Some(like.gid()))?;
         file.set_permissions(like.permissions())?;
@@ -114,14 +114,14 @@ pub fn import_file(
 /// ignore it.
 const GUARD_ENTRY: &str = "not-created-yet";
 
-/// Keeps programs from creating an ordinary database at the path of one that doesn't exist yet, while the path itself
-/// stays missing. The guard is a directory with the WAL's name: before its first read, SQLite fails to delete or open
-/// that (`pagerOpenWalIfPresent`). The node removes it when it creates the database; nodes of earlier versions move it
-/// aside.
+/// Keeps programs from creating an ordinary SQLite database at the path of a database that doesn't exist yet, without
+/// creating that path. The guard is a directory with the WAL's name: before its first read, SQLite fails to delete or
+/// open the directory (`pagerOpenWalIfPresent`). The node removes the guard when it creates the database; nodes of
+/// earlier versions move it aside.
 pub fn guard(database: &Path) -> io::Result<()> {
     let (guard, like) =
         (crate::db::storage::wal::wal_path(database), database.with_file_name(".").metadata()?);
-    // A SQLite that the guard has stopped leaves an empty file.
+    // A SQLite connection that failed on the guard leaves an empty database file.
     if database.metadata().is_ok_and(|found| found.len() == 0) && guard.is_dir() {
         remove_if_there(database)?;
     }
@@ -132,7 +132,7 @@ pub fn guard(database: &Path) -> io::Result<()> {
         symlink(".", guard.join(GUARD_ENTRY))
     });
     match made {
-        // Another process guards it, or the node is creating the database.
+        // Another process has created the guard, or the node is creating the database.
         Err(error) if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
             Ok(())
         }
@@ -150,7 +150,7 @@ pub fn remove_guard(database: &Path) -> io::Result<()> {
     std::fs::remove_dir(&guard).or_else(|error| if guard.is_dir() { Err(error) } else { Ok(()) })
 }
 
-/// Keeps a file that is in the way, under another name.
+/// Renames a file by appending `.aside-SECONDS`, and returns the new path.
 pub(crate) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
     let seconds = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
     let aside = beside(file, &format!(".aside-{seconds}"));
@@ -158,8 +158,8 @@ pub(crate) fn move_aside(file: &Path) -> Result<PathBuf, DbError> {
     Ok(aside)
 }
 
-/// Keeps a file with the database's name that isn't the cluster's, under another name. A file without
-/// content, which an interrupted creation leaves, isn't kept.
+/// Moves aside any files at the database's paths, as they don't belong to the cluster. Empty files and empty databases,
+/// which an interrupted creation leaves, aren't kept.
 fn put_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
     let aside = |file: &Path| -> Result<(), DbError> {
         let Ok(metadata) = file.metadata() else { return Ok(()) };
@@ -171,7 +171,7 @@ fn put_aside(path: &Path, empty: &[u8]) -> Result<(), DbError> {
         warn!("{} does not belong to this cluster; moved to {}", file.display(), moved.display());
         Ok(())
     };
-    // One that can't be removed is moved aside below.
+    // A guard that can't be removed is moved aside below.
     let _ = remove_guard(path);
     aside(path)?;
     aside(&crate::db::storage::wal::wal_path(path))?;

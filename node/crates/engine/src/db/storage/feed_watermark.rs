@@ -1,8 +1,8 @@
 //! Tracks how far the change feed (`quire_node_server::feed`) has read, for checkpoints and the log.
 //!
-//! The feed computes a transaction's changes from the database file and the log entries after the durable
-//! one. So a checkpoint waits until the feed has read and synced what it is about to copy. If the feed takes
-//! too long, the checkpoint goes ahead, and the feed notices that and starts over.
+//! The feed computes a transaction's changes from the database file and the log entries after the durable entry. So a
+//! checkpoint waits until the feed has read and synced the entries to be copied. If the feed takes too long, the
+//! checkpoint proceeds; the feed detects that and starts over.
 
 use quire_node_util::lock::lock;
 use std::sync::Mutex;
@@ -22,7 +22,7 @@ pub struct FeedWatermark {
     names: Mutex<Vec<String>>,
     synced: watch::Sender<u64>,
     sync_requested: Notify,
-    /// When a checkpoint first stopped waiting, and the entry that the last one needed.
+    /// While the feed lags: when a checkpoint first timed out, and the index that the latest checkpoint needed.
     late: Mutex<Option<(Instant, u64)>>,
 }
 
@@ -71,8 +71,8 @@ impl FeedWatermark {
         self.sync_requested.notified().await;
     }
 
-    /// Waits until the feed has synced everything up to `index`, and returns whether the checkpoint may proceed. It
-    /// also may once the feed has lagged for `MAX_LAG`. A checkpoint that blocks writers doesn't wait if the feed
+    /// Waits until the feed has synced everything up to `index`, and returns whether the checkpoint may proceed. Also
+    /// returns true once the feed has lagged for `MAX_LAG`. A checkpoint that blocks writers doesn't wait if the feed
     /// hasn't even reached the entry that the previous checkpoint needed.
     pub(crate) async fn wait(&self, index: u64, timeout: Duration) -> bool {
         let late = || lock(&self.late);

@@ -21,7 +21,7 @@ pub(super) struct WritableFiles {
     pub side: SideFile,
 }
 
-/// The right to write a database's WAL and side file. Changing the WAL or its index takes the gate lock as well.
+/// Exclusive write access to a database's WAL and side file. Changing the WAL or its index also needs the gate lock.
 pub(crate) struct LockedFiles<'a> {
     holder: &'a Holder,
     files: MutexGuard<'a, WritableFiles>,
@@ -46,9 +46,9 @@ impl Storage {
     }
 }
 
-/// The WAL.
+/// Operations on the WAL.
 impl LockedFiles<'_> {
-    /// Writes pages as one transaction, which is invisible until the header that this returns is published.
+    /// Writes pages as one transaction, which is invisible until the returned header is published.
     pub(crate) fn prepare<'a>(
         &mut self,
         pages: impl ExactSizeIterator<Item = (PageNo, &'a [u8])> + Clone,
@@ -57,7 +57,7 @@ impl LockedFiles<'_> {
         self.files.wal.prepare(self.holder, pages, db_size)
     }
 
-    /// The same for pages that don't fit into memory, which `feed` delivers in the order of `numbers`.
+    /// As `prepare`, for pages that don't fit into memory: `feed` delivers them in the order of `numbers`.
     pub(crate) fn prepare_from(
         &mut self,
         numbers: impl ExactSizeIterator<Item = PageNo>,
@@ -84,7 +84,7 @@ impl LockedFiles<'_> {
         Ok(is_published)
     }
 
-    /// Repairs the wal-index after a writer that died. Fails if another program has changed it.
+    /// Repairs the wal-index after a writer died. Fails if another program has changed the index.
     pub(crate) fn repair_index(&self) -> Result<(), DbError> {
         self.files.wal.repair_index(self.holder, None).map(drop)
     }
@@ -103,7 +103,7 @@ impl LockedFiles<'_> {
         self.files.wal.unhide()
     }
 
-    /// The WAL as it was opened, for reading, even if it has lost its name.
+    /// The open WAL file, which stays readable even if it has been renamed or removed.
     pub(crate) fn wal_file(&self) -> &File {
         self.files.wal.file()
     }
@@ -114,7 +114,7 @@ impl LockedFiles<'_> {
     }
 }
 
-/// The side file.
+/// Operations on the side file.
 impl LockedFiles<'_> {
     /// Records a publication before it happens; not synced.
     pub(crate) fn record(&mut self, record: &Record) -> Result<(), DbError> {

@@ -5,14 +5,14 @@ use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageSize};
 use std::time::{Duration, Instant};
 
-/// A WAL with this many times the checkpoint threshold is checkpointed on the worker.
+/// A WAL that reaches this multiple of the checkpoint threshold is checkpointed on the worker.
 const FULL_CHECKPOINT_FACTOR: u64 = 4;
-/// The least time between two such checkpoints.
+/// The minimum interval between checkpoints on the worker.
 const FULL_CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
-/// If a WAL has this many times the size at which it should restart, a reader prevents that.
+/// A WAL that reaches this multiple of `wal_limit` is assumed to be held by a reader.
 const LONG_WAL_FACTOR: u64 = 2;
 
-/// Bytes of pages in the WAL from which it is checkpointed on the worker.
+/// The WAL size, in bytes of pages, at which the worker runs a full checkpoint.
 pub(crate) fn wal_limit(checkpoint_bytes: u64) -> u64 {
     FULL_CHECKPOINT_FACTOR * checkpoint_bytes
 }
@@ -26,21 +26,21 @@ pub(crate) enum CheckpointKind {
     Full,
 }
 
-/// The checkpoint policy of one database, and its earlier steps against a long WAL.
+/// The checkpoint policy of one database, with the state that rate-limits its checkpoints and warnings.
 #[derive(Debug)]
 pub(crate) struct Growth {
     page_size: PageSize,
     checkpoint_bytes: u64,
     idle_timeout: Option<Duration>,
     is_checkpoint_requested: bool,
-    /// Frames that merging has saved since the last checkpoint. They count towards the next one, as the log keeps them
-    /// until then.
+    /// WAL frames saved by merging since the last checkpoint. They count towards the checkpoint threshold, as the log
+    /// keeps their pages until the next checkpoint.
     merged_frames: u64,
     /// When the worker last copied all of the WAL.
     last_full_checkpoint: Option<Instant>,
     /// Bytes of the WAL when a reader was last reported.
     reported_bytes: u64,
-    /// The database's last entry, and since when it has been seen as the last.
+    /// The index of the database's last entry, and when a poll first saw that index.
     idle: Option<(u64, Instant)>,
 }
 
@@ -71,8 +71,8 @@ impl Growth {
         self.merged_frames
     }
 
-    /// The checkpoint to start for a WAL with this header, of which a database file of `file_pages` has the frames up
-    /// to `backfilled`.
+    /// Returns the checkpoint to start, if any. `backfilled` is the last frame copied to the database file, and
+    /// `file_pages` is that file's size in pages.
     pub(crate) fn poll(
         &mut self,
         header: &IndexHeader,
@@ -96,8 +96,8 @@ impl Growth {
         })
     }
 
-    /// Whether the file, at entry `durable`, lacks commits, and none has followed `last` within the idle timeout. True
-    /// once per timeout.
+    /// Whether the database file, at entry `durable`, lacks commits, and no commit has followed `last` within the idle
+    /// timeout. Returns true once per timeout.
     pub(crate) fn poll_idle(&mut self, last: u64, durable: u64, now: Instant) -> bool {
         let Some(timeout) = self.idle_timeout.filter(|_| last > durable) else { return false };
         let (_, since) =
@@ -105,12 +105,12 @@ impl Growth {
         self.idle.take_if(|_| now.saturating_duration_since(since) >= timeout).is_some()
     }
 
-    /// Whether a WAL has this length only if a reader keeps it from restarting.
+    /// Whether a WAL is so long that a reader must be keeping it from restarting.
     pub(crate) fn is_overlong(&self, wal_bytes: u64) -> bool {
         wal_bytes >= LONG_WAL_FACTOR * wal_limit(self.checkpoint_bytes)
     }
 
-    /// Whether a reader of a WAL of this length is to be reported: once it is overlong, and each time it has doubled.
+    /// Whether to warn about a reader: once the WAL is overlong, and again each time its length has doubled.
     pub(crate) fn poll_report(&mut self, wal_bytes: u64) -> bool {
         if !self.is_overlong(wal_bytes) {
             self.reported_bytes = 0;

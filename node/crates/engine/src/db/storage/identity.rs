@@ -1,5 +1,5 @@
-//! Detects files of an open database that were removed, renamed, replaced or truncated. The node still has the right
-//! files open, but opening them by name yields other ones, or none.
+//! Detects files of an open database that were removed, renamed, replaced or truncated. The node still has the original
+//! files open, but opening them by name fails or yields different files.
 
 use super::Storage;
 use super::wal::wal_path;
@@ -88,8 +88,8 @@ impl Storage {
         }
         // A checkpoint changes the file's length.
         let _no_checkpoint = self.try_lock_checkpoints()?;
-        // An interrupted checkpoint may have shortened it, and pages may be on their way to it. But SQLite must be
-        // able to open it.
+        // Without an exact size, require only the one page that SQLite needs to open the file: an interrupted
+        // checkpoint may have shortened the file, or pages may not have been copied yet.
         let least = exact_size().unwrap_or(u64::from(self.page_size.get()));
         if self.holder.file_size().is_ok_and(|size| size < least) { cut(self.path()) } else { None }
     }

@@ -13,9 +13,9 @@
 //! Pages are staged as they arrive, so that an interrupted transfer can resume. Sealing syncs the file, which then
 //! stays until the database file has the state. If a page has two records, the later one counts.
 //!
-//! A page without a record hasn't changed since two older states: that of this node's *file* when no checkpoint had
-//! begun beyond entry `base`, and that which readers saw at the database's last entry by then. So the records lead to
-//! the new state from either.
+//! A page without a record is the same in two older states: this node's database *file* when no checkpoint had begun
+//! beyond entry `base`, and the state that readers saw at the database's last entry at that time. So applying the
+//! records to either state yields the new state.
 
 use super::side_file::{u32_at, u64_at};
 use crate::db::DbError;
@@ -43,19 +43,19 @@ pub(crate) fn incoming_path(database: &Path) -> PathBuf {
     beside(database, "-incoming")
 }
 
-/// The state that a seal names.
+/// Identifies the state in a sealed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     /// The last entry in the state.
     pub position: LogPosition,
-    /// The entry up to which no other one changed the database.
+    /// The log index up to which the state is current: no entry after `position` and up to here changed the database.
     pub as_of: u64,
     /// The last entry whose pages may be in the state to which the records are added.
     pub base: u64,
     pub checksum: DbChecksum,
 }
 
-/// Pages that are being collected.
+/// An unsealed incoming file, to which received pages are appended.
 #[derive(Debug)]
 pub(crate) struct Staging {
     path: PathBuf,
@@ -63,7 +63,7 @@ pub(crate) struct Staging {
     page_size: PageSize,
     id: DbId,
     records: u32,
-    /// Number and hash of the newest record of each page.
+    /// For each page, the record number and hash of its newest record.
     newest: BTreeMap<PageNo, (u32, u64)>,
     image: Vec<u8>,
 }
@@ -72,11 +72,11 @@ pub(crate) struct Staging {
 #[derive(Clone, Debug)]
 pub(crate) struct Incoming {
     path: PathBuf,
-    /// The complete state.
+    /// The position and checksum of the state.
     pub target: Target,
     pub hashes: PageHashes,
     map: Arc<Mmap>,
-    /// The pages that it changes, ascending, and the offsets of their images.
+    /// The pages that the state changes, in ascending order, with the offsets of their images.
     pages: Arc<Vec<(PageNo, usize)>>,
 }
 
@@ -103,7 +103,7 @@ fn encode_header(id: DbId, page_size: PageSize, seal: u64) -> [u8; HEADER_SIZE] 
     out
 }
 
-/// Offset of the seal, if the header is this database's; 0: no seal. A seal always comes after the records.
+/// Returns the seal's offset (0 if unsealed), or `None` if the header is invalid or belongs to another database.
 fn decode_header(bytes: &[u8], id: DbId, page_size: PageSize) -> Option<u64> {
     let bytes = bytes.get(..HEADER_SIZE)?;
     let seal = u64_at(bytes, 24);
@@ -112,8 +112,8 @@ fn decode_header(bytes: &[u8], id: DbId, page_size: PageSize) -> Option<u64> {
 }
 
 impl Staging {
-    /// Opens the incoming file of a database to continue it, or creates one. Complete records are kept,
-    /// whatever state they were for. No installed state may depend on the file any more.
+    /// Opens or creates the incoming file of a database. Complete records from any earlier transfer are kept. No
+    /// installed state may still depend on the file.
     pub(crate) fn open(database: &Path, id: DbId, page_size: PageSize) -> Result<Staging, DbError> {
         let path = incoming_path(database);
         let io = |what| DbError::io(&path, what);
@@ -134,8 +134,8 @@ impl Staging {
         Ok(staging)
     }
 
-    /// Opens the file, and durably removes its seal from the header. Returns where to cut the file, if
-    /// necessary. The header comes first, as a file that names a missing seal counts as corrupt.
+    /// Opens the file, and durably clears the seal's offset in the header. Returns the length to truncate the file to,
+    /// if any. The header is updated first, as a file whose header points to a missing seal counts as corrupt.
     fn unseal(path: &Path, id: DbId, page_size: PageSize) -> Result<(File, Option<u64>), DbError> {
         let io = |what| DbError::io(path, what);
         let options = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
@@ -156,7 +156,7 @@ impl Staging {
         Ok((file, Some(seal.unwrap_or(HEADER_SIZE as u64).min(len))))
     }
 
-    /// Reads the records up to the first incomplete one, and cuts the file there.
+    /// Reads the records up to the first incomplete record, and truncates the file there.
     fn scan(&mut self) -> io::Result<()> {
         let size = record_size(self.page_size);
         let mut record = vec![0; size as usize];
@@ -180,7 +180,7 @@ impl Staging {
         self.newest.len()
     }
 
-    /// The hashes of the database with the staged pages; new pages count as zeros.
+    /// Updates `hashes` with those of the staged pages, growing it with zeros where necessary.
     pub(crate) fn overlay(&self, hashes: &mut Vec<u64>) {
         for (page, (_, hash)) in &self.newest {
             let at = page.0 as usize - 1;
@@ -238,7 +238,7 @@ impl Staging {
         seal.extend_from_slice(&crc.to_le_bytes());
         let written = self.file.write_all_at(&seal, at).and_then(|()| self.file.sync_all());
         written.map_err(DbError::io(&self.path, "sealing it"))?;
-        // The header counts only once all before it is on disk.
+        // Write the header only after the records and the seal are on disk.
         let header = encode_header(self.id, self.page_size, at);
         let written = self.file.write_all_at(&header, 0).and_then(|()| self.file.sync_all());
         written.map_err(DbError::io(&self.path, "sealing it"))?;
@@ -249,7 +249,7 @@ impl Staging {
 }
 
 impl Incoming {
-    /// Reads the complete state beside a database, if there is one. Incomplete files are ignored.
+    /// Reads the database's incoming file, if it exists and is sealed.
     pub(crate) fn find(database: &Path, id: DbId, page_size: PageSize) -> Result<Option<Incoming>, DbError> {
         let path = incoming_path(database);
         match File::open(&path) {
@@ -295,7 +295,7 @@ impl Incoming {
         let hashes = body[numbers_end..].chunks_exact(8).map(|chunk| u64_at(chunk, 0)).collect();
         let mut pages = BTreeMap::new();
         for record in 0..records {
-            // 0: there is a later record of the same page.
+            // Page number 0 marks a record that a later record of the same page supersedes.
             let page = PageNo(u32_at(body, SEAL_FIXED + 4 * record));
             if page.0 > 0 && page.0 as usize <= count {
                 let at = RECORDS_OFFSET + record as u64 * record_size(page_size);
@@ -311,7 +311,7 @@ impl Incoming {
         }))
     }
 
-    /// The pages that it changes, ascending.
+    /// The pages that the state changes, in ascending order.
     pub(crate) fn pages(&self) -> impl ExactSizeIterator<Item = (PageNo, &[u8])> + Clone {
         let size = self.hashes.page_size().bytes();
         self.pages.iter().map(move |&(page, at)| {
@@ -386,7 +386,7 @@ mod tests {
             sent in proptest::collection::vec((1u32..12, any::<u8>(), any::<bool>(), 0u64..700), 1..40),
             pages in 1u32..14,
         ) {
-            // In memory, as each case would wait for the disk.
+            // Use tmpfs, as each case would otherwise wait for disk syncs.
             let dir = tempfile::tempdir_in("/dev/shm").unwrap();
             let db = dir.path().join("a.db");
             let base: Vec<u64> = (1..=10).map(|page| page_hash(PageNo(page), &image(page, 0))).collect();
@@ -456,7 +456,7 @@ mod tests {
         }
     }
 
-    /// Regression: the file was truncated at such an offset, which left a header without a version.
+    /// Regression: the file was truncated at a seal offset within the header, which left the header without a version.
     #[test]
     fn a_seal_offset_within_the_header_is_ignored() {
         let dir = tempfile::tempdir().unwrap();

@@ -93,7 +93,7 @@ impl Storage {
         self.page_size
     }
 
-    /// The database file and its wal-index. No other descriptor of them may be closed, as that drops the node's locks.
+    /// The database file and its wal-index. Never close another descriptor of either file: that drops the node's locks.
     pub(in crate::db) fn holder(&self) -> &Holder {
         &self.holder
     }
@@ -103,12 +103,12 @@ impl Storage {
         let _ = self.repair_requests.send(self.id);
     }
 
-    /// An error of the database file, with what was attempted.
+    /// Builds an I/O error for the database file from the attempted operation and the reason.
     pub(in crate::db) fn error(&self, what: &'static str, why: &str) -> DbError {
         DbError::io(self.path(), what)(io::Error::other(why.to_owned()))
     }
 
-    /// Decodes a transaction of the log, which must have this page size.
+    /// Decodes a logged transaction, and checks that it has this database's page size.
     pub(in crate::db) fn decode<'a>(&self, body: &'a Bytes) -> Result<Transaction<'a>, DbError> {
         let malformed = |error: FormatError| DbError::Format { path: self.path().to_owned(), error };
         let txn = Transaction::decode(body).map_err(malformed)?;
@@ -130,7 +130,7 @@ impl Storage {
         }
     }
 
-    /// Waits until no checkpoint runs, and keeps others from beginning. Blocks.
+    /// Waits until no checkpoint runs, and blocks new checkpoints until the guard is dropped.
     pub(in crate::db) fn lock_checkpoints(&self) -> MutexGuard<'_, ()> {
         blocking::lock(&self.checkpointing)
     }
@@ -154,7 +154,7 @@ impl Storage {
         self.is_dropped.store(true, Ordering::SeqCst);
     }
 
-    /// Retires these files, as the node uses others from now on.
+    /// Marks these files as retired, as the node is switching to new files.
     pub(in crate::db) fn retire(&self, why: &str) {
         let _ = self.retired.set(why.to_owned());
     }
@@ -164,11 +164,12 @@ impl Storage {
         self.retired.get().map(String::as_str)
     }
 
-    /// Removes the WAL and the wal-index of an idle database, whose files the caller then drops. False if another
-    /// process has it open: a stock reader, or an app that has lost its connection to the node.
+    /// Removes the WAL and the wal-index of an idle database, whose files the caller then drops. Returns false if the
+    /// WAL isn't fully checkpointed, or another process has the database open: a stock reader, or an app that has lost
+    /// its connection to the node.
     pub(in crate::db) fn close(&mut self) -> bool {
-        // The same as SQLite does when the last connection closes. No other process can open the database
-        // meanwhile.
+        // Take an exclusive lock, as SQLite does when the last connection closes, so that no other process can open the
+        // database meanwhile.
         match self.holder.exclude_readers() {
             Ok(true) => {}
             Ok(false) => return false,
@@ -182,7 +183,7 @@ impl Storage {
             return false;
         }
         let wal = wal_path(self.path());
-        // If it stays, it is emptied when the database is opened.
+        // If the removal fails, the WAL is emptied when the database is next opened.
         if let Err(error) = remove_if_there(&wal) {
             warn!("{}: {error}", wal.display());
         }

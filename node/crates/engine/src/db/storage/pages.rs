@@ -17,8 +17,8 @@ use std::os::unix::fs::FileExt;
 /// The frames of the WAL that pages are read from.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FrameRange {
-    /// The last frame that a checkpoint has copied. SQLite reads pages up to it from the file (`minFrame`), so
-    /// corruption there has to be found although the WAL still has them.
+    /// The last frame that a checkpoint has copied. SQLite reads the pages of frames up to here from the database file
+    /// (`minFrame`), so corruption in the file must be detected even while the WAL still has those pages.
     pub copied: FrameNo,
     pub last: FrameNo,
 }
@@ -46,8 +46,8 @@ impl Storage {
         }
     }
 
-    /// Reads consecutive pages without a lock or a wait. While others write or checkpoint, a page may be
-    /// older, newer or torn, which the caller has to check.
+    /// Reads consecutive pages without locking or waiting. During a write or a checkpoint, a page may be stale, too new
+    /// or torn, so the caller must verify it.
     pub fn read_unlocked(&self, first: PageNo, out: &mut [u8]) -> Result<(), DbError> {
         let region0 = self.holder.region(0)?;
         let last = wal_index::read_header(region0).map_or(FrameNo(0), |header| header.max_frame);
@@ -79,7 +79,7 @@ impl Storage {
         }
     }
 
-    /// Reads a page from the database file. False: it isn't the one that the checkpoint wrote.
+    /// Reads a page from the database file. Returns whether it matches the hash that the last checkpoint recorded.
     pub(crate) fn read_stored(&self, page: PageNo, out: &mut [u8]) -> Result<bool, DbError> {
         self.holder.read_page(page, self.page_size, out)?;
         let hash = self.files().read_hash(page)?;
@@ -91,7 +91,7 @@ impl Storage {
         stamp_of(&self.holder, self.page_size)
     }
 
-    /// SHA-256 of the database file as it is.
+    /// The SHA-256 of the database file's current content.
     pub(in crate::db) fn hash_file(&self) -> Result<String, DbError> {
         let pages = self.holder.file_size()? / u64::from(self.page_size.get());
         let mut page = vec![0; self.page_size.bytes()];
@@ -103,7 +103,7 @@ impl Storage {
         Ok(hex(hash.finish().as_ref()))
     }
 
-    /// Lets SQLite copy the WAL into the database file. False if some frames up to this one are missing.
+    /// Has SQLite copy the WAL into the database file. Returns whether all frames up to `frame` were copied.
     pub(in crate::db) fn copy_wal(&self, salts: Salts, frame: FrameNo) -> Result<bool, DbError> {
         let writer = sql::checkpointer(self.path())?;
         self.ensure_present()?;
@@ -114,8 +114,8 @@ impl Storage {
     }
 }
 
-/// Whether the database file has all frames of a WAL up to this one. False while a writer publishes, or after
-/// one has died doing that, as the header doesn't identify the WAL then.
+/// Whether the database file has all WAL frames up to `frame`. Returns false if the wal-index header is torn, as a
+/// writer is publishing or died while publishing: a torn header doesn't identify the WAL.
 fn is_copied(region0: &Region, salts: Salts, frame: FrameNo) -> bool {
     // The WAL can only have restarted after all of it was copied.
     wal_index::read_header(region0)

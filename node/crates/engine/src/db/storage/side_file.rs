@@ -1,5 +1,5 @@
-//! The side file `NAME.db-quire` beside a database has this node's records about it. Little-endian; each
-//! record ends in the crc32 of the bytes before it.
+//! The side file `NAME.db-quire` holds this node's metadata about a database. Little-endian; each record ends in the
+//! crc32 of the bytes before it.
 //!
 //! ```text
 //!     0  header, 40 bytes     "QUIRESID", u32 version 3, u32 page size, u64 database id,
@@ -27,9 +27,9 @@
 //! In version 2, a slot ends with its crc32 after the change counter (76 bytes). Such a file is upgraded in place when
 //! its first slot is written: the header first, synced. So version 3 may have slots of either length.
 //!
-//! Slots and hashes are synced. Publications are not, as they matter only while the operating system runs. Neither is
-//! the scrub mark: a scrub that lost it reads some pages again. In a void publication (frame all 1s), only the index
-//! counts.
+//! Slots and hashes are synced. Publications are not, as they matter only until the next reboot. Nor is the scrub mark:
+//! losing it only makes the scrub reread some pages. In a void publication (frame all 1s), only the index is
+//! meaningful.
 
 use super::stamp::FileMark;
 pub use super::stamp::Stamp;
@@ -77,14 +77,14 @@ pub struct Durable {
     pub target: u64,
     /// The database's checksum at `position`.
     pub checksum: DbChecksum,
-    /// Its size in pages.
+    /// The database's size in pages at `position`.
     pub pages: u32,
     /// The database file's stamp at that time.
     pub stamp: Stamp,
 }
 
 impl Durable {
-    /// The state with these hashes, of a file whose stamp is yet to be taken.
+    /// The durable state with these hashes, and a blank stamp.
     pub(crate) fn of(position: LogPosition, target: u64, hashes: &PageHashes) -> Durable {
         let (checksum, pages) = (hashes.checksum(), hashes.len());
         Durable { position, target, checksum, pages, stamp: Stamp::default() }
@@ -99,7 +99,7 @@ impl Durable {
 /// A recorded publication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Entry, generation, frame, and whether it was seen.
+    /// The log index, the WAL's salts, the commit frame, and whether the publication was seen in the wal-index.
     pub publication: Publication,
     /// The transaction's base: the database's last entry when it was written.
     pub base: u64,
@@ -110,7 +110,7 @@ pub struct Record {
 /// The progress of the background scrub.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ScrubMark {
-    /// The next page; `None` after the last one.
+    /// The next page to scrub; `None` between scrubs.
     pub next: Option<PageNo>,
     /// When the last scrub ended, in seconds since 1970; 0: never.
     pub ended: u64,
@@ -121,7 +121,7 @@ pub(crate) struct ScrubMark {
 pub struct SideFile {
     path: PathBuf,
     file: File,
-    /// The header that a file of version 2 gets before its first slot of version 3.
+    /// For a version 2 file, the new header to write before the first version 3 slot.
     upgrade: Option<[u8; HEADER_SIZE]>,
     slot_sequence: u64,
     ring_sequence: u64,
@@ -248,7 +248,7 @@ fn decode_slot(bytes: &[u8]) -> Option<(u64, Durable)> {
     };
     if bytes.len() == SLOT_SIZE_V2 {
         if stamp.is_blank() && stamp.changed > 0 {
-            // An unresolved change, which version 2 recorded for corruption as well.
+            // Version 2 recorded both unresolved changes and corruption this way.
             stamp =
                 Stamp { mark: Some(FileMark::Changed { base: None, proposed: None }), ..Stamp::default() };
         } else if target != position.index {
@@ -305,8 +305,8 @@ fn decode_scrub(bytes: &[u8]) -> ScrubMark {
 }
 
 impl SideFile {
-    /// Creates the side file of a new database, synced and atomically, as it marks the database as created.
-    /// The caller syncs the directory.
+    /// Atomically creates and syncs the side file of a new database; its existence marks the database as created. The
+    /// caller syncs the directory.
     pub(crate) fn create(
         database: &Path,
         id: DbId,
@@ -328,8 +328,8 @@ impl SideFile {
         Ok(SideFile { path, file, upgrade: None, slot_sequence: 1, ring_sequence: 0 })
     }
 
-    /// The database that a side file belongs to, if the file exists. An empty file doesn't count: up to
-    /// version 0.1.0, a power cut could leave one during a creation.
+    /// Returns the id and page size in a side file, or `None` if the file is missing or empty. Up to version 0.1.0, a
+    /// power cut during creation could leave an empty file.
     pub fn identify(database: &Path) -> Result<Option<(DbId, PageSize)>, DbError> {
         let path = side_path(database);
         let file = match File::open(&path) {
@@ -385,10 +385,10 @@ impl SideFile {
         Ok((durable, records.last().map_or(0, |(_, record)| record.publication.index), scrub))
     }
 
-    /// Writes a durable slot and syncs the file, hashes written before included.
+    /// Writes a durable slot and syncs the file, including any hashes written earlier.
     pub(crate) fn set_durable(&mut self, durable: &Durable) -> Result<(), DbError> {
         if let Some(header) = self.upgrade {
-            // Otherwise an older build would skip the new slot as torn, and trust the one before it.
+            // Upgrade the header first, or an older build would skip the new slot as torn, and trust the previous slot.
             self.file.write_all_at(&header, 0).map_err(DbError::io(&self.path, "upgrading it"))?;
             self.sync()?;
             self.upgrade = None;
@@ -453,7 +453,7 @@ impl SideFile {
     }
 }
 
-/// Everything before the hashes.
+/// The fixed-size part of a side file: everything before the page hashes.
 struct Fixed {
     slot_sequence: u64,
     durable: Durable,
@@ -592,7 +592,7 @@ mod tests {
         }
         std::fs::remove_file(side_path(&db)).unwrap();
         let hashes = PageHashes::from_hashes(size, vec![1]);
-        // In the way of the file that becomes the side file when it is complete.
+        // A directory at the temporary file's path makes the creation fail.
         let new = dir.path().join("a.db-quire-new");
         std::fs::create_dir(&new).unwrap();
         assert!(SideFile::create(&db, id, &durable(4, &hashes), &hashes).is_err());

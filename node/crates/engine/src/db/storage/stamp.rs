@@ -22,7 +22,7 @@ use std::time::UNIX_EPOCH;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
     pub(crate) size: u64,
-    /// The ctime, which programs can't set back, if [`OF_INODE`] is set; otherwise the mtime.
+    /// The ctime if [`OF_INODE`] is set, otherwise the mtime. Programs can't set the ctime back.
     pub(crate) changed: u64,
     /// SQLite's change counter in the file's header.
     pub(crate) counter: u32,
@@ -44,19 +44,19 @@ pub enum FileMark {
     Corrupt,
     /// An offline change is unresolved ([`crate::db::repair::offline`]).
     Changed {
-        /// The last entry in the files when they were changed. `None`: unproven, so the change is never adopted.
+        /// The last entry in the files when they were changed. `None` if unknown; such a change is never adopted.
         base: Option<u64>,
-        /// The state that the node has proposed on top of `base`, with unknown outcome.
+        /// The checksum of the state that the node has proposed on top of `base`, with unknown outcome.
         proposed: Option<DbChecksum>,
     },
 }
 
-/// What the metadata proves about a file.
+/// What a file's metadata proves about writes since its stamp was taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileHistory {
-    /// No program has written it, so any difference is corruption.
+    /// No program has written the file, so any difference is corruption.
     Unwritten,
-    /// A program has written it in place.
+    /// A program has written the file in place.
     Written,
     Unknown,
 }
@@ -65,7 +65,7 @@ pub(crate) enum FileHistory {
 pub(crate) const OF_INODE: u64 = 1 << 63;
 
 impl Stamp {
-    /// The stamp of a file whose first bytes are `head`. Opens nothing.
+    /// The stamp of a file whose first bytes are `head`. Doesn't open the file.
     pub(crate) fn of(path: &Path, head: &[u8]) -> Result<Stamp, DbError> {
         let metadata = std::fs::metadata(path).map_err(DbError::io(path, "reading its metadata"))?;
         Ok(Stamp {
@@ -97,12 +97,12 @@ impl Stamp {
         self.size == 0
     }
 
-    /// Whether it is that of a file that matched its hashes.
+    /// Whether the stamp was taken of a file that matched its hashes.
     pub(crate) fn is_clean(&self) -> bool {
         !self.is_blank() && self.mark.is_none()
     }
 
-    /// Whether it is clean, and the file still has it. Opens nothing.
+    /// Whether the stamp is clean, and still matches the file. Doesn't open the file.
     pub(crate) fn is_of(&self, path: &Path) -> bool {
         self.is_clean()
             && std::fs::metadata(path).is_ok_and(|metadata| {
@@ -111,14 +111,14 @@ impl Stamp {
             })
     }
 
-    /// What has happened to the file since this stamp was taken. Opens nothing.
+    /// What has happened to the file since this stamp was taken. Doesn't open the file.
     pub(crate) fn history(&self, path: &Path) -> Result<FileHistory, DbError> {
         if self.is_blank() {
             return Ok(if self.is_corrupt() { FileHistory::Unwritten } else { FileHistory::Unknown });
         }
         let metadata = std::fs::metadata(path).map_err(DbError::io(path, "reading its metadata"))?;
         let taken = self.changed & !OF_INODE;
-        // A write sets both times, so the one time of an old stamp stands for either.
+        // A version 2 stamp has only one timestamp. A write sets both mtime and ctime, so either will do.
         let modified = if self.modified == 0 { taken } else { self.modified };
         if (metadata.len(), mtime(&metadata)) == (self.size, modified) {
             return Ok(FileHistory::Unwritten);
@@ -163,8 +163,8 @@ mod tests {
         File::options().write(true).open(path).unwrap().set_modified(time).unwrap();
     }
 
-    /// A database file, its mtime, and its stamps: today's, and those of the releases with ctime and with mtime.
-    /// Returns once the file system's clock has moved on.
+    /// Creates a database file. Returns its mtime and three stamps: the current format, and the older formats with only
+    /// ctime and only mtime. Waits until the file system's clock has advanced.
     fn stamped(path: &Path) -> (SystemTime, [Stamp; 3]) {
         let clock = beside(path, "-clock");
         std::fs::write(beside(path, "-gate"), b"").unwrap();

@@ -1,11 +1,10 @@
 //! Writes a committed transaction's pages into this node's live WAL, with this node's own salts and
-//! checksums, beside any number of readers. Frames come first, then hash tables, then the header; see
-//! [`quire_vfs::format::append`].
+//! checksums, concurrently with readers. It writes the frames first, then the hash tables, then the wal-index header;
+//! see [`quire_vfs::format::append`].
 //!
-//! The caller holds the gate lock, which keeps all other users of the VFS from writing the WAL. A process
-//! that bypasses the VFS ignores that lock. So the applier remembers the header that the index should have.
-//! If it finds another one, it restores the right one, appends nothing, and the database is fenced
-//! ([`Wal::repair_index`]).
+//! The caller holds the gate lock, which keeps all other users of the VFS from writing the WAL. A process that bypasses
+//! the VFS ignores that lock, so the applier remembers the header that the wal-index should have. On a mismatch, it
+//! restores that header and appends nothing, and the database is fenced ([`Wal::repair_index`]).
 
 use crate::db::DbError;
 use quire_node_util::files::beside;
@@ -28,7 +27,7 @@ pub(crate) struct Wal {
     page_size: PageSize,
     batch: Vec<u8>,
     pace: Pace,
-    /// The header that was last published, if one was since the node was started.
+    /// The wal-index header that was last published; `None` if none has been since the WAL was opened.
     shown: Option<IndexHeader>,
     /// The file's header while it is hidden ([`Wal::hide`]).
     hidden: Option<[u8; HEADER_SIZE]>,
@@ -74,7 +73,7 @@ impl Wal {
         if path.metadata().is_ok_and(|metadata| metadata.len() >= MIN_BYTES) {
             std::fs::rename(&path, &old).map_err(DbError::io(&path, "moving it aside"))?;
         }
-        // Also removes one that an earlier process has left.
+        // Also removes an old WAL that an earlier process left behind.
         if old.exists() {
             let removing = move || {
                 if let Err(error) = std::fs::remove_file(&old) {
@@ -87,8 +86,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Empties the WAL and makes the index one of an empty WAL. No app may be attached, or readers
-    /// must be kept out.
+    /// Empties the WAL, and resets the wal-index to match. Either no app may be attached, or readers must be locked
+    /// out.
     pub(crate) fn reset(&mut self, holder: &Holder, db_size: u32) -> Result<(), DbError> {
         self.file.set_len(0).map_err(DbError::io(&self.path, "truncating it"))?;
         let region0 = holder.region(0)?;
@@ -110,7 +109,7 @@ impl Wal {
     pub(crate) fn unhide(&mut self) -> Result<bool, DbError> {
         let Some(header) = self.hidden else { return Ok(false) };
         fault::point("takeover.published");
-        // There is no frame yet, and the writer of the first one writes the header, too.
+        // An all-zero header means that no frame was written yet; the first frame's writer writes the header.
         if header != [0; HEADER_SIZE] {
             self.write_header(&header)?;
         }
@@ -133,8 +132,8 @@ impl Wal {
         self.shown = Some(header);
     }
 
-    /// Whether this header can come from apps of the gate or the applier. A writer may have restarted the
-    /// log, and ended without adding to it.
+    /// Whether this wal-index header can come from the applier or an app that uses the gate. A writer may have
+    /// restarted the WAL without appending to it.
     pub(crate) fn is_ours(&self, header: &IndexHeader) -> bool {
         self.shown.is_none_or(|shown| match header.max_frame.0 {
             0 => shown.max_frame.0 == 0 || header.salts != shown.salts,
@@ -144,7 +143,7 @@ impl Wal {
         })
     }
 
-    /// Whether the log ends with the transaction that an app was instructed to publish, whose last frame is `last`.
+    /// Whether the WAL ends with the transaction that an app was instructed to publish, whose last frame is `last`.
     /// Copies of that frame may follow, with which SQLite pads the sector unless the VFS reports powersafe overwrite.
     pub(crate) fn ends_with(&self, header: &IndexHeader, (salts, last): (Salts, FrameNo)) -> bool {
         let size = FRAME_HEADER_SIZE + self.page_size.bytes();
@@ -152,7 +151,7 @@ impl Wal {
         if header.salts != salts || copies as usize > MAX_SECTOR / size + 1 {
             return false;
         }
-        // All but the checksum.
+        // Reads a frame with its checksum zeroed, as copies differ only in their checksums.
         let frame = |number: u32| {
             let mut bytes = vec![0; size];
             let read =
@@ -166,9 +165,9 @@ impl Wal {
             })
     }
 
-    /// Repairs the index after a writer died: the header, if the writer stopped between its two copies, and the count
-    /// of backfilled frames, if it stopped within a restart of the log. `expected` is what an app may have published
-    /// since the last call. If another program has changed the index, restores it and fails.
+    /// Repairs the wal-index after a writer died: the header, if the writer stopped between its two copies, and the
+    /// count of backfilled frames, if it stopped while restarting the WAL. `expected` is what an app may have published
+    /// since the last call. If another program has changed the index, restores the index and fails.
     pub(crate) fn repair_index(
         &self,
         holder: &Holder,
@@ -196,8 +195,7 @@ impl Wal {
         Ok(wal_index::finish_restart(region0, header))
     }
 
-    /// Restarts the log if all of it is in the database file and no reader needs it (SQLite's
-    /// `walRestartLog`).
+    /// Restarts the WAL if all of it is in the database file and no reader needs it (SQLite's `walRestartLog`).
     fn restart(&self, holder: &Holder, header: IndexHeader) -> Result<IndexHeader, DbError> {
         let region0 = holder.region(0)?;
         if header.max_frame.0 == 0 || wal_index::backfilled(region0) != header.max_frame {
@@ -213,7 +211,7 @@ impl Wal {
         Ok(restarted)
     }
 
-    /// The checkpoint sequence for the header of a new log: one more than the last log's.
+    /// The checkpoint sequence for a new WAL header: one more than in the previous header.
     fn next_seq(&self, header: IndexHeader) -> u32 {
         let mut bytes = [0; HEADER_SIZE];
         if header.max_frame.0 > 0 || self.file.read_exact_at(&mut bytes, 0).is_err() {

@@ -18,20 +18,20 @@ use tracing::info;
 /// Bytes that are read at once.
 const READ_BUFFER_BYTES: usize = 1 << 20;
 
-/// The transactions in a WAL, up to the last one that is complete.
+/// The committed transactions in a WAL.
 pub(super) struct WalCommits {
     path: PathBuf,
     file: File,
     header: WalHeader,
-    /// The frame that ends the last one.
+    /// The commit frame of the last transaction.
     last: FrameNo,
-    /// Size of the database after it, in pages.
+    /// The database's size after the last transaction, in pages.
     pages: u32,
-    /// The hashes of each page that they write, oldest first.
+    /// For each written page, the hashes of its images, oldest first.
     written: BTreeMap<PageNo, Vec<u64>>,
 }
 
-/// Opens a WAL with its header. `None`: it has no frame that SQLite would read.
+/// Opens a WAL and decodes its header. Returns `None` if the WAL has no frame that SQLite would read.
 fn open(path: &Path, size: PageSize) -> Result<Option<(File, WalHeader, Checksum)>, DbError> {
     let io = |what| DbError::io(path, what);
     let file = match File::open(path) {
@@ -97,7 +97,7 @@ pub(super) fn index_ends_on_record(
 }
 
 impl WalCommits {
-    /// `None`: the WAL has no transaction.
+    /// Reads the WAL of a database. Returns `None` if it has no committed transaction.
     pub(super) fn of(database: &Path, size: PageSize) -> Result<Option<WalCommits>, DbError> {
         let path = wal_path(database);
         let io = |what| DbError::io(&path, what);
@@ -123,17 +123,17 @@ impl WalCommits {
         Ok((last.0 > 0).then_some(WalCommits { path: path.clone(), file, header, last, pages, written }))
     }
 
-    /// Whether the last transaction is this publication, or one before it.
+    /// Whether the WAL's last transaction ends at or before this publication.
     pub(super) fn ends_by(&self, publication: &Publication) -> bool {
         publication.salts == self.header.salts && publication.frame >= self.last
     }
 
-    /// Whether it is the WAL that had this publication, and reaches at least as far.
+    /// Whether this WAL contains the publication: it has the same salts, and reaches the publication's frame.
     pub(super) fn continues(&self, publication: &Publication) -> bool {
         publication.salts == self.header.salts && publication.frame <= self.last
     }
 
-    /// Whether it has a frame of this page, with this hash if one is given.
+    /// Whether the WAL has a committed frame of this page, with this hash if one is given.
     pub(super) fn has(&self, page: PageNo, hash: Option<u64>) -> bool {
         self.written.get(&page).is_some_and(|all| hash.is_none_or(|hash| all.contains(&hash)))
     }

@@ -1,5 +1,5 @@
-//! Inspects the files of a database that is being opened: whether they differ from what the node left, and what
-//! proves who changed them. Records the result in the side file before anything else touches them.
+//! Inspects the files of a database that is being opened: whether they differ from what the node left, and whether
+//! there is evidence of who changed them. Records the result in the side file before anything modifies the files.
 
 use super::OfflineChange;
 use super::frames::{WalCommits, ends_on_record, index_ends_on_record};
@@ -29,9 +29,9 @@ const STILL_MARKED: &str = "its file was found to differ from the log, and has n
 pub(crate) enum FileCondition {
     /// Unchanged, or without a relevant change.
     AsLeft,
-    /// Another program has changed it.
+    /// Another program has changed the file.
     Changed(OfflineChange),
-    /// It needs a repair.
+    /// The file needs a repair, for this reason.
     Corrupt(String),
     /// Undecided until the log has been replayed (`database/unproven.rs`).
     Unproven(FileHistory),
@@ -39,11 +39,11 @@ pub(crate) enum FileCondition {
 
 /// Who has written the commits that a live wal-index shows.
 enum WalOrigin {
-    /// This node, or the WAL is about to be dropped and nothing proves another writer.
+    /// This node wrote them, or the WAL is about to be dropped and there is no evidence of another writer.
     Node,
     /// Undecided until the log has been replayed.
     Unknown,
-    /// A process without the VFS. The text names the file in which its commits are kept.
+    /// A process without the VFS wrote them. The text describes the fault, and names any saved copy.
     Foreign(String),
 }
 
@@ -70,10 +70,10 @@ impl Inspection<'_> {
         let may_have_changed = |path: &Path| boot.is_none_or(|boot| boot.may_have_changed(path));
         let wal = WalCommits::of(path, size)?;
         let own = wal.as_ref().filter(|wal| publications.clone().any(|p| wal.ends_by(&p)));
-        // After a power cut, the WAL may have lost any unsynced part, and so may the records.
+        // After a power cut, both the WAL and the publication records may have lost any unsynced writes.
         let foreign = wal.as_ref().filter(|_| own.is_none() && may_have_changed(&wal_path(path)));
         let newest = publications.clone().map(|p| p.index).max().unwrap_or(0);
-        // Otherwise, pages that the log will write again may have any content.
+        // If a checkpoint was interrupted, pages that the log will rewrite may have any content.
         let is_settled = target == position.index;
         let history = self.history()?;
         let is_changed = matches!(stamp.mark, Some(FileMark::Changed { .. }))
@@ -103,11 +103,11 @@ impl Inspection<'_> {
         let (base, proposed) = match stamp.mark {
             _ if corrupt.is_some() || history == FileHistory::Unknown => (None, None),
             Some(FileMark::Changed { base, proposed }) => (base, proposed),
-            // The writer has bypassed SQLite, and with it the commits in the WAL.
+            // The writer bypassed SQLite, so it didn't see the commits in the WAL.
             _ if own.is_some() && newest > position.index => (None, None),
             _ => {
-                // A commit in the WAL counts if it was seen there, no power cut came since, and the writer has
-                // either checkpointed that WAL or appended to it.
+                // A commit in the WAL is part of the change's base if it was marked as seen, there has been no reboot
+                // since, and the writer has either checkpointed that WAL or appended to it.
                 let seen = publications.filter(|p| p.seen && boot.is_some_and(Boot::is_same));
                 let had = seen.filter(|p| is_changed || foreign.is_some_and(|wal| wal.continues(p)));
                 (had.map(|p| p.index).chain([position.index]).max(), None)
@@ -138,8 +138,8 @@ impl Inspection<'_> {
                 self.holder.truncate_and_sync(self.hashes.len(), size)?;
                 return self.conclude(None);
             }
-            // An incomplete checkpoint of the node's WAL: either another program's, or the node's own in a copied
-            // directory.
+            // The differences may come from an incomplete checkpoint of the node's WAL: either another program's, or
+            // the node's own in a copied directory.
             let is_copy = !is_settled && history == FileHistory::Unknown;
             let is_in = |wal: &WalCommits, page| wal.has(page, found.hashes.get(page).filter(|_| !is_copy));
             let is_complete = found.hashes.len() >= self.hashes.len() || is_copy;
@@ -154,7 +154,7 @@ impl Inspection<'_> {
         condition
     }
 
-    /// Checks files on which no change can be adopted: apps have them open, or their state comes from another node.
+    /// Checks files whose changes can't be adopted, because apps have them open or their state comes from another node.
     /// `index` is the header of the wal-index that other processes use, if there is one.
     pub(crate) fn verify(
         mut self,
@@ -167,7 +167,7 @@ impl Inspection<'_> {
         let is_index_in_doubt = match index.map(|index| self.wal_origin(records, index, plan)).transpose()? {
             None | Some(WalOrigin::Node) => false,
             Some(WalOrigin::Unknown) => true,
-            // The mark is needed, as a checkpoint may copy these commits into the file.
+            // Mark the file as corrupt, as a checkpoint may copy the foreign commits into it.
             Some(WalOrigin::Foreign(why)) => return self.conclude(Some(why)),
         };
         // The last entry that a program's checkpoint may have copied from the WAL.
@@ -180,7 +180,7 @@ impl Inspection<'_> {
         if is_unchanged {
             return if is_index_in_doubt { self.defer() } else { Ok(FileCondition::AsLeft) };
         }
-        // Only on proof of a write, as a target that the change feed hasn't read is a gap in the feed.
+        // Raise the target only on proof of a write, as a target beyond the change feed's position causes a feed gap.
         let is_written = self.history()? == FileHistory::Written
             && self.boot.is_none_or(|boot| boot.may_have_changed(path));
         let copied = if is_written { target.max(in_wal) } else { target };
@@ -233,14 +233,14 @@ impl Inspection<'_> {
             return Ok(if has_history { WalOrigin::Foreign(why) } else { WalOrigin::Unknown });
         }
         let WalPlan::Resume { published } = plan else { return Ok(WalOrigin::Node) };
-        // An index only proves what was seen in it: another commit may end at the same frame.
+        // Trust the wal-index only if the publication was marked as seen: another commit may end at the same frame.
         let newest = publications(records).rfind(|p| p.index == published && published > position.index);
         let is_unseen = newest.is_some_and(|p| !p.seen || p.salts != index.salts);
         Ok(if is_unseen { WalOrigin::Unknown } else { WalOrigin::Node })
     }
 
-    /// Sets the database aside as other processes see it, with the commits of one that doesn't use the VFS.
-    /// Returns the description of that.
+    /// Saves a copy of the database as other processes see it, including the commits of a process that bypasses the
+    /// VFS. Returns a message that describes the fault and the copy.
     fn keep_foreign_commits(&self, index: &IndexHeader) -> Result<String, DbError> {
         let (path, size, frames) = (self.holder.path(), self.hashes.page_size(), index.max_frame.0);
         let mut why =
@@ -282,12 +282,12 @@ impl Inspection<'_> {
     }
 }
 
-/// The publications that describe the WAL.
+/// The recorded publications that are not void.
 fn publications(records: &[Record]) -> impl DoubleEndedIterator<Item = Publication> + Clone {
     records.iter().map(|record| record.publication).filter(|publication| !publication.is_void())
 }
 
-/// The number of pages in the file, and the number that its header names, or else 0.
+/// Returns the number of pages in the file, and the page count in its header (0 if the header is invalid).
 fn count_pages(holder: &Holder, size: PageSize) -> Result<(u32, u32), DbError> {
     let mut head = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut head)?;
@@ -295,13 +295,13 @@ fn count_pages(holder: &Holder, size: PageSize) -> Result<(u32, u32), DbError> {
     Ok((present, DatabaseHeader::decode(&head).map_or(0, |header| header.pages)))
 }
 
-/// Sets the file aside as it is. `None`: it fails the integrity check.
+/// Saves a copy of the database file. Returns `None` if the integrity check finds the file corrupt.
 pub(crate) fn keep_file(holder: &Holder, size: PageSize) -> Result<Option<KeptFile>, DbError> {
     let tag = Stamp::of(holder.path(), &[])?.modified;
     Ok(kept::keep(holder, size, count_pages(holder, size)?.0, tag)?.as_deref().map(KeptFile::new))
 }
 
-/// Returns why the file can't be this database, if so. Another intact database is set aside.
+/// Describes why the file can't be this database, if that is so. If it is another intact database, saves a copy.
 fn check_identity(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
     let mut head = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut head)?;
@@ -321,7 +321,7 @@ fn check_identity(holder: &Holder, size: PageSize) -> Result<Option<String>, DbE
     }))
 }
 
-/// Returns how the file was truncated, if it has fewer pages than its header names.
+/// Describes the truncation, if the file has fewer pages than its header declares.
 fn check_length(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
     let (present, named) = count_pages(holder, size)?;
     let why = || format!("the file was truncated while the node was down: it has {present} of {named} pages");

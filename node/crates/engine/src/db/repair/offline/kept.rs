@@ -17,16 +17,16 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// What follows the database's name in the name of a copy.
+/// The separator between the database's name and the tag in a copy's file name.
 const INFIX: &str = ".db.found-";
-/// The ending of a copy that is incomplete or unchecked.
+/// The suffix of a copy that is incomplete or unchecked.
 const PART: &str = "-part";
 
 /// A copy that was set aside, in `/status`.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct KeptFile {
     pub(crate) path: String,
-    /// The command that makes it the database, on all nodes.
+    /// The command that replaces the database with this copy on all nodes.
     pub(crate) adopt: String,
 }
 
@@ -46,7 +46,7 @@ impl fmt::Display for KeptFile {
     }
 }
 
-/// The database that a file is a copy of. SQLite's files beside a copy don't count.
+/// The name of the database that a file is a copy of. Partial copies and SQLite's auxiliary files don't count.
 fn database_of(file: &str) -> Option<&str> {
     let (database, tag) = file.rsplit_once(INFIX)?;
     let is_copy =
@@ -66,8 +66,8 @@ pub(crate) fn list(directory: &Path) -> BTreeMap<String, Vec<KeptFile>> {
     all
 }
 
-/// Keeps the first `pages` of the database file, without the WAL, as `NAME.db.found-TAG`, unless that exists.
-/// `None`: they are corrupt.
+/// Copies the first `pages` pages of the database file, without the WAL, to `NAME.db.found-TAG`, unless that file
+/// exists. Returns its path, or `None` if the pages are corrupt.
 pub(crate) fn keep(
     holder: &Holder,
     size: PageSize,
@@ -77,7 +77,7 @@ pub(crate) fn keep(
     keep_copy(holder, tag, |part| copy(holder, size, pages, None, part))
 }
 
-/// The same for the database file with the transactions of its WAL.
+/// As [`keep`], but includes the transactions of the WAL.
 pub(super) fn keep_with_wal(
     holder: &Holder,
     size: PageSize,
@@ -106,13 +106,13 @@ pub(crate) fn is_intact(holder: &Holder, size: PageSize, pages: u32) -> Result<b
         == Integrity::Intact)
 }
 
-/// What SQLite finds in a file.
+/// The result of SQLite's integrity check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Integrity {
     Intact,
-    /// Rows violate constraints or differ from an index, or the file can't be checked. It may be its owner's work.
+    /// Rows violate constraints or differ from an index, or the file can't be checked. The changes may be deliberate.
     Doubtful,
-    /// Its structure is broken.
+    /// The file's structure is broken.
     Corrupt,
 }
 
@@ -178,7 +178,7 @@ fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
             Ok(verdict) if verdict.starts_with("*** in database") => Ok(Some(Integrity::Corrupt)),
             Ok(_) => Ok(Some(Integrity::Doubtful)),
             Err(error) if is_corruption(&error) => Ok(Some(Integrity::Corrupt)),
-            // SQLITE_ERROR: it has collations, functions or modules that this program doesn't have.
+            // SQLITE_ERROR: the schema uses collations, functions or modules that this program doesn't have.
             Err(error) if error.sqlite_error_code().is_none_or(|code| code == ErrorCode::Unknown) => Ok(None),
             Err(error) => Err(crate::db::sql::error(path, "checking its integrity")(error)),
         }
@@ -201,7 +201,7 @@ fn integrity_check(path: &Path) -> Result<Integrity, DbError> {
 /// tables, which is meaningless with stub collations.
 fn quick_check_without_key_order(connection: &Connection) -> rusqlite::Result<String> {
     const KEY_ORDER: &str = "row not in PRIMARY KEY order";
-    // With a limit first: SQLite collects all faults of b-trees in memory.
+    // Try a limit of one finding first, as SQLite collects all b-tree errors in memory.
     let first: String = connection.query_row("PRAGMA quick_check(1)", [], |row| row.get(0))?;
     if !first.starts_with(KEY_ORDER) {
         return Ok(first);
@@ -251,7 +251,7 @@ mod tests {
         assert_eq!(integrity_check(&database(dir.path(), not_null)).unwrap(), Integrity::Doubtful);
     }
 
-    /// Regression: the repair overwrote such a migration, and kept no copy.
+    /// Regression: the repair overwrote a migration that violated a constraint, and kept no copy.
     #[test]
     fn a_file_that_only_violates_a_constraint_is_not_corrupt() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,7 +1,7 @@
 //! Offline changes: what other programs do to a database file while the node doesn't have it open.
 //!
 //! The node copies a foreign WAL into the file, as SQLite would, hashes the pages, and compares them with the state
-//! after each entry that it applies. If they match once, a program has only checkpointed the node's WAL. Otherwise:
+//! after each entry that it applies. If any state matches, a program has only checkpointed the node's WAL. Otherwise:
 //!
 //! | the file | the node |
 //! |---|---|
@@ -9,9 +9,9 @@
 //! | was written on top of the database's last entry, by the node's records, and is intact | commits the difference (`crate::gate::takeover`) |
 //! | anything else | sets it aside (`kept.rs`) if it is intact, and repairs it |
 //!
-//! Until then the database can't be read, and no checkpoint changes its file. The evidence is recorded before the
-//! node touches the files ([`FileMark::Changed`]), so a restart reaches the same decision. A file without any
-//! evidence is verified after the replay (`unproven`).
+//! Until the change is resolved, the database can't be read, and no checkpoint changes its file. The evidence is
+//! recorded before the node modifies the files ([`FileMark::Changed`]), so a restart reaches the same decision. A file
+//! without any evidence is verified after the replay (`unproven`).
 
 mod frames;
 pub(crate) mod inspection;
@@ -47,7 +47,7 @@ impl OfflineChange {
     /// Compares the file with the state after the applied entry `index`, whose hashes are `log`.
     pub(crate) fn follow(&mut self, index: u64, log: &PageHashes) {
         if let Some(proposed) = self.proposed {
-            // The file has been in the proposed state, so a match with an earlier one is a change that undoes it.
+            // The file was once in the proposed state, so matching an earlier state means a further change undid it.
             if Some(index) <= self.base || log.checksum() != proposed {
                 return;
             }
@@ -56,20 +56,20 @@ impl OfflineChange {
         self.is_known |= (self.hashes.checksum(), self.hashes.len()) == (log.checksum(), log.len());
     }
 
-    /// Whether the log had this state.
+    /// Whether the changed file equals the state after some log entry.
     pub(crate) fn is_known(&self) -> bool {
         self.is_known
     }
 }
 
-/// The decision about a change.
+/// How to resolve an offline change.
 #[derive(Debug)]
 pub(crate) enum FileChange {
-    /// Nothing has to be done, as the log had this state.
+    /// Nothing has to be done, as the file equals the state after a log entry.
     Known,
-    /// Why it must not be adopted.
+    /// The change must not be adopted, for this reason.
     Doubtful(&'static str),
-    /// These pages turn the database into the changed one, which has this many pages.
+    /// The pages to commit to adopt the change, and the changed database's size in pages.
     Pages(Vec<PageNo>, u32),
 }
 
@@ -79,7 +79,7 @@ impl OfflineChange {
         let (pages, lock) = (self.hashes.len(), log.page_size().lock_page());
         let differing = self.differing(log);
         let mut differing: Vec<_> = differing.filter(|page| page.0 <= pages && *page != lock).collect();
-        // Page contents never prove that the file had a commit, but they can show that its WAL was removed.
+        // Page contents can't prove that the file had a commit, but stale pages suggest that its WAL was removed.
         let is_stale = |page: &PageNo| self.hashes.get(*page) == self.checkpointed.get(*page);
         match self.base {
             None => {
