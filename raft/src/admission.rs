@@ -1,10 +1,10 @@
 //! Decides whether this node takes part in Raft yet.
 //!
-//! A voter whose disk was lost must not vote or accept entries under its old id again. Its promises are gone, and with
-//! an empty log it would complete majorities that lack entries which it once had. The node can't detect this by itself.
-//! So a node with an empty log serves requests, but ignores Raft messages, until its caller knows that its id is new
-//! and calls [`crate::Raft::admit`]. The file `DIR/raft/log/admitted` records that, and is lost together with the log.
-//! A node with a vote, an entry or applied state needs no such file.
+//! A voter whose disk was lost must not vote or accept entries under its old id again. It has forgotten its votes and
+//! acknowledgements, and with an empty log it could help elect a leader that lacks committed entries. The node can't
+//! detect this by itself. So a node with an empty log serves requests, but ignores Raft messages, until its caller
+//! knows that its id is new and calls [`crate::Raft::admit`]. The file `DIR/raft/log/admitted` records the admission,
+//! and is lost together with the log. A node with a vote, an entry or applied state needs no such file.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -28,16 +28,16 @@ impl Admission {
         let path = config.dir.join("log").join("admitted");
         let has_history =
             log.term() > 0 || log.last().is_some() || log.purged().is_some() || applied.position.is_some();
-        let known = !config.await_admission || has_history;
-        let stored = path.try_exists().map_err(|source| LogError::Io { path: path.clone(), source })?;
-        Ok(Admission { path, admitted: AtomicBool::new(known || stored) })
+        let needs_no_marker = !config.await_admission || has_history;
+        let has_marker = path.try_exists().map_err(|source| LogError::Io { path: path.clone(), source })?;
+        Ok(Admission { path, admitted: AtomicBool::new(needs_no_marker || has_marker) })
     }
 
     pub(crate) fn is_admitted(&self) -> bool {
         self.admitted.load(Ordering::Acquire)
     }
 
-    /// Admits the node, durably. Blocks.
+    /// Durably admits the node. Blocks on the disk.
     pub(crate) fn admit(&self) -> Result<(), LogError> {
         let write = || {
             let mut file = std::fs::File::create(&self.path)?;

@@ -15,7 +15,7 @@ pub struct RaftConfig {
     pub dir: PathBuf,
     /// Local UDP address to bind; port 0 picks a free one (see [`crate::Raft::local_addr`]).
     pub listen: SocketAddr,
-    /// The addresses under which others reach this node.
+    /// The addresses at which other nodes reach this node.
     pub advertise: Peer,
     /// The cluster key.
     pub key: ClusterKey,
@@ -31,7 +31,7 @@ pub struct RaftConfig {
     pub segment_bytes: u64,
     /// With an empty log, ignore Raft messages until [`crate::Raft::admit`] is called. Default false.
     pub await_admission: bool,
-    /// The newest protocol version to speak, so that a test can emulate an older node. Default: all.
+    /// The newest protocol version to speak, so that a test can emulate an older node. Default: no limit.
     pub protocol: u8,
     /// Bounds on memory and time.
     pub limits: Limits,
@@ -54,7 +54,8 @@ pub struct Limits {
     pub append_window_bytes: usize,
     /// Bytes of entries in one append frame, unless a single entry is larger. Default 4 MiB.
     pub append_frame_bytes: usize,
-    /// Bytes of log that a leader keeps after a snapshot that a member is still receiving. Default 1 GiB.
+    /// While a member receives a snapshot, the leader retains up to this many bytes of the entries that follow it.
+    /// Default 1 GiB.
     pub after_snapshot_bytes: u64,
     /// How long a proposal waits for capacity in `inflight_bytes`, and then for its commit. Default 30 s.
     pub propose_timeout: Duration,
@@ -103,35 +104,38 @@ impl RaftConfig {
     }
 
     pub(crate) fn validate(&self) -> Result<(), StartError> {
-        let bad = |what: String| Err(StartError::Config(what));
+        let invalid = |what: String| Err(StartError::Config(what));
         if self.node_id == 0 {
-            return bad("the node id must not be 0".into());
+            return invalid("the node id must not be 0".into());
         }
         if self.heartbeat < Duration::from_millis(10) {
-            return bad(format!("heartbeat {:?} is below 10 ms", self.heartbeat));
+            return invalid(format!("heartbeat {:?} is below 10 ms", self.heartbeat));
         }
         if self.election_min < self.heartbeat * 3 || self.election_max <= self.election_min {
-            return bad(format!(
+            return invalid(format!(
                 "election timeout {:?}..{:?} must start at three heartbeats ({:?} each) or more and not be empty",
                 self.election_min, self.election_max, self.heartbeat
             ));
         }
         if !(64 << 10..=1 << 30).contains(&self.segment_bytes) {
-            return bad(format!("segment size {} is not between 64 KiB and 1 GiB", self.segment_bytes));
+            return invalid(format!("segment size {} is not between 64 KiB and 1 GiB", self.segment_bytes));
         }
         let l = &self.limits;
         if !(1..=512 << 20).contains(&l.command_bytes) || !(1..=512 << 20).contains(&l.request_bytes) {
-            return bad("command and request limits must be between 1 byte and 512 MiB".into());
+            return invalid("command and request limits must be between 1 byte and 512 MiB".into());
         }
         if l.inflight_bytes < l.command_bytes || l.requests_inflight_bytes < l.request_bytes {
-            return bad("a limit on all bytes in flight is below the limit on one command or request".into());
+            return invalid(
+                "the limit on bytes in flight must be at least the size limit of one command or request"
+                    .into(),
+            );
         }
         if l.inflight_bytes > u32::MAX as usize || l.requests_inflight_bytes > u32::MAX as usize {
-            return bad("limits on bytes in flight must be below 4 GiB".into());
+            return invalid("limits on bytes in flight must be below 4 GiB".into());
         }
         if !(4096..=64 << 20).contains(&l.append_frame_bytes) || l.append_window_bytes < l.append_frame_bytes
         {
-            return bad("append frames must be 4 KiB to 64 MiB and fit the append window".into());
+            return invalid("append frames must be 4 KiB to 64 MiB and fit the append window".into());
         }
         Ok(())
     }

@@ -1,21 +1,22 @@
 //! Decides whether this node has a live leader, when it campaigns, and which candidates it considers.
 //!
 //! openraft has its own election timer, but with timeouts sized for the longest supported round trip (`timing.rs`).
-//! This task reacts faster:
+//! The timer in this module reacts faster:
 //!
 //! - **The leader** sends a heartbeat at each interval.
-//! - **A leader is considered down** after [`Timing::liveness_timeout`] of silence. This is detected sooner if it
-//!   requests votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port is probed
-//!   only when heartbeats are late.
-//! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses it. So a false alarm
-//!   costs only a message, and a leader that reaches a majority stays in place.
+//! - **A leader is considered down** after [`Timing::liveness_timeout`] of silence. The failure is detected sooner if
+//!   the leader requests votes, which means that it has restarted, or if its port is closed (`net/probe.rs`). The port
+//!   is probed only when heartbeats are late.
+//! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses the pre-vote. So a
+//!   false alarm costs only a message, and a leader that reaches a majority keeps its leadership.
 //! - **Slots**: voters campaign one after the other, in id order, each with enough time to win, so that they don't
 //!   split the vote. They back off after each attempt. A term without a leader means that some candidate won a
-//!   pre-vote: it gets a full round of slots. A voter whose log is shorter than this node's, such as a spare member
-//!   (`majority.rs`), can't get this node's vote, so this node doesn't wait for its slot to end.
+//!   pre-vote, so that candidate gets a full round of slots. A voter whose log is shorter than this node's, such as a
+//!   spare member (`majority.rs`), can't get this node's vote, so this node doesn't wait for its slot to end.
 //!
-//! openraft refuses to campaign or vote during the lease that the leader's last message granted. That lease only serves
-//! stability: no read or write relies on it. A node whose leader is down ends it early ([`Elections::end_lease`]).
+//! openraft refuses to campaign or vote during the lease that the leader's last message granted. That lease only
+//! prevents needless elections: no read or write relies on it. A node whose leader is down ends the lease early
+//! ([`Elections::end_lease`]).
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,12 +70,12 @@ struct LeaderContact {
     from: Option<SocketAddr>,
     /// The term whose leader is known to be down.
     dead_term: Option<u64>,
-    /// Slots that candidates with a shorter log have used up since then.
+    /// Election slots that candidates with a shorter log have used up since the leader's last message.
     forfeited_slots: u32,
     /// When this node last led with a quorum; initially, when it started.
     last_led: Instant,
-    /// The last tick, and since when ticks have run without a stall. Silence during a stall says nothing about the
-    /// leader.
+    /// When the timer last ticked; `awake_since` is when the last stall ended. Silence during a stall doesn't show that
+    /// the leader is down.
     last_tick: Instant,
     awake_since: Instant,
 }
@@ -174,8 +175,8 @@ impl Elections {
             && contact.at.elapsed() < self.timing.liveness_timeout()
     }
 
-    /// Whether to pass a candidate's vote request to the core. False if this node has a live leader. Otherwise ends
-    /// that leader's lease first.
+    /// Whether to pass a candidate's vote request to the core. Returns false if this node follows a live leader. If the
+    /// leader is down, ends its lease so that the core can grant the vote.
     pub(crate) async fn admit_candidate(&self, candidate: NodeId) -> bool {
         let term = {
             let status = self.status.borrow();
@@ -183,7 +184,7 @@ impl Elections {
                 return true;
             }
             if status.leader == Some(candidate) {
-                // A leader never requests votes, so this one has restarted.
+                // A leader never requests votes, so this candidate is the leader after a restart.
                 self.contact().dead_term = Some(status.term);
             }
             if self.has_live_leader(&status) {
@@ -287,9 +288,9 @@ impl Elections {
             let contact = self.contact();
             (contact.at.elapsed(), contact.from)
         };
-        let late = 2 * (self.timing.heartbeat + self.timing.round_trip());
-        if silence < late {
-            return late - silence;
+        let late_threshold = 2 * (self.timing.heartbeat + self.timing.round_trip());
+        if silence < late_threshold {
+            return late_threshold - silence;
         }
         // No message has arrived since this node started, so the leader's address is unknown.
         let Some(from) = from else { return PROBE_INTERVAL };
@@ -297,12 +298,12 @@ impl Elections {
             return PROBE_INTERVAL;
         }
         let mut contact = self.contact();
-        // Unless a message has arrived during the probe.
-        if contact.at.elapsed() >= late {
+        // Ignore the probe's result if a message has arrived meanwhile.
+        if contact.at.elapsed() >= late_threshold {
             contact.dead_term = Some(status.term);
             drop(contact);
             tracing::info!(leader = status.leader, %from, "the leader's process has ended: its port refuses packets");
-            // Requests to it fail now, instead of when the connection times out.
+            // Make requests to the leader fail now, instead of when the connection times out.
             status.leader.into_iter().for_each(|leader| self.links.disconnect(leader));
         }
         Duration::ZERO
@@ -312,7 +313,7 @@ impl Elections {
 /// When this node campaigns next.
 #[derive(Debug, Default)]
 struct Schedule {
-    /// The term for which the time was computed, and the time.
+    /// The term that the schedule applies to, and the time of the next campaign.
     due: Option<(u64, Instant)>,
     attempts: u32,
 }
@@ -323,10 +324,11 @@ impl Schedule {
         let rank = rank(status);
         let due = match self.due {
             Some((term, due)) if term == status.term => due,
-            // No leader in this term: there is a candidate, either this node or the one that it voted for.
+            // A term without a leader has a candidate: this node, or the node that it voted for. Give the candidate a
+            // full round of slots.
             before if status.leader.is_none() => {
-                let elected = now + slot * (round(status) + rank);
-                before.map_or(elected, |(_, due)| due.max(elected))
+                let after_round = now + slot * (slots_per_round(status) + rank);
+                before.map_or(after_round, |(_, due)| due.max(after_round))
             }
             _ => now + grace + slot * rank + jitter(slot / 4),
         };
@@ -334,14 +336,15 @@ impl Schedule {
         due.saturating_duration_since(now)
     }
 
-    /// How many earlier slots this node skips in the first round, given that `lost` voters have forfeited theirs.
-    fn skipped(&self, status: &RaftStatus, lost: u32) -> u32 {
-        if self.attempts == 0 && status.leader.is_some() { lost.min(rank(status)) } else { 0 }
+    /// How many earlier slots this node skips in the first round, given that `forfeited` voters can't use their slots.
+    fn skipped(&self, status: &RaftStatus, forfeited: u32) -> u32 {
+        if self.attempts == 0 && status.leader.is_some() { forfeited.min(rank(status)) } else { 0 }
     }
 
     /// Records a campaign, and returns the backoff until the next one.
     fn record_campaign(&mut self, now: Instant, status: &RaftStatus, slot: Duration) -> Duration {
-        let delay = slot * round(status) * 2u32.pow(self.attempts.min(MAX_BACKOFF_EXPONENT)) + jitter(slot);
+        let delay =
+            slot * slots_per_round(status) * 2u32.pow(self.attempts.min(MAX_BACKOFF_EXPONENT)) + jitter(slot);
         self.attempts += 1;
         self.due = Some((status.term, now + delay));
         delay
@@ -349,7 +352,7 @@ impl Schedule {
 }
 
 /// The number of slots in a round: one per voter.
-fn round(status: &RaftStatus) -> u32 {
+fn slots_per_round(status: &RaftStatus) -> u32 {
     status.voters.len().min(8) as u32
 }
 
@@ -398,7 +401,7 @@ mod tests {
         let first =
             |node, leader| Schedule::default().due(now, &status(node, leader, 7), Duration::ZERO, SLOT);
         let schedule = [1, 3, 4, 5].map(|node| first(node, Some(2)));
-        assert!(schedule[0] <= SLOT / 4, "the first waits for nobody: {schedule:?}");
+        assert!(schedule[0] <= SLOT / 4, "the first voter campaigns at once: {schedule:?}");
         assert!(schedule.windows(2).all(|two| two[1] > two[0] + SLOT / 2), "{schedule:?}");
     }
 

@@ -80,7 +80,7 @@ impl Reader {
         }
     }
 
-    /// A count that must not exceed `max`.
+    /// Reads a count. Fails if it exceeds `max`.
     pub(crate) fn count(&mut self, max: u32) -> Result<u32, Malformed> {
         let n = self.u32()?;
         if n > max { Err(Malformed(self.what)) } else { Ok(n) }
@@ -105,7 +105,7 @@ impl Reader {
         std::str::from_utf8(&raw).map(str::to_owned).map_err(|_| Malformed(self.what))
     }
 
-    /// The rest of the bytes.
+    /// Returns the unread bytes.
     pub(crate) fn rest(self) -> Bytes {
         self.buf
     }
@@ -135,7 +135,7 @@ pub(crate) fn put_vote(out: &mut impl BufMut, v: &Vote) {
     out.put_u8(u8::from(v.is_committed()));
 }
 
-/// Lengths fit, as addresses and member counts are limited where members are added.
+/// Writes a length-prefixed string. The length fits in a u16, as addresses are checked when a member is added.
 fn put_string(out: &mut Vec<u8>, s: &str) {
     let s = &s.as_bytes()[..s.len().min(u16::MAX as usize)];
     out.put_u16_le(s.len() as u16);

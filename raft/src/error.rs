@@ -10,9 +10,9 @@ use crate::{LogPosition, NodeId, Peer};
 pub struct KeyError {
     /// The file.
     pub path: PathBuf,
-    /// The fault.
+    /// What is wrong with the file.
     pub reason: String,
-    /// The remedy.
+    /// What the operator should do.
     pub remedy: String,
 }
 
@@ -23,7 +23,7 @@ pub enum RotationError {
     #[error("a later rotation has superseded this one")]
     Superseded,
     /// The key has no capacity for another secret.
-    #[error("too many rotations were interrupted")]
+    #[error("the key holds too many secrets from interrupted rotations")]
     TooManySecrets,
 }
 
@@ -43,11 +43,11 @@ pub enum LogError {
         path: PathBuf,
         /// The offset in the file.
         offset: u64,
-        /// What differs.
+        /// What doesn't match.
         reason: String,
     },
-    /// Bytes that were durable are corrupt or missing. This node must not start on them, nor on an older copy of the
-    /// file, which lacks entries or votes that the node has acknowledged.
+    /// Bytes that were durable are corrupt or missing. This node must not start with this file, nor with an older copy
+    /// of the file, which lacks entries or votes that the node has acknowledged.
     #[error("{path} at offset {offset}: corrupt: {reason}; this node must not start on it, nor on an older copy: remove the member and join again under a new node id, with an empty data directory", path = path.display())]
     Corrupt {
         /// The file.
@@ -87,10 +87,10 @@ pub enum StartError {
     /// The network endpoint can't be set up.
     #[error("network: {0}")]
     Network(String),
-    /// The state machine failed, or what it holds contradicts the log.
+    /// The state machine failed, or its state contradicts the log.
     #[error("state machine: {0}")]
     StateMachine(String),
-    /// The node has committed entries that its cluster lacks. The text names them, and the remedy.
+    /// The node has committed entries that its cluster lacks. The text names the entries and the remedy.
     #[error("this node must not start: {0}")]
     Diverged(String),
     /// The Raft core refused to start.
@@ -114,11 +114,11 @@ pub enum RaftError {
     #[error("refused: {0}")]
     Refused(String),
     /// The member is too far behind.
-    #[error("node {node} has {matched:?} of {last} entries")]
+    #[error("node {node} has not caught up: it has replicated up to {matched:?}, and the log ends at {last}")]
     NotCaughtUp {
         /// The member.
         node: NodeId,
-        /// The highest index known to be replicated to it.
+        /// The highest index known to be replicated to the member.
         matched: Option<u64>,
         /// The leader's last index.
         last: u64,
@@ -143,9 +143,9 @@ pub enum ProposeError {
     /// Not appended: the command is longer than the limit.
     #[error("command of {size} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Its length.
+        /// The actual size in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size in bytes.
         limit: usize,
     },
     /// Not appended: timed out waiting for the bytes in flight to drop below the limit.
@@ -173,25 +173,25 @@ pub enum RequestError {
     /// Not sent: the body is longer than the limit.
     #[error("request of {size} bytes exceeds the limit of {limit}")]
     TooLarge {
-        /// Its length.
+        /// The actual size in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size in bytes.
         limit: usize,
     },
     /// Not sent: there is no such member, or no connection to it.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// Not sent: the handshake failed on a certificate, so the node has a different cluster key. Only for requests by
-    /// address; a member with a different key is [`RequestError::Unreachable`].
+    /// Not sent: the handshake failed on a certificate, so the node has a different cluster key. Returned only for
+    /// requests by address; a member with a different key yields [`RequestError::Unreachable`].
     #[error("handshake failed: {0}")]
     KeyMismatch(String),
     /// Not sent: the node speaks an older protocol version, which lacks this request.
     #[error("it runs an earlier version of Quire, which can't do this; upgrade it")]
     Older,
-    /// Sent, at least in part, and the connection was lost: it may or may not have been handled.
+    /// Sent, at least in part, and the connection was lost: the request may or may not have been handled.
     #[error("connection lost: {0}")]
     Lost(String),
-    /// The deadline passed: it may or may not have been handled.
+    /// The deadline passed: the request may or may not have been handled.
     #[error("timed out after {0:?}")]
     TimedOut(std::time::Duration),
 }

@@ -1,4 +1,4 @@
-//! Files and frames against golden files: see `tests/golden/golden.rs`.
+//! Compares encoded files and frames with golden files: see `tests/golden/golden.rs`.
 
 #[path = "../../tests/golden/golden.rs"]
 mod files;
@@ -60,9 +60,9 @@ fn golden_segment() {
         record::put(&mut bytes, header.seed, &head, payload);
     }
     // Skip the zero padding between the header and the records.
-    let kept = golden("segment-1", &[&bytes[..128], &bytes[4096..]].concat());
-    assert_eq!(SegmentHeader::decode(&kept, Some(&OWNER)), Ok(header.clone()));
-    let mut rest = &kept[128..];
+    let golden_bytes = golden("segment-1", &[&bytes[..128], &bytes[4096..]].concat());
+    assert_eq!(SegmentHeader::decode(&golden_bytes, Some(&OWNER)), Ok(header.clone()));
+    let mut rest = &golden_bytes[128..];
     for (n, (kind, payload)) in records.iter().enumerate() {
         let (head, found) = record::read(rest, header.seed).unwrap();
         assert_eq!((head.kind, head.position.index, found), (*kind, 9 + n as u64, *payload));
@@ -70,7 +70,7 @@ fn golden_segment() {
     }
     assert!(rest.is_empty());
 
-    let mut newer = kept.clone();
+    let mut newer = golden_bytes.clone();
     newer[8] = 2;
     let fault = SegmentHeader::decode(&newer, Some(&OWNER)).unwrap_err();
     assert!(fault.foreign && fault.reason.contains("segment has version 2"), "{}", fault.reason);
@@ -85,8 +85,8 @@ fn golden_vote() {
         ("vote-1-leader", Some(Vote::new_committed(4, 2))),
     ] {
         let slot = vote::Slot { sequence: 6, vote };
-        let kept = golden(name, &vote::encode(&OWNER, &slot));
-        assert_eq!(vote::decode(&kept, Some(&OWNER)), Ok(slot));
+        let golden_bytes = golden(name, &vote::encode(&OWNER, &slot));
+        assert_eq!(vote::decode(&golden_bytes, Some(&OWNER)), Ok(slot));
     }
 }
 
@@ -120,9 +120,9 @@ fn golden_vote_of_a_newer_version() {
 
 #[test]
 fn golden_membership_and_key() {
-    let kept = golden("membership-1", &encode::membership(Some(AT), &membership()));
+    let golden_bytes = golden("membership-1", &encode::membership(Some(AT), &membership()));
     let stored = StoredMembership::new(Some(log_id(AT)), membership());
-    assert_eq!(encode::read_membership(kept.into()).unwrap(), stored);
+    assert_eq!(encode::read_membership(golden_bytes.into()).unwrap(), stored);
     // All nodes, of any version, must derive the same values from a key.
     let key = ClusterKey::from_bytes([0x5a; 32]);
     golden("cluster-key-1", &[&key.cluster_id()[..], &key.ca_seed(), &key.reset_key(2)].concat());
@@ -145,7 +145,7 @@ fn split(bytes: &[u8]) -> Vec<Bytes> {
 #[test]
 fn golden_frames() {
     let names: [&[u8]; 4] = [b"quire-raft/4", b"quire-raft/3", b"quire-raft/2", b"quire-raft/1"];
-    assert_eq!(crate::net::tls::ALPN, names, "frames of another form need another name");
+    assert_eq!(crate::net::tls::ALPN, names, "a new frame format needs a new ALPN name");
     let hellos: Vec<u8> =
         [StreamKind::Call, StreamKind::Append, StreamKind::Request, StreamKind::Bulk, StreamKind::Snapshot]
             .into_iter()
@@ -178,12 +178,12 @@ fn golden_frames() {
         Call::PreVote(request),
         Call::Transfer(TransferLeaderRequest::new(vote, 3, Some(log_id(AT)))),
     ];
-    let kept = golden("raft-1-calls", &framed(calls.iter().map(|call| codec::call(call).concat())));
-    for (frame, call) in split(&kept).into_iter().zip(&calls) {
+    let golden_bytes = golden("raft-1-calls", &framed(calls.iter().map(|call| codec::call(call).concat())));
+    for (frame, call) in split(&golden_bytes).into_iter().zip(&calls) {
         assert_eq!(format!("{:?}", codec::read_call(frame).unwrap()), format!("{call:?}"));
     }
-    let kept = golden("raft-1-append", &codec::append(&append(entries)).concat());
-    let read = codec::read_append(kept.into()).unwrap();
+    let golden_bytes = golden("raft-1-append", &codec::append(&append(entries)).concat());
+    let read = codec::read_append(golden_bytes.into()).unwrap();
     assert_eq!((read.vote, read.entries.len(), read.prev_log_id), (vote, 3, Some(log_id(at(8)))));
 
     let responses = [
@@ -193,15 +193,17 @@ fn golden_frames() {
         codec::append_result(Some(&Err(StreamAppendError::HigherVote(vote)))),
         codec::append_result(None),
     ];
-    let kept = golden("raft-1-append-results", &framed(responses.iter().map(|response| response.to_vec())));
-    for (frame, response) in split(&kept).into_iter().zip(&responses) {
+    let golden_bytes =
+        golden("raft-1-append-results", &framed(responses.iter().map(|response| response.to_vec())));
+    for (frame, response) in split(&golden_bytes).into_iter().zip(&responses) {
         assert_eq!(codec::append_result(codec::read_append_result(frame).unwrap().as_ref()), response);
     }
     let responses =
         [codec::vote_response(&VoteResponse::new(vote, Some(log_id(AT)), true)), codec::stopped_response()];
-    let kept = golden("raft-1-vote-answers", &framed(responses.iter().map(|response| response.to_vec())));
+    let golden_bytes =
+        golden("raft-1-vote-answers", &framed(responses.iter().map(|response| response.to_vec())));
     let read: Vec<_> =
-        split(&kept).into_iter().map(|frame| codec::read_vote_response(frame).unwrap()).collect();
+        split(&golden_bytes).into_iter().map(|frame| codec::read_vote_response(frame).unwrap()).collect();
     assert!(read[0].as_ref().is_some_and(|response| response.vote_granted && response.vote == vote));
     assert!(read[1].is_none());
     let responses = [
@@ -215,8 +217,9 @@ fn golden_frames() {
             actual: None,
         })),
     ];
-    let kept = golden("raft-1-transfer-answers", &framed(responses.iter().map(|response| response.to_vec())));
-    for (frame, response) in split(&kept).into_iter().zip(&responses) {
+    let golden_bytes =
+        golden("raft-1-transfer-answers", &framed(responses.iter().map(|response| response.to_vec())));
+    for (frame, response) in split(&golden_bytes).into_iter().zip(&responses) {
         assert_eq!(
             codec::transfer_response(&codec::read_transfer_response(frame).unwrap().unwrap()),
             response
@@ -228,14 +231,14 @@ fn golden_frames() {
         last_membership: StoredMembership::new(Some(log_id(at(5))), membership()),
     };
     let snapshot = Snapshot { meta: meta.clone(), snapshot: Bytes::from_static(b"what the machine says") };
-    let kept = golden("raft-1-snapshot-offer", &codec::offer(&vote, &snapshot).concat());
-    let (found, read) = codec::read_offer(kept.into()).unwrap();
+    let golden_bytes = golden("raft-1-snapshot-offer", &codec::offer(&vote, &snapshot).concat());
+    let (found, read) = codec::read_offer(golden_bytes.into()).unwrap();
     assert_eq!((found, read.meta, read.snapshot), (vote, meta, snapshot.snapshot));
     let responses =
         [SnapshotReply::InProgress, SnapshotReply::Installed(vote), SnapshotReply::Failed("no room".into())];
     let encoded = responses.iter().map(|response| codec::snapshot_reply(response).to_vec());
-    let kept = golden("raft-1-snapshot-answers", &framed(encoded));
-    for (frame, response) in split(&kept).into_iter().zip(responses) {
+    let golden_bytes = golden("raft-1-snapshot-answers", &framed(encoded));
+    for (frame, response) in split(&golden_bytes).into_iter().zip(responses) {
         assert_eq!(codec::read_snapshot_reply(frame).unwrap(), response);
     }
 }
@@ -247,18 +250,18 @@ fn golden_recoveries() {
         abandoned_ids: abandoned_ids.iter().copied().collect(),
     };
     let lines = vec![line(41, &[1, 3]), line(97, &[4])];
-    let kept = golden("recovered-1", recovered::encode(&lines).as_bytes());
-    assert_eq!(recovered::decode(&kept).unwrap(), lines);
+    let golden_bytes = golden("recovered-1", recovered::encode(&lines).as_bytes());
+    assert_eq!(recovered::decode(&golden_bytes).unwrap(), lines);
 }
 
 #[test]
 fn golden_history() {
     let at = |term, index| LogPosition { term, index, ..AT };
     let record = Record { boundaries: vec![at(1, 1), at(1, 8), AT], acknowledged: Some(at(3, 97)) };
-    let kept = golden("history-1", record.encode().as_bytes());
-    assert_eq!(Record::decode(&kept).unwrap(), record);
+    let golden_bytes = golden("history-1", record.encode().as_bytes());
+    assert_eq!(Record::decode(&golden_bytes).unwrap(), record);
 
     assert_eq!(codec::hello(StreamKind::SnapshotWithHistory, 2), [7, 2, 0, 0, 0, 0, 0, 0, 0]);
-    let kept = golden("raft-4-boundaries", &codec::boundaries(&record.boundaries));
-    assert_eq!(codec::read_boundaries(kept.into()).unwrap(), record.boundaries);
+    let golden_bytes = golden("raft-4-boundaries", &codec::boundaries(&record.boundaries));
+    assert_eq!(codec::read_boundaries(golden_bytes.into()).unwrap(), record.boundaries);
 }

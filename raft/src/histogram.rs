@@ -27,7 +27,7 @@ impl<const N: usize> Histogram<N> {
         }
     }
 
-    /// Counts a value.
+    /// Records a value.
     pub fn add(&self, value: u64) {
         let slot = self.bounds.iter().zip(&self.counts).find(|(bound, _)| value <= **bound);
         slot.map_or(&self.above, |(_, count)| count).fetch_add(1, Relaxed);
@@ -56,7 +56,7 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Counts a duration.
+    /// Records a duration.
     pub fn record(&self, time: Duration) {
         self.add(time.as_micros() as u64);
     }

@@ -1,27 +1,30 @@
 //! Protects a node's history from disks that went back in time: VM snapshots, restored backups, lost writes.
 //!
 //! Raft assumes that a node never loses what it has synced. A violation shows up in a leader's messages in one of two
-//! ways, so they are checked here before openraft sees them.
+//! ways, so this module checks those messages before openraft sees them.
 //!
 //! # Divergence
 //! A leader has every committed entry. If its log contradicts an entry that this node knows to be committed, a majority
 //! has lost that entry and continued without it. This node's state then has effects that the cluster's lacks, and no
-//! replication can undo them. The node records that in `DIR/diverged`, stops, and refuses to start again.
+//! replication can undo them. The node records the divergence in `DIR/diverged`, stops, and refuses to start again.
 //!
 //! - Along a log, the leader id (term, node) never decreases. So two positions can contradict each other even if their
 //!   indexes differ.
 //! - A snapshot has one position only. Its offer carries the *boundaries* of the leader's history: the first and
-//!   the last entry of each earlier leader. They outlive the log, in `DIR/history` (`history/file.rs`).
-//! - After a restore, a node can be elected twice in one term, and give a position to a second entry. So an entry
-//!   that arrives again is compared with the one in the log.
-//! - The log of a deposed leader proves nothing, but what it reports as committed does. A node that has no leader stops
-//!   for that too, or its higher term would depose the leader of the running cluster.
+//!   the last entry of each earlier leader. Boundaries outlive purges, as they are stored in `DIR/history`
+//!   (`history/file.rs`).
+//! - After a restore, a node can be elected twice in one term, and assign the same position to a different entry. So a
+//!   resent entry is compared with the stored entry.
+//! - A deposed leader's log may legitimately differ, but the entries that it reports as committed must match. A node
+//!   without a leader also stops on such a mismatch; otherwise its higher term would depose the leader of the running
+//!   cluster.
 //!
 //! # Rollback
-//! A heartbeat names the last entry that this node has acknowledged to that leader. If the log lacks it, the log was
-//! rolled back. The node records the entry, and only then responds, which makes the leader send the log again
-//! (`net/appends.rs`). Until it has caught up, it doesn't stand for election, and votes only for candidates that its
-//! lost log would have allowed. Refusing all candidates would deadlock a cluster of two.
+//! A heartbeat names the last entry that this node has acknowledged to that leader. If the log lacks that entry, the
+//! log was rolled back. The node records the entry, and only then responds, which makes the leader send the log again
+//! (`net/appends.rs`). Until the node has caught up, it doesn't stand for election, and votes only for candidates that
+//! are at least as up to date as its log was before the rollback. Refusing all candidates would deadlock a cluster of
+//! two.
 
 pub(crate) mod file;
 
@@ -39,11 +42,12 @@ use crate::types::{C, Entry, LogId, Vote, position};
 use crate::{LogError, LogPosition, NodeId, StartError};
 use file::Record;
 
-/// Boundaries that are kept, two for each leader. A node that has missed more elections can't be checked.
+/// The maximum number of stored boundaries, two per leader. A node whose history is older than all of them can't be
+/// checked.
 pub(crate) const MAX_BOUNDARIES: usize = 8192;
 
-/// Refuses the Raft directory of a node that has diverged from its cluster. [`crate::Raft::start`] does so too; a
-/// caller checks before it opens its own files.
+/// Refuses the Raft directory of a node that has diverged from its cluster. [`crate::Raft::start`] also checks this;
+/// call this function to check before opening other files.
 ///
 /// # Errors
 /// [`StartError::Diverged`], or [`StartError::Log`] if the directory can't be read.
@@ -55,7 +59,7 @@ pub fn refuse_diverged(dir: &Path) -> Result<(), StartError> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Contradiction(u64);
 
-/// What a node knows of its history.
+/// Checks leaders' messages against this node's history, and records rollbacks and divergence.
 pub(crate) struct History {
     node: NodeId,
     dir: PathBuf,
@@ -79,7 +83,7 @@ impl History {
         self.diverged.get().cloned()
     }
 
-    /// The last entry that this node has acknowledged, while its log lacks it.
+    /// The last entry that this node has acknowledged, if a rollback has removed it from the log.
     pub(crate) fn lost(&self) -> Option<LogPosition> {
         let acknowledged = self.record().acknowledged?;
         (self.log.last() < Some(acknowledged)).then_some(acknowledged)
@@ -102,7 +106,7 @@ impl History {
     /// Whether this node has voted for a later leader.
     pub(crate) fn is_deposed(&self, leader: &Vote) -> bool {
         let id = |vote: &Vote| (vote.leader_id().term, vote.leader_id().node_id);
-        self.log.vote().is_some_and(|ours| id(&ours) > id(leader))
+        self.log.vote().is_some_and(|local| id(&local) > id(leader))
     }
 
     /// Checks positions that a leader reports as committed.
@@ -111,32 +115,32 @@ impl History {
         positions: impl IntoIterator<Item = LogPosition>,
     ) -> Option<Contradiction> {
         let committed = self.committed()?;
-        let contradicting = positions.into_iter().filter(|theirs| self.contradicts(*theirs, committed));
+        let contradicting = positions.into_iter().filter(|remote| self.contradicts(*remote, committed));
         contradicting
-            .map(|theirs| Contradiction(theirs.index.min(committed.index)))
+            .map(|remote| Contradiction(remote.index.min(committed.index)))
             .reduce(|a, b| Contradiction(a.0.min(b.0)))
     }
 
-    /// Checks the log of a leader, as far as an append shows it.
+    /// Checks the part of a leader's log that an append request contains.
     pub(crate) async fn check_log(
         &self,
         append: &AppendEntriesRequest<C>,
     ) -> io::Result<Option<Contradiction>> {
         let ids = append.prev_log_id.iter().chain(append.entries.iter().map(|entry| &entry.log_id));
-        let found = match self.check_committed(ids.map(position)) {
+        let contradiction = match self.check_committed(ids.map(position)) {
             None => self.compare_resent(&append.entries).await?,
-            found => found,
+            contradiction => contradiction,
         };
-        // Checked last: a later leader may have made this node commit other entries meanwhile.
-        Ok(found.filter(|_| !self.is_deposed(&append.vote)))
+        // Check for a deposed sender last: a later leader may have made this node commit other entries meanwhile.
+        Ok(contradiction.filter(|_| !self.is_deposed(&append.vote)))
     }
 
     /// Records a rollback if the log lacks the entry that a heartbeat reports as acknowledged by this node.
     pub(crate) async fn record_acknowledged(&self, leader: &Vote, acknowledged: LogPosition) {
-        let has = self.log.position_at(acknowledged.index) == Some(acknowledged)
+        let has_entry = self.log.position_at(acknowledged.index) == Some(acknowledged)
             || self.committed().is_some_and(|committed| committed.index >= acknowledged.index);
         // Check the log before the vote: a later leader may have truncated the entry.
-        if !has && !self.is_deposed(leader) {
+        if !has_entry && !self.is_deposed(leader) {
             if self.lost().is_none() {
                 tracing::warn!(
                     %acknowledged,
@@ -161,7 +165,7 @@ impl History {
         merge(&self.record().boundaries, &in_log.unwrap_or_default())
     }
 
-    /// Stores boundaries of the committed history: those of the log before a purge, or those of an installed snapshot.
+    /// Stores boundaries of the committed history, taken from the log before a purge or from an installed snapshot.
     pub(crate) async fn store_boundaries(&self, boundaries: &[LogPosition]) {
         self.update(|record| record.boundaries = merge(&record.boundaries, boundaries)).await;
     }
@@ -170,18 +174,18 @@ impl History {
     pub(crate) async fn diverge(&self, leader: NodeId, Contradiction(first): Contradiction) {
         let (node, last) =
             (self.node, self.committed().map_or(first, |committed| committed.index.max(first)));
-        let why = format!(
+        let reason = format!(
             "node {node} has diverged from the cluster: its entries {first} to {last}, and perhaps earlier ones, are \
              not in the history of the leader, node {leader}. Nodes were probably restored from snapshots or backups \
              of different ages. This node's files are kept, as they may have commits that the cluster lacks: copy \
              what you need. Then run `quire remove {node}`, and let the machine join under a new node id with an \
              empty data directory"
         );
-        // Other callers wait for the file, too.
+        // Take the lock first, so that concurrent callers also wait until the file is written.
         let _writing = self.stored.lock().await;
-        if self.diverged.set(why.clone()).is_ok() {
-            tracing::error!("{why}");
-            if let Err(error) = self.write(move |dir| file::store_divergence(dir, &why)).await {
+        if self.diverged.set(reason.clone()).is_ok() {
+            tracing::error!("{reason}");
+            if let Err(error) = self.write(move |dir| file::store_divergence(dir, &reason)).await {
                 tracing::error!(%error, "the divergence can't be recorded: don't start this node again");
             }
         }
@@ -192,33 +196,33 @@ impl History {
         [self.log.committed(), self.machine.applied()].into_iter().flatten().max_by_key(|at| at.index)
     }
 
-    fn contradicts(&self, theirs: LogPosition, committed: LogPosition) -> bool {
-        if !are_compatible(theirs, committed) {
+    fn contradicts(&self, remote: LogPosition, committed: LogPosition) -> bool {
+        if !are_compatible(remote, committed) {
             return true;
         }
-        if theirs.index >= committed.index {
+        if remote.index >= committed.index {
             return false;
         }
         // A log that a snapshot is about to replace may have entries that were never committed.
         let is_current = self.log.position_at(committed.index) == Some(committed);
-        match self.log.position_at(theirs.index).filter(|_| is_current) {
-            Some(ours) => ours != theirs,
-            None => self.record().boundaries.iter().any(|ours| !are_compatible(theirs, *ours)),
+        match self.log.position_at(remote.index).filter(|_| is_current) {
+            Some(local) => local != remote,
+            None => self.record().boundaries.iter().any(|local| !are_compatible(remote, *local)),
         }
     }
 
     /// Finds a resent entry whose payload differs from the log's entry at the same position.
     async fn compare_resent(&self, entries: &[Entry]) -> io::Result<Option<Contradiction>> {
         // Each node that initializes a cluster writes its own entry 0.
-        for theirs in entries.iter().filter(|entry| entry.log_id.index() > 0) {
-            let at = position(&theirs.log_id);
+        for remote in entries.iter().filter(|entry| entry.log_id.index() > 0) {
+            let at = position(&remote.log_id);
             if self.log.position_at(at.index) != Some(at) {
                 continue;
             }
-            let ours = self.log.read_batch(at.index, at.index + 1).await?;
-            if ours
+            let local = self.log.read_batch(at.index, at.index + 1).await?;
+            if local
                 .first()
-                .is_some_and(|ours| ours.log_id == theirs.log_id && !has_same_payload(ours, theirs))
+                .is_some_and(|local| local.log_id == remote.log_id && !has_same_payload(local, remote))
             {
                 return Ok(Some(Contradiction(at.index)));
             }
@@ -310,7 +314,8 @@ mod tests {
     }
 
     proptest! {
-        /// The boundaries in a snapshot offer give the same verdict as the full log, however that was purged.
+        /// The boundaries in a snapshot offer detect the same contradictions as the full log, wherever the log was
+        /// purged.
         #[test]
         fn boundaries_tell_whether_a_purged_log_had_an_entry(
             terms in proptest::collection::vec(1..8u64, 1..30),

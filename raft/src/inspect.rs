@@ -1,4 +1,4 @@
-//! Reads a Raft directory without opening it for writing: what `quire inspect log` prints.
+//! Reads a Raft directory without opening it for writing, for `quire inspect log`.
 //!
 //! Works while the node is running, and on a log that a node refuses to open.
 
@@ -19,9 +19,9 @@ pub struct SegmentInfo {
     pub path: PathBuf,
     /// Its size in bytes.
     pub bytes: u64,
-    /// Sequence in its name.
+    /// The sequence number in the file's name.
     pub sequence: u64,
-    /// Its header, or the fault in it.
+    /// The decoded header, or the error from decoding it.
     pub header: Result<SegmentHead, HeaderError>,
 }
 
@@ -31,7 +31,7 @@ pub struct SegmentInfo {
 pub struct HeaderError {
     /// Offset of the fault in the file.
     pub offset: u64,
-    /// What is wrong there.
+    /// What is wrong at that offset.
     pub reason: String,
 }
 
@@ -40,7 +40,7 @@ pub struct HeaderError {
 pub struct SegmentHead {
     /// Cluster that the file belongs to.
     pub cluster_id: [u8; 16],
-    /// Node that it belongs to.
+    /// Node that the file belongs to.
     pub node_id: NodeId,
     /// Index of the next entry when the segment was started.
     pub next_index: u64,
@@ -49,7 +49,7 @@ pub struct SegmentHead {
     seed: u64,
 }
 
-/// What a record is.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordKind {
     /// A blank entry.
@@ -68,7 +68,7 @@ pub enum RecordKind {
     Invalid,
 }
 
-/// Bytes of a command that are shown.
+/// How many leading bytes of a command are returned.
 pub const HEAD_BYTES: usize = 128;
 
 /// One record.
@@ -76,9 +76,9 @@ pub const HEAD_BYTES: usize = 128;
 pub struct RecordInfo {
     /// Offset in the file.
     pub offset: u64,
-    /// What it is.
+    /// The record's type.
     pub kind: RecordKind,
-    /// Its position.
+    /// The log position in the record's header.
     pub position: LogPosition,
     /// Length of its payload.
     pub payload_bytes: u32,
@@ -86,7 +86,7 @@ pub struct RecordInfo {
     pub payload_head: Vec<u8>,
     /// The segment's synced offset when the record was written.
     pub synced: u64,
-    /// The commit index known at that time.
+    /// The commit index that was known when the record was written.
     pub committed: Option<u64>,
     /// Why the record is invalid. No later record can be read.
     pub fault: Option<String>,
@@ -94,7 +94,7 @@ pub struct RecordInfo {
 
 /// The segments of a Raft directory (`DIR/raft`), in order.
 pub fn segments(dir: impl AsRef<Path>) -> io::Result<Vec<SegmentInfo>> {
-    let mut found = Vec::new();
+    let mut infos = Vec::new();
     for entry in std::fs::read_dir(dir.as_ref().join("log"))? {
         let entry = entry?;
         let name = entry.file_name();
@@ -112,10 +112,10 @@ pub fn segments(dir: impl AsRef<Path>) -> io::Result<Vec<SegmentInfo>> {
             previous_end: h.prev_end,
             seed: h.seed,
         });
-        found.push(SegmentInfo { path: entry.path(), bytes, sequence, header });
+        infos.push(SegmentInfo { path: entry.path(), bytes, sequence, header });
     }
-    found.sort_by_key(|s| s.sequence);
-    Ok(found)
+    infos.sort_by_key(|s| s.sequence);
+    Ok(infos)
 }
 
 impl SegmentInfo {

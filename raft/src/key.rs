@@ -1,18 +1,18 @@
-//! The cluster key: 32 random bytes that make a machine a member of the trust domain.
+//! The cluster key: 32 random bytes that authenticate a machine as a member of the cluster.
 //!
 //! The file holds exactly the 32 raw bytes and is readable by its owner only. Everything else is derived from it
 //! with HKDF-SHA256 (salt `quire cluster key v1`): the CA key with which every node issues its own certificate
 //! (info `ca ed25519 seed`), the cluster id that is written into every file (info `cluster id`), and the key of QUIC's
 //! stateless resets (info `quic reset key ` and the node's id, u64).
 //!
-//! A key that was rotated keeps the id of the first one, and during a rotation it has several secrets. Its file is of
-//! version 2:
+//! A rotated key keeps the cluster id of the original key, and has several secrets during a rotation. Its file uses
+//! format version 2:
 //!
 //! ```text
 //!     0   "QUIREKEY", u32 version 2
 //!     12  16 bytes     the cluster's id
 //!     28  secrets      each u64 generation, 32 bytes. The first signs this node's certificate; all are trusted
-//!     …   u32          CRC-32 of all before
+//!     …   u32          CRC-32 of all preceding bytes
 //! ```
 
 use std::collections::BTreeSet;
@@ -29,7 +29,7 @@ const KEY_BYTES: usize = 32;
 
 const MAGIC: &[u8; 12] = b"QUIREKEY\x02\0\0\0";
 const SECRET_BYTES: usize = 8 + KEY_BYTES;
-/// Each interrupted rotation may leave a secret behind, until a later one succeeds.
+/// Each interrupted rotation may leave a secret behind, until a later rotation succeeds.
 const MAX_SECRETS: usize = 256;
 const MAX_FILE_BYTES: usize = 32 + MAX_SECRETS * SECRET_BYTES;
 
@@ -37,13 +37,13 @@ const MAX_FILE_BYTES: usize = 32 + MAX_SECRETS * SECRET_BYTES;
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClusterKey {
     id: [u8; 16],
-    /// Signs this node's certificate.
+    /// The secret that signs this node's certificate.
     primary: KeySecret,
-    /// Also trusted, during a rotation.
+    /// Further secrets that are trusted during a rotation.
     others: Vec<KeySecret>,
 }
 
-/// One secret of a key. A later one compares as greater.
+/// One secret of a key. A newer secret compares as greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeySecret {
     /// 0 for a cluster's first secret.
@@ -52,8 +52,8 @@ pub struct KeySecret {
     pub bytes: [u8; KEY_BYTES],
 }
 
-/// A phase of a rotation. Each may begin once all members have stored the previous one, so that any two nodes always
-/// trust each other.
+/// A phase of a rotation. A phase may begin once all members have stored the previous phase, so that any two nodes
+/// always trust each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyPhase {
     /// Trusts the new secret, too.
@@ -76,14 +76,14 @@ fn fail(path: &Path, reason: impl Into<String>, remedy: impl Into<String>) -> Ke
 
 /// Durably creates a file with mode 0600. The file appears only once it is complete, and never replaces another.
 fn store(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> io::Result<()> {
-    let mut unfinished = path.as_os_str().to_owned();
-    unfinished.push(format!(".{}.tmp", std::process::id()));
-    let unfinished = Path::new(&unfinished);
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(unfinished)?;
-    // A link fails where a file exists; a rename would replace it.
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(format!(".{}.tmp", std::process::id()));
+    let temp_path = Path::new(&temp_path);
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(temp_path)?;
+    // Use a hard link, which fails if the target exists. A rename would replace the target.
     let stored =
-        write(&mut file).and_then(|()| file.sync_all()).and_then(|()| fs::hard_link(unfinished, path));
-    let removed = fs::remove_file(unfinished);
+        write(&mut file).and_then(|()| file.sync_all()).and_then(|()| fs::hard_link(temp_path, path));
+    let removed = fs::remove_file(temp_path);
     stored.and(removed)?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(dir)?.sync_all()
@@ -130,7 +130,7 @@ impl ClusterKey {
         Some(ClusterKey { id: *id, primary: secrets.next()??, others: secrets.collect::<Option<_>>()? })
     }
 
-    /// The generation of the secret that signs.
+    /// The generation of the signing secret.
     pub fn generation(&self) -> u64 {
         self.primary.generation
     }
@@ -155,8 +155,8 @@ impl ClusterKey {
         Ok(ClusterKey { id: self.id, primary, others: others.into_iter().collect() })
     }
 
-    /// Reads a key file. Refuses one that is malformed or accessible to other users, except for the group of a
-    /// set-group-ID directory.
+    /// Reads a key file. Refuses a file that is malformed or accessible to other users. Group access is allowed if the
+    /// file's group is that of its set-group-ID directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, KeyError> {
         let path = path.as_ref();
         let remedy = "give --cluster-key the file that the other nodes use";
@@ -180,7 +180,7 @@ impl ClusterKey {
         let read = (&mut file).take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes);
         read.map_err(|e| fail(path, e.to_string(), remedy))?;
         ClusterKey::decode(&bytes).ok_or_else(|| match bytes.starts_with(&MAGIC[..8]) {
-            true => fail(path, "it is corrupt, or of a later version of Quire", remedy),
+            true => fail(path, "the file is corrupt, or was written by a later version of Quire", remedy),
             false => fail(path, format!("{} bytes long, not {KEY_BYTES} raw bytes", meta.len()), remedy),
         })
     }
@@ -209,7 +209,7 @@ impl ClusterKey {
         self.id
     }
 
-    /// The seed of the Ed25519 key of the CA that signs.
+    /// The seed of the signing CA's Ed25519 key.
     pub(crate) fn ca_seed(&self) -> [u8; 32] {
         self.primary.ca_seed()
     }
@@ -229,7 +229,7 @@ impl std::fmt::Debug for KeySecret {
 }
 
 impl KeySecret {
-    /// The seed of its CA's Ed25519 key.
+    /// The seed of the Ed25519 key of this secret's CA.
     pub(crate) fn ca_seed(&self) -> [u8; 32] {
         self.derive(b"ca ed25519 seed")
     }
@@ -244,7 +244,7 @@ impl KeySecret {
         let salt = ring::hkdf::Salt::new(ring::hkdf::HKDF_SHA256, b"quire cluster key v1");
         let prk = salt.extract(&self.bytes);
         let mut out = [0; N];
-        // HKDF-SHA256 yields up to 255 * 32 bytes, so neither step can fail for 16 or 32.
+        // HKDF-SHA256 yields up to 255 * 32 bytes, so neither step can fail for 16 or 32 bytes.
         const { assert!(N <= 64) };
         let filled = prk.expand(&[info], Len(N)).and_then(|okm| okm.fill(&mut out));
         debug_assert!(filled.is_ok());
@@ -312,7 +312,7 @@ mod tests {
         let path = dir.path().join("key");
         let full = store(&path, |file| {
             file.write_all(&[7; KEY_BYTES / 2])?;
-            assert!(!path.exists(), "a part of a key has the name of the key");
+            assert!(!path.exists(), "a partial key file is visible under its final name");
             Err(io::ErrorKind::StorageFull.into())
         });
         assert_eq!(full.unwrap_err().kind(), io::ErrorKind::StorageFull);

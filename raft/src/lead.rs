@@ -1,4 +1,4 @@
-//! What a leader knows of its voters.
+//! A leader's view of its vote and its voters.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ pub(crate) struct LeaderView {
 }
 
 impl LeaderView {
-    /// `None` if this node is not the leader.
+    /// Reads the view from openraft's metrics. Returns `None` if this node is not the leader.
     pub(crate) fn of(core: &Core, log: &LogStore) -> Option<LeaderView> {
         let metrics = core.metrics();
         let metrics = metrics.borrow_watched();
@@ -38,7 +38,7 @@ impl LeaderView {
     }
 }
 
-/// Whether `holds` is true for a majority of each group.
-pub(crate) fn is_majority(groups: &[BTreeSet<NodeId>], holds: impl Fn(&NodeId) -> bool) -> bool {
-    groups.iter().all(|group| 2 * group.iter().filter(|id| holds(id)).count() > group.len())
+/// Whether `predicate` is true for a majority of each group.
+pub(crate) fn is_majority(groups: &[BTreeSet<NodeId>], predicate: impl Fn(&NodeId) -> bool) -> bool {
+    groups.iter().all(|group| 2 * group.iter().filter(|id| predicate(id)).count() > group.len())
 }

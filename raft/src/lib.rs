@@ -22,8 +22,8 @@
 //! - Every wait has a deadline.
 //!
 //! # Threads
-//! [`Raft::start`] spawns on the current tokio runtime. Each node has two more threads: the log writer (the only
-//! one that writes to the log) and the segment preparer (zero-fills spare segments ahead of need).
+//! [`Raft::start`] spawns on the current tokio runtime. Each node has two more threads: the log writer (the only thread
+//! that writes to the log) and the segment preparer (zero-fills spare segments ahead of need).
 //!
 //! # Example
 //!
@@ -186,10 +186,10 @@ pub struct Committed {
 /// What a committed entry carries.
 #[derive(Clone)]
 pub enum Payload {
-    /// Nothing: a new leader's first entry.
+    /// No content. A new leader appends a blank entry first.
     Blank,
-    /// A membership, in this crate's own encoding (which includes its log position). The state machine keeps the
-    /// last one durably and gives it back as [`AppliedState::membership`].
+    /// A membership, in this crate's own encoding (which includes its log position). The state machine stores the
+    /// latest membership durably and returns it as [`AppliedState::membership`].
     Membership(Bytes),
     /// A command, exactly as it was proposed.
     Command(Bytes),
@@ -216,7 +216,7 @@ pub fn members_of(membership: &Bytes) -> std::io::Result<std::collections::BTree
 
 /// The consumer of the log.
 pub trait StateMachine: Send + Sync + 'static {
-    /// The durable state. Called once, at start, on a blocking thread. Entries after it are passed to
+    /// Returns the durable state. Called once, at start, on a blocking thread. Entries after its position are passed to
     /// [`StateMachine::apply`] again.
     fn applied(&self) -> std::io::Result<AppliedState>;
 
@@ -226,14 +226,14 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Indexes of entries that the state machine may have applied before this restart, newest first. The log may not
-    /// know that they are committed, as it records that with the next entry. Called again after more entries were
-    /// applied.
+    /// know that they are committed, as it writes the commit index only with the next record. Called again after more
+    /// entries were applied.
     fn recently_applied(&self) -> Vec<u64> {
         Vec::new()
     }
 
-    /// Whether the state machine had applied this entry, which the log has at one of those indexes. If so, the entry
-    /// and all before it are committed.
+    /// Whether the state machine had applied this entry, which is at an index from [`StateMachine::recently_applied`].
+    /// If so, the entry and all before it are committed.
     fn has_applied(&self, entry: &Committed) -> bool {
         let _ = entry;
         false
@@ -243,23 +243,23 @@ pub trait StateMachine: Send + Sync + 'static {
     /// thread and must be quick (queue the work). An error is fatal for the node.
     fn apply(&self, batch: Vec<Committed>) -> std::io::Result<()>;
 
-    /// Shortens a long command for a member that has most of its content already. `None`: the member needs
-    /// all of it. Called on a runtime thread.
+    /// Shortens a long command for a member that has most of its content already. Returns `None` if the member needs
+    /// the full command. Called on a runtime thread.
     fn abridge(&self, command: &Bytes) -> Option<Bytes> {
         let _ = command;
         None
     }
 
     /// Restores a command, of at most `max` bytes, that another node has shortened by [`StateMachine::abridge`].
-    /// `None`: this node lacks a part of it. The caller verifies the result against a digest. Called on a blocking
-    /// thread.
+    /// Returns `None` if this node lacks some of the omitted content. The caller verifies the result against a digest.
+    /// Called on a blocking thread.
     fn complete(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
         let _ = (abridged, max);
         None
     }
 
-    /// Resolves when the state machine can accept more entries, which wait in the log meanwhile. It must not depend on
-    /// further entries to get there.
+    /// Resolves when the state machine can accept more entries, which wait in the log meanwhile. Regaining capacity
+    /// must not depend on further entries.
     fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -276,12 +276,12 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Fetches from node `from` the parts of the described state that this node lacks, and stores them durably for
-    /// [`StateMachine::install`]. It may also use them at once, as all of them are committed. It may take long, and may
-    /// be dropped and called again at any time, so it should not fetch a part twice. Entries are still applied
-    /// meanwhile.
+    /// [`StateMachine::install`]. The parts are committed, so they may be used at once. The fetch may take long, and
+    /// may be cancelled and restarted at any time, so it should skip parts that it already has. Entries are still
+    /// applied meanwhile.
     fn fetch(self: Arc<Self>, from: NodeId, snapshot: Bytes) -> BoxFuture<'static, std::io::Result<()>>;
 
-    /// Replaces the state by the fetched one, durably; [`StateMachine::applied`] then returns `state`. A
+    /// Durably replaces the current state with the fetched state; [`StateMachine::applied`] then returns `state`. A
     /// crash at any point leaves either the old state or the new one. An error is fatal for the node.
     fn install(
         self: Arc<Self>,
@@ -289,15 +289,15 @@ pub trait StateMachine: Send + Sync + 'static {
         snapshot: Bytes,
     ) -> BoxFuture<'static, std::io::Result<()>>;
 
-    /// Discards the fetched state: it has been installed, or won't be.
+    /// Discards the fetched state. Called once that state has been installed, or won't be.
     fn abandon(&self);
 }
 
 /// Serves requests that other nodes forward to this one.
 pub trait RequestHandler: Send + Sync + 'static {
     /// Handles one request. `from` is the id in the sender's certificate; the sender holds the cluster key, but need
-    /// not be a member yet. The future is dropped after two minutes. If the caller gives up earlier, it keeps running,
-    /// unless [`RequestHandler::ends_with_caller`] says otherwise.
+    /// not be a member yet. The future is dropped after two minutes. If the caller gives up earlier, the future keeps
+    /// running, unless [`RequestHandler::ends_with_caller`] says otherwise.
     fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes>;
 
     /// Whether to drop a request's future as soon as the caller gives up or disconnects.
@@ -306,6 +306,6 @@ pub trait RequestHandler: Send + Sync + 'static {
         false
     }
 
-    /// Serves a bulk stream that another node opened ([`Raft::open_bulk`]). Dropping it ends it.
+    /// Serves a bulk stream that another node opened ([`Raft::open_bulk`]). Dropping `stream` closes it.
     fn bulk(&self, from: NodeId, stream: Bulk) -> BoxFuture<'static, ()>;
 }

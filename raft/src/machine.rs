@@ -1,13 +1,13 @@
 //! Adapts the caller's state machine to openraft.
 //!
 //! `apply` passes entries on in batches, and then resolves their proposals. Some entries are known to be committed
-//! before openraft knows it, from a majority's responses (`majority.rs`) or from the leader's commit notice
+//! before openraft detects the commit, from a majority's responses (`majority.rs`) or from the leader's commit notice
 //! (`net/server.rs`). They are applied early, and `apply` skips them.
 //!
 //! # Snapshots
 //! A Raft snapshot copies no data. It names the entry up to which the state machine is durable, which permits
-//! a purge ([`crate::Raft::purge`]), and carries the caller's description of that state. A member that needs
-//! purged entries is offered it, gets the state from the leader by the caller's own means
+//! a purge ([`crate::Raft::purge`]), and carries the caller's description of that state. A member that needs purged
+//! entries is offered the snapshot, fetches the state from the leader through the caller's own protocol
 //! ([`StateMachine::fetch`]), and installs it.
 //!
 //! # Invariants
@@ -43,21 +43,21 @@ struct Inner {
     failed: Option<io::Error>,
 }
 
-/// openraft with this state machine.
+/// The openraft instance, typed with this state machine.
 pub(crate) type Core = openraft::Raft<C, Machine>;
 
 /// Reads the core's state, in a separate task. The task waits for the result even if the caller has given up, as
 /// openraft logs an error otherwise.
 pub(crate) async fn read_core_state<V: Send + 'static>(
     core: &Core,
-    at: impl FnOnce(&RaftState<C>) -> V + Send + 'static,
+    read: impl FnOnce(&RaftState<C>) -> V + Send + 'static,
 ) -> Result<V, Fatal<C>> {
     let core = core.clone();
-    let task = tokio::spawn(async move { core.with_raft_state(at).await });
+    let task = tokio::spawn(async move { core.with_raft_state(read).await });
     task.await.unwrap_or(Err(Fatal::Stopped))
 }
 
-/// The adapter. Clones share it.
+/// The adapter between openraft and the caller's state machine. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Machine {
     target: Arc<dyn StateMachine>,
@@ -108,7 +108,7 @@ impl Machine {
         Ok(self.target.applied()?.position)
     }
 
-    /// The durable state as it is now; `None` as long as there is none.
+    /// A snapshot of the current durable state; `None` if nothing is durable yet.
     fn snapshot(&self) -> io::Result<Option<Snapshot>> {
         let (state, snapshot) = self.target.snapshot()?;
         let Some(at) = state.position else { return Ok(None) };
@@ -121,8 +121,8 @@ impl Machine {
     async fn committed(&self, log: &LogStore) -> io::Result<Option<u64>> {
         let known = log.committed().map(|at| at.index).max(self.applied().map(|at| at.index));
         let (first, last) = (log.purged().map_or(0, |at| at.index + 1), log.last().map(|at| at.index));
-        let newer = |index: &u64| Some(*index) > known && *index >= first && Some(*index) <= last;
-        for index in self.target.recently_applied().into_iter().filter(newer) {
+        let is_candidate = |index: &u64| Some(*index) > known && *index >= first && Some(*index) <= last;
+        for index in self.target.recently_applied().into_iter().filter(is_candidate) {
             let entry = log.read_batch(index, index + 1).await?.into_iter().next();
             if entry.is_some_and(|entry| self.target.has_applied(&to_committed(entry))) {
                 tracing::info!(index, known, "the log holds entries that were applied before the restart");
@@ -135,7 +135,7 @@ impl Machine {
     /// Applies the committed entries that aren't applied yet, a few megabytes at a time. openraft would apply 64 at
     /// once, whatever their size.
     pub(crate) async fn replay(&mut self, log: &LogStore) -> io::Result<()> {
-        // Applying entries may make the state machine open files that record even later ones.
+        // Applying entries may make the state machine open files that show still later entries to be committed.
         while let Some(committed) = self.committed(log).await? {
             let before = self.applied();
             self.replay_up_to(log, committed).await?;
@@ -151,7 +151,7 @@ impl Machine {
         while next <= committed {
             let entries = log.read_batch(next, committed + 1).await?;
             let (Some(first), Some(last)) = (entries.first(), entries.last()) else { break };
-            // openraft reports missing entries.
+            // Stop at a gap, and leave it to openraft to report the missing entries.
             if first.log_id.index() != next {
                 break;
             }
@@ -161,7 +161,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Applies the next entries up to `upto`, which are committed and durable here, if all are cached and the state
+    /// Applies the next entries up to `upto`, which are committed and locally durable, if all are cached and the state
     /// machine has capacity. Otherwise openraft applies them later.
     pub(crate) fn apply_early(&self, log: &LogStore, upto: LogPosition) {
         let _guard = self.apply_lock();

@@ -2,8 +2,8 @@
 //! entry once a majority has it. openraft reaches the same result a few task switches later, and the entries are
 //! skipped then.
 //!
-//! The count also finds the *spare* members: those whose responses arrive after a majority already has the entry. They
-//! get entries in batches (`net/appends.rs`). That decides when an entry is sent, never whether it is committed.
+//! The tracker also identifies *spare* members, whose responses arrive after a majority already has the entry. They get
+//! entries in batches (`net/appends.rs`). Being spare affects when an entry is sent, never whether it is committed.
 //!
 //! [`QuorumTracker`] is the sans-io logic; [`Majority`] feeds it.
 
@@ -30,7 +30,7 @@ pub(crate) struct QuorumTracker {
     matched: BTreeMap<NodeId, u64>,
     /// The highest index that this tracker has found to be committed.
     committed: u64,
-    /// Members whose last response wasn't needed. The others always form a majority.
+    /// Members whose last response wasn't needed for a commit. The remaining members always form a majority.
     spare: BTreeSet<NodeId>,
 }
 
@@ -39,8 +39,8 @@ impl QuorumTracker {
         QuorumTracker { leader, term, groups, matched: BTreeMap::new(), committed: 0, spare: BTreeSet::new() }
     }
 
-    /// Records that `member` has synced everything up to `at`, and the leader everything up to `durable`. Returns true,
-    /// once, when that makes `at` committed and durable here.
+    /// Records that `member` has synced everything up to `at`, and the leader everything up to `durable`. Returns true
+    /// the first time that `at` is both committed and locally durable.
     pub(crate) fn record_match(&mut self, member: NodeId, at: LogPosition, durable: u64) -> bool {
         // An entry of an earlier term isn't committed by a majority alone: another leader may still replace
         // it.
@@ -48,16 +48,16 @@ impl QuorumTracker {
             return false;
         }
         let is_progress = self.matched.insert(member, at.index) < Some(at.index);
-        let has =
+        let has_entry =
             |id: &NodeId| *id == self.leader || self.matched.get(id).is_some_and(|index| *index >= at.index);
         if is_progress {
-            match is_majority(&self.groups, |id| *id != member && !self.spare.contains(id) && has(id)) {
+            match is_majority(&self.groups, |id| *id != member && !self.spare.contains(id) && has_entry(id)) {
                 true => self.spare.insert(member),
                 false => self.spare.remove(&member),
             };
         }
         let is_new_commit = at.index > self.committed && durable >= at.index;
-        if !is_new_commit || self.groups.is_empty() || !is_majority(&self.groups, has) {
+        if !is_new_commit || self.groups.is_empty() || !is_majority(&self.groups, has_entry) {
             return false;
         }
         self.committed = at.index;
@@ -72,12 +72,12 @@ pub(crate) struct Majority {
     links: Arc<Links>,
     core: OnceLock<Core>,
     /// The tracker, and the index of the membership that it was built from.
-    count: Mutex<Option<(QuorumTracker, Option<u64>)>>,
+    tracker: Mutex<Option<(QuorumTracker, Option<u64>)>>,
 }
 
 impl Majority {
     pub(crate) fn new(log: LogStore, machine: Machine, links: Arc<Links>) -> Majority {
-        Majority { log, machine, links, core: OnceLock::new(), count: Mutex::default() }
+        Majority { log, machine, links, core: OnceLock::new(), tracker: Mutex::default() }
     }
 
     /// Supplies the core once openraft has started.
@@ -88,20 +88,20 @@ impl Majority {
     /// Records a member's response: it has synced everything up to `at`.
     pub(crate) fn record_match(&self, member: NodeId, at: &LogId) {
         let at = position(at);
-        let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
         let membership = self.log.last_membership();
-        let is_current = |(count, known): &(QuorumTracker, Option<u64>)| {
-            (count.term, count.leader, *known) == (at.term, at.leader, membership)
+        let is_current = |(tracker, built_from): &(QuorumTracker, Option<u64>)| {
+            (tracker.term, tracker.leader, *built_from) == (at.term, at.leader, membership)
         };
-        if !count.as_ref().is_some_and(is_current) {
-            *count = self.new_tracker(&at).map(|count| (count, membership));
+        if !tracker.as_ref().is_some_and(is_current) {
+            *tracker = self.new_tracker(&at).map(|tracker| (tracker, membership));
         }
-        let Some((count, _)) = &mut *count else { return };
-        let was_spare = count.spare.contains(&member);
-        let is_committed = count.record_match(member, at, self.log.durable());
-        // A member in eager mode gets each entry at once anyway, so count it as needed and let another one be spare.
-        count.spare.retain(|id| !self.links.eager.of(*id).is_enabled());
-        if was_spare && !count.spare.contains(&member) {
+        let Some((tracker, _)) = &mut *tracker else { return };
+        let was_spare = tracker.spare.contains(&member);
+        let is_committed = tracker.record_match(member, at, self.log.durable());
+        // A member in eager mode gets each entry at once anyway, so count it as needed and let another member be spare.
+        tracker.spare.retain(|id| !self.links.eager.of(*id).is_enabled());
+        if was_spare && !tracker.spare.contains(&member) {
             // Flush this member's batch. Another member may become spare now, and the next commit would otherwise wait
             // for both batches.
             self.links.eager.of(member).wake();
@@ -122,15 +122,15 @@ impl Majority {
 
     /// Records that a member has lost acknowledged entries, so that its earlier responses no longer count.
     pub(crate) fn record_rollback(&self, member: NodeId) {
-        if let Some((count, _)) = &mut *self.count.lock().unwrap_or_else(PoisonError::into_inner) {
-            count.matched.remove(&member);
+        if let Some((tracker, _)) = &mut *self.tracker.lock().unwrap_or_else(PoisonError::into_inner) {
+            tracker.matched.remove(&member);
         }
     }
 
     /// Whether the next entries for a member may be delayed: it is spare, and `sent` is the end of the log.
     pub(crate) fn can_defer(&self, member: NodeId, sent: Option<&LogId>) -> bool {
-        let count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
-        count.as_ref().is_some_and(|(count, _)| count.spare.contains(&member))
+        let tracker = self.tracker.lock().unwrap_or_else(PoisonError::into_inner);
+        tracker.as_ref().is_some_and(|(tracker, _)| tracker.spare.contains(&member))
             && sent.map(position) == self.log.last()
     }
 

@@ -12,10 +12,12 @@ use crate::{LogPosition, NodeId, Raft, RaftError, ServerState};
 impl Raft {
     /// The best target for a leadership transfer: the responsive voter with the longest log. Leader only.
     pub fn successor(&self) -> Option<NodeId> {
-        let now = self.status();
-        let others =
-            now.replication.iter().filter(|(id, _)| now.voters.contains(id) && self.is_responsive(**id));
-        others.max_by_key(|(_, matched)| **matched).map(|(id, _)| *id)
+        let status = self.status();
+        let candidates = status
+            .replication
+            .iter()
+            .filter(|(id, _)| status.voters.contains(id) && self.is_responsive(**id));
+        candidates.max_by_key(|(_, matched)| **matched).map(|(id, _)| *id)
     }
 
     /// Whether a member has recently responded to a heartbeat. Leader only.
@@ -29,18 +31,20 @@ impl Raft {
     /// Transfers leadership to `to`, or to the best successor. Leader only. Returns the chosen voter once this node has
     /// seen another leader.
     ///
-    /// A leader that has begun a transfer accepts no more proposals, and can't cancel it. So it only chooses a
-    /// responsive voter, and tries others if that one fails, until a new leader is elected.
+    /// A leader that has begun a transfer accepts no more proposals, and can't cancel it. So the leader only chooses a
+    /// responsive voter, and tries other voters if the transfer fails, until a new leader is elected.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
-        let now = self.status();
-        if now.state != ServerState::Leader {
+        let status = self.status();
+        if status.state != ServerState::Leader {
             return Err(self.not_leader());
         }
         let refused = |why: String| Err(RaftError::Refused(why));
         let to = match to {
-            Some(to) if to == now.node_id => return Ok(to),
-            Some(to) if !now.peers.contains_key(&to) => return refused(format!("node {to} is not a member")),
-            Some(to) if !now.voters.contains(&to) => {
+            Some(to) if to == status.node_id => return Ok(to),
+            Some(to) if !status.peers.contains_key(&to) => {
+                return refused(format!("node {to} is not a member"));
+            }
+            Some(to) if !status.voters.contains(&to) => {
                 return refused(format!("node {to} does not vote, so it can't lead"));
             }
             Some(to) if !self.is_responsive(to) => {
@@ -50,15 +54,17 @@ impl Raft {
             None => match self.successor() {
                 Some(to) => to,
                 None => {
-                    return refused("no other voter is responding, so leadership can't be transferred".into());
+                    return refused(
+                        "no other voter is responding, so leadership can't be transferred".into(),
+                    );
                 }
             },
         };
-        let done = self.transfer_leader(to).await;
-        if matches!(done, Err(RaftError::TimedOut(_))) {
-            tokio::spawn(retry_transfer(self.clone(), now.term));
+        let result = self.transfer_leader(to).await;
+        if matches!(result, Err(RaftError::TimedOut(_))) {
+            tokio::spawn(retry_transfer(self.clone(), status.term));
         }
-        done.map(|()| to)
+        result.map(|()| to)
     }
 
     /// Records that a member has announced an address that differs from the membership's. Connections try both
@@ -73,20 +79,20 @@ impl Raft {
     /// configuration count, as the change may be undone.
     pub async fn confirm_member(&self, id: NodeId) -> Result<bool, RaftError> {
         self.wait_leading().await?;
-        let found = read_core_state(&self.inner.core, move |state| {
+        let is_member = read_core_state(&self.inner.core, move |state| {
             let memberships = [state.membership_state.effective(), state.membership_state.committed()];
             memberships.iter().any(|m| m.membership().get_node(&id).is_some())
         });
-        timed(CORE_CALL_TIMEOUT, "membership", found).await?.map_err(stopped)
+        timed(CORE_CALL_TIMEOUT, "membership", is_member).await?.map_err(stopped)
     }
 
-    /// The time since the last message of the leader that this node knows; `None` if it knows none.
+    /// The time since this node last heard from its leader; `None` if no leader is known.
     pub async fn leader_heard(&self) -> Option<Duration> {
-        let found = read_core_state(&self.inner.core, |state| {
+        let silence = read_core_state(&self.inner.core, |state| {
             let vote = state.vote_ref();
             vote.is_committed().then(|| state.vote_last_modified().map(|at| at.elapsed())).flatten()
         });
-        timed(CORE_CALL_TIMEOUT, "state", found).await.ok()?.ok()?
+        timed(CORE_CALL_TIMEOUT, "state", silence).await.ok()?.ok()?
     }
 
     /// The last entry that this node knows to be committed.
@@ -94,7 +100,7 @@ impl Raft {
         self.inner.log.position_at(self.status().committed_index?)
     }
 
-    /// Whether an entry is or was in this node's log; a purged index counts as yes.
+    /// Whether an entry is or was in this node's log; true for any index below the purge mark.
     pub fn has_entry(&self, at: LogPosition) -> bool {
         self.inner.log.purged().is_some_and(|p| p.index > at.index)
             || self.inner.log.position_at(at.index) == Some(at)
@@ -116,8 +122,8 @@ impl Raft {
 async fn retry_transfer(raft: Raft, term: u64) {
     loop {
         tokio::time::sleep(raft.inner.timing.liveness_timeout()).await;
-        let now = raft.status();
-        if now.state != ServerState::Leader || now.term != term || now.running.is_err() {
+        let status = raft.status();
+        if status.state != ServerState::Leader || status.term != term || status.running.is_err() {
             return;
         }
         if let Some(to) = raft.successor() {

@@ -29,7 +29,7 @@ impl std::fmt::Display for LogPosition {
 pub struct Peer {
     /// Where the member's Raft (QUIC, UDP) endpoint is reached.
     pub raft_addr: String,
-    /// Where the member's HTTP API is reached; only carried, never used here.
+    /// Where the member's HTTP API is reached; this crate only stores and replicates it.
     pub http_addr: String,
 }
 
@@ -38,9 +38,9 @@ pub struct Peer {
 pub struct AppliedState {
     /// Position of the last entry whose effects survive a crash; `None` when nothing was ever applied.
     pub position: Option<LogPosition>,
-    /// The last membership at or below `position`, as it came in [`crate::Payload::Membership`].
+    /// The last membership at or below `position`, as it was delivered in [`crate::Payload::Membership`].
     pub membership: Option<Bytes>,
-    /// Whether `position` comes from an installed snapshot that the log may not know yet, as the node may have crashed
-    /// in between.
+    /// Whether `position` comes from an installed snapshot that the log may not reflect yet: the node may have crashed
+    /// between the installation and the log's update.
     pub ahead: bool,
 }

@@ -1,4 +1,4 @@
-//! The handle to a Raft node: everything that a caller does with it.
+//! The public handle to a Raft node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -101,14 +101,14 @@ fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
         // capacity for seconds, during which votes and heartbeats must continue.
         state_machine_channel_size: Some(1 << 16),
         snapshot_policy: SnapshotPolicy::Never,
-        // Purging is the caller's decision alone, see `Raft::purge`.
+        // Only the caller triggers purges; see `Raft::purge`.
         max_in_snapshot_log_to_keep: u64::MAX,
         replication_lag_threshold: MAX_CAUGHT_UP_LAG,
         enable_pre_vote: Some(true),
-        // A restarted leader must be elected again. It may have lost unsynced entries that its followers
-        // have, and would use their indexes a second time in the same term.
+        // A restarted leader must be elected again. It may have lost unsynced entries that its followers have, and
+        // would otherwise reuse those indexes in the same term.
         enable_leader_restore: Some(false),
-        // A member whose log was rolled back gets it again: see `history.rs`.
+        // Resend the log to a member whose log was rolled back: see `history.rs`.
         allow_log_reversion: Some(true),
         ..openraft::Config::default()
     };
@@ -124,7 +124,8 @@ impl Raft {
         machine: Arc<dyn StateMachine>,
         handler: Arc<dyn RequestHandler>,
     ) -> BoxFuture<'static, Result<Raft, StartError>> {
-        // Boxing makes this crate compile openraft and all tasks once. With an `async fn`, each calling crate would.
+        // Boxing makes this crate compile openraft and all tasks once. With an `async fn`, each calling crate would
+        // compile them again.
         Box::pin(Self::open(config, machine, handler))
     }
 
@@ -174,11 +175,11 @@ impl Raft {
         let target = machine.clone();
         let (abandoned, recovered_at) = recover::abandoned(&config.dir, &log)?;
         let admission = Arc::new(Admission::new(&config, &log, &applied)?);
-        let bad_machine = |e: std::io::Error| StartError::StateMachine(e.to_string());
+        let machine_error = |e: std::io::Error| StartError::StateMachine(e.to_string());
         let announced = Arc::<AnnouncedCommit>::default();
-        let mut machine = Machine::new(machine, applied, announced.clone()).map_err(bad_machine)?;
-        machine.replay(&log).await.map_err(bad_machine)?;
-        // The state machine may know of later commits than the log, which must not truncate those either.
+        let mut machine = Machine::new(machine, applied, announced.clone()).map_err(machine_error)?;
+        machine.replay(&log).await.map_err(machine_error)?;
+        // The state machine may know of later commits than the log, and the log must not truncate those entries either.
         if let Some(applied) = machine.applied().filter(|at| log.position_at(at.index) == Some(*at)) {
             log.advance_committed(applied);
         }
@@ -244,10 +245,10 @@ impl Raft {
         }
         tokio::spawn(status::follow(core.clone(), timing.clone(), status_tx));
         tracing::info!(node = config.node_id, addr = %endpoint.local_addr(), last = ?log.last(), "raft started");
-        // The core's state is valid from its first report on.
-        let known = log.last().map(|p| p.index);
+        // Wait for the core's first metrics report; the status is not valid before it.
+        let last_index = log.last().map(|p| p.index);
         let mut first = status.clone();
-        let report = first.wait_for(|s| s.last_log_index >= known && s.term >= known_term);
+        let report = first.wait_for(|s| s.last_log_index >= last_index && s.term >= known_term);
         if !matches!(tokio::time::timeout(CORE_CALL_TIMEOUT, report).await, Ok(Ok(_))) {
             endpoint.close().await;
             links.clear();
@@ -289,8 +290,8 @@ impl Raft {
         self.inner.endpoint.local_addr()
     }
 
-    /// Switches to another key of the same cluster, which the caller has stored. Closes the connections that it doesn't
-    /// trust.
+    /// Switches to another key of the same cluster, which the caller has stored. Closes connections to peers that the
+    /// new key doesn't trust.
     pub fn set_key(&self, key: &ClusterKey) -> Result<(), StartError> {
         self.inner.endpoint.set_key(&self.inner.config, key)?;
         self.inner.links.close_untrusted();
@@ -315,8 +316,8 @@ impl Raft {
         Ok(stored.map_err(|e| StartError::Raft(e.to_string()))??)
     }
 
-    /// Forms a new cluster of the given voters (this node among them). Call it once, on one of them; returns when the
-    /// membership is in this node's log. The others learn of it from this one.
+    /// Forms a new cluster of the given voters (this node among them). Call this once, on one voter; returns when the
+    /// membership is in this node's log. This node then replicates the membership to the other voters.
     pub async fn initialize(&self, members: BTreeMap<NodeId, Peer>) -> RaftResult<()> {
         members.values().try_for_each(check_peer)?;
         if members.len() > MAX_MEMBERS {
@@ -330,7 +331,7 @@ impl Raft {
     }
 
     /// Forms a new cluster whose log continues after `position`, of term 0. The state machine gets `snapshot` by
-    /// [`StateMachine::install`], without a fetch. The other voters get it like any lagging member.
+    /// [`StateMachine::install`], without a fetch. The other voters receive the snapshot like any lagging member.
     pub async fn initialize_at(
         &self,
         position: LogPosition,
@@ -347,7 +348,8 @@ impl Raft {
         let meta =
             SnapshotMeta { last_log_id, last_membership: StoredMembership::new(last_log_id, membership) };
         // The core only installs a snapshot from a leader, and this node must not lead without an election, so use a
-        // dummy leader's vote. It is stored first, but with term 0 it leaves the node uninitialized after a crash.
+        // dummy leader's vote. That vote is stored first, but its term is 0, so it leaves the node uninitialized after
+        // a crash.
         let vote = Vote::new_committed(0, NodeId::MAX);
         self.inner.core.install_full_snapshot(vote, Snapshot { meta, snapshot }).await.map_err(stopped)?;
         timed(ADMIN_TIMEOUT, "elect", self.inner.core.trigger().elect(false)).await?.map_err(stopped)
@@ -358,14 +360,14 @@ impl Raft {
         self.inner.recovered_at
     }
 
-    /// Adds a learner, or changes a member's addresses. Leader only. Then waits up to `wait_caught_up` for it to have
-    /// (almost) the whole log; [`RaftError::NotCaughtUp`] means that it was added, but is still behind.
+    /// Adds a learner, or changes a member's addresses. Leader only. Then waits up to `wait_caught_up` for the member
+    /// to catch up; [`RaftError::NotCaughtUp`] means that the member was added, but is still behind.
     pub async fn add_learner(&self, id: NodeId, peer: Peer, wait_caught_up: Duration) -> RaftResult<()> {
         check_peer(&peer)?;
         {
             let _guard = self.inner.admin.lock().await;
-            // Connections learn the new address first, as the quorum for this change may need the member that
-            // has moved. openraft itself keeps using the connections that it has.
+            // Give the new address to the links first, as the quorum for this change may need the member that has
+            // moved. openraft itself keeps using the connections that it has.
             self.peer_moved(id, &peer.raft_addr);
             self.wait_leading().await?;
             let now = self.status();
@@ -373,7 +375,7 @@ impl Raft {
                 return Err(RaftError::Refused(format!("more than {MAX_MEMBERS} members")));
             }
             match now.peers.get(&id) {
-                Some(known) if *known == peer => {}
+                Some(current) if *current == peer => {}
                 Some(_) => self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]))).await?,
                 None => {
                     let added = self.inner.core.add_learner(id, peer, false);
@@ -432,10 +434,11 @@ impl Raft {
             .cloned()
     }
 
-    /// Leaves a joint configuration whose change was interrupted. Leader only. Returns the voters, if there was one.
+    /// Leaves a joint configuration whose change was interrupted. Leader only. Returns the resulting voters, or `None`
+    /// if the configuration was not joint.
     ///
     /// The change is undone if it would remove this leader's vote, and completed otherwise. A node that loses its vote
-    /// stays a learner, as the log doesn't say whether it was to be removed.
+    /// stays a learner, as the log doesn't say whether the change was a removal or a demotion.
     pub async fn leave_joint(&self) -> RaftResult<Option<BTreeSet<NodeId>>> {
         let _guard = self.inner.admin.lock().await;
         self.wait_leading().await?;
@@ -478,7 +481,7 @@ impl Raft {
         if let Some(why) = self.failure() {
             status.running = Err(status::StopReason(why));
         } else if status.running.is_ok() {
-            // A core that has panicked doesn't report it.
+            // A core that has panicked still appears to be running in its metrics, so use the status task's value.
             status.running = self.inner.status.borrow().running.clone();
         }
         status
@@ -500,7 +503,7 @@ impl Raft {
         ))
     }
 
-    /// The status as it changes; up to some milliseconds behind [`Raft::status`].
+    /// Watches the status. The value may lag a few milliseconds behind [`Raft::status`].
     pub fn watch(&self) -> watch::Receiver<RaftStatus> {
         self.inner.status.clone()
     }
@@ -510,7 +513,7 @@ impl Raft {
         self.inner.timing.round_trips()
     }
 
-    /// Whether the round trip to any voter selected by the filter is longer than a commit between near nodes.
+    /// Whether the round trip to any voter selected by the filter is 5 ms or more.
     pub fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
         self.inner.timing.is_far(filter)
     }
@@ -538,8 +541,8 @@ impl Raft {
         Some(openraft::Instant::elapsed(&modified))
     }
 
-    /// The highest log index that is durable on this node's disk (0 while there is none). It can step back, when a
-    /// deposed leader's tail is dropped.
+    /// The highest log index that is durable on this node's disk (0 if no entry is durable). It decreases when a
+    /// deposed leader's entries are truncated.
     pub fn flushed(&self) -> watch::Receiver<u64> {
         self.inner.log.flushed()
     }
@@ -553,15 +556,15 @@ impl Raft {
             .map(|error| error.to_string())
     }
 
-    /// Why the log can't allocate another segment, if it can't. Proposals that fit into the current one are still
-    /// accepted.
+    /// Why the log can't allocate another segment, if allocation has failed. Proposals that fit into the current
+    /// segment are still accepted.
     pub fn log_growth_error(&self) -> Option<String> {
         self.inner.log.check_space(u64::MAX).err().map(|error| error.to_string())
     }
 
-    /// Purges the log up to `upto`, inclusive. The caller guarantees that its state machine is durable up to
-    /// there (it is what a member that lacks those entries will need). Returns once the purge has begun. A
-    /// leader defers it while it replicates those entries.
+    /// Purges the log up to `upto`, inclusive. The caller guarantees that its state machine is durable up to that
+    /// index, as a member that lacks those entries will need that state. Returns once the purge has begun. A leader
+    /// defers the purge while it replicates those entries.
     pub async fn purge(&self, upto: u64) -> RaftResult<()> {
         let _guard = self.inner.admin.lock().await;
         if self.inner.log.purged().is_some_and(|p| p.index >= upto) {
@@ -569,11 +572,15 @@ impl Raft {
         }
         let applied = self.status().applied_index;
         if applied.is_none_or(|a| a < upto) {
-            return Err(RaftError::Refused(format!("can't purge up to {upto}: applied is {applied:?}")));
+            return Err(RaftError::Refused(format!(
+                "can't purge up to {upto}: the applied index is {applied:?}"
+            )));
         }
         let durable = self.inner.machine.durable().map_err(|e| RaftError::Refused(e.to_string()))?;
         if durable.is_none_or(|d| d.index < upto) {
-            return Err(RaftError::Refused(format!("can't purge up to {upto}: durable is {durable:?}")));
+            return Err(RaftError::Refused(format!(
+                "can't purge up to {upto}: the state machine's durable position is {durable:?}"
+            )));
         }
         self.inner.history.store_boundaries(&self.inner.history.boundaries()).await;
         let trigger = self.inner.core.trigger();
@@ -594,7 +601,7 @@ impl Raft {
         self.inner.log.position_at(index).map(|at| at.term)
     }
 
-    /// How long each sync of the log has taken, with its write. Entries that arrive together share one.
+    /// How long each sync of the log has taken, with its write. Entries that arrive together share a sync.
     pub fn log_syncs(&self) -> &Latencies {
         self.inner.log.syncs()
     }
@@ -605,25 +612,26 @@ impl Raft {
         self.inner.log.batch()
     }
 
-    /// Bytes in the UDP packets that this node has sent to others since the start.
+    /// Bytes in the UDP packets that this node has sent to other nodes since it started.
     pub fn sent_bytes(&self) -> u64 {
         self.inner.endpoint.sent().bytes()
     }
 
-    /// UDP packets that this node has sent to others since the start.
+    /// UDP packets that this node has sent to other nodes since it started.
     pub fn sent_packets(&self) -> u64 {
         self.inner.endpoint.sent().packets()
     }
 
-    /// Bytes of log on this node's disk: the records of all segments that are still held, that is from the one with the
-    /// first live entry (or the last purge mark, if that is older) to the end. Segment headers and unused ends don't
-    /// count, nor do entries that aren't durable yet. Does no I/O.
+    /// Bytes of log on this node's disk: the records of all retained segments. The oldest retained segment holds the
+    /// first live entry, or the last purge mark if that is older. Segment headers and unused ends don't count, nor do
+    /// entries that aren't durable yet. Does no I/O.
     pub fn log_bytes(&self) -> u64 {
         self.inner.log.log_bytes()
     }
 
-    /// Bytes of log on this node's disk from the entry after `index` to the end, exact to the record; in the measure of
-    /// [`Raft::log_bytes`]. All live entries if `index` is purged, 0 if nothing durable is after it. Does no I/O.
+    /// Bytes of log on this node's disk from the entry after `index` to the end, exact to the record; counted as in
+    /// [`Raft::log_bytes`]. Covers all live entries if `index` is purged; 0 if no durable entry follows it. Does no
+    /// I/O.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.inner.log.bytes_after(index)
     }
@@ -631,7 +639,7 @@ impl Raft {
     /// The index for [`Raft::purge`] that frees as much disk as possible, while `retain_bytes` bytes of
     /// records (as in [`Raft::bytes_after`]) stay after it and all entries above [`Raft::purgeable`] stay.
     ///
-    /// Space is freed in whole segments. So this is the last entry before the first one of a segment, and any higher
+    /// Space is freed in whole segments. So the result is the entry just before a segment's first entry, and any higher
     /// index within the bounds would free nothing more. `None` when not even one segment would be freed. Does no I/O.
     pub fn purge_point(&self, durable: u64, retain_bytes: u64) -> Option<u64> {
         self.inner.log.purge_point(self.purgeable(durable), retain_bytes)
@@ -644,7 +652,10 @@ impl Raft {
         let is_kept = |index: &u64| {
             let is_kept = log.bytes_after(*index) <= config.limits.after_snapshot_bytes;
             if !is_kept {
-                tracing::warn!(index, "writes outpace a transfer: the member will need another one");
+                tracing::warn!(
+                    index,
+                    "writes outpace a snapshot transfer: the member will need another snapshot"
+                );
             }
             is_kept
         };
@@ -681,8 +692,8 @@ impl Raft {
         Bulk::open(&self.inner.links.to(Some(to), &addr, Lane::Bulk)).await
     }
 
-    /// Briefly sends a member each entry and commit at once instead of in batches, because a client there is waiting.
-    /// Has an effect only on the leader.
+    /// For a short time, sends a member each entry and commit at once instead of in batches, because a client on that
+    /// member is waiting. Has an effect only on the leader.
     pub fn notify_eagerly(&self, member: NodeId) {
         self.inner.links.eager.enable(member);
     }
@@ -739,13 +750,18 @@ impl Raft {
             && now.running.is_ok()
             && let Some(to) = self.successor()
         {
-            // Best effort: without it the others elect a leader after their time-outs.
-            let handed = tokio::time::timeout(self.inner.timing.election(), self.transfer_leader(to)).await;
-            tracing::info!(to, ok = matches!(handed, Ok(Ok(()))), "transferring leadership before shutdown");
+            // Best effort: if the transfer fails, the other voters elect a leader after their election timeouts.
+            let transferred =
+                tokio::time::timeout(self.inner.timing.election(), self.transfer_leader(to)).await;
+            tracing::info!(
+                to,
+                ok = matches!(transferred, Ok(Ok(()))),
+                "transferring leadership before shutdown"
+            );
         }
         self.inner.log.stop_waiting_for_space();
         // The task keeps running after the timeout: openraft panics in later calls if a caller has given up waiting for
-        // the core's end.
+        // the core to stop.
         let core = self.inner.core.clone();
         let stopping = tokio::spawn(async move { core.shutdown().await });
         if tokio::time::timeout(CLOSE_TIMEOUT, stopping).await.is_err() {
@@ -763,7 +779,7 @@ impl Raft {
         self.change_membership(change, false).await
     }
 
-    /// With `retain`, a voter that is removed stays as a learner.
+    /// Changes the membership. With `retain`, a voter that is removed stays as a learner.
     async fn change_membership(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
         let changing = self.inner.core.change_membership(change, retain);
         self.changed(timed(ADMIN_TIMEOUT, "change of membership", changing).await?)
@@ -807,24 +823,24 @@ impl Raft {
         if id == self.node_id() {
             return Ok(());
         }
-        let near = |s: &RaftStatus| {
+        let is_caught_up = |s: &RaftStatus| {
             let last = s.last_log_index.unwrap_or(0);
             s.replication.get(&id).is_some_and(|m| *m > 0 && last.saturating_sub(*m) <= MAX_CAUGHT_UP_LAG)
         };
-        let waited = self.wait_status(limit, "", |s| near(s) || s.state != ServerState::Leader).await;
+        let waited = self.wait_status(limit, "", |s| is_caught_up(s) || s.state != ServerState::Leader).await;
         let now = self.status();
         if now.state != ServerState::Leader {
             return Err(self.not_leader());
         }
-        if waited.is_ok() || near(&now) {
+        if waited.is_ok() || is_caught_up(&now) {
             return Ok(());
         }
         let (matched, last) = (now.replication.get(&id).copied(), now.last_log_index.unwrap_or(0));
         Err(RaftError::NotCaughtUp { node: id, matched, last })
     }
 
-    /// Waits for a status for which `met` is true. The watch only triggers the checks, as its value may be older than
-    /// what the caller has seen.
+    /// Waits for a status for which `met` is true. The watch channel only triggers the checks, as its value may be
+    /// older than what the caller has seen.
     async fn wait_status(
         &self,
         limit: Duration,
@@ -863,7 +879,7 @@ impl Raft {
         Some((id, peer))
     }
 
-    /// Why this node has stopped, where the core doesn't know the reason.
+    /// Why this node has stopped, if the cause is outside the core: a divergence or a log failure.
     fn failure(&self) -> Option<String> {
         self.divergence_reason().or_else(|| Some(format!("the log failed: {}", self.inner.log.failed()?)))
     }

@@ -1,18 +1,19 @@
-//! Confirms reads that must find everything that was committed: Raft's ReadIndex.
+//! Confirms leadership for linearizable reads (Raft's ReadIndex).
 //!
 //! The leader records its commit index, and then checks with all voters in parallel that they still follow it. If a
 //! majority does, no other leader can have committed anything before that point. This takes one round trip. openraft
 //! does the same with its heartbeats, but sends each only after the response to the previous one, so over a long
-//! distance a read would wait for both.
+//! distance a read would wait for two round trips.
 //!
-//! If the voters are near and one of them completes a majority, the leader contacts only the one that responded last,
-//! and the others only if that one is slow. In such a cluster, reads are limited by CPU, not by latency.
+//! If the voters are near and the leader needs only one of them for a majority, it contacts only the voter that most
+//! recently confirmed it. It contacts the other voters if that voter is slow. In such a cluster, reads are limited by
+//! CPU, not by latency.
 //!
 //! Nothing here waits for openraft's core, neither on the leader nor on the voters:
 //!
 //! - *What is committed*: the leader records the commit index in [`AnnouncedCommit`] before it sends it to a node or
 //!   passes the entries to the state machine, so no client can have read a later entry.
-//! - *Whom a node follows* is in its log: a vote is written there before any other node learns of it.
+//! - **Which leader a node follows*: the log store saves each vote before any other node learns of it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -55,7 +56,7 @@ impl Raft {
     pub async fn read_barrier(&self, deadline: Duration) -> RaftResult<u64> {
         let Some((lead, committed)) = self.lead() else { return Err(self.not_leader()) };
         let Some(committed) = committed else { return self.first_barrier(deadline).await };
-        // The longest wait for a leader without a quorum.
+        // A leader that has lost its quorum waits no longer than the liveness timeout.
         let timeout = deadline.min(self.inner.timing.liveness_timeout());
         match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
             Ok(true) => Ok(committed),
@@ -72,8 +73,8 @@ impl Raft {
         self.inner.links.announced.index()
     }
 
-    /// The leader's state, and the last entry that it has announced as committed, if that is from its own term; before
-    /// that, it may not know all committed entries. `None` if this node doesn't lead.
+    /// Returns the leader's view and its announced commit index; `None` if this node doesn't lead. The index is `None`
+    /// until an entry of the leader's own term is committed, as the leader may not know all commits before that.
     fn lead(&self) -> Option<(LeaderView, Option<u64>)> {
         // Read this first: entries that are committed later needn't be included.
         let announced = self.announced_commit();
@@ -85,8 +86,8 @@ impl Raft {
         Some((lead, committed))
     }
 
-    /// Waits until a majority of each group confirms that it follows this leader; false if a voter follows
-    /// another one.
+    /// Waits until a majority of each group confirms that it follows this leader; returns false if a voter follows
+    /// another leader.
     async fn confirm_quorum(&self, lead: LeaderView) -> bool {
         let LeaderView { vote, groups, peers, .. } = lead;
         let is_voter = |id: &NodeId| groups.iter().any(|group| group.contains(id));
@@ -101,19 +102,20 @@ impl Raft {
             }
         };
         let mut confirmed = BTreeSet::from([self.node_id()]);
-        let has_all = |confirmed: &BTreeSet<NodeId>| is_majority(&groups, |id| confirmed.contains(id));
-        let others = peers.iter().filter(|(id, _)| *id != self.node_id() && is_voter(id));
-        let last = self.inner.follower.load(Ordering::Relaxed);
-        let is_enough =
-            !self.inner.timing.is_far(|_| true) && has_all(&BTreeSet::from([self.node_id(), last]));
-        let (first, mut rest): (Vec<_>, Vec<_>) = others.partition(|(id, _)| !is_enough || *id == last);
+        let has_quorum = |confirmed: &BTreeSet<NodeId>| is_majority(&groups, |id| confirmed.contains(id));
+        let other_voters = peers.iter().filter(|(id, _)| *id != self.node_id() && is_voter(id));
+        let last_confirmer = self.inner.follower.load(Ordering::Relaxed);
+        let one_voter_suffices = !self.inner.timing.is_far(|_| true)
+            && has_quorum(&BTreeSet::from([self.node_id(), last_confirmer]));
+        let (first, mut fallback): (Vec<_>, Vec<_>) =
+            other_voters.partition(|(id, _)| !one_voter_suffices || *id == last_confirmer);
         let mut responses: FuturesUnordered<_> = first.into_iter().map(&confirm).collect();
-        while !has_all(&confirmed) {
+        while !has_quorum(&confirmed) {
             let response = tokio::select! {
                 biased;
                 response = responses.next() => response,
-                () = tokio::time::sleep(NEAR_RTT), if !rest.is_empty() => {
-                    responses.extend(rest.drain(..).map(&confirm));
+                () = tokio::time::sleep(NEAR_RTT), if !fallback.is_empty() => {
+                    responses.extend(fallback.drain(..).map(&confirm));
                     continue;
                 }
             };
@@ -128,7 +130,7 @@ impl Raft {
         true
     }
 
-    /// Confirms a leader that hasn't committed an entry of its term yet.
+    /// The read barrier, through openraft, for a leader that hasn't committed an entry of its term yet.
     async fn first_barrier(&self, deadline: Duration) -> RaftResult<u64> {
         let barrier = self.inner.core.get_read_log_id(ReadPolicy::ReadIndex);
         match timed(deadline, "read barrier", barrier).await? {

@@ -1,19 +1,20 @@
 //! Recovers a cluster whose quorum is permanently lost: an offline operation on one survivor's log.
 //!
-//! It appends one entry: a membership with the survivor as the only voter, in a higher term than any that
-//! this node has seen. Nothing that is in the log is changed. At its next start the node elects itself, and
-//! so commits all of its log, including entries at its end that it never knew to be committed.
+//! A recovery appends one entry: a membership with the survivor as the only voter, in a higher term than any that this
+//! node has seen. Nothing that is in the log is changed. At its next start the node elects itself, and so commits all
+//! of its log, including entries at its end that it never knew to be committed.
 //!
 //! The changes are made durable in this order, and a crash in between leaves the node as it was:
 //!
 //! 1. `DIR/recovered` (`recovered.rs`): the ids of the members that are abandoned, valid only if the log has the entry
 //!    of step 3;
-//! 2. the vote, for this node in the new term: it then counts as that term's leader, so no other node can lead it;
+//! 2. the vote for this node in the new term, which makes it that term's leader, so no other node can lead in that
+//!    term;
 //! 3. the entry.
 //!
 //! A node that has diverged or was rolled back (`history.rs`) can be recovered, and the plan says so: its history
-//! becomes that of a cluster of its own. Those markers are cleared last; after a crash before that, run the recovery
-//! again.
+//! becomes that of a cluster of its own. The divergence and rollback markers are cleared last; after a crash before
+//! that, run the recovery again.
 //!
 //! # Members that come back
 //! A majority of the *old* members would elect a leader among themselves. That leader would still count this node as a
@@ -71,9 +72,9 @@ impl From<LogError> for RecoverError {
 pub struct RecoveryPlan {
     /// The node that becomes the only voter.
     pub node_id: NodeId,
-    /// The last entry that it has.
+    /// The last entry in the node's log.
     pub last: LogPosition,
-    /// The highest index that it knows to be committed; entries after it may or may not be.
+    /// The highest index that the node knows to be committed. Later entries may or may not be committed.
     pub committed: Option<u64>,
     /// The term of the new membership.
     pub term: u64,
@@ -81,7 +82,7 @@ pub struct RecoveryPlan {
     pub voters: BTreeSet<NodeId>,
     /// The members before the recovery, including this node.
     pub members: BTreeMap<NodeId, Peer>,
-    /// Whether the node has diverged: the others have continued without some of its committed entries.
+    /// Whether the node has diverged: the other members have continued without some of its committed entries.
     pub has_diverged: bool,
     /// The last index that the node had acknowledged, if its log was rolled back and lacks that entry.
     pub lost: Option<u64>,
@@ -109,7 +110,7 @@ impl std::fmt::Debug for Recovery {
 
 impl Recovery {
     /// Opens the log of a stopped node as at startup (which truncates a torn tail), and plans the recovery. `dir` is
-    /// the Raft directory, `applied` what is durable in the state machine.
+    /// the Raft directory, and `applied` is the state machine's durable state.
     pub async fn open(
         dir: &Path,
         cluster_id: [u8; 16],
@@ -172,10 +173,10 @@ impl Recovery {
         let at = LogPosition { term: plan.term, leader: me, index: plan.last.index + 1 };
         let failed = |e: &dyn std::fmt::Display| StartError::Raft(e.to_string());
 
-        let mut lines = load(&dir)?;
-        lines.retain(|line| line.is_complete(&log));
-        lines.push(RecoveryRecord { at, abandoned_ids: plan.abandoned().map(|(id, _)| id).collect() });
-        store(&dir, &lines)?;
+        let mut records = load(&dir)?;
+        records.retain(|record| record.is_complete(&log));
+        records.push(RecoveryRecord { at, abandoned_ids: plan.abandoned().map(|(id, _)| id).collect() });
+        store(&dir, &records)?;
 
         log.save_vote(&Vote::new_committed(at.term, me)).await.map_err(|e| failed(&e))?;
         let peer = plan.members.get(&me).cloned().unwrap_or_default();
@@ -300,15 +301,15 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
 /// Returns the ids that completed recoveries have abandoned, and the log index of the last recovery (0 if none).
 /// Removes the record of an incomplete recovery.
 pub(crate) fn abandoned(dir: &Path, log: &LogStore) -> Result<(BTreeSet<NodeId>, u64), StartError> {
-    let mut lines = load(dir)?;
-    let before = lines.len();
-    lines.retain(|line| line.is_complete(log));
-    if lines.len() < before {
+    let mut records = load(dir)?;
+    let before = records.len();
+    records.retain(|record| record.is_complete(log));
+    if records.len() < before {
         tracing::warn!("discarding an incomplete recovery; this node is unchanged");
-        store(dir, &lines)?;
+        store(dir, &records)?;
     }
-    let last = lines.last().map_or(0, |line| line.at.index);
-    Ok((lines.into_iter().flat_map(|line| line.abandoned_ids).collect(), last))
+    let last = records.last().map_or(0, |record| record.at.index);
+    Ok((records.into_iter().flat_map(|record| record.abandoned_ids).collect(), last))
 }
 
 fn load(dir: &Path) -> Result<Vec<RecoveryRecord>, LogError> {
@@ -326,6 +327,6 @@ fn load(dir: &Path) -> Result<Vec<RecoveryRecord>, LogError> {
     recovered::decode(&bytes).map_err(|fault| fault.at(path))
 }
 
-fn store(dir: &Path, lines: &[RecoveryRecord]) -> Result<(), LogError> {
-    history::file::replace(dir, FILE_NAME, &recovered::encode(lines))
+fn store(dir: &Path, records: &[RecoveryRecord]) -> Result<(), LogError> {
+    history::file::replace(dir, FILE_NAME, &recovered::encode(records))
 }

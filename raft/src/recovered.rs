@@ -18,9 +18,9 @@ const VERSION: u32 = 1;
 /// One recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RecoveryRecord {
-    /// The entry that it appended. If the log lacks it, the recovery wasn't completed.
+    /// The membership entry that the recovery appended. If the log lacks this entry, the recovery wasn't completed.
     pub(crate) at: LogPosition,
-    /// The members that it abandoned.
+    /// The members that the recovery abandoned.
     pub(crate) abandoned_ids: BTreeSet<NodeId>,
 }
 
@@ -92,7 +92,7 @@ mod tests {
         }
     }
 
-    /// Regression: it was reported as corrupt, with the advice to remove the member.
+    /// Regression: a file of a newer version was reported as corrupt, with the advice to remove the member.
     #[test]
     fn a_newer_version_is_reported_with_its_remedy() {
         let text = encode(&[]).replace("version 1", "version 2");

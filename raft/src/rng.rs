@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// `SEED`, else `QUIRE_SEED` (which changes nothing but the seed), else the clock. Prints it,
-/// so that a failed test can be repeated.
+/// Returns the seed from the environment variable `SEED` or `QUIRE_SEED`, or else from the clock. Prints the seed, so
+/// that a failed test can be repeated.
 pub fn seed() -> u64 {
     let clock = std::time::UNIX_EPOCH.elapsed().map_or(1, |since| since.as_micros() as u64);
     let variable = |name| std::env::var(name).ok()?.parse().ok();
@@ -31,7 +31,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number below `n`, which is not 0.
+    /// A random number below `n`, which must not be 0.
     pub fn below(&mut self, n: u64) -> u64 {
         self.number() % n
     }
@@ -41,7 +41,7 @@ impl Rng {
         self.below(len as u64) as usize
     }
 
-    /// One element of a slice that is not empty.
+    /// A random element of a non-empty slice.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())]
     }

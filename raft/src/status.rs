@@ -16,7 +16,7 @@ use crate::{NodeId, Peer};
 /// The role of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ServerState {
-    /// Receives the log, has no vote. Also the state of a node that isn't a member yet.
+    /// A member that receives the log but has no vote. Also the state of a node that isn't a member yet.
     #[default]
     Learner,
     /// A voter that follows a leader or waits for one.
@@ -25,12 +25,12 @@ pub enum ServerState {
     Candidate,
     /// The leader. It may have lost its quorum meanwhile: see [`RaftStatus::quorum_acked`].
     Leader,
-    /// Is stopping or has stopped.
+    /// The node is stopping or has stopped.
     Shutdown,
 }
 
 impl ServerState {
-    /// Lower-case English name.
+    /// The role's name, in lower case.
     pub fn as_str(self) -> &'static str {
         match self {
             ServerState::Learner => "learner",
@@ -47,9 +47,9 @@ impl ServerState {
 pub struct RaftStatus {
     /// This node.
     pub node_id: NodeId,
-    /// Its current term.
+    /// The node's current term.
     pub term: u64,
-    /// Its role.
+    /// The node's role.
     pub state: ServerState,
     /// The leader of this term, if known. It may be down: see [`crate::Raft::leader`].
     pub leader: Option<NodeId>,
@@ -71,7 +71,7 @@ pub struct RaftStatus {
     pub replication: BTreeMap<NodeId, u64>,
     /// Leader only: for each other member, when the last heartbeat that it acknowledged was sent.
     pub heard: BTreeMap<NodeId, Instant>,
-    /// Leader only: when a quorum last acknowledged it.
+    /// Leader only: when a quorum last acknowledged this leader.
     pub quorum_acked: Option<Instant>,
     /// How long a leader or member may be silent before it is considered down. Grows with the round-trip time.
     pub liveness_timeout: Duration,
@@ -85,8 +85,8 @@ pub struct RaftStatus {
 pub struct StopReason(pub(crate) String);
 
 impl RaftStatus {
-    /// Leader only: how long ago a quorum last acknowledged it. `None` if it is a quorum by itself, or was
-    /// just elected.
+    /// Leader only: how long ago a quorum last acknowledged this leader. `None` if it is the only voter, or was just
+    /// elected.
     pub(crate) fn time_since_quorum_ack(&self) -> Option<Duration> {
         self.quorum_acked.filter(|_| self.voters.len() > 1).map(|at| at.elapsed())
     }

@@ -6,12 +6,12 @@
 //!
 //! | time | value |
 //! |---|---|
-//! | heartbeat | as configured; over a long distance the next one follows the response to the previous one |
+//! | heartbeat | as configured; over a long distance each heartbeat waits for the response to the previous one |
 //! | election timeout | as configured, or three round trips if that is longer |
-//! | liveness timeout | twice that: a leader or member that is silent for this long is considered down |
+//! | liveness timeout | twice the election timeout: a leader or member silent for this long is considered down |
 //!
-//! The round trip is the longest one to a voter, as QUIC measures it (`net/distance.rs`). An explicitly configured
-//! election timeout is not adjusted ([`RaftConfig::adapts`]).
+//! These values use the longest round trip to any voter, as QUIC measures it (`net/distance.rs`). An explicitly
+//! configured election timeout is not adjusted ([`RaftConfig::adapts`]).
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use crate::{NodeId, RaftConfig};
 
-/// The shortest election timeout, in round trips. A lost packet delays a heartbeat by about two and a half.
+/// The shortest election timeout, in round trips. A lost packet delays a heartbeat by about 2.5 round trips.
 const ELECTION_ROUND_TRIPS: u32 = 3;
 /// The longest supported round trip, unless the heartbeat interval is longer.
 const DEFAULT_MAX_RTT: Duration = Duration::from_millis(500);
@@ -69,8 +69,8 @@ impl Timing {
     pub(crate) fn measure(&self, voters: impl Iterator<Item = (NodeId, Option<Duration>)>) {
         let mut measured = self.measured();
         let before = std::mem::take(&mut measured.round_trips);
-        let known = voters.filter_map(|(id, now)| Some((id, now.or(before.get(&id).copied())?)));
-        measured.round_trips = known.collect();
+        let updated = voters.filter_map(|(id, now)| Some((id, now.or(before.get(&id).copied())?)));
+        measured.round_trips = updated.collect();
         measured.longest = measured.round_trips.values().max().copied().unwrap_or_default();
     }
 
@@ -79,7 +79,7 @@ impl Timing {
         self.measured().round_trips.clone()
     }
 
-    /// Whether a round trip to one of these voters takes [`NEAR_RTT`] or longer.
+    /// Whether a round trip to any voter selected by `filter` takes [`NEAR_RTT`] or longer.
     pub(crate) fn is_far(&self, filter: impl Fn(NodeId) -> bool) -> bool {
         self.measured().round_trips.iter().any(|(id, round_trip)| filter(*id) && *round_trip >= NEAR_RTT)
     }
@@ -119,19 +119,19 @@ impl Timing {
     pub(crate) fn too_far(&self) -> Option<String> {
         let measured = self.measured();
         let (id, longest) = measured.round_trips.iter().max_by_key(|(_, round_trip)| **round_trip)?;
-        let (ms, wanted) = (longest.as_millis(), (*longest * ELECTION_ROUND_TRIPS).as_millis());
+        let (ms, min_election_ms) = (longest.as_millis(), (*longest * ELECTION_ROUND_TRIPS).as_millis());
         if *longest > self.max_rtt() {
             let max_rtt = self.max_rtt().as_millis();
             return Some(format!(
                 "a round trip to node {id} takes {ms} ms, and at most {max_rtt} ms are supported: start all nodes with \
                  --heartbeat-ms {ms} --election-timeout-ms {}, or more",
-                wanted.max(3 * ms)
+                min_election_ms.max(3 * ms)
             ));
         }
         (!self.adapts && *longest * ELECTION_ROUND_TRIPS > self.election).then(|| {
             format!(
                 "a round trip to node {id} takes {ms} ms, too long for --election-timeout-ms {}: leave that flag out, \
-                 or give it at least {wanted}",
+                 or give it at least {min_election_ms}",
                 self.election.as_millis()
             )
         })

@@ -1,9 +1,9 @@
-//! A log directory: segments and a vote file on an in-memory disk, opened as at startup. The segments consist of records with
-//! correct checksums whose order and fields may be wrong. Some bytes are then corrupted.
+//! Fuzzes a log directory: segments and a vote file on an in-memory disk, opened as at startup. The segments consist of
+//! records with correct checksums whose order and fields may be wrong. Some bytes are then corrupted.
 //!
-//! An open log has no gaps, each entry is read with its own position, and the entries survive a power cut and a restart. A
-//! valid log opens and contains exactly what was written. Errors name a file. Memory use depends on the data on disk, not on
-//! the value of a field.
+//! An open log has no gaps, each entry is read with its own position, and the entries survive a power cut and a
+//! restart. A valid log opens and contains exactly what was written. Errors name a file. Memory use depends on the data
+//! on disk, not on the value of a field.
 
 use crate::LogPosition;
 use crate::log::disk::Disk;
@@ -30,13 +30,13 @@ struct Log {
 
 #[derive(Debug, Arbitrary)]
 struct Segment {
-    odd: Option<Odd>,
+    bad_field: Option<BadField>,
     records: Vec<Record>,
 }
 
 /// One header field with a wrong value.
 #[derive(Debug, Arbitrary)]
-enum Odd {
+enum BadField {
     Sequence(u64),
     Next(u64),
     PrevEnd(u64),
@@ -50,7 +50,7 @@ struct Record {
     kind: u8,
     term: u8,
     back: u8,
-    /// Instead of the index that follows.
+    /// Overrides the next consecutive index.
     index: Option<u64>,
     synced: Option<u64>,
     committed: Option<u64>,
@@ -71,7 +71,7 @@ pub fn run(data: &[u8]) {
     }
 }
 
-/// What a log must show.
+/// The expected content of the log.
 #[derive(Default)]
 struct Model {
     first: u64,
@@ -92,7 +92,7 @@ impl Model {
 fn build_and_open(log: &Log) {
     let disk = SimDisk::default();
     let votes = disk.create(vote::FILE_NAME, vote::FILE_BYTES).expect("the disk has space");
-    vote::VoteFile::init(votes, OWNER).expect("it is new");
+    vote::VoteFile::init(votes, OWNER).expect("a new vote file is initialized");
     let mut model = Model { valid: log.cut.is_none(), ..Model::default() };
     let first = log.first.unwrap_or(1).max(1);
     model.valid &= first == 1;
@@ -110,19 +110,19 @@ fn build_and_open(log: &Log) {
             prev_seed: prev.1,
             file_bytes: FILE as u64,
         };
-        model.valid &= segment.odd.is_none();
-        match segment.odd {
-            Some(Odd::Sequence(it)) => header.sequence = it,
-            Some(Odd::Next(it)) => {
+        model.valid &= segment.bad_field.is_none();
+        match segment.bad_field {
+            Some(BadField::Sequence(it)) => header.sequence = it,
+            Some(BadField::Next(it)) => {
                 header.next_index = it;
                 if n == 0 {
                     model.first = it;
                 }
             }
-            Some(Odd::PrevEnd(it)) => header.prev_end = it,
-            Some(Odd::PrevSeed(it)) => header.prev_seed = it,
-            Some(Odd::FileBytes(it)) => header.file_bytes = it,
-            Some(Odd::Node(it)) => header.owner.node = it,
+            Some(BadField::PrevEnd(it)) => header.prev_end = it,
+            Some(BadField::PrevSeed(it)) => header.prev_seed = it,
+            Some(BadField::FileBytes(it)) => header.file_bytes = it,
+            Some(BadField::Node(it)) => header.owner.node = it,
             None => {}
         }
         let mut bytes = header.encode();
@@ -148,7 +148,7 @@ fn build_and_open(log: &Log) {
     {
         disk.corrupt(name, |file| file.truncate(usize::from(cut)));
     }
-    disk.sync_names().expect("it is a disk in memory");
+    disk.sync_names().expect("the simulated disk doesn't fail");
     check_open(&disk, &model);
 }
 
@@ -168,7 +168,7 @@ fn put(bytes: &mut Vec<u8>, seed: u64, record: &Record, model: &mut Model) {
     };
     let mut position = LogPosition { term, leader: 7, index };
     if kind == Kind::Purge {
-        // Of an entry that is there.
+        // A purge record must name an existing entry.
         match index.checked_sub(model.first).and_then(|at| model.terms.get(at as usize)) {
             Some(&term) => position.term = term,
             None => return,
@@ -219,17 +219,17 @@ fn open(disk: &SimDisk) -> Result<LogStore, String> {
     open_on(Arc::new(disk.clone()), options, None).map_err(|error| error.to_string())
 }
 
-/// All entries: positions and payloads' lengths.
-fn show(log: &LogStore) -> (Option<LogPosition>, Option<LogPosition>, Vec<LogPosition>) {
+/// Returns the purge mark, the last position, and the positions of all readable entries.
+fn read_positions(log: &LogStore) -> (Option<LogPosition>, Option<LogPosition>, Vec<LogPosition>) {
     let (purged, last) = (log.purged(), log.last());
     let mut entries = Vec::new();
     if let Some(last) = last {
         let mut next = purged.map_or(0, |p| p.index.saturating_add(1));
         while next <= last.index {
-            let some = block_on(log.read_batch(next, last.index.saturating_add(1)));
-            let Ok(some) = some else { break };
-            assert!(!some.is_empty(), "entry {next} of {last} is missing");
-            for entry in some {
+            let batch = block_on(log.read_batch(next, last.index.saturating_add(1)));
+            let Ok(batch) = batch else { break };
+            assert!(!batch.is_empty(), "entry {next} of {last} is missing");
+            for entry in batch {
                 let at = position(&entry.log_id);
                 assert_eq!(at.index, next, "entries follow each other");
                 assert_eq!(log.position_at(next), Some(at));
@@ -253,18 +253,18 @@ fn check_open(disk: &SimDisk, model: &Model) {
             return;
         }
     };
-    let shown = show(&log);
+    let positions = read_positions(&log);
     if model.valid {
-        let terms: Vec<u64> = shown.2.iter().map(|at| at.term).collect();
-        assert_eq!((shown.0, &terms), (model.purged, &model.terms));
+        let terms: Vec<u64> = positions.2.iter().map(|at| at.term).collect();
+        assert_eq!((positions.0, &terms), (model.purged, &model.terms));
     }
     let cut = disk.image(|_, _| false, 0);
-    assert!(block_on(log.close(Duration::from_secs(20))), "it closes");
+    assert!(block_on(log.close(Duration::from_secs(20))), "the log closes in time");
     assert!(disk.violations().is_empty(), "{:?}", disk.violations());
     drop(log);
     for disk in [cut, disk.fork()] {
-        let log = open(&disk).unwrap_or_else(|why| panic!("what was open is refused: {why}"));
-        assert_eq!(show(&log), shown, "what was shown stays");
-        assert!(block_on(log.close(Duration::from_secs(20))), "it closes");
+        let log = open(&disk).unwrap_or_else(|why| panic!("a log that opened before is refused: {why}"));
+        assert_eq!(read_positions(&log), positions, "the entries survive a restart");
+        assert!(block_on(log.close(Duration::from_secs(20))), "the log closes in time");
     }
 }

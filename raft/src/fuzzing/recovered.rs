@@ -1,4 +1,4 @@
-//! The file of recoveries. The encoding is canonical, and a flipped bit or a truncation is rejected.
+//! Fuzzes the `recovered` file. The encoding is canonical, and a flipped bit or a truncation is rejected.
 
 use crate::recovered;
 

@@ -1,9 +1,9 @@
-//! The vote file.
+//! Fuzzes the vote file.
 //!
 //! - Even first byte: arbitrary bytes as a slot, with the checksum corrected if the second byte is odd. A decoded slot
 //!   survives a round trip.
-//! - Odd: a valid file that is then corrupted. A bit flip in one slot is detected and never loses the vote. Flips in both
-//!   yield an error or the last vote. The vote of an open file survives a power cut and a restart.
+//! - Odd first byte: a valid file that is then corrupted. A bit flip in one slot is detected and never loses the vote.
+//!   Flips in both yield an error or the last vote. The vote of an open file survives a power cut and a restart.
 
 use crate::log::disk::Disk;
 use crate::log::segment::Owner;
@@ -19,7 +19,7 @@ const STRIDE: usize = 4096;
 #[derive(Debug, Arbitrary)]
 struct Votes {
     saved: Vec<(u64, u64, bool)>,
-    /// Which slot, which byte, which bits.
+    /// Each corruption: whether it is in the second slot, the byte's offset, and the bits to flip.
     corruptions: Vec<(bool, u8, u8)>,
     length: Option<u16>,
 }
@@ -62,10 +62,10 @@ fn vote(&(term, node, committed): &(u64, u64, bool)) -> Vote {
 fn file(votes: &Votes) {
     let disk = SimDisk::default();
     let file = disk.create(FILE_NAME, FILE_BYTES).expect("the disk has space");
-    disk.sync_names().expect("it is a disk in memory");
-    let mut open = VoteFile::init(file, OWNER).expect("it is new");
+    disk.sync_names().expect("the simulated disk doesn't fail");
+    let mut open = VoteFile::init(file, OWNER).expect("a new vote file is initialized");
     for saved in votes.saved.iter().take(6) {
-        open.save(Some(vote(saved))).expect("it is a disk in memory");
+        open.save(Some(vote(saved))).expect("the simulated disk doesn't fail");
     }
     let last = open.vote();
     drop(open);
@@ -82,15 +82,15 @@ fn file(votes: &Votes) {
     });
     let full_length = votes.length.is_none_or(|length| u64::from(length) == FILE_BYTES);
     let reopen = |disk: &SimDisk| {
-        let file = disk.open(FILE_NAME).expect("it is there");
+        let file = disk.open(FILE_NAME).expect("the vote file exists");
         VoteFile::open(file, OWNER).map(|open| open.vote())
     };
     match reopen(&disk) {
         Ok(found) => {
-            assert!(full_length, "its length is checked");
+            assert!(full_length, "a file of the wrong length was accepted");
             assert_eq!(found, last, "a flipped bit is detected");
             for disk in [disk.image(|_, _| false, 0), disk.fork()] {
-                assert_eq!(reopen(&disk).ok(), Some(last), "what was shown stays");
+                assert_eq!(reopen(&disk).ok(), Some(last), "the vote survives a restart");
             }
         }
         Err(_) => assert!(!full_length || corrupted == [true; 2], "one slot is enough"),

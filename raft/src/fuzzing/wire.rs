@@ -1,8 +1,8 @@
-//! Raft's frames and packed appends. The first byte selects the decoder.
+//! Fuzzes Raft's frames and packed appends. The first byte selects the decoder.
 //!
-//! - Bodies (calls, appends, responses, memberships, snapshot offers): a decoded value survives a round trip, a missing or
-//!   extra byte is rejected if the body is self-delimiting, and no count field causes an allocation out of proportion to
-//!   the frame (`-malloc_limit_mb`).
+//! - Bodies (calls, appends, responses, memberships, snapshot offers): a decoded value survives a round trip, a missing
+//!   or extra byte is rejected if the body is self-delimiting, and no count field causes an allocation out of
+//!   proportion to the frame (`-malloc_limit_mb`).
 //! - Streams: the frames match the length prefixes however the bytes are chunked, and a length prefix causes no large
 //!   allocation before its bytes arrive.
 
@@ -14,9 +14,9 @@ use bytes::Bytes;
 
 /// Checks one input.
 pub fn run(data: &[u8]) {
-    let Some((&what, body)) = data.split_first() else { return };
+    let Some((&selector, body)) = data.split_first() else { return };
     let bytes = Bytes::copy_from_slice(body);
-    match what % 11 {
+    match selector % 11 {
         0 => frames(body),
         1 => {
             if let Some(head) = body.first_chunk::<HELLO_BYTES>()
@@ -25,14 +25,16 @@ pub fn run(data: &[u8]) {
                 assert_eq!(codec::hello(kind, from), *head);
             }
         }
-        2 => exact(&bytes, true, |b| codec::read_call(b).ok().map(|call| codec::call(&call).concat())),
-        3 => {
-            exact(&bytes, true, |b| codec::read_append(b).ok().map(|append| codec::append(&append).concat()))
-        }
-        4 => exact(&bytes, true, |b| {
+        2 => check_round_trip(&bytes, true, |b| {
+            codec::read_call(b).ok().map(|call| codec::call(&call).concat())
+        }),
+        3 => check_round_trip(&bytes, true, |b| {
+            codec::read_append(b).ok().map(|append| codec::append(&append).concat())
+        }),
+        4 => check_round_trip(&bytes, true, |b| {
             codec::read_append_result(b).ok().map(|result| codec::append_result(result.as_ref()).to_vec())
         }),
-        5 => exact(&bytes, true, |b| {
+        5 => check_round_trip(&bytes, true, |b| {
             let response = codec::read_vote_response(b).ok()?;
             Some(
                 response
@@ -40,7 +42,7 @@ pub fn run(data: &[u8]) {
                     .to_vec(),
             )
         }),
-        6 => exact(&bytes, true, |b| {
+        6 => check_round_trip(&bytes, true, |b| {
             let response = codec::read_transfer_response(b).ok()?;
             Some(
                 response
@@ -48,36 +50,37 @@ pub fn run(data: &[u8]) {
                     .to_vec(),
             )
         }),
-        7 => exact(&bytes, true, |b| {
+        7 => check_round_trip(&bytes, true, |b| {
             let stored = encode::read_membership(b).ok()?;
             let at = stored.log_id().as_ref().map(crate::types::position);
             Some(encode::membership(at, stored.membership()).to_vec())
         }),
-        8 => exact(&bytes, false, |b| {
+        8 => check_round_trip(&bytes, false, |b| {
             codec::read_offer(b).ok().map(|(vote, snapshot)| codec::offer(&vote, &snapshot).concat())
         }),
         10 => packed(&bytes),
         _ => {
-            let ends =
+            let is_self_delimiting =
                 !matches!(codec::read_snapshot_reply(bytes.clone()), Ok(codec::SnapshotReply::Failed(_)));
-            exact(&bytes, ends, |b| {
+            check_round_trip(&bytes, is_self_delimiting, |b| {
                 codec::read_snapshot_reply(b).ok().map(|response| codec::snapshot_reply(&response).to_vec())
             });
         }
     }
-    if what % 11 == 2 {
-        follow(&bytes);
+    if selector % 11 == 2 {
+        check_consecutive(&bytes);
     }
 }
 
-/// `again` decodes and encodes.
-fn exact(bytes: &Bytes, ends: bool, again: impl Fn(Bytes) -> Option<Vec<u8>>) {
-    let Some(first) = again(bytes.clone()) else { return };
-    let second = again(Bytes::from(first.clone()));
+/// Checks a round trip through `reencode`, which decodes and encodes. A self-delimiting body must also be rejected with
+/// a missing or an extra byte.
+fn check_round_trip(bytes: &Bytes, is_self_delimiting: bool, reencode: impl Fn(Bytes) -> Option<Vec<u8>>) {
+    let Some(first) = reencode(bytes.clone()) else { return };
+    let second = reencode(Bytes::from(first.clone()));
     assert_eq!(second.as_deref(), Some(&first[..]), "what was encoded reads as the same");
-    if ends {
-        assert!(again(bytes.slice(..bytes.len() - 1)).is_none(), "truncated");
-        assert!(again([&bytes[..], &[0]].concat().into()).is_none(), "trailing byte");
+    if is_self_delimiting {
+        assert!(reencode(bytes.slice(..bytes.len() - 1)).is_none(), "truncated");
+        assert!(reencode([&bytes[..], &[0]].concat().into()).is_none(), "trailing byte");
     }
 }
 
@@ -101,8 +104,8 @@ fn packed(stream: &Bytes) {
     }
 }
 
-/// What the log store relies on.
-fn follow(bytes: &Bytes) {
+/// Checks that a decoded append has consecutive indexes, which the log store relies on.
+fn check_consecutive(bytes: &Bytes) {
     let Ok(Call::Append(append)) = codec::read_call(bytes.clone()) else { return };
     let indexes: Vec<u64> = append.entries.iter().map(|entry| entry.log_id.index()).collect();
     assert!(indexes.windows(2).all(|two| two[0].checked_add(1) == Some(two[1])));

@@ -78,7 +78,7 @@ pub(crate) fn store(dir: &Path, record: &Record) -> Result<(), LogError> {
     replace(dir, HISTORY, &record.encode())
 }
 
-/// Why the node has diverged, if it has.
+/// Reads the recorded reason for the divergence; `None` if the node has not diverged.
 pub(crate) fn divergence(dir: &Path) -> Result<Option<String>, LogError> {
     Ok(read(dir, DIVERGED)?.map(|text| String::from_utf8_lossy(&text).trim_end().to_owned()))
 }
@@ -87,7 +87,7 @@ pub(crate) fn store_divergence(dir: &Path, why: &str) -> Result<(), LogError> {
     replace(dir, DIVERGED, &format!("{why}\n"))
 }
 
-/// Forgets a rollback and a divergence: after a recovery, this node's log is the cluster's history.
+/// Clears the rollback and divergence markers: after a recovery, this node's log is the cluster's history.
 pub(crate) fn reset(dir: &Path) -> Result<(), LogError> {
     let record = load(dir)?;
     if record.acknowledged.is_some() {

@@ -3,7 +3,8 @@
 //! Names are relative to the log's root directory. [`RealDisk`] is the file system; tests use a simulated disk that
 //! remembers what was synced and can lose the rest.
 //!
-//! Contract: data is durable after `sync`; names (creation, rename, removal) are durable after `sync_names`.
+//! Contract: data is durable after `sync`; directory changes (creation, rename, removal) are durable after
+//! `sync_names`.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -17,14 +18,14 @@ pub(crate) trait Disk: Send + Sync + 'static {
     fn list(&self) -> io::Result<Vec<String>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// Creates a file of `len` zero bytes (written and synced, so that later writes change no metadata), or
-    /// replaces one. On failure, it removes the file, if that is possible.
+    /// Creates a file of `len` zero bytes (written and synced, so that later writes change no metadata), replacing any
+    /// existing file. On failure, tries to remove the file.
     fn create(&self, name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>>;
     /// Renames a file, replacing any file of the new name.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
-    /// Makes names durable.
+    /// Syncs the directory, which makes creations, renames and removals durable.
     fn sync_names(&self) -> io::Result<()>;
     /// The full path of a name, for messages.
     fn path(&self, name: &str) -> PathBuf;

@@ -69,11 +69,11 @@ pub(crate) struct Shared {
     flushed: watch::Sender<u64>,
     cache_bytes: usize,
     segment_bytes: u64,
-    /// Bytes free in the active segment, as of the last batch.
+    /// Free bytes in the active segment, as of the last batch.
     tail: AtomicU64,
     /// The latency of each write to the active segment, including its sync.
     syncs: Latencies,
-    /// Incremented at the start and the end of each batch, so it is odd while one is being written.
+    /// Incremented at the start and the end of each batch, so it is odd while a batch is being written.
     batches: AtomicU64,
     /// True once the writer thread has ended and released its files.
     closed: watch::Sender<bool>,

@@ -1,14 +1,14 @@
 //! Opens a log: verifies all records, truncates a torn tail, and starts the threads.
 //!
-//! It reads every record of every segment and verifies the checksums: a log is opened rarely, and corruption that is
-//! found late has already spread. `segment.rs` tells corruption from a torn tail; [`Replay`] rebuilds the state from
-//! the records.
+//! Opening reads every record of every segment and verifies the checksums: a log is opened rarely, and corruption that
+//! is found late has already spread. `segment.rs` distinguishes corruption from a torn tail; [`Replay`] rebuilds the
+//! state from the records.
 //!
 //! # Invariant
-//! Everything in an open log is durable, however the last process ended. It may have been killed between a write and
-//! its sync, or a sync may have failed. Then the bytes that are read now may only be in the page cache, and the kernel
-//! may never write them, as it considers them clean. So this module syncs names before it reads them, and repeats and
-//! syncs the last write to the log and to the vote file.
+//! Everything in an open log is durable, however the last process ended. That process may have been killed between a
+//! write and its sync, or a sync may have failed. Then the bytes that are read now may only be in the page cache, and
+//! the kernel may never write them, as it considers them clean. So this module syncs the directory before listing it,
+//! and repeats and syncs the last write to the log and to the vote file.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -221,14 +221,14 @@ struct Replay {
     committed: u64,
     /// The offset at which the records of the last segment end.
     end: u64,
-    /// Where the last write began.
+    /// The offset at which the last write began.
     last_write: u64,
-    /// The last record isn't a mark, so nothing proves that it was durable.
+    /// The last record isn't a mark, so no later record proves that it was durable.
     unmarked: bool,
 }
 
 impl Replay {
-    /// Replays one record. Fails if it contradicts the earlier ones.
+    /// Replays one record. Fails if it contradicts the earlier records.
     fn record(&mut self, segment: u64, offset: u64, h: &Header) -> Result<(), Fault> {
         self.committed = self.committed.max(h.committed);
         (self.last_write, self.unmarked) = (h.synced, h.kind != Kind::Mark);
@@ -253,13 +253,13 @@ impl Replay {
             Kind::Blank | Kind::Command | Kind::Membership => {
                 let units = u32::try_from(offset / ALIGN as u64)
                     .map_err(|_| Fault::corrupt(offset, "offset too large"))?;
-                let want = self.locations.next();
+                let expected = self.locations.next();
                 let index = h.position.index;
                 if !self
                     .locations
                     .push(index, Location { segment: segment as u32, offset: units, len: h.len })
                 {
-                    return Err(Fault::corrupt(offset, format!("entry {index} found, expected {want}")));
+                    return Err(Fault::corrupt(offset, format!("entry {index} found, expected {expected}")));
                 }
                 self.terms.push(&h.position);
             }
@@ -342,7 +342,7 @@ fn replay_segment(
     }
     let mut bytes = vec![0; header.file_bytes as usize];
     file.read_at(&mut bytes, 0).map_err(io)?;
-    // If this segment has no record, the previous one is sealed and nothing can be torn.
+    // If this segment has no record, the previous segment is sealed and nothing can be torn.
     (replay.last_write, replay.unmarked) = (DATA_START, false);
     let visit = |at: u64, h: &Header, _: &[u8]| replay.record(header.sequence, at, h);
     let end = segment::scan(&bytes, header.seed, successor.map(|s| s.prev_end), visit);

@@ -1,4 +1,4 @@
-//! Prepares spare segments: the preparer thread zero-fills one ahead of need, and recycles purged ones.
+//! Prepares spare segments: the preparer thread zero-fills a spare in advance, and recycles purged segments.
 //!
 //! A spare is a file `NNNNNNNNNNNNNNNN.free` of segment size. Its content doesn't matter: records count only if they
 //! match the seed in their segment's header, which is regenerated at each use.
@@ -6,19 +6,19 @@
 //! # Invariants
 //! - Segments are retired oldest first, one after the other, each name change durable before the next: after a crash
 //!   the remaining sequences are contiguous.
-//! - A file is reused only after its `.free` name is durable, and only if nobody reads it; otherwise it is removed, and
-//!   its readers keep their open file.
+//! - A file is reused only after its `.free` name is durable, and only if it has no readers; otherwise it is removed,
+//!   and its readers keep their open file.
 //! - [`Pool::full`] is set from the first failure to prepare a spare until the next success. While the disk is full,
 //!   the log writer waits for a segment until space is freed or the log is closed. After any other failure, the writer
 //!   fails if it needs a segment and none is available or being recycled.
 //! - A purge wakes a waiting writer ([`Pool::notify_purge`]), as it may free space. If the writer needs a file larger
-//!   than a spare, spares are removed, and no new one is made.
+//!   than a spare, spares are removed, and no new spare is created.
 //!
 //! # Failures
-//! A spare that can't be made (its sync included) is discarded, as nothing depends on it, and another one is tried
-//! after a delay. A segment that can't be renamed or removed stays first in the queue and is tried again: skipping it
-//! would leave a gap in the sequences. A failed sync of names is fatal, like any failed sync: it leaves unknown which
-//! names are on disk ([`Pool::failed`]).
+//! A spare that can't be created or synced is discarded, as nothing depends on it, and the preparer retries after a
+//! delay. A segment that can't be renamed or removed stays first in the queue and is tried again: skipping it would
+//! leave a gap in the sequences. A failed directory sync is fatal, as it leaves unknown which file names are on disk
+//! ([`Pool::failed`]).
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,7 +29,7 @@ use super::disk::{Disk, DiskFile};
 use super::segment;
 use super::state::Segment;
 
-/// Spares kept at most; further retired segments are removed.
+/// The maximum number of spares; further retired segments are removed.
 const MAX_SPARES: usize = 4;
 /// The interval between attempts to prepare a spare on a full disk, or to retire a segment.
 const RETRY_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
@@ -76,20 +76,20 @@ struct State {
 
 /// What the preparer does next.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Next {
+enum NextStep {
     Again,
-    /// Waits until it is woken.
+    /// Wait until woken.
     Wake,
-    /// Waits until it is woken, or for [`RETRY_INTERVAL`].
+    /// Wait until woken, or for at most [`RETRY_INTERVAL`].
     Retry,
     End,
 }
 
 /// Why a step of the preparer failed.
 enum StepError {
-    /// No name was changed, so the step can be retried.
+    /// The directory is unchanged, so the step can be retried.
     Retryable(io::Error),
-    /// Names were changed, but not durably.
+    /// The directory was changed, but could not be synced.
     Fatal(io::Error),
 }
 
@@ -102,16 +102,16 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    /// A pool that starts with the given spare files (those of another size are removed). Unless `wait_for_space` is
+    /// A pool that starts with the given spare files (files of another size are removed). Unless `wait_for_space` is
     /// set, a full disk fails the writer at once.
     pub(crate) fn new(
         disk: Arc<dyn Disk>,
         segment_bytes: u64,
-        found: Vec<String>,
+        spare_names: Vec<String>,
         wait_for_space: bool,
     ) -> io::Result<Self> {
         let mut state = State { fail_when_full: !wait_for_space, ..State::default() };
-        for name in found {
+        for name in spare_names {
             let number = name.strip_suffix(".free").and_then(|n| n.parse::<u64>().ok()).unwrap_or(0);
             state.next_name = state.next_name.max(number + 1);
             let file = disk.open(&name)?;
@@ -128,7 +128,7 @@ impl Pool {
         self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    /// Why no spare can be prepared, while that is so.
+    /// The error that currently keeps the log from growing, if any.
     pub(crate) fn full(&self) -> Option<String> {
         let s = self.lock();
         let full = s.full.as_ref().filter(|_| s.spares.is_empty()).map(|(_, why)| why.clone());
@@ -151,7 +151,7 @@ impl Pool {
         self.lock().failed.clone()
     }
 
-    /// Whether a spare is available. Only the writer takes spares, so for the writer this stays true until it does.
+    /// Whether a spare is available. Only the writer takes spares, so the result stays true until the writer takes one.
     pub(crate) fn ready(&self) -> bool {
         !self.lock().spares.is_empty()
     }
@@ -169,11 +169,12 @@ impl Pool {
         self.lock().ended
     }
 
-    /// Takes a spare of at least `bytes`. An oversized one is created on demand. Waits for the preparer if necessary,
+    /// Takes a spare of at least `bytes`. An oversized spare is created on demand. Waits for the preparer if necessary,
     /// and for space on a full disk; fails at once if the preparer has failed for another reason. `None` means that the
-    /// disk is still full and a purge may be queued: the caller should process it and call again.
+    /// disk is still full and a purge may be queued: the caller should process the purge and call again.
     pub(crate) fn take(&self, bytes: u64) -> io::Result<Option<Spare>> {
-        let taken = if bytes > self.segment_bytes { self.make(bytes) } else { self.take_prepared() };
+        let taken =
+            if bytes > self.segment_bytes { self.create_oversized(bytes) } else { self.take_prepared() };
         if matches!(taken, Ok(None)) {
             return taken;
         }
@@ -195,7 +196,7 @@ impl Pool {
         }
     }
 
-    /// Records that the writer is waiting for disk space. Returns false if it must fail instead.
+    /// Records that the writer is waiting for disk space. Returns false if the writer must fail instead.
     fn begin_waiting(s: &mut State, kind: io::ErrorKind, why: &str) -> bool {
         if kind != io::ErrorKind::StorageFull || s.fail_when_full {
             return false;
@@ -209,7 +210,7 @@ impl Pool {
         true
     }
 
-    fn make(&self, bytes: u64) -> io::Result<Option<Spare>> {
+    fn create_oversized(&self, bytes: u64) -> io::Result<Option<Spare>> {
         let bytes = bytes.next_multiple_of(segment::DATA_START);
         loop {
             let mut s = self.lock();
@@ -227,14 +228,14 @@ impl Pool {
             s.oversized = true;
             if let Some(spare) = s.spares.pop() {
                 drop(s);
-                // If this fails, the next start finds the file.
+                // If this fails, the next start reuses or removes the file.
                 let _ = self.disk.remove(&spare.name);
                 continue;
             }
             if std::mem::take(&mut s.purge_pending) {
                 return Ok(None);
             }
-            // Woken early by a retired segment or by close.
+            // Retiring a segment or closing the pool ends this wait early.
             drop(self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()));
         }
     }
@@ -300,24 +301,26 @@ impl Pool {
             let next;
             (s, next) = self.step(s);
             s = match next {
-                Next::Again => continue,
-                Next::End => {
+                NextStep::Again => continue,
+                NextStep::End => {
                     #[cfg(test)]
                     {
                         s.ended = true;
                     }
                     return;
                 }
-                Next::Wake => self.wake.wait(s).unwrap_or_else(|e| e.into_inner()),
-                // Woken early by a retired segment or by close.
-                Next::Retry => self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()).0,
+                NextStep::Wake => self.wake.wait(s).unwrap_or_else(|e| e.into_inner()),
+                // Retiring a segment or closing the pool ends this wait early.
+                NextStep::Retry => {
+                    self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()).0
+                }
             };
             s.stuck = false;
         }
     }
 
     /// Does one unit of the preparer's work, if there is any.
-    fn step<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, Next) {
+    fn step<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, NextStep) {
         if !s.stuck
             && let Some(mut segment) = s.retired.pop_front()
         {
@@ -341,33 +344,33 @@ impl Pool {
                 Err(StepError::Fatal(e)) => s.failed = Some(e.to_string()),
             }
             self.wake.notify_all();
-            return (s, Next::Again);
+            return (s, NextStep::Again);
         }
         if s.closing || s.failed.is_some() {
-            return (s, Next::End);
+            return (s, NextStep::End);
         }
         if !s.spares.is_empty() || s.oversized {
-            let next = if s.stuck { Next::Retry } else { Next::Wake };
+            let next = if s.stuck { NextStep::Retry } else { NextStep::Wake };
             return (s, next);
         }
         s.next_name += 1;
         let number = s.next_name;
         drop(s);
-        let made = self.prepare(number);
+        let prepared = self.prepare(number);
         s = self.lock();
-        match made {
+        match prepared {
             Ok(spare) => {
                 if s.full.take().is_some() {
                     tracing::info!("the log can grow again");
                 }
                 s.spares.push(spare);
                 self.wake.notify_all();
-                (s, Next::Again)
+                (s, NextStep::Again)
             }
             Err(StepError::Fatal(e)) => {
                 s.failed = Some(e.to_string());
                 self.wake.notify_all();
-                (s, Next::Again)
+                (s, NextStep::Again)
             }
             Err(StepError::Retryable(e)) => {
                 if s.full.is_none() {
@@ -376,12 +379,12 @@ impl Pool {
                 s.full = Some((e.kind(), e.to_string()));
                 s.failures += 1;
                 self.wake.notify_all();
-                (s, Next::Retry)
+                (s, NextStep::Retry)
             }
         }
     }
 
-    /// Runs without a preparer thread: `take` does its work instead.
+    /// Runs without a preparer thread: `take` does the preparer's work instead.
     #[cfg(feature = "simulation")]
     pub(crate) fn run_inline(&self) {
         self.lock().is_inline = true;
@@ -394,7 +397,7 @@ impl Pool {
         loop {
             let next;
             (s, next) = self.step(s);
-            if next != Next::Again {
+            if next != NextStep::Again {
                 s.stuck = false;
                 return;
             }
@@ -406,7 +409,7 @@ impl Pool {
         let name = format!("{number:016}.free");
         let file = self.disk.create(&tmp, self.segment_bytes).map_err(StepError::Retryable)?;
         if let Err(e) = self.disk.rename(&tmp, &name) {
-            // Each attempt creates a new file; if this fails too, the next start removes them.
+            // Each attempt creates a new file; if the removal fails too, the next start removes the leftovers.
             let _ = self.disk.remove(&tmp);
             return Err(StepError::Retryable(e));
         }

@@ -26,12 +26,12 @@
 
 use crate::LogPosition;
 
-/// Bytes before the payload.
+/// The size of a record's header in bytes.
 pub(crate) const HEADER_BYTES: usize = 64;
-/// Records start at multiples of this.
+/// The alignment of records in the file, in bytes.
 pub(crate) const ALIGN: usize = 8;
 
-/// What a record is.
+/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
@@ -100,7 +100,7 @@ impl std::fmt::Display for RecordError {
     }
 }
 
-/// Bytes a record with a payload of `len` takes in the file.
+/// The size on disk of a record with a payload of `len` bytes.
 pub(crate) const fn size(len: usize) -> usize {
     (HEADER_BYTES + len).next_multiple_of(ALIGN)
 }
@@ -129,8 +129,8 @@ pub(crate) fn put(out: &mut Vec<u8>, seed: u64, h: &Header, payload: &[u8]) {
     b[40..48].copy_from_slice(&h.position.index.to_le_bytes());
     b[48..56].copy_from_slice(&h.synced.to_le_bytes());
     b[56..64].copy_from_slice(&h.committed.to_le_bytes());
-    let check = crc(seed, &b[8..]);
-    b[4..8].copy_from_slice(&check.to_le_bytes());
+    let checksum = crc(seed, &b[8..]);
+    b[4..8].copy_from_slice(&checksum.to_le_bytes());
     let start = out.len();
     out.extend_from_slice(&b);
     out.extend_from_slice(payload);
@@ -169,11 +169,11 @@ pub(crate) fn header(bytes: &[u8], seed: u64) -> Result<(Header, u32), RecordErr
     Ok((header, u32_at(b, 12)))
 }
 
-/// Reads the record at the start of `bytes`, fully checked.
+/// Reads the record at the start of `bytes`, and verifies both of its checksums.
 pub(crate) fn read(bytes: &[u8], seed: u64) -> Result<(Header, &[u8]), RecordError> {
-    let (h, check) = header(bytes, seed)?;
+    let (h, checksum) = header(bytes, seed)?;
     let payload = bytes.get(HEADER_BYTES..HEADER_BYTES + h.len as usize).ok_or(RecordError::Payload)?;
-    if crc(seed, payload) != check {
+    if crc(seed, payload) != checksum {
         return Err(RecordError::Payload);
     }
     Ok((h, payload))

@@ -1,24 +1,24 @@
-//! Computes how much log there is, and what a purge would free, for compaction by bytes.
+//! Computes the log's size and the space that a purge would free, for size-based compaction.
 //!
 //! Bytes are counted along the *record stream*: the records of all segments, one after the other, without the headers
 //! of segments and the unused space at their ends. Each segment knows where in the stream it starts
 //! ([`start`](super::state::Segment::start)), so that every result is exact to the record and costs at most two binary
 //! searches in memory. Records that carry no entry (truncations, purge and other marks) and entries that were truncated
-//! count, as they take space; entries that aren't on disk yet don't.
+//! are counted, as they take space; entries that aren't on disk yet are not.
 //!
 //! A purge frees space only in whole segments, and only from the front. So it frees space only if the first live entry
-//! is then in another segment. The best point is the last entry before a segment's first: the entries after it are in a
-//! segment that stays anyway, and a follower may still need them.
+//! is then in another segment. The best purge point is the entry just before a segment's first entry: the entries after
+//! it are in a segment that stays anyway, and a follower may still need them.
 
 use super::record::ALIGN;
 use super::segment::DATA_START;
 use super::state::State;
 
-/// First index of `from..to` for which `holds` is false, by binary search; `to` if there is none.
-fn partition(mut from: u64, mut to: u64, holds: impl Fn(u64) -> bool) -> u64 {
+/// First index of `from..to` for which `predicate` is false, by binary search; `to` if there is none.
+fn partition(mut from: u64, mut to: u64, predicate: impl Fn(u64) -> bool) -> u64 {
     while from < to {
         let middle = from + (to - from) / 2;
-        if holds(middle) { from = middle + 1 } else { to = middle }
+        if predicate(middle) { from = middle + 1 } else { to = middle }
     }
     from
 }
@@ -43,7 +43,7 @@ impl State {
         (first < next).then_some((first, next))
     }
 
-    /// Bytes of records in all segments that are held.
+    /// Bytes of records in all retained segments.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.stream_end() - self.segments.front().map_or(0, |s| s.start)
     }
@@ -60,15 +60,17 @@ impl State {
         let (first, next) = self.on_disk()?;
         let limit = next.min(durable.saturating_add(1));
         // One above the highest index that may be purged.
-        let free = partition(first, limit, |index| self.bytes_after(index) >= retain_bytes);
-        let held = self.segments.front()?.sequence as u32;
-        let nth = |segment: u32| segment.wrapping_sub(held);
+        let purgeable_end = partition(first, limit, |index| self.bytes_after(index) >= retain_bytes);
+        let oldest_segment = self.segments.front()?.sequence as u32;
+        let ordinal = |segment: u32| segment.wrapping_sub(oldest_segment);
         // Find the segment that would hold the first live entry, and that segment's first entry.
-        let stays = match self.locations.get(free) {
-            Some(location) => nth(location.segment),
-            None => nth(self.segments.back()?.sequence as u32),
+        let first_kept = match self.locations.get(purgeable_end) {
+            Some(location) => ordinal(location.segment),
+            None => ordinal(self.segments.back()?.sequence as u32),
         };
-        let start = partition(first, free, |i| self.locations.get(i).is_some_and(|p| nth(p.segment) < stays));
+        let start = partition(first, purgeable_end, |i| {
+            self.locations.get(i).is_some_and(|p| ordinal(p.segment) < first_kept)
+        });
         (start > first).then(|| start - 1)
     }
 }

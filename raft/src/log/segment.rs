@@ -1,4 +1,4 @@
-//! One segment: its header, and the scan that decides what in it is live. Pure functions over bytes.
+//! One segment: its header, and the scan that finds its live records. Pure functions over bytes.
 //!
 //! A segment is a preallocated file `NNNNNNNNNNNNNNNN.seg` (its sequence in decimal). Records start at [`DATA_START`],
 //! one after the other; the rest of the file is zeros or leftovers from an earlier use.
@@ -20,12 +20,13 @@
 //! | 88 | 40 | zero |
 //!
 //! # Which bytes are live
-//! A segment is sealed by the header of its successor, which is written (and synced) only after every record of it was
-//! synced. So a sealed segment must read cleanly up to the recorded end; anything else is corruption.
+//! A segment is sealed by the header of its successor, which is written (and synced) only after all records of the
+//! sealed segment were synced. So a sealed segment must read cleanly up to the recorded end; anything else is
+//! corruption.
 //!
 //! In the last segment, reading stops at the first bad record. The writer does one write, then one sync, and only then
 //! the next write; every record carries how far the segment was synced when it was written. So if any valid record with
-//! the same seed lies beyond the bad one and says `synced > bad offset`, the bad record had been durable: that is
+//! the same seed lies beyond the bad record and has `synced > bad offset`, the bad record had been durable: that is
 //! corruption, and the log is refused. Otherwise the bad record and all that follows belong to one unacknowledged
 //! write: a torn tail, which is zeroed. When the log goes idle, is closed, or was opened after a crash, a mark record
 //! is written, which protects the last records in the same way; only a flipped bit within the very last write before a
@@ -39,13 +40,13 @@ use std::path::PathBuf;
 use super::record::{self, ALIGN, Header, RecordError};
 use crate::LogError;
 
-/// Where records start.
+/// The file offset of a segment's first record.
 pub(crate) const DATA_START: u64 = 4096;
 pub(crate) const MAGIC: [u8; 8] = *b"QUIRELOG";
 pub(crate) const VERSION: u32 = 1;
 const HEADER_BYTES: usize = 128;
 
-/// Who a file belongs to.
+/// The cluster and node that a file belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
     pub(crate) cluster: [u8; 16],
@@ -64,7 +65,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) file_bytes: u64,
 }
 
-/// What is wrong with a file, and where. `foreign` means it is intact, but of another version, cluster or node.
+/// What is wrong with a file, and where. `foreign` means that the file is intact, but belongs to another version,
+/// cluster or node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) offset: u64,
@@ -126,7 +128,7 @@ fn u64_at(b: &[u8], at: usize) -> u64 {
 }
 
 impl SegmentHeader {
-    /// The whole first block of the file.
+    /// Encodes the header, padded to fill the file's first block.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut b = vec![0; DATA_START as usize];
         b[0..8].copy_from_slice(&MAGIC);
@@ -149,13 +151,13 @@ impl SegmentHeader {
         b
     }
 
-    /// Reads the header and checks that it is this owner's.
+    /// Decodes the header, and checks that it belongs to `owner`, if given.
     pub(crate) fn decode(b: &[u8], owner: Option<&Owner>) -> Result<Self, Fault> {
         if b.len() < HEADER_BYTES {
             return Err(Fault::corrupt(0, format!("{} bytes are too short for a segment header", b.len())));
         }
         if b[0..8] != MAGIC {
-            return Err(Fault::corrupt(0, "no segment magic"));
+            return Err(Fault::corrupt(0, "not a log segment: wrong magic number"));
         }
         let version = u32::from_le_bytes([b[8], b[9], b[10], b[11]]);
         if version != VERSION {
@@ -200,7 +202,7 @@ fn header_crc(b: &[u8]) -> u32 {
 pub(crate) struct ScanEnd {
     /// Offset after the last live record.
     pub(crate) end: u64,
-    /// Bytes of a torn write follow `end`, and must be zeroed.
+    /// Whether bytes of a torn write follow `end`, and must be zeroed.
     pub(crate) torn: bool,
 }
 

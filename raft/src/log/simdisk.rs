@@ -1,19 +1,19 @@
 //! Simulates a disk in memory: it knows what was synced, can fail any operation, and rebuilds what a power cut may
 //! leave.
 //!
-//! Data becomes durable by `sync` of its file, names by `sync_names`. At a crash every 512-byte sector written since
-//! the last sync survives or not, independently; of the name changes a prefix survives, as in a file system with a
-//! journal.
+//! Data becomes durable by `sync` of its file, and directory changes by `sync_names`. At a crash every 512-byte sector
+//! written since the last sync survives or not, independently; a prefix of the directory changes survives, as in a file
+//! system with a journal.
 //!
-//! Everything that changes the disk is a [`Change`]. A disk that records keeps all of them, so that a test can replay a
-//! run and inspect the disk after each change ([`SimDisk::replay`]).
+//! Everything that changes the disk is a [`Change`]. While recording, the disk keeps every change, so that a test can
+//! replay a run and inspect the disk after each change ([`SimDisk::replay`]).
 //!
 //! A failed sync behaves as on Linux: the pages that it was to write are no longer dirty, so that no later sync writes
 //! them, while reads still show them ([`SimDisk::fail`] with `lost`). The next crash reveals code that relied on such a
 //! read.
 
-#![allow(clippy::unwrap_used, reason = "only tests, simulations and fuzz targets have it")]
-#![cfg_attr(not(test), allow(dead_code, reason = "not all of them use all of it"))]
+#![allow(clippy::unwrap_used, reason = "compiled only for tests, simulations and fuzz targets")]
+#![cfg_attr(not(test), allow(dead_code, reason = "simulations and fuzz targets each use only a part"))]
 
 use std::collections::BTreeMap;
 use std::io;
@@ -55,7 +55,7 @@ pub(crate) enum Site {
 
 struct Fault {
     sites: Vec<Site>,
-    /// Operations that still succeed.
+    /// How many more operations succeed before the fault is triggered.
     left: u64,
     once: bool,
     kind: io::ErrorKind,
@@ -96,7 +96,7 @@ struct Inner {
     triggered: Vec<Site>,
     /// Creating a file fails with `StorageFull`.
     full: bool,
-    /// Bytes that all files may have together.
+    /// The limit on the total size of all files, in bytes.
     capacity: Option<usize>,
     journal: Option<Vec<Change>>,
     /// Forbidden operations that the log has performed.
@@ -339,7 +339,7 @@ impl SimDisk {
         SimDisk::of(Content { durable_names: names.clone(), names, ..image })
     }
 
-    /// What reads would show: names and contents.
+    /// The name and current content of each file, including unsynced data.
     pub(crate) fn contents(&self) -> BTreeMap<String, Arc<Vec<u8>>> {
         let s = self.lock();
         s.content.names.iter().map(|(n, f)| (n.clone(), s.content.files[*f].current.clone())).collect()

@@ -1,7 +1,7 @@
 //! The log store for simulations of whole nodes: the store itself, over a disk in memory, without its threads.
-//! [`Log::write`] does the work of the writer and the preparer. A crash may come at any change of the disk.
+//! [`Log::write`] does the work of the writer and the preparer. A crash can be injected at any disk change.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "only tests have it")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "compiled only for simulations")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -38,7 +38,7 @@ impl std::fmt::Debug for Log {
     }
 }
 
-/// A closed log: its disk.
+/// The disk of a closed log.
 #[derive(Default)]
 pub struct Disk(SimDisk);
 
@@ -61,18 +61,18 @@ pub fn membership(at: LogPosition, voters: &[NodeId]) -> Bytes {
 
 /// The disk after `work` is interrupted at a random point, by a process crash or, if `power`, a power cut.
 fn interrupted(disk: &SimDisk, power: bool, draw: Draw<'_>, work: impl FnOnce(&SimDisk)) -> Disk {
-    let busy = disk.fork();
-    busy.record();
-    work(&busy);
-    let changes = busy.recorded();
+    let working_copy = disk.fork();
+    working_copy.record();
+    work(&working_copy);
+    let changes = working_copy.recorded();
     let upto = draw(changes.len() as u64 + 1) as usize;
-    let mut left = disk.fork();
+    let mut remains = disk.fork();
     disk.replay(&changes[..upto], |n, _, now| {
         if n == upto {
-            left = now.fork();
+            remains = now.fork();
         }
     });
-    Disk(if power { left.crash(|| draw(2) == 0) } else { left })
+    Disk(if power { remains.crash(|| draw(2) == 0) } else { remains })
 }
 
 fn prepared(disk: &SimDisk, node: NodeId) -> Result<(LogStore, Writer), LogError> {
@@ -99,24 +99,25 @@ impl Log {
         Ok(log)
     }
 
-    /// Opens a log, and crashes somewhere in the middle.
+    /// Opens a log, and crashes at a random point while opening it.
     pub fn open_and_crash(disk: &Disk, node: NodeId, power: bool, draw: Draw<'_>) -> Result<Disk, LogError> {
         let mut opened = Ok(());
-        let left = interrupted(&disk.0, power, draw, |busy| opened = prepared(busy, node).map(drop));
-        opened.map(|()| left)
+        let remains =
+            interrupted(&disk.0, power, draw, |working_copy| opened = prepared(working_copy, node).map(drop));
+        opened.map(|()| remains)
     }
 
     /// Kills the process, possibly within a write, or cuts the machine's power.
     pub fn crash(mut self, power: bool, draw: Draw<'_>) -> Disk {
         if draw(2) == 0 {
-            let left = self.disk.fork();
-            return Disk(if power { left.crash(|| draw(2) == 0) } else { left });
+            let remains = self.disk.fork();
+            return Disk(if power { remains.crash(|| draw(2) == 0) } else { remains });
         }
         let before = self.disk.fork();
         self.disk.record();
         let _ = self.write();
         let changes = self.disk.recorded();
-        interrupted(&before, power, draw, |busy| busy.apply_changes(&changes))
+        interrupted(&before, power, draw, |working_copy| working_copy.apply_changes(&changes))
     }
 
     /// Forbidden operations that the log has performed.
@@ -124,7 +125,7 @@ impl Log {
         self.disk.violations()
     }
 
-    /// The vote: the term, and whom it is for.
+    /// The saved vote: its term and the node voted for.
     pub fn vote(&self) -> Option<(u64, NodeId)> {
         let vote = self.store.shared().state().vote;
         vote.map(|vote| (vote.leader_id().term, vote.leader_id().node_id))
@@ -223,7 +224,7 @@ impl Log {
         }
     }
 
-    /// Does what the writer does when idle.
+    /// Runs the writer's idle work, which writes a mark record if one is due.
     pub fn run_idle(&mut self) {
         self.writer.idle();
     }

@@ -1,9 +1,9 @@
-//! Holds the log store's state in memory: the tail as entries, and where on disk each entry is.
+//! Holds the log store's state in memory: the newest entries, and the disk location of every entry.
 //!
-//! Two views meet here. The *logical* log (`purged`, `last`, `terms`, `cache`) changes as soon as openraft calls the
-//! store: an appended entry is readable at once. The log writer advances the *physical* one (`locations`, `segments`)
-//! after its sync. Readers see only what is in the logical log. An entry that the cache has evicted was written before,
-//! so it has a location.
+//! The state has two views of the log. The *logical* log (`purged`, `last`, `terms`, `cache`) changes as soon as
+//! openraft calls the store: an appended entry is readable at once. The log writer advances the *physical* log
+//! (`locations`, `segments`) after its sync. Readers see only what is in the logical log. An entry that the cache has
+//! evicted was written before, so it has a location.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -60,7 +60,7 @@ impl Segment {
         self.start + (self.end() - DATA_START)
     }
 
-    /// Reads bytes of the file. It isn't mapped, as entries that a lagging member or a restart reads once
+    /// Reads bytes of the file. The file isn't memory-mapped, as entries that a lagging member or a restart reads once
     /// must not stay in this process's memory.
     pub(crate) fn read(&self, offset: u64, len: usize) -> std::io::Result<Bytes> {
         let mut buf = vec![0; len];
@@ -72,7 +72,7 @@ impl Segment {
 /// An entry's location on disk. Offsets are in units of 8 bytes, so that this struct takes 12 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Location {
-    /// Sequence of the segment (its low half; the log never holds 2^32 segments at once).
+    /// The low 32 bits of the segment's sequence number. The log never holds 2^32 segments at once.
     pub(crate) segment: u32,
     pub(crate) offset: u32,
     pub(crate) len: u32,
@@ -94,7 +94,7 @@ impl Locations {
         (!self.list.is_empty()).then_some(self.first)
     }
 
-    /// Segment (low half) of the first entry.
+    /// The low 32 bits of the sequence number of the first entry's segment.
     pub(crate) fn first_segment(&self) -> Option<u32> {
         self.list.front().map(|p| p.segment)
     }
@@ -221,7 +221,7 @@ impl Cache {
         }
     }
 
-    /// Evicts the oldest entries above the limit, but only below `written`.
+    /// Evicts the oldest entries until the cache fits `limit`. Entries from index `written` on are kept.
     fn shrink(&mut self, limit: usize, written: u64) {
         while self.bytes > limit && self.entries.front().is_some_and(|e| e.log_id.index() < written) {
             self.drop_front();
@@ -229,7 +229,7 @@ impl Cache {
     }
 }
 
-/// Everything behind the store's lock.
+/// The state that the store's lock protects.
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) vote: Option<Vote>,

@@ -37,7 +37,7 @@ pub(crate) struct LogReader {
 }
 
 /// An entry to be returned: in memory, or still to be read from disk.
-enum Found {
+enum EntrySource {
     Ready(Entry),
     OnDisk(LogPosition, Arc<Segment>, Location),
 }
@@ -89,7 +89,7 @@ impl LogStore {
         self.shared.pool.is_waiting()
     }
 
-    /// Bytes a command takes in the log.
+    /// The size on disk of a command of this length.
     pub(crate) fn record_bytes(command: usize) -> u64 {
         record::size(command) as u64
     }
@@ -104,7 +104,7 @@ impl LogStore {
         }
     }
 
-    /// Whether this node's vote is for that leader. A new vote is stored here before any other node learns of it.
+    /// Whether this node's vote is for `leader`. The store saves a new vote before any other node learns of it.
     pub(crate) fn follows(&self, leader: &Vote) -> bool {
         self.shared.state().vote.is_some_and(|vote| vote.leader_id() == leader.leader_id())
     }
@@ -164,8 +164,8 @@ impl LogStore {
         self.shared.state().purge_point(durable, retain_bytes)
     }
 
-    /// The purge mark, and the entries on both sides of each change of leader, up to a committed entry. Empty if
-    /// the log lacks that entry.
+    /// The purge mark, and the entries on both sides of each change of leader, up to `committed`. Empty if the log
+    /// lacks that entry.
     pub(crate) fn boundaries(&self, committed: LogPosition) -> Vec<LogPosition> {
         if self.position_at(committed.index) != Some(committed) {
             return Vec::new();
@@ -195,7 +195,7 @@ impl LogStore {
         self.shared.pool.stop_waiting();
     }
 
-    /// Writes out what is queued, ends the threads and releases the directory.
+    /// Writes out what is queued, stops the threads and releases the directory. Returns false on timeout.
     pub(crate) async fn close(&self, deadline: Duration) -> bool {
         let _ = self.queue.send(Op::Close);
         self.shared.pool.stop_waiting();
@@ -242,72 +242,73 @@ impl LogStore {
 
 impl LogReader {
     /// Finds the entries of `start..end`, clipped to the log, up to `max` bytes (but at least one).
-    fn find(&self, start: u64, end: u64, max: usize) -> io::Result<Vec<Found>> {
+    fn find(&self, start: u64, end: u64, max: usize) -> io::Result<Vec<EntrySource>> {
         let s = self.shared.state();
         let (start, end) = (s.first_from(start), end.min(s.next()));
-        let mut found = Vec::new();
+        let mut sources = Vec::new();
         let mut bytes = 0usize;
         for index in start..end {
             let item = match s.cache.get(index) {
                 Some(e) => {
                     bytes = bytes.saturating_add(entry_bytes(e));
-                    Found::Ready(e.clone())
+                    EntrySource::Ready(e.clone())
                 }
                 None => {
-                    let lost = || io::Error::other(format!("entry {index} is missing from the log's index"));
-                    let location = s.locations.get(index).ok_or_else(lost)?;
-                    let position = s.terms.at(index).ok_or_else(lost)?;
-                    let segment = s.segment(location.segment).ok_or_else(lost)?;
+                    let missing =
+                        || io::Error::other(format!("entry {index} is missing from the log's index"));
+                    let location = s.locations.get(index).ok_or_else(missing)?;
+                    let position = s.terms.at(index).ok_or_else(missing)?;
+                    let segment = s.segment(location.segment).ok_or_else(missing)?;
                     bytes = bytes.saturating_add(location.len as usize + record::HEADER_BYTES);
-                    Found::OnDisk(position, segment, location)
+                    EntrySource::OnDisk(position, segment, location)
                 }
             };
-            if bytes > max && !found.is_empty() {
+            if bytes > max && !sources.is_empty() {
                 break;
             }
-            found.push(item);
+            sources.push(item);
         }
-        Ok(found)
+        Ok(sources)
     }
 
     /// Reads the entries of `start..end` on the caller's thread.
     pub(crate) fn read_blocking(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.find(start, end, usize::MAX)?.into_iter().map(Found::load).collect()
+        self.find(start, end, usize::MAX)?.into_iter().map(EntrySource::load).collect()
     }
 
     async fn read(&self, start: u64, end: u64, max: usize) -> io::Result<Vec<Entry>> {
         let found = self.find(start, end, max)?;
-        if found.iter().all(|f| matches!(f, Found::Ready(_))) {
-            return Ok(found.into_iter().filter_map(Found::ready).collect());
+        if found.iter().all(|f| matches!(f, EntrySource::Ready(_))) {
+            return Ok(found.into_iter().filter_map(EntrySource::ready).collect());
         }
-        let load = move || found.into_iter().map(Found::load).collect();
+        let load = move || found.into_iter().map(EntrySource::load).collect();
         tokio::task::spawn_blocking(load).await.map_err(io::Error::other)?
     }
 }
 
-impl Found {
+impl EntrySource {
     fn ready(self) -> Option<Entry> {
         match self {
-            Found::Ready(e) => Some(e),
-            Found::OnDisk(..) => None,
+            EntrySource::Ready(e) => Some(e),
+            EntrySource::OnDisk(..) => None,
         }
     }
 
     /// Reads the entry, and verifies its checksums and its position.
     fn load(self) -> io::Result<Entry> {
         let (at, segment, location) = match self {
-            Found::Ready(e) => return Ok(e),
-            Found::OnDisk(at, segment, location) => (at, segment, location),
+            EntrySource::Ready(e) => return Ok(e),
+            EntrySource::OnDisk(at, segment, location) => (at, segment, location),
         };
         let offset = u64::from(location.offset) * record::ALIGN as u64;
         let raw = segment.read(offset, record::HEADER_BYTES + location.len as usize)?;
-        let bad = |why: &str| {
+        let invalid_data = |why: &str| {
             let why = format!("log segment {} at offset {offset}: entry {at}: {why}", segment.sequence);
             io::Error::new(io::ErrorKind::InvalidData, why)
         };
-        let (h, _) = record::read(&raw, segment.seed).map_err(|e| bad(&e.to_string()))?;
+        let (h, _) = record::read(&raw, segment.seed).map_err(|e| invalid_data(&e.to_string()))?;
         if h.position != at {
-            return Err(bad(&format!("found {} there", h.position)));
+            return Err(invalid_data(&format!("the record has position {} instead", h.position)));
         }
         let payload = raw.slice(record::HEADER_BYTES..);
         let payload = match h.kind {
@@ -316,7 +317,7 @@ impl Found {
             Kind::Membership => {
                 EntryPayload::Membership(encode::read_membership(payload)?.membership().clone())
             }
-            Kind::Base | Kind::Purge | Kind::Mark => return Err(bad("not an entry")),
+            Kind::Base | Kind::Purge | Kind::Mark => return Err(invalid_data("not an entry")),
         };
         Ok(Entry { log_id: log_id(at), payload })
     }
@@ -424,7 +425,7 @@ impl RaftLogStorage<C> for LogStore {
         Ok(())
     }
 
-    /// Written with the next record, without a sync of its own, as openraft allows.
+    /// The commit position is written with the next record, without a sync of its own, as openraft allows.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         if let Some(committed) = &committed {
             self.advance_committed(position(committed));
@@ -448,9 +449,9 @@ impl RaftLogStorage<C> for LogStore {
                 && first != s.next()
             {
                 if s.last.is_some() {
-                    let want = s.next();
+                    let expected = s.next();
                     return Err(io::Error::other(format!(
-                        "append of index {first} out of order, expected {want}"
+                        "append of index {first} out of order, expected {expected}"
                     )));
                 }
                 // The very first entry of a log may have any index.

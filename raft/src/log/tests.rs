@@ -63,7 +63,7 @@ fn at(term: u64, index: u64) -> LogPosition {
 }
 
 fn command(term: u64, index: u64, size: usize) -> Entry {
-    // It repeats itself after 256 bytes.
+    // The pattern repeats every 256 bytes.
     let data: Vec<u8> = (0..size.min(256)).map(|i| (i as u64 * 31 + index * 7 + term) as u8).collect();
     let mut data = data.repeat(size.div_ceil(256).max(1));
     data.truncate(size);
@@ -198,7 +198,7 @@ impl StoreBuilder<C, LogStore, MemMachine, ()> for SimStores {
     }
 }
 
-/// On both disks at the same time, as the suite sleeps for eight seconds.
+/// Runs on both disks concurrently, as the suite sleeps for eight seconds.
 #[tokio::test]
 async fn openraft_suite() {
     let (real, simulated) = tokio::join!(Suite::test_all(RealStores), Suite::test_all(SimStores));
@@ -281,7 +281,7 @@ fn truncation_and_purge_survive() {
             assert_eq!(state.last_log_id, Some(log_id(at(2, 79))));
             close(log).await;
         }
-        // Beyond the tail: everything is purged, and the next entry follows the mark.
+        // A purge beyond the last entry: everything is purged, and the next entry follows the mark.
         let mut log = open(&disk).unwrap();
         log.purge(log_id(at(3, 500))).await.unwrap();
         append(&mut log, vec![command(3, 501, 10)]).await.unwrap();
@@ -343,7 +343,8 @@ fn corruption_in_the_middle_is_reported_with_file_and_offset() {
         }
         close(log).await;
         let step = record::size(4000) as u64;
-        // In a sealed segment, in the last one, and the very last entry (the mark record proves that it was durable).
+        // Corrupt an entry in a sealed segment, entries in the last segment, and the very last entry (the mark record
+        // proves that it was durable).
         for (sequence, nth) in [(1, 3), (3, 0), (3, 5), (3, 40 - 2 * 15 - 1)] {
             let name = segment::file_name(sequence);
             let offset = DATA_START + nth * step;
@@ -454,7 +455,10 @@ fn a_full_disk_refuses_and_recovers() {
             i += 1;
             assert!(i < 100);
             // Once the spare is in use, wait for the preparer to discover that it can't create another.
-            until("a spare, or none", || disk.list_spares() || log.check_space(u64::MAX).is_err()).await;
+            until("a spare, or a failure to create one", || {
+                disk.list_spares() || log.check_space(u64::MAX).is_err()
+            })
+            .await;
         }
         // The reserve still accepts records other than proposals.
         append(&mut log, vec![command(1, i, 4000)]).await.unwrap();
@@ -515,7 +519,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// What must and what may be in the log.
 #[derive(Default)]
 struct Model {
-    /// All that was appended, by index; the last append of an index counts.
+    /// All appended entries, by index; the last append of an index counts.
     entries: BTreeMap<u64, (LogPosition, usize)>,
     purged: Option<u64>,
     term: u64,
@@ -601,12 +605,12 @@ proptest! {
                 }
                 for (i, e) in &found {
                     let expected = in_doubt.iter().rfind(|d| d.0 == *i).map(|d| d.1).or(m.entries.get(i).copied());
-                    // A purge that wasn't durable yet may leave what it was to remove.
+                    // A purge that wasn't durable yet may leave its entries in the log.
                     if let Some((p, size)) = expected {
                         assert_eq!(e.log_id, log_id(p));
                         assert_eq!(data(e), data(&command(p.term, *i, size)));
                     } else {
-                        assert!(round > 0 || m.purged.is_some_and(|p| *i <= p), "entry {i} from nowhere");
+                        assert!(round > 0 || m.purged.is_some_and(|p| *i <= p), "entry {i} was never appended");
                     }
                 }
                 let vote = log.read_vote().await.unwrap();
@@ -642,7 +646,8 @@ proptest! {
                 Ok(mut log) => {
                     let entries = all(&mut log).await;
                     assert!(entries.iter().enumerate().all(|(i, e)| data(e) == data(&command(1, i as u64, 1000))));
-                    // Only the padding, the rest of the header block, or the last write.
+                    // The log opens only if the flip is in padding, in the unused part of the header block, or in the
+                    // last write.
                     assert!(entries.len() == 30 || (!clean && entries.len() >= 27));
                     close(log).await;
                 }

@@ -18,10 +18,10 @@
 //! Slot 0 is at offset 0, slot 1 at 4096; the file is 8192 bytes.
 //!
 //! # Invariant
-//! A vote is acknowledged only when *both* slots hold it, each written and synced after the other. So one bad slot
-//! never loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if either is
-//! corrupted, the other has it. If both are bad, the log is refused. Opening the file writes both again, the unreliable
-//! one first, so that a vote that was found is durable, too (see `open.rs`).
+//! A vote is acknowledged only when *both* slots hold it, written and synced one after the other. So one bad slot never
+//! loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if either is corrupted, the
+//! other has it. If both are bad, the log is refused. Opening the file rewrites both slots, a bad or outdated slot
+//! first, so that the vote that was read is durable, too (see `open.rs`).
 
 use std::sync::Arc;
 
@@ -79,7 +79,7 @@ pub(crate) fn decode(bytes: &[u8], owner: Option<&Owner>) -> Result<Slot, Fault>
         u64::from_le_bytes(n)
     };
     if b[0..8] != MAGIC {
-        return Err(Fault::corrupt(0, "no vote magic"));
+        return Err(Fault::corrupt(0, "not a vote slot: wrong magic number"));
     }
     let version = u32::from_le_bytes([b[8], b[9], b[10], b[11]]);
     if u32::from_le_bytes([b[12], b[13], b[14], b[15]]) != slot_crc(b) {
@@ -132,7 +132,7 @@ impl VoteFile {
         Ok(f)
     }
 
-    /// Opens an existing file, restores a bad slot from the good one and makes what was found durable.
+    /// Opens an existing file, restores a bad slot from the good slot, and makes the vote durable.
     pub(crate) fn open(file: Arc<dyn DiskFile>, owner: Owner) -> Result<Self, VoteError> {
         let len = file.len()?;
         if len != FILE_BYTES {
@@ -178,7 +178,7 @@ impl VoteFile {
         };
         let mut this = VoteFile { file, owner, slot };
         if let Some(f) = faults.first() {
-            tracing::warn!(offset = f.offset, reason = %f.reason, "vote slot restored from the other one");
+            tracing::warn!(offset = f.offset, reason = %f.reason, "restoring a corrupt vote slot from the other slot");
         }
         let order = if slots[0] == Some(slot) { [SLOT_STRIDE, 0] } else { [0, SLOT_STRIDE] };
         this.write(slot.vote, order)?;

@@ -1,22 +1,22 @@
 //! The log writer: the one thread that writes to the log and the vote file.
 //!
 //! It drains its queue, encodes all appends found there into one buffer, writes that with one `pwrite`, makes it
-//! durable with one `fdatasync`, and then completes everything that this covers, in order. Votes go through the same
-//! queue: what was queued before a vote is durable before it.
+//! durable with one `fdatasync`, and then completes the covered operations in order. Votes go through the same queue:
+//! operations queued before a vote become durable before the vote does.
 //!
 //! # Invariants
 //! - There is never more than one unsynced write. `segment.rs` relies on that to distinguish torn tails from
 //!   corruption.
 //! - A segment is synced before its successor's header is written; that header is synced before the file gets its name,
-//!   and the name before any record is written to it.
+//!   and the name is synced before any record is written to the file.
 //! - The segment with the latest purge record is never retired.
 //! - After any failure nothing is written or acknowledged again: every completion gets the error.
 //!
 //! On a full disk the writer waits until there is space for a segment, and acknowledges nothing meanwhile, votes
 //! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`PURGE_RESERVE_BYTES`]).
-//! A leader rarely gets there, as proposals are refused earlier ([`Shared::check_space`]). A follower can't refuse its
-//! leader: the others form a majority without it, and it catches up later. If the log is closed first, or may not wait,
-//! the append fails with [`std::io::ErrorKind::StorageFull`].
+//! A leader rarely has to wait, as proposals are refused earlier ([`Shared::check_space`]). A follower can't refuse its
+//! leader's entries, so it waits; the other voters form a majority without it, and it catches up later. If the log is
+//! closed first, or waiting is disabled, the append fails with [`std::io::ErrorKind::StorageFull`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -40,7 +40,7 @@ use crate::{LogPosition, encode};
 
 /// The size at which a batch is written, so that no single sync takes too long.
 const BATCH_BYTES: usize = 8 << 20;
-/// Bytes of the buffer kept between batches.
+/// The buffer capacity that is retained between batches.
 const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 /// Writes are padded with zeros to a file system block boundary. To modify part of an uncached block, the kernel would
 /// first read it from disk, delaying the commit.
@@ -69,7 +69,7 @@ pub(crate) enum Op {
     /// A no-op that lets a test wait for all earlier operations.
     #[cfg(test)]
     Probe(Ack),
-    /// Does what the writer does after [`IDLE_MARK_DELAY`], at once; for tests.
+    /// Runs the idle work at once, instead of after [`IDLE_MARK_DELAY`]; for tests.
     #[cfg(test)]
     Idle(Ack),
 }
@@ -88,10 +88,10 @@ enum LocationChange {
     Purge(u64),
 }
 
-/// Where the log ends.
+/// The end of the log, from which the writer continues.
 pub(crate) struct Tail {
     pub(crate) active: Arc<Segment>,
-    /// End of what is durable in the active segment.
+    /// The offset up to which the active segment is durable.
     pub(crate) synced: u64,
     /// The index after the last appended entry.
     pub(crate) next: u64,
@@ -101,7 +101,7 @@ pub(crate) struct Tail {
     pub(crate) unmarked: bool,
 }
 
-/// The state of the writer thread. The first fields are as in [`Tail`].
+/// The state of the writer thread. [`Tail`] documents the fields of the same names.
 pub(crate) struct Writer {
     shared: Arc<Shared>,
     queue: Receiver<Op>,
@@ -173,14 +173,14 @@ impl Writer {
         }
         // Fail the operations that are still queued, so that their callers don't hang.
         while let Some(op) = self.next_op() {
-            let gone = Err(io::Error::other("the log is closed"));
-            let result = self.handle(op, gone);
+            let closed_error = Err(io::Error::other("the log is closed"));
+            let result = self.handle(op, closed_error);
             self.complete_batch(result);
         }
         self.shared.pool.close();
     }
 
-    /// Runs disk work with the batch counter raised, so that a stall can be detected.
+    /// Runs disk work between two increments of the batch counter, so that a stall can be detected.
     fn in_batch<T>(&mut self, work: impl FnOnce(&mut Writer) -> T) -> T {
         self.shared.batches.fetch_add(1, Ordering::Relaxed);
         let result = work(self);
@@ -223,7 +223,7 @@ impl Writer {
         }
     }
 
-    /// Does what the writer does when idle, on the caller's thread.
+    /// Runs the writer's idle work on the caller's thread.
     #[cfg(feature = "simulation")]
     pub(crate) fn idle(&mut self) {
         if self.unmarked && self.check().is_ok() {
@@ -237,39 +237,40 @@ impl Writer {
     }
 
     /// Adds an operation to the batch. After an earlier error, the operation is skipped and gets that error.
-    fn handle(&mut self, op: Op, so_far: io::Result<()>) -> io::Result<()> {
-        let ok = so_far.is_ok();
+    fn handle(&mut self, op: Op, batch_result: io::Result<()>) -> io::Result<()> {
+        let ok = batch_result.is_ok();
         match op {
             Op::Append(entries, flushed) => {
-                let result = if ok { entries.iter().try_for_each(|e| self.append(e)) } else { so_far };
+                let result = if ok { entries.iter().try_for_each(|e| self.append(e)) } else { batch_result };
                 self.done.push(Completion::Flushed(flushed));
                 result
             }
             Op::Vote(vote, ack) => {
-                let result = so_far.and_then(|()| self.flush()).and_then(|()| self.votes.save(Some(vote)));
+                let result =
+                    batch_result.and_then(|()| self.flush()).and_then(|()| self.votes.save(Some(vote)));
                 self.done.push(Completion::Ack(ack));
                 result
             }
             Op::Base(next, ack) => {
-                let result = if ok { self.base(next) } else { so_far };
+                let result = if ok { self.base(next) } else { batch_result };
                 self.done.extend(ack.map(Completion::Ack));
                 result
             }
             Op::Purge(upto) => {
-                let result = if ok { self.purge(upto) } else { so_far };
+                let result = if ok { self.purge(upto) } else { batch_result };
                 self.done.push(Completion::Purged);
                 result
             }
-            Op::Close => so_far,
+            Op::Close => batch_result,
             #[cfg(test)]
             Op::Probe(ack) => {
                 self.done.push(Completion::Ack(ack));
-                so_far
+                batch_result
             }
             #[cfg(test)]
             Op::Idle(ack) => {
                 self.done.push(Completion::Ack(ack));
-                let result = so_far.and_then(|()| self.flush());
+                let result = batch_result.and_then(|()| self.flush());
                 if self.unmarked { result.and_then(|()| self.mark()) } else { result }
             }
         }
@@ -278,9 +279,9 @@ impl Writer {
     fn append(&mut self, e: &Entry) -> io::Result<()> {
         let p = position(&e.log_id);
         if p.index != self.next {
-            let want = self.next;
+            let expected = self.next;
             return Err(io::Error::other(format!(
-                "append of index {} out of order, expected {want}",
+                "append of index {} out of order, expected {expected}",
                 p.index
             )));
         }
@@ -323,8 +324,8 @@ impl Writer {
     fn put(&mut self, kind: Kind, position: LogPosition, payload: &[u8]) -> io::Result<()> {
         let size = record::size(payload.len()) as u64;
         let len = u32::try_from(payload.len()).map_err(|_| io::Error::other("entry too long"))?;
-        let tail = if kind == Kind::Purge { 0 } else { PURGE_RESERVE_BYTES };
-        if self.synced + self.buf.len() as u64 + size + tail > self.active.bytes {
+        let reserve = if kind == Kind::Purge { 0 } else { PURGE_RESERVE_BYTES };
+        if self.synced + self.buf.len() as u64 + size + reserve > self.active.bytes {
             // Entries that are about to be truncated must not be purged.
             let keep_from = if kind == Kind::Base { position.index } else { u64::MAX };
             self.roll(size, keep_from)?;
@@ -345,7 +346,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Writes and syncs the buffer, and publishes where its entries are.
+    /// Writes and syncs the buffer, and publishes the locations of its entries.
     fn flush(&mut self) -> io::Result<()> {
         if !self.buf.is_empty() {
             let end = self.synced + self.buf.len() as u64;
@@ -381,8 +382,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Seals the active segment and starts the next one, which must hold `size` more bytes. While it waits for space,
-    /// entries from `keep_from` on must not be purged.
+    /// Seals the active segment and starts a new segment with space for a record of `size` bytes. While waiting for
+    /// disk space, entries from `keep_from` on must not be purged.
     fn roll(&mut self, size: u64, keep_from: u64) -> io::Result<()> {
         self.flush()?;
         // A purge in this batch may free a segment.
@@ -421,8 +422,8 @@ impl Writer {
             let state = self.shared.state();
             let next = state.locations.next().min(keep_from);
             // A purge that is queued after a truncation may cover entries that aren't written yet.
-            let before = self.backlog.iter().take_while(|op| !matches!(op, Op::Base(..)));
-            let purges = before.filter_map(|op| match op {
+            let before_truncation = self.backlog.iter().take_while(|op| !matches!(op, Op::Base(..)));
+            let purges = before_truncation.filter_map(|op| match op {
                 Op::Purge(upto) => Some(*upto),
                 _ => None,
             });

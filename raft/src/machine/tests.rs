@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 /// A state machine that records the indexes that it is given.
 #[derive(Default)]
 struct Target {
-    got: Mutex<Vec<u64>>,
+    applied_indexes: Mutex<Vec<u64>>,
     is_full: AtomicBool,
     is_broken: AtomicBool,
     /// Lets an installation finish.
@@ -22,8 +22,8 @@ struct Target {
 }
 
 impl Target {
-    fn got(&self) -> Vec<u64> {
-        std::mem::take(&mut self.got.lock().unwrap())
+    fn applied_indexes(&self) -> Vec<u64> {
+        std::mem::take(&mut self.applied_indexes.lock().unwrap())
     }
 }
 
@@ -36,7 +36,7 @@ impl StateMachine for Arc<Target> {
         if self.is_broken.load(Ordering::Relaxed) {
             return Err(io::Error::other("broken"));
         }
-        self.got.lock().unwrap().extend(batch.iter().map(|entry| entry.position.index));
+        self.applied_indexes.lock().unwrap().extend(batch.iter().map(|entry| entry.position.index));
         Ok(())
     }
 
@@ -99,24 +99,28 @@ async fn entries_applied_early_are_not_applied_twice() {
     let dir = tempfile::tempdir().unwrap();
     let (log, mut machine, target) = begin(dir.path()).await;
     machine.apply_early(&log, at(2));
-    assert_eq!(target.got(), [0, 1, 2]);
+    assert_eq!(target.applied_indexes(), [0, 1, 2]);
     assert_eq!(log.committed(), Some(at(2)));
     machine.apply_early(&log, at(1));
     machine.apply_early(&log, LogPosition { term: 2, ..at(4) });
     machine.apply_early(&log, at(10));
-    assert_eq!(target.got(), [], "old, of another leader, and missing");
+    assert_eq!(
+        target.applied_indexes(),
+        [],
+        "entries that are already applied, of another term, or missing are skipped"
+    );
 
     apply(&mut machine, 0..2).await.unwrap();
-    assert_eq!(target.got(), []);
+    assert_eq!(target.applied_indexes(), []);
     apply(&mut machine, 2..5).await.unwrap();
-    assert_eq!(target.got(), [3, 4]);
+    assert_eq!(target.applied_indexes(), [3, 4]);
 
     target.is_full.store(true, Ordering::Relaxed);
     machine.apply_early(&log, at(6));
-    assert_eq!(target.got(), [], "no capacity");
+    assert_eq!(target.applied_indexes(), [], "no capacity");
     target.is_full.store(false, Ordering::Relaxed);
     machine.apply_early(&log, at(6));
-    assert_eq!(target.got(), [5, 6]);
+    assert_eq!(target.applied_indexes(), [5, 6]);
     log.close(Duration::from_secs(60)).await;
 }
 
@@ -129,11 +133,11 @@ async fn nothing_is_applied_early_during_a_snapshot_install() {
     let mut installing = Box::pin(machine.install_snapshot(&meta, Bytes::new()));
     assert!((&mut installing).now_or_never().is_none());
     early.apply_early(&log, at(5));
-    assert_eq!(target.got(), []);
+    assert_eq!(target.applied_indexes(), []);
     target.installed.notify_one();
     installing.await.unwrap();
     early.apply_early(&log, at(5));
-    assert_eq!(target.got(), [4, 5]);
+    assert_eq!(target.applied_indexes(), [4, 5]);
     log.close(Duration::from_secs(60)).await;
 }
 
@@ -152,7 +156,7 @@ async fn snapshots_wait_for_openraft_and_early_failures_reach_it() {
     machine.apply_early(&log, at(2));
     target.is_broken.store(false, Ordering::Relaxed);
     machine.apply_early(&log, at(3));
-    assert_eq!(target.got(), [0, 1], "nothing follows a failure");
+    assert_eq!(target.applied_indexes(), [0, 1], "nothing follows a failure");
     assert!(apply(&mut machine, 2..3).await.unwrap_err().to_string().contains("broken"));
     log.close(Duration::from_secs(60)).await;
 }

@@ -5,14 +5,14 @@ use super::*;
 use crate::rng::Rng;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Without {
+enum DisabledRule {
     Nothing,
     /// Entries of earlier terms are counted.
     OwnTerm,
     /// The leader applies entries that it has not synced itself.
     OwnDisk,
     /// Followers respond before they have synced.
-    TheirDisks,
+    FollowerDisks,
     /// Only the new voters are counted in a joint configuration.
     BothGroups,
     /// A leader keeps using the membership that elected it.
@@ -33,7 +33,7 @@ struct Node {
     /// Entries on disk.
     durable: usize,
     leads: bool,
-    count: Option<(QuorumTracker, Vec<BTreeSet<NodeId>>)>,
+    tracker: Option<(QuorumTracker, Vec<BTreeSet<NodeId>>)>,
 }
 
 impl Node {
@@ -65,7 +65,7 @@ enum Message {
 }
 
 struct Cluster {
-    without: Without,
+    disabled: DisabledRule,
     rng: Rng,
     nodes: BTreeMap<NodeId, Node>,
     messages: Vec<(NodeId, Message)>,
@@ -73,9 +73,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(without: Without, seed: u64) -> Cluster {
+    fn new(disabled: DisabledRule, seed: u64) -> Cluster {
         let nodes = (1..=5).map(|id| (id, Node::default())).collect();
-        Cluster { without, rng: Rng::new(seed), nodes, messages: Vec::new(), committed: Vec::new() }
+        Cluster { disabled, rng: Rng::new(seed), nodes, messages: Vec::new(), committed: Vec::new() }
     }
 
     fn node(&mut self, id: NodeId) -> &mut Node {
@@ -88,18 +88,18 @@ impl Cluster {
         let node = self.node(id);
         let (groups, last) = (node.groups(), node.last());
         node.term += 1;
-        (node.leads, node.count) = (false, None);
+        (node.leads, node.tracker) = (false, None);
         let term = node.term;
-        let mut with = BTreeSet::from([id]);
+        let mut granted = BTreeSet::from([id]);
         for voter in 1..=5 {
             let in_reach = self.rng.below(4) > 0;
             let node = self.node(voter);
             if in_reach && node.term < term && node.last() <= last {
-                (node.term, node.leads, node.count) = (term, false, None);
-                with.insert(voter);
+                (node.term, node.leads, node.tracker) = (term, false, None);
+                granted.insert(voter);
             }
         }
-        if !is_majority(&groups, |id| with.contains(id)) {
+        if !is_majority(&groups, |id| granted.contains(id)) {
             return true;
         }
         let committed = std::mem::take(&mut self.committed);
@@ -127,8 +127,8 @@ impl Cluster {
         }
         let node = self.node(id);
         let is_settled = node.log[committed.min(node.log.len())..].iter().all(|entry| entry.groups.is_none());
-        let is_proven = node.log.iter().take(committed).any(|entry| entry.at.term == node.term);
-        if !is_settled || !is_proven {
+        let has_committed_in_term = node.log.iter().take(committed).any(|entry| entry.at.term == node.term);
+        if !is_settled || !has_committed_in_term {
             return;
         }
         let groups = match &node.groups()[..] {
@@ -141,25 +141,26 @@ impl Cluster {
 
     /// Models the handling of a response by openraft and the network, and then [`Majority::record_match`].
     fn on_response(&mut self, id: NodeId, from: NodeId, at: LogPosition) {
-        let without = self.without;
+        let disabled = self.disabled;
         let node = self.node(id);
         if !node.leads || node.log.get(at.index as usize - 1).is_none_or(|entry| entry.at != at) {
             return;
         }
         let mut groups = node.groups();
-        if without == Without::BothGroups {
+        if disabled == DisabledRule::BothGroups {
             groups.drain(..groups.len() - 1);
         }
         let term = node.term;
         let is_current =
-            |(_, known): &(QuorumTracker, _)| *known == groups || without == Without::NewestMembership;
-        if !node.count.as_ref().is_some_and(is_current) {
-            node.count = Some((QuorumTracker::new(id, term, groups.clone()), groups));
+            |(_, known): &(QuorumTracker, _)| *known == groups || disabled == DisabledRule::NewestMembership;
+        if !node.tracker.as_ref().is_some_and(is_current) {
+            node.tracker = Some((QuorumTracker::new(id, term, groups.clone()), groups));
         }
-        let durable = if without == Without::OwnDisk { u64::MAX } else { node.durable as u64 };
-        let reported = if without == Without::OwnTerm { LogPosition { term, leader: id, ..at } } else { at };
+        let durable = if disabled == DisabledRule::OwnDisk { u64::MAX } else { node.durable as u64 };
+        let reported =
+            if disabled == DisabledRule::OwnTerm { LogPosition { term, leader: id, ..at } } else { at };
         let is_committed =
-            node.count.as_mut().is_some_and(|(count, _)| count.record_match(from, reported, durable));
+            node.tracker.as_mut().is_some_and(|(tracker, _)| tracker.record_match(from, reported, durable));
         if is_committed && at.index as usize > self.committed.len() {
             self.committed = self.node(id).log[..at.index as usize].to_vec();
         }
@@ -168,19 +169,19 @@ impl Cluster {
     fn deliver(&mut self, to: NodeId, message: Message) {
         match message {
             Message::Append { term, from, log } => {
-                let without = self.without;
+                let disabled = self.disabled;
                 let node = self.node(to);
                 if term < node.term || to == from {
                     return;
                 }
-                (node.term, node.leads, node.count) = (term, false, None);
+                (node.term, node.leads, node.tracker) = (term, false, None);
                 let same = node.log.iter().zip(&log).take_while(|(ours, theirs)| ours == theirs).count();
                 if same < log.len() {
                     node.log.truncate(same);
                     node.durable = node.durable.min(same);
                     node.log.extend_from_slice(&log[same..]);
                 }
-                if without != Without::TheirDisks {
+                if disabled != DisabledRule::FollowerDisks {
                     node.durable = node.log.len();
                 }
                 if let Some(last) = log.last() {
@@ -199,7 +200,7 @@ impl Cluster {
             1 => {
                 let node = self.node(id);
                 node.log.truncate(node.durable);
-                (node.leads, node.count) = (false, None);
+                (node.leads, node.tracker) = (false, None);
             }
             2..6 => {
                 let node = self.node(id);
@@ -231,10 +232,10 @@ impl Cluster {
 }
 
 /// Runs `seeds` simulations. Returns the first seed that loses an entry, and the number of entries committed before it.
-fn first_loss(without: Without, seeds: u64) -> (Option<u64>, usize) {
+fn first_loss(disabled: DisabledRule, seeds: u64) -> (Option<u64>, usize) {
     let mut committed = 0;
     for seed in 0..seeds {
-        let mut cluster = Cluster::new(without, seed);
+        let mut cluster = Cluster::new(disabled, seed);
         if !(0..3000).all(|_| cluster.step()) {
             return (Some(seed), committed);
         }
@@ -245,25 +246,25 @@ fn first_loss(without: Without, seeds: u64) -> (Option<u64>, usize) {
 
 #[test]
 fn committed_entries_survive_every_election() {
-    let (lost, committed) = first_loss(Without::Nothing, 400);
+    let (lost, committed) = first_loss(DisabledRule::Nothing, 400);
     assert_eq!(lost, None);
     assert!(committed > 400, "only {committed} entries were committed");
 }
 
 #[test]
 fn every_commit_rule_is_necessary() {
-    use Without::{BothGroups, NewestMembership, OwnDisk, OwnTerm, TheirDisks};
-    for without in [OwnTerm, OwnDisk, TheirDisks, BothGroups, NewestMembership] {
-        assert!(first_loss(without, 20_000).0.is_some(), "nothing is lost without {without:?}");
+    use DisabledRule::{BothGroups, FollowerDisks, NewestMembership, OwnDisk, OwnTerm};
+    for disabled in [OwnTerm, OwnDisk, FollowerDisks, BothGroups, NewestMembership] {
+        assert!(first_loss(disabled, 20_000).0.is_some(), "nothing is lost without {disabled:?}");
     }
 }
 
 fn spare_after(voters: &[NodeId], responses: &[(NodeId, u64)]) -> Vec<NodeId> {
-    let mut count = QuorumTracker::new(1, 1, vec![voters.iter().copied().collect()]);
+    let mut tracker = QuorumTracker::new(1, 1, vec![voters.iter().copied().collect()]);
     for &(member, index) in responses {
-        count.record_match(member, LogPosition { term: 1, leader: 1, index }, index);
+        tracker.record_match(member, LogPosition { term: 1, leader: 1, index }, index);
     }
-    count.spare.into_iter().collect()
+    tracker.spare.into_iter().collect()
 }
 
 #[test]
@@ -288,12 +289,12 @@ fn members_are_spare_while_a_majority_responds_before_them() {
 fn the_members_that_are_not_spare_are_always_a_majority() {
     let mut rng = crate::rng::Rng::new(1);
     let groups = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 3, 4, 5, 6])];
-    let (mut count, mut has) = (QuorumTracker::new(1, 1, groups.clone()), [0; 8]);
+    let (mut tracker, mut has) = (QuorumTracker::new(1, 1, groups.clone()), [0; 8]);
     for newest in 1..10_000 {
         let member = 2 + rng.below(6);
         let index = &mut has[member as usize];
         *index += rng.below(newest - *index + 1);
-        count.record_match(member, LogPosition { term: 1, leader: 1, index: *index }, newest);
-        assert!(is_majority(&groups, |id| !count.spare.contains(id)), "{count:?}");
+        tracker.record_match(member, LogPosition { term: 1, leader: 1, index: *index }, newest);
+        assert!(is_majority(&groups, |id| !tracker.spare.contains(id)), "{tracker:?}");
     }
 }

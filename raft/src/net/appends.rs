@@ -1,13 +1,13 @@
 //! One stream of appends to a member.
 //!
-//! One task does all of its work: it writes requests as they come, bounded by bytes in flight, and reads the responses
-//! in order. The stream ends if neither a response arrives nor a byte is accepted within the stall timeout.
+//! A single task drives the stream: it writes requests as openraft produces them, bounded by bytes in flight, and reads
+//! the responses in order. The stream ends if neither a response arrives nor a byte is accepted within the stall
+//! timeout.
 //!
 //! Under a steady stream of commits, only work that a commit waits for is done at once. The rest is batched:
 //!
-//! - A *spare* member, without which the others form a majority ([`Majority`]), gets an append every
-//!   [`BATCH_INTERVAL`], and syncs its log once for all entries in it. If another member falls silent, one commit waits
-//!   for that batch.
+//! - A *spare* member, which isn't needed for a majority ([`Majority`]), gets an append every [`BATCH_INTERVAL`], and
+//!   syncs its log once for all entries in it. If another member falls silent, one commit waits for that batch.
 //! - Every member learns of commits every [`BATCH_INTERVAL`], and applies them together. openraft sends a request
 //!   without entries for each commit; most of these are merged with the next append.
 //!
@@ -39,7 +39,7 @@ use crate::types::{C, LogId, Vote, log_id};
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a commit notice waits to be merged with the next append.
 const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(3);
-/// The same for a notice that tells the member nothing new.
+/// How long a redundant commit notice, which has no new information, waits to be merged with the next append.
 const REDUNDANT_NOTICE_DELAY: Duration = Duration::from_millis(20);
 
 /// The member that a stream replicates to.
@@ -106,7 +106,7 @@ struct InFlight {
 
 /// A request that awaits its response.
 struct PendingRequest {
-    /// Its part of the window, in bytes.
+    /// The request's share of the window, in bytes.
     size: u32,
     /// Where the request came from.
     origin: Origin,
@@ -116,7 +116,7 @@ struct PendingRequest {
 enum Origin {
     /// openraft sent this request.
     Core,
-    /// openraft sent this request, and before it a commit notice that was merged into it. The log id is what the
+    /// openraft sent this request, and its preceding commit notice was merged into the request. The log id is what the
     /// response to that notice would have confirmed.
     MergedNotice(Option<LogId>),
     /// This module sent a commit notice, and openraft expects no response.
@@ -143,10 +143,10 @@ impl Window {
     }
 }
 
-/// What the member has been sent.
-struct Sent {
+/// The vote, last entry and commit position that were last sent to the member.
+struct SentState {
     vote: Vote,
-    /// The last entry.
+    /// The last entry that was sent.
     last: Option<LogId>,
     /// The commit position that the member has been sent.
     committed: Option<LogId>,
@@ -154,14 +154,14 @@ struct Sent {
     notified_at: Instant,
 }
 
-impl Sent {
-    fn after(before: Option<&Sent>, req: &AppendEntriesRequest<C>) -> Sent {
+impl SentState {
+    fn after(before: Option<&SentState>, req: &AppendEntriesRequest<C>) -> SentState {
         let last = req.entries.last().map(|entry| entry.log_id).or(req.prev_log_id);
         let committed = before.and_then(|sent| sent.committed).max(req.leader_commit);
         let notified_at = before
             .filter(|sent| sent.committed == committed)
             .map_or_else(Instant::now, |sent| sent.notified_at);
-        Sent { vote: req.vote, last, committed, notified_at }
+        SentState { vote: req.vote, last, committed, notified_at }
     }
 
     /// Removes the new commit position from an append if the member was notified within the batch interval. Returns the
@@ -173,7 +173,8 @@ impl Sent {
         is_early.then(|| std::mem::replace(&mut req.leader_commit, self.committed)).flatten()
     }
 
-    /// A commit notice for entries up to `upto`, if the member was sent them and has not been notified yet.
+    /// A commit notice for entries up to `upto`, if those entries were sent and their commit has not been announced to
+    /// the member yet.
     fn notice(&self, upto: LogId) -> Option<AppendEntriesRequest<C>> {
         let upto = Some(upto);
         (upto > self.committed && upto <= self.last).then(|| AppendEntriesRequest {
@@ -203,10 +204,11 @@ where
     let RequestSink { mut send, mut packer, announced, .. } = sink;
     let mut input = input.fuse();
     let mut committed = eager.subscribe();
-    let mut sent = None::<Sent>;
+    let mut sent = None::<SentState>;
     let mut withheld = None;
     loop {
-        // The next append carries a withheld commit position. This deadline applies if none follows.
+        // The next append carries a withheld commit position. If no append follows by this deadline, send a commit
+        // notice instead.
         let overdue = async {
             let (sent, upto) = sent.as_ref().zip(withheld)?;
             tokio::time::sleep_until((sent.notified_at + BATCH_INTERVAL + COMMIT_NOTICE_DELAY).into()).await;
@@ -243,7 +245,7 @@ where
             .as_ref()
             .filter(|_| !eager.is_enabled())
             .and_then(|sent| sent.withhold(&mut req, Instant::now()));
-        let last = sent.insert(Sent::after(sent.as_ref(), &req)).last;
+        let last = sent.insert(SentState::after(sent.as_ref(), &req)).last;
         announced.advance(req.leader_commit.as_ref());
         let mut body = codec::append(&req);
         if let Some(packer) = &mut packer {
@@ -257,11 +259,11 @@ where
             s.requests.push_back(PendingRequest { size, origin });
             s.progress = Instant::now();
         }
-        let mut rest = &mut chunks[..];
-        while !rest.is_empty() {
-            let written = send.write_chunks(rest).await.map_err(network)?;
+        let mut unwritten = &mut chunks[..];
+        while !unwritten.is_empty() {
+            let written = send.write_chunks(unwritten).await.map_err(network)?;
             in_flight.state().progress = Instant::now();
-            rest = &mut rest[written.chunks..];
+            unwritten = &mut unwritten[written.chunks..];
         }
         tracing::trace!(target: "quire_commit", "append sent");
         if !req.entries.is_empty() && majority.can_defer(id, last.as_ref()) {
@@ -304,7 +306,7 @@ impl AppendStream {
             let deadline = {
                 let s = self.in_flight.state();
                 if s.requests.is_empty() {
-                    // All written and all acknowledged.
+                    // End the stream once all requests are written and acknowledged.
                     self.requests.as_ref()?;
                     None
                 } else {
@@ -351,8 +353,8 @@ impl AppendStream {
         if let Ok(Some(at)) = &result {
             self.member.majority.record_match(self.member.id, at);
         }
-        // openraft would send the log again at once. The member must first learn from a heartbeat what it has lost
-        // (`history.rs`), so only the response to that resets its progress.
+        // Hide this conflict from openraft, which would resend the log at once. The member must first learn from a
+        // heartbeat what it has lost (`history.rs`), so only a heartbeat's response may reset its progress.
         if let Err(StreamAppendError::Conflict(at)) = &result
             && self.member.majority.is_matched(self.member.id, at.index())
         {
@@ -394,7 +396,7 @@ mod tests {
 
     #[test]
     fn commit_notices_are_batched() {
-        let sent = Sent::after(None, &request(4, 5..6, 4));
+        let sent = SentState::after(None, &request(4, 5..6, 4));
         let withhold = |entries, later| {
             let mut req = request(5, entries, 5);
             (sent.withhold(&mut req, sent.notified_at + later), req.leader_commit)
@@ -402,22 +404,22 @@ mod tests {
         assert_eq!(withhold(6..7, BATCH_INTERVAL / 2), (at(5), at(4)));
         assert_eq!(withhold(6..7, BATCH_INTERVAL), (None, at(5)));
         assert_eq!(withhold(0..0, BATCH_INTERVAL / 2), (None, at(5)), "a commit notice");
-        assert_eq!(Sent::after(Some(&sent), &request(5, 6..7, 4)).notified_at, sent.notified_at);
+        assert_eq!(SentState::after(Some(&sent), &request(5, 6..7, 4)).notified_at, sent.notified_at);
     }
 
     #[test]
     fn a_member_is_notified_once_and_after_the_entry() {
         let nothing = 0..0;
-        let sent = Sent::after(None, &request(4, 5..8, 4));
+        let sent = SentState::after(None, &request(4, 5..8, 4));
         let notice = |upto| {
             let request = sent.notice(upto)?;
             Some((request.prev_log_id, request.entries.len(), request.leader_commit))
         };
-        assert_eq!(at(8).and_then(notice), None, "it lacks the entry");
-        assert_eq!(at(4).and_then(notice), None, "it knows");
+        assert_eq!(at(8).and_then(notice), None, "the entry was not sent yet");
+        assert_eq!(at(4).and_then(notice), None, "the member was already notified");
         assert_eq!(at(6).and_then(notice), Some((at(7), 0, at(6))));
 
-        let notified = Sent::after(Some(&sent), &request(7, nothing.clone(), 6));
+        let notified = SentState::after(Some(&sent), &request(7, nothing.clone(), 6));
         assert!(
             notified.is_redundant(&request(7, nothing.clone(), 6))
                 && notified.is_redundant(&request(7, nothing.clone(), 5))
@@ -425,6 +427,6 @@ mod tests {
         assert!(!notified.is_redundant(&request(7, nothing.clone(), 7)), "another commit");
         assert!(!notified.is_redundant(&request(6, nothing, 6)), "another previous entry");
         // openraft's commit position lags behind the notice.
-        assert_eq!(Sent::after(Some(&notified), &request(7, 8..9, 5)).committed, at(6));
+        assert_eq!(SentState::after(Some(&notified), &request(7, 8..9, 5)).committed, at(6));
     }
 }

@@ -26,14 +26,14 @@ impl Buffer {
         self.0.is_empty()
     }
 
-    /// How many more bytes are needed to have `n`.
+    /// How many more bytes must arrive until `n` are buffered.
     pub(crate) fn missing(&self, n: usize) -> usize {
         n.saturating_sub(self.0.len())
     }
 
     /// Adds bytes that have arrived. `missing` is how many are still expected, including these.
     pub(crate) fn push(&mut self, chunk: &[u8], missing: usize) {
-        // One copy, into the buffer that the frame is later split from.
+        // The bytes are copied only once: the frame is later split off this buffer.
         self.0.reserve(missing.min(PREALLOCATE_BYTES.max(self.0.len())).max(chunk.len()));
         self.0.extend_from_slice(chunk);
     }

@@ -63,7 +63,7 @@ impl Bulk {
 
     /// Signals the end of the stream.
     pub fn finish(&mut self) {
-        // Fails only if the stream is gone, which the peer finds out by itself.
+        // Fails only if the stream is gone, which the peer detects by itself.
         let _ = self.send.finish();
     }
 }

@@ -1,4 +1,5 @@
-//! openraft's network: calls on the control connection, pipelined appends on the data connection (`appends.rs`).
+//! Implements openraft's network interface: calls on the control connection, pipelined appends on the data connection
+//! (`appends.rs`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,13 +41,13 @@ pub(crate) struct Factory {
     pub(crate) history: Arc<History>,
 }
 
-/// openraft's network to one peer, for one purpose.
+/// openraft's client for one peer. Heartbeats get a separate client.
 pub(crate) struct Client {
     node: NodeId,
     target: NodeId,
     control: Arc<Link>,
     bulk: Arc<Link>,
-    /// `None` where the client only sends heartbeats.
+    /// The link for appends; `None` if this client only sends heartbeats.
     data: Option<Arc<Link>>,
     eager: Arc<EagerMode>,
     offers: Arc<Offers>,
@@ -136,15 +137,16 @@ impl Client {
         self.announced.advance(req.leader_commit.as_ref());
         let result =
             self.call(Call::Append(req), RPCTypes::AppendEntries, timeout, codec::read_append_result).await?;
-        // A heartbeat names an entry that the member has acknowledged.
+        // A heartbeat names an entry that the member has acknowledged, so a conflict means that its log was rolled
+        // back.
         if matches!(result, Err(StreamAppendError::Conflict(_))) {
             self.majority.record_rollback(self.target);
         }
         Ok(result)
     }
 
-    /// Asks for a vote or a pre-vote. openraft has an election timer of its own, so this is where a node that must
-    /// not lead is held back.
+    /// Requests a vote or a pre-vote. Fails on a node that must not lead, as openraft's own election timer may still
+    /// start a campaign.
     async fn request_vote(&self, call: Call, timeout: Duration) -> Result<VoteResponse<C>, Error> {
         if !self.history.may_campaign() {
             return Err(unreachable("this node must not lead"));

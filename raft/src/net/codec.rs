@@ -1,8 +1,8 @@
 //! Frames on the wire. Pure functions over bytes; little-endian; field encodings as in `encode.rs`.
 //!
 //! # Streams
-//! Every stream is bidirectional and starts with a hello: u8 stream kind, u64 node id of the opener (which must be
-//! the one in its certificate).
+//! Every stream is bidirectional and starts with a hello: u8 stream kind, u64 node id of the opener (which must match
+//! the id in its certificate).
 //!
 //! | kind | connection | opener sends | response |
 //! |---|---|---|---|
@@ -43,7 +43,7 @@ use crate::encode::{self, Malformed, Reader, put_opt_position, put_position, put
 use crate::types::{C, Entry, LogId, Snapshot, SnapshotMeta, Vote, log_id, position};
 use crate::{LogPosition, NodeId};
 
-/// Bytes of a hello.
+/// The size of a stream's hello in bytes.
 pub(crate) const HELLO_BYTES: usize = 9;
 /// Longest frame on a call stream, and longest response to an append.
 pub(crate) const CALL_BYTES: usize = 64 << 10;
@@ -64,7 +64,7 @@ pub(crate) enum StreamKind {
     SnapshotWithHistory = 7,
 }
 
-/// Longest append frame. One entry above the usual frame limit is sent alone.
+/// The maximum size of an append frame. An entry that exceeds the usual frame limit is sent in a frame of its own.
 pub(crate) fn max_append_frame(command_bytes: usize, frame_bytes: usize) -> usize {
     command_bytes.max(frame_bytes) + frame_bytes + CALL_BYTES
 }
@@ -155,7 +155,7 @@ pub(crate) fn read_append(body: Bytes) -> Result<AppendEntriesRequest<C>, Malfor
     let leader_commit = get_opt(&mut r)?;
     let n = r.count(MAX_ENTRIES)?;
     let mut entries = Vec::with_capacity(n.min(256) as usize);
-    let nothing_follows = Malformed("append: nothing can follow the previous entry");
+    let nothing_follows = Malformed("append: the previous entry has the maximum index");
     let follows = |p: &LogId| p.index().checked_add(1).ok_or(nothing_follows);
     let mut expect = prev_log_id.as_ref().map(follows).transpose()?;
     for _ in 0..n {
@@ -400,7 +400,7 @@ pub(crate) fn read_snapshot_reply(body: Bytes) -> Result<SnapshotReply, Malforme
 mod tests {
     use super::*;
 
-    /// Found by fuzzing: the index after the previous entry's overflowed.
+    /// Found by fuzzing: adding 1 to the previous entry's index overflowed.
     #[test]
     fn an_append_after_the_maximum_index_is_malformed() {
         let append = |index| {

@@ -22,27 +22,27 @@ const SAMPLES_BEFORE_REPORT: u32 = 3;
 
 /// Measures until the core stops.
 pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: watch::Receiver<RaftStatus>) {
-    let (mut is_reported, mut differing) = (false, 0);
+    let (mut is_reported, mut differing_samples) = (false, 0);
     loop {
         let now = status.borrow_and_update().clone();
         if now.running.is_err() {
             return;
         }
-        let others = now.peers.iter().filter(|(id, _)| **id != now.node_id && now.voters.contains(id));
-        let measured = join_all(others.map(async |(id, peer)| {
+        let other_voters = now.peers.iter().filter(|(id, _)| **id != now.node_id && now.voters.contains(id));
+        let measured = join_all(other_voters.map(async |(id, peer)| {
             let link = links.to(Some(*id), &peer.raft_addr, Lane::Control);
             let connection = tokio::time::timeout(CONNECT_TIMEOUT, link.connection()).await;
             (*id, connection.ok().and_then(Result::ok).map(|connection| connection.rtt()))
         }));
         timing.measure(measured.await.into_iter());
         let too_far = timing.too_far();
-        differing = if too_far.is_some() == is_reported { 0 } else { differing + 1 };
-        if differing == SAMPLES_BEFORE_REPORT {
+        differing_samples = if too_far.is_some() == is_reported { 0 } else { differing_samples + 1 };
+        if differing_samples == SAMPLES_BEFORE_REPORT {
             match &too_far {
                 Some(why) => tracing::warn!("the nodes are too far apart: {why}"),
                 None => tracing::info!("the nodes are no longer too far apart"),
             }
-            (is_reported, differing) = (!is_reported, 0);
+            (is_reported, differing_samples) = (!is_reported, 0);
         }
         let changed = status.wait_for(|s| s.voters != now.voters || s.running.is_err());
         if let Ok(Err(_)) =

@@ -12,7 +12,7 @@ use crate::{LogPosition, NodeId};
 
 /// How long eager mode lasts after it is enabled.
 const EAGER_DURATION: Duration = Duration::from_millis(200);
-/// The number of tracked members at which those without a replication stream are evicted.
+/// Once this many members are tracked, members without a replication stream are evicted.
 const MAX_MEMBERS: usize = 1024;
 
 /// The eager mode of each member.
@@ -48,7 +48,7 @@ impl EagerMembers {
     }
 }
 
-/// Whether one member is notified at once.
+/// The eager-mode state of one member.
 pub(crate) struct EagerMode {
     start: Instant,
     /// When eager mode ends, in milliseconds after `start`.
@@ -111,12 +111,12 @@ mod tests {
         let mode = eager.of(2);
         assert_eq!(mode.wait_unless_enabled(async { Ok::<_, ()>(7) }).await, Some(7));
         assert_eq!(mode.wait_unless_enabled(async { Err::<u8, _>(()) }).await, None);
-        let (wakeup, too) = (mode.clone(), eager.clone());
+        let (wakeup, all_members) = (mode.clone(), eager.clone());
         let waiting = tokio::spawn(async move {
             wakeup.wait_unless_enabled(std::future::pending::<Result<u8, ()>>()).await
         });
         while !waiting.is_finished() {
-            too.enable(2);
+            all_members.enable(2);
             tokio::task::yield_now().await;
         }
         assert_eq!(waiting.await.unwrap(), None);

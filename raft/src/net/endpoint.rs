@@ -6,8 +6,8 @@
 //! | initial congestion window | 256 KiB | packets are paced by window and round trip: with the default of 14 KB, a commit of a few pages takes two round trips over a long distance |
 //! | initial RTT | 20 ms | members of a cluster are near; the default of 333 ms slows loss recovery of the first packets |
 //! | idle timeout | see [`idle_timeout`] | a dead peer's connection must close, so that pending requests fail |
-//! | keep-alive | a third of that | an idle, healthy connection must stay open |
-//! | acknowledgements | after 64 packets or 5 ms | an append's response carries them; separate ones would double the packets |
+//! | keep-alive | a third of the idle timeout | an idle, healthy connection must stay open |
+//! | acknowledgements | after 64 packets or 5 ms | an append's response carries them; separate ACKs double the packets |
 //! | packet size | probed up to jumbo frames | a page then takes one packet instead of three |
 //! | streams | 256 bidirectional, 0 unidirectional | bounds what one peer can have in flight |
 //! | datagrams | off | not used |
@@ -26,10 +26,10 @@ use super::socket::{MAX_PACKET, Sent, Socket};
 use super::tls::{self, Tls};
 use crate::{ClusterKey, RaftConfig, StartError};
 
-/// Streams that one peer may have open on one connection.
+/// The maximum number of streams that one peer may have open on one connection.
 const MAX_STREAMS: u32 = 256;
 
-/// How long a silent connection lives.
+/// How long a connection may be silent before it is closed.
 pub(crate) fn idle_timeout(config: &RaftConfig) -> Duration {
     (config.election_max * 2).clamp(Duration::from_secs(4), Duration::from_secs(30))
 }
@@ -46,7 +46,7 @@ const SOCKET_BUFFER: libc::c_int = 4 << 20;
 /// How long to retry binding an address that a previous process still holds.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The endpoint, until it is closed. All handles to the socket are behind this, so that closing frees the address.
+/// The node's QUIC endpoint. All access to the socket goes through this type, so that closing it frees the address.
 pub(crate) struct Endpoint {
     current: Mutex<Option<quinn::Endpoint>>,
     addr: SocketAddr,
@@ -126,7 +126,7 @@ fn enlarge_buffers(socket: &UdpSocket) {
         }
     };
     for (force, plain) in [(libc::SO_RCVBUFFORCE, libc::SO_RCVBUF), (libc::SO_SNDBUFFORCE, libc::SO_SNDBUF)] {
-        // The first needs `CAP_NET_ADMIN`. Smaller buffers only cost speed.
+        // The `FORCE` option needs `CAP_NET_ADMIN`. Smaller buffers only cost speed.
         let _ = set(force) || set(plain);
     }
 }
@@ -167,7 +167,7 @@ fn configure(
     Ok((server, client, tls.verifier))
 }
 
-/// A bound endpoint: server and client in one socket.
+/// Binds an endpoint that acts as both server and client on one socket.
 pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
     let (server, client, verifier) = configure(config, &config.key)?;
     let socket = bind_socket(config.listen).await;

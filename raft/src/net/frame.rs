@@ -32,7 +32,7 @@ impl From<crate::encode::Malformed> for FrameError {
     }
 }
 
-// quinn displays a lost connection as just "connection lost", so these two report its cause instead.
+// quinn displays a lost connection as just "connection lost", so the next two conversions report its cause instead.
 impl From<ReadError> for FrameError {
     fn from(error: ReadError) -> Self {
         FrameError::Gone(match error {
@@ -62,7 +62,7 @@ impl FrameReader {
         FrameReader { stream, buffer: Buffer::default() }
     }
 
-    /// Makes sure that `n` bytes are buffered; false if the stream ended before the first of them.
+    /// Reads until `n` bytes are buffered. Returns false if the stream ends while the buffer is empty.
     async fn fill(&mut self, n: usize) -> Result<bool, FrameError> {
         loop {
             let missing = self.buffer.missing(n);
@@ -78,7 +78,7 @@ impl FrameReader {
         }
     }
 
-    /// A fixed number of bytes, as at the start of a stream.
+    /// Reads a fixed number of bytes, such as a stream's hello.
     pub(crate) async fn take<const N: usize>(&mut self) -> Result<[u8; N], FrameError> {
         let ended = || FrameError::Gone("stream ended".into());
         if !self.fill(N).await? {
@@ -146,7 +146,7 @@ mod tests {
         assert_eq!(write.to_string(), cause.to_string());
     }
 
-    /// Regression: both ends dropped a stream before they had read its end, and woke the other one with STOP_SENDING.
+    /// Regression: both ends dropped a stream before they had read its end, and woke the peer with STOP_SENDING.
     #[tokio::test]
     async fn a_round_trip_sends_no_stop_sending_frame() {
         let dir = tempfile::tempdir().unwrap();

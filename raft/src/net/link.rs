@@ -28,11 +28,11 @@ const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// How long a member may be unreachable before a warning is logged.
 const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
-/// How long a peer gets unabridged commands after it failed to restore one.
+/// How long a peer gets unabridged commands after it failed to restore an abridged command.
 const ABRIDGE_COOLDOWN: Duration = Duration::from_secs(10);
 /// Delay before the next address of a name is tried in parallel with the previous one (RFC 8305).
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
-/// The number of links at which unused ones, to members' former addresses, are evicted.
+/// Once there are this many links, unused links (to members' former addresses) are evicted.
 const MAX_LINKS: usize = 1024;
 
 /// Why a link has no connection or can't open a stream. No request has been sent in either case.
@@ -71,7 +71,7 @@ pub(crate) enum ConnectError {
     Timeout(Duration),
     #[error(transparent)]
     Resolve(#[from] std::io::Error),
-    #[error("the name has no address of the family that this node listens on")]
+    #[error("the host name has no address of the IP version that this node listens on")]
     NoAddress,
     #[error("this node is shutting down")]
     ShuttingDown,
@@ -89,11 +89,11 @@ pub(crate) enum Lane {
     Bulk,
 }
 
-/// The peer (if known), its address, the lane.
+/// Identifies a link by its peer (if known), address and lane.
 type LinkKey = (Option<NodeId>, String, Lane);
 
 /// Addresses that members have announced, which may be newer than the membership's.
-type Moved = Mutex<HashMap<NodeId, String>>;
+type AnnouncedAddresses = Mutex<HashMap<NodeId, String>>;
 
 /// All links of a node.
 pub(crate) struct Links {
@@ -103,7 +103,7 @@ pub(crate) struct Links {
     links: Mutex<HashMap<LinkKey, Arc<Link>>>,
     /// Addresses of members that this node knows only from a snapshot that it has not installed yet.
     offered: Mutex<HashMap<NodeId, String>>,
-    moved: Arc<Moved>,
+    moved: Arc<AnnouncedAddresses>,
     pub(crate) eager: EagerMembers,
     pub(crate) offers: Arc<Offers>,
     pub(crate) announced: Arc<AnnouncedCommit>,
@@ -116,7 +116,7 @@ pub(crate) struct Link {
     peer: Option<NodeId>,
     /// The peer's address in the membership.
     addr: String,
-    moved: Arc<Moved>,
+    moved: Arc<AnnouncedAddresses>,
     server_name: String,
     lane: Lane,
     connect_timeout: Duration,
@@ -130,7 +130,7 @@ pub(crate) struct Link {
 #[derive(Default)]
 struct Backoff {
     failures: u32,
-    /// When the outage began. Cleared once it has been logged.
+    /// When the outage began. Cleared once the outage has been logged.
     since: Option<Instant>,
     /// The end of the backoff, and the failure that started it.
     until: Option<(Instant, Arc<ConnectError>)>,
@@ -148,7 +148,7 @@ impl Links {
         Links { endpoint, node, connect_timeout, links, moved, offered, eager, offers, announced }
     }
 
-    /// The link to `peer` (`None`: any member that responds there) at `addr`.
+    /// The link to `peer` (`None`: any node of the cluster) at `addr`.
     pub(crate) fn to(&self, peer: Option<NodeId>, addr: &str, lane: Lane) -> Arc<Link> {
         let mut links = self.links.lock().unwrap_or_else(|e| e.into_inner());
         if links.len() >= MAX_LINKS {
@@ -188,8 +188,8 @@ impl Links {
         self.offered.lock().unwrap_or_else(|e| e.into_inner()).get(&peer).cloned()
     }
 
-    /// Records that a member has announced the address `addr`. All links to it then alternate between that and their
-    /// original address: either may be the newer one, and TLS verifies the member's identity.
+    /// Records that a member has announced the address `addr`. All links to the member then alternate between `addr`
+    /// and their original address: either may be the current address, and TLS verifies the member's identity.
     pub(crate) fn record_move(&self, peer: NodeId, addr: &str) {
         let before = self.moved.lock().unwrap_or_else(|e| e.into_inner()).insert(peer, addr.to_string());
         if before.as_deref() == Some(addr) {
@@ -231,7 +231,7 @@ impl Links {
         }
     }
 
-    /// Drops all connections, each of which keeps the socket open.
+    /// Drops all connections, as each would keep the socket open.
     pub(crate) fn clear(&self) {
         let links = std::mem::take(&mut *self.links.lock().unwrap_or_else(|e| e.into_inner()));
         for link in links.into_values() {
@@ -340,8 +340,8 @@ impl Link {
         Ok((send, FrameReader::new(recv)))
     }
 
-    /// Opens an append stream, with a packer if the peer supports one. The state machine abridges commands, unless the
-    /// peer has recently failed to restore one.
+    /// Opens an append stream, with a packer if the peer supports packed appends. The state machine abridges commands,
+    /// unless the peer has recently failed to restore an abridged command.
     pub(crate) async fn open_appends(
         self: &Arc<Self>,
         machine: &Arc<dyn StateMachine>,

@@ -13,8 +13,8 @@
 //! | `probe.rs` | probes whether a peer's port is closed |
 //!
 //! Up to three connections go from each node to each peer it talks to: *control* (votes, heartbeats, leader transfer),
-//! *data* (appends, forwarded requests), and *bulk* (snapshots and what they need). Neither flow control nor congestion
-//! of a later one can delay an earlier one.
+//! *data* (appends, forwarded requests), and *bulk* (snapshots and what they need). They are separate so that flow
+//! control and congestion on a bulk or data connection can't delay more urgent traffic.
 
 pub(crate) mod appends;
 pub(crate) mod buffer;

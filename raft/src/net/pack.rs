@@ -1,8 +1,8 @@
 //! Shrinks appends. Pure functions over bytes; `client.rs` packs, `server.rs` unpacks.
 //!
 //! - **Compressed**, to a distant member. A page hardly changes between two commits, so most of the next append was
-//!   sent before: all of a stream's appends share one zstd stream. Over a short distance that takes longer than it
-//!   saves.
+//!   sent before: all of a stream's appends share one zstd stream. Over a short distance, compression costs more time
+//!   than it saves.
 //! - **Abridged**, where a long command consists of bytes that the member already has: the state machine shortens it on
 //!   the leader, and restores it on the member ([`crate::StateMachine::abridge`]). A digest verifies the result.
 //!
@@ -105,7 +105,7 @@ impl Packer {
         Ok(packed)
     }
 
-    /// The append as pieces, if a command of it can be abridged.
+    /// Encodes the append as pieces. Returns `None` if none of its commands can be abridged.
     fn pieces(&self, append: &[Bytes]) -> Option<Vec<Bytes>> {
         let abridge =
             |chunk: &Bytes| if chunk.len() >= MIN_ABRIDGED_BYTES { (self.abridge)(chunk) } else { None };
@@ -141,7 +141,7 @@ impl Packer {
             }
         }
         if encoder.flush(&mut output)? > 0 {
-            return Err(io::Error::other("an append grew by compression"));
+            return Err(io::Error::other("a compressed append exceeds its output buffer"));
         }
         let len = output.pos();
         out.truncate(len);
@@ -149,7 +149,7 @@ impl Packer {
     }
 }
 
-/// The other side of a [`Packer`].
+/// Unpacks the appends that a [`Packer`] has packed.
 pub(crate) struct Unpacker(Decoder<'static>);
 
 /// An unpacked append.
@@ -169,14 +169,14 @@ pub(crate) struct Abridged {
 }
 
 impl Abridged {
-    /// Restores the append. `complete` gets each abridged command and its maximum length. Returns `None` if that fails
-    /// or the digest doesn't match.
+    /// Restores the append. `complete` gets each abridged command and its maximum length. Returns `None` if `complete`
+    /// fails or the digest doesn't match.
     pub(crate) fn complete(self, complete: impl Fn(&Bytes, usize) -> Option<Bytes>) -> Option<Bytes> {
         let mut all = BytesMut::with_capacity(self.len);
         for (is_abridged, piece) in &self.pieces {
-            let left = self.len.checked_sub(all.len())?;
-            let restored = if *is_abridged { complete(piece, left)? } else { piece.clone() };
-            if restored.len() > left {
+            let remaining = self.len.checked_sub(all.len())?;
+            let restored = if *is_abridged { complete(piece, remaining)? } else { piece.clone() };
+            if restored.len() > remaining {
                 return None;
             }
             all.put_slice(&restored);
@@ -258,12 +258,12 @@ impl Unpacker {
             let mut output = OutBuffer::around(&mut piece[..]);
             let before = input.pos();
             self.0.run(&mut input, &mut output).map_err(corrupt)?;
-            let got = output.as_slice();
-            if got.len() > len - all.len() {
+            let decoded = output.as_slice();
+            if decoded.len() > len - all.len() {
                 return Err(Malformed("packed append: longer than its declared length"));
             }
-            all.put_slice(got);
-            if got.is_empty() && input.pos() == before {
+            all.put_slice(decoded);
+            if decoded.is_empty() && input.pos() == before {
                 break;
             }
         }
@@ -282,18 +282,18 @@ mod tests {
     /// A packer that abridges a leading run of 7s to its length.
     fn packer(is_far: bool) -> Packer {
         let abridge = |command: &Bytes| {
-            let known = command.iter().take_while(|byte| **byte == 7).count();
-            (known >= MIN_ABRIDGED_BYTES / 2)
-                .then(|| [&(known as u32).to_le_bytes()[..], &command[known..]].concat().into())
+            let sevens = command.iter().take_while(|byte| **byte == 7).count();
+            (sevens >= MIN_ABRIDGED_BYTES / 2)
+                .then(|| [&(sevens as u32).to_le_bytes()[..], &command[sevens..]].concat().into())
         };
         let round_trip = if is_far { COMPRESSION_MIN_RTT } else { COMPRESSION_MIN_RTT / 2 };
         Packer { slow_samples: MIN_SLOW_SAMPLES - 1, ..Packer::new(move || round_trip, Box::new(abridge)) }
     }
 
     fn complete(abridged: &Bytes, max: usize) -> Option<Bytes> {
-        let (known, rest) = abridged.split_first_chunk::<4>()?;
-        let known = u32::from_le_bytes(*known) as usize;
-        (known <= max).then(|| [&vec![7; known][..], rest].concat().into())
+        let (sevens, rest) = abridged.split_first_chunk::<4>()?;
+        let sevens = u32::from_le_bytes(*sevens) as usize;
+        (sevens <= max).then(|| [&vec![7; sevens][..], rest].concat().into())
     }
 
     fn unpack(unpacker: &mut Unpacker, packed: Bytes, max: usize) -> Option<Bytes> {
@@ -337,7 +337,7 @@ mod tests {
             let packed = Bytes::from(packer(is_far).pack(append.clone()).unwrap().concat());
             let restored = unpack(&mut Unpacker::new().unwrap(), packed.clone(), 4 * MIN_ABRIDGED_BYTES);
             assert_eq!(restored.unwrap(), append.concat());
-            // The peer has something else, or nothing.
+            // Restoring fails if the peer has different content, or none.
             let abridged =
                 || match Unpacker::new().unwrap().unpack(packed.clone(), 4 * MIN_ABRIDGED_BYTES).unwrap() {
                     Unpacked::Abridged(abridged) => abridged,
@@ -361,9 +361,9 @@ mod tests {
         assert!(unpack(packed.clone(), 99_999).is_err());
         for at in [1, 5] {
             for size in [0u32, 99_999, 100_001, u32::MAX] {
-                let mut lies = packed.clone();
-                lies[at..at + 4].copy_from_slice(&size.to_le_bytes());
-                assert!(unpack(lies, usize::MAX).is_err(), "{size} at {at}");
+                let mut wrong_length = packed.clone();
+                wrong_length[at..at + 4].copy_from_slice(&size.to_le_bytes());
+                assert!(unpack(wrong_length, usize::MAX).is_err(), "{size} at {at}");
             }
         }
         for bytes in [&[][..], &[4], &[1], &[1, 0, 0, 0], &[2, 0, 0, 0, 0]] {
@@ -391,7 +391,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_appends_in_any_pieces(
+        fn appends_round_trip_in_any_chunking(
             appends in proptest::collection::vec(
                 proptest::collection::vec(
                     (0usize..2, proptest::collection::vec(any::<u8>(), 0..3000)),
@@ -404,7 +404,7 @@ mod tests {
             let (mut packer, mut unpacker) = (packer(is_far), Unpacker::new().unwrap());
             for chunks in appends {
                 let chunks: Vec<Bytes> =
-                    chunks.into_iter().map(|(known, rest)| [vec![7; known * MIN_ABRIDGED_BYTES], rest].concat().into()).collect();
+                    chunks.into_iter().map(|(sevens, rest)| [vec![7; sevens * MIN_ABRIDGED_BYTES], rest].concat().into()).collect();
                 let original = chunks.concat();
                 let packed = packer.pack(chunks).unwrap().concat();
                 prop_assert_eq!(unpack(&mut unpacker, packed.into(), original.len()).unwrap(), original);

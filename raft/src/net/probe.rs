@@ -1,8 +1,8 @@
 //! Probes whether a remote UDP port is closed.
 //!
-//! A kernel responds to a packet to an unused port with an ICMP message, and the sender's kernel reports that on the socket
-//! that is connected to that address. QUIC's own socket isn't connected to any address, so it never gets the report. A
-//! refusal is only a hint, as a firewall may send one too. Silence means nothing.
+//! A kernel responds to a packet to an unused port with an ICMP message, and the sender's kernel reports that on the
+//! socket that is connected to that address. QUIC's own socket isn't connected to any address, so it never gets the
+//! report. A refusal is only a hint, as a firewall may send one too. A missing response proves nothing.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -37,7 +37,10 @@ mod tests {
     async fn a_port_refuses_once_its_process_has_closed_it() {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let at = socket.local_addr().unwrap();
-        assert!(!refuses(at, Duration::from_millis(50)).await, "taken, and silent");
+        assert!(
+            !refuses(at, Duration::from_millis(50)).await,
+            "a bound port that doesn't respond must not count as closed"
+        );
         drop(socket);
         assert!(refuses(at, Duration::from_secs(60)).await);
     }

@@ -1,12 +1,12 @@
-//! The receiving side: connections, streams, frames, and who may send what.
+//! The receiving side: connections, streams, frames, and the checks on their senders.
 //!
 //! - A connection exists only after mutual TLS; the peer's id is in its certificate.
-//! - Each stream names its opener again, and each vote, heartbeat and append the node that it speaks for: all must be
-//!   the certificate's.
+//! - Each stream names its opener, and each vote request, heartbeat and append names its sender. These ids must match
+//!   the certificate.
 //! - A member that a recovery has abandoned may send requests, but no Raft messages.
-//! - The same holds for every peer while this node is not admitted (`admission.rs`), and while it is the only voter.
-//!   Then only it can lead, and a peer that claims otherwise belongs to another cluster, in which a node with this id
-//!   lost its disk.
+//! - That restriction applies to every peer while this node is not admitted (`admission.rs`), and while it is the only
+//!   voter. A sole voter is the only possible leader, so a peer that claims to lead belongs to another cluster, in
+//!   which a node with this id lost its disk.
 //! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves
 //!   nothing.
 //! - A malformed frame closes its connection, with one log line; other connections are unaffected.
@@ -68,7 +68,7 @@ pub(crate) struct Server {
     pub(crate) links: Arc<Links>,
     pub(crate) elections: Arc<Elections>,
     pub(crate) history: Arc<History>,
-    /// Held while a snapshot is received, so that only one is at a time.
+    /// Held while a snapshot is received, so that only one snapshot is received at a time.
     pub(crate) receiving: tokio::sync::Mutex<()>,
     /// Limits the number of concurrent bulk streams.
     pub(crate) bulk: Semaphore,
@@ -95,7 +95,7 @@ pub(crate) async fn with_timeout<T>(
     limit: Duration,
     f: impl Future<Output = Result<T, FrameError>>,
 ) -> Result<T, FrameError> {
-    tokio::time::timeout(limit, f).await.unwrap_or_else(|_| Err(gone("the peer was too slow")))
+    tokio::time::timeout(limit, f).await.unwrap_or_else(|_| Err(gone("timed out waiting for the peer")))
 }
 
 impl Server {
@@ -229,8 +229,9 @@ impl Server {
         self.check_committed(&append.vote, append.leader_commit.as_ref().map(position)).await
     }
 
-    /// Stops this node if entries that a leader reports as committed contradict its history. If that leader is deposed
-    /// and this node has another one, it is the sender that has to stop, when it hears from that one.
+    /// Stops this node if entries that a leader reports as committed contradict its history. Exception: if the sender
+    /// is deposed and this node has a live leader, this node continues, and the sender stops when it hears from that
+    /// leader.
     pub(crate) async fn check_committed(
         &self,
         leader: &Vote,
@@ -245,7 +246,7 @@ impl Server {
 
     async fn diverge(&self, leader: &Vote, contradiction: Contradiction) -> FrameError {
         let (history, core, leader) = (self.history.clone(), self.core.clone(), leader.leader_id().node_id);
-        // In a separate task, so that it outlives the stream.
+        // Stop in a separate task, so that closing the stream doesn't cancel the shutdown.
         let stopping = tokio::spawn(async move {
             history.diverge(leader, contradiction).await;
             let _ = core.shutdown().await;
@@ -258,13 +259,14 @@ impl Server {
     /// node's log must match the leader's up to the notice's previous entry.
     fn apply_commit_notice(&self, notice: &AppendEntriesRequest<C>) {
         let (Some(last), Some(committed)) = (&notice.prev_log_id, &notice.leader_commit) else { return };
-        let has = |id: &LogId| self.log.position_at(id.index()) == Some(position(id));
+        let has_entry = |id: &LogId| self.log.position_at(id.index()) == Some(position(id));
         if notice.entries.is_empty()
             && committed <= last
             && self.log.follows(&notice.vote)
-            && has(last)
+            && has_entry(last)
             && committed.index() <= self.log.durable()
-            // openraft doesn't know of entries that were applied early, and would install an older snapshot.
+            // Not while a snapshot is being received: openraft doesn't know of entries that were applied early, and
+            // would install an older snapshot.
             && self.receiving.try_lock().is_ok()
         {
             self.applier.apply_early(&self.log, position(committed));
@@ -306,7 +308,8 @@ impl Server {
             }
             Call::Vote(req) => {
                 self.check_sender(&req.vote, peer)?;
-                // A leadership transfer was requested by the leader itself, so it is allowed while the leader is alive.
+                // A leadership transfer was requested by the leader itself, so its vote request is allowed while the
+                // leader is alive.
                 let response = match self.history.may_vote_for(req.last_log_id.as_ref())
                     && (req.leadership_transfer || self.elections.admit_candidate(peer).await)
                 {
@@ -349,14 +352,14 @@ impl Server {
         // blocks.
         let window = Arc::new(Semaphore::new(self.append_window * 2));
         let limit = self.append_window as u32;
-        let held: Arc<Mutex<VecDeque<OwnedSemaphorePermit>>> = Arc::default();
-        // The error that ended the stream, and the receiving half. If that half were dropped, the peer would stop
-        // reading responses.
-        let broken: Arc<Mutex<Option<(FrameError, FrameReader)>>> = Arc::default();
+        let permits: Arc<Mutex<VecDeque<OwnedSemaphorePermit>>> = Arc::default();
+        // The error that ended the stream, and the stream's receiving half. If that half were dropped, the peer would
+        // stop reading responses.
+        let read_failure: Arc<Mutex<Option<(FrameError, FrameReader)>>> = Arc::default();
         let input = {
-            let (server, held, broken) = (self.clone(), held.clone(), broken.clone());
+            let (server, permits, read_failure) = (self.clone(), permits.clone(), read_failure.clone());
             stream::unfold((recv, window.clone(), unpacker), move |(mut recv, window, mut unpacker)| {
-                let (server, held, broken) = (server.clone(), held.clone(), broken.clone());
+                let (server, permits, read_failure) = (server.clone(), permits.clone(), read_failure.clone());
                 async move {
                     let next = async {
                         let Some(len) = recv.length(max).await? else { return Ok(None) };
@@ -379,7 +382,7 @@ impl Server {
                         server.check_sender(&req.vote, peer)?;
                         server.check_append(&req).await?;
                         server.elections.record_leader_message(req.vote.leader_id().term, addr);
-                        held.lock().unwrap_or_else(|e| e.into_inner()).push_back(permit);
+                        permits.lock().unwrap_or_else(|e| e.into_inner()).push_back(permit);
                         server.apply_commit_notice(&req);
                         Ok(Some(req))
                     };
@@ -387,7 +390,7 @@ impl Server {
                         Ok(Some(req)) => Some((req, (recv, window, unpacker))),
                         Ok(None) => None,
                         Err(e) => {
-                            *broken.lock().unwrap_or_else(|e| e.into_inner()) = Some((e, recv));
+                            *read_failure.lock().unwrap_or_else(|e| e.into_inner()) = Some((e, recv));
                             None
                         }
                     }
@@ -398,9 +401,9 @@ impl Server {
         // When this stream ends, also stop the reader, which may be waiting for the window.
         let _close = CloseOnDrop(window);
         while let Some(result) = responses.next().await {
-            held.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
+            permits.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
             if let Ok(Err(StreamAppendError::Conflict(at))) = &result {
-                tracing::debug!(peer, at = at.index(), "append conflicts with the log here");
+                tracing::debug!(peer, at = at.index(), "append conflicts with the local log");
                 if self.history.lost().is_some_and(|lost| lost.index <= at.index()) {
                     tokio::time::sleep(ROLLBACK_BACKOFF).await;
                 }
@@ -409,8 +412,8 @@ impl Server {
             with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, vec![body])).await?;
             tracing::trace!(target: "quire_commit", "append answered");
         }
-        let broken = broken.lock().unwrap_or_else(|e| e.into_inner()).take();
-        if let Some((FrameError::MissingContent, _)) = &broken {
+        let read_failure = read_failure.lock().unwrap_or_else(|e| e.into_inner()).take();
+        if let Some((FrameError::MissingContent, _)) = &read_failure {
             with_timeout(
                 TRANSFER_TIMEOUT,
                 frame::write(&mut send, vec![Bytes::from_static(codec::MISSING_CONTENT)]),
@@ -418,7 +421,7 @@ impl Server {
             .await?;
         }
         let _ = send.finish();
-        match broken {
+        match read_failure {
             Some((error, _recv)) => {
                 if matches!(error, FrameError::MissingContent) {
                     let _ = tokio::time::timeout(TRANSFER_TIMEOUT, send.stopped()).await;
@@ -454,11 +457,11 @@ impl Server {
             Ok((reserve, recv.one(self.request_bytes).await?))
         };
         let (_permit, body) = with_timeout(TRANSFER_TIMEOUT, read).await?;
-        let ends = self.handler.ends_with_caller(&body);
+        let ends_with_caller = self.handler.ends_with_caller(&body);
         let handled = tokio::select! {
             biased;
             handled = tokio::time::timeout(HANDLER_TIMEOUT, self.handler.handle(peer, body)) => handled,
-            _ = send.stopped(), if ends => return Ok(()),
+            _ = send.stopped(), if ends_with_caller => return Ok(()),
         };
         let response = handled.map_err(|_| gone("the request took too long"))?;
         if response.len() > self.request_bytes {

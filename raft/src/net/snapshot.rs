@@ -35,19 +35,19 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the offer may take to transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Why a member could not take an offered snapshot.
+/// Why a member could not fetch or install an offered snapshot.
 #[derive(Debug, thiserror::Error)]
 enum ReceiveError {
-    #[error("fetching it: {0}")]
+    #[error("can't fetch the snapshot: {0}")]
     Fetch(std::io::Error),
-    #[error("installing it: {0}")]
+    #[error("can't install the snapshot: {0}")]
     Install(openraft::errors::Fatal<C>),
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
 }
 
-/// The last indexes of the snapshots that members are receiving from this node. They need the entries after these next,
-/// which openraft doesn't keep for them.
+/// The last indexes of the snapshots that members are receiving from this node. Those members will need the subsequent
+/// entries next, and openraft doesn't retain them.
 #[derive(Default)]
 pub(crate) struct Offers(Mutex<Vec<Weak<u64>>>);
 
@@ -61,7 +61,7 @@ impl Offers {
         offer
     }
 
-    /// The lowest index that `is_kept` accepts.
+    /// The lowest index of an active offer that `is_kept` accepts.
     pub(crate) fn oldest(&self, is_kept: impl Fn(&u64) -> bool) -> Option<u64> {
         let offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         offers.iter().filter_map(Weak::upgrade).map(|index| *index).filter(is_kept).min()
@@ -76,7 +76,7 @@ pub(crate) struct Sender<'a> {
     pub(crate) history: &'a History,
 }
 
-/// Offers a snapshot to a member, and waits until it is installed there.
+/// Offers a snapshot to a member, and waits until the member has installed it.
 pub(crate) async fn send(
     Sender { node, offers, machine, history }: Sender<'_>,
     link: &Arc<Link>,
@@ -129,7 +129,11 @@ pub(crate) async fn send(
                 SnapshotReply::InProgress => {}
                 SnapshotReply::Installed(vote) => return Ok(SnapshotResponse::new(vote)),
                 SnapshotReply::Failed(why) => {
-                    tracing::warn!(peer = target, why, "snapshot not installed; it is offered again");
+                    tracing::warn!(
+                        peer = target,
+                        why,
+                        "the member did not install the snapshot; will offer it again"
+                    );
                     return Err(Unreachable::from_string(why).into());
                 }
             }
@@ -141,7 +145,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Handles a snapshot offer: fetches the state that it describes, and installs it. Only one runs at a time.
+/// Handles a snapshot offer: fetches the state that it describes, and installs it. Offers are handled one at a time.
 pub(crate) async fn receive(
     server: &Arc<Server>,
     (peer, addr): (NodeId, SocketAddr),
@@ -161,21 +165,22 @@ pub(crate) async fn receive(
     let committed = boundaries.iter().copied().chain(snapshot.meta.last_log_id.as_ref().map(position));
     server.check_committed(&vote, committed).await?;
     if server.history.is_deposed(&vote)
-        && let Some(ours) = server.log.vote()
+        && let Some(own_vote) = server.log.vote()
     {
         // The higher vote tells the sender that it no longer leads.
-        return finish(send, &SnapshotReply::Installed(ours)).await;
+        return finish(send, &SnapshotReply::Installed(own_vote)).await;
     }
     // Record the leader's address: a new member knows no peers yet, and the snapshot's membership may be too old to
     // list the leader.
-    let known = snapshot.meta.last_membership.membership().get_node(&peer);
-    server
-        .links
-        .record_offered_address(peer, &known.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()));
-    let ours = server.clone();
-    // In a separate task, so that a broken stream doesn't cancel the fetch or the installation.
+    let leader_node = snapshot.meta.last_membership.membership().get_node(&peer);
+    server.links.record_offered_address(
+        peer,
+        &leader_node.map_or_else(|| addr.to_string(), |at| at.raft_addr.clone()),
+    );
+    let task_server = server.clone();
+    // Run in a separate task, so that a broken stream doesn't cancel the fetch or the installation.
     let mut work = tokio::spawn(async move {
-        let server = ours;
+        let server = task_server;
         let _guard = server.receiving.lock().await;
         let index = snapshot.meta.last_log_id.map(|l| l.index());
         tracing::info!(peer, index, "receiving a snapshot");

@@ -1,7 +1,8 @@
 //! The UDP socket, with fewer system calls than quinn's own, and counters of the traffic sent.
 //!
-//! It is registered with epoll for reading only, as the kernel would report it writable after every sent packet. A
-//! sender that finds it full registers a duplicate for writing, until it is writable again.
+//! The socket is registered with epoll for reading only, as the kernel would report it writable after every sent
+//! packet. A sender that finds the send buffer full registers a duplicate descriptor for writing, until the socket is
+//! writable again.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
@@ -54,7 +55,7 @@ fn register(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSock
 }
 
 impl Socket {
-    /// Takes a bound socket, on the current runtime.
+    /// Registers a bound socket with the current runtime.
     pub(crate) fn new(socket: UdpSocket) -> io::Result<Socket> {
         let state = UdpSocketState::new((&socket).into())?;
         let fd = register(socket, Interest::READABLE)?;
@@ -64,19 +65,19 @@ impl Socket {
 
 /// Lets one connection wait until the socket is writable.
 #[derive(Debug)]
-struct Sender {
+struct WritePoller {
     socket: Arc<Socket>,
     waiting: Option<AsyncFd<UdpSocket>>,
 }
 
-impl UdpPoller for Sender {
+impl UdpPoller for WritePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Sender { socket, waiting } = &mut *self;
+        let WritePoller { socket, waiting } = &mut *self;
         if socket.is_full.load(Ordering::Relaxed) {
             if waiting.is_none() {
                 // If no descriptor is free, let quinn retry at once. An error would close the connection.
-                let second = socket.fd.get_ref().try_clone();
-                *waiting = second.and_then(|second| register(second, Interest::WRITABLE)).ok();
+                let duplicate = socket.fd.get_ref().try_clone();
+                *waiting = duplicate.and_then(|duplicate| register(duplicate, Interest::WRITABLE)).ok();
             }
             if let Some(waiting) = waiting {
                 drop(ready!(waiting.poll_write_ready(cx))?);
@@ -90,11 +91,11 @@ impl UdpPoller for Sender {
 
 impl AsyncUdpSocket for Socket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        Box::pin(Sender { socket: self, waiting: None })
+        Box::pin(WritePoller { socket: self, waiting: None })
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        // This fails only if the buffer is full; it treats other errors as lost packets.
+        // `send` fails only if the buffer is full; it treats other errors as lost packets.
         let sent = self.state.send(self.fd.get_ref().into(), transmit);
         sent.inspect_err(|_| self.is_full.store(true, Ordering::Relaxed))?;
         let bytes = transmit.contents.len();
@@ -114,7 +115,7 @@ impl AsyncUdpSocket for Socket {
             let mut ready = ready!(self.fd.poll_read_ready(cx))?;
             match self.state.recv(self.fd.get_ref().into(), bufs, meta) {
                 Ok(count) => {
-                    // A short batch means that the socket is empty, which saves another call.
+                    // A short batch means that the socket is drained, so skip the next `recv` call.
                     if count < bufs.len().min(BATCH_SIZE) {
                         ready.clear_ready();
                     }
@@ -122,7 +123,7 @@ impl AsyncUdpSocket for Socket {
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => ready.clear_ready(),
                 // An error from an earlier packet is reported once. Returning it would close the endpoint.
-                Err(error) => tracing::debug!(%error, "receiving a packet"),
+                Err(error) => tracing::debug!(%error, "failed to receive a packet"),
             }
         }
     }
@@ -190,7 +191,7 @@ mod tests {
     async fn blocked_senders_wake_when_the_socket_is_writable() {
         let socket = Arc::new(Socket::new(UdpSocket::bind("127.0.0.1:0").unwrap()).unwrap());
         let mut senders = [(); 2].map(|()| socket.clone().create_io_poller());
-        // Loopback is never full.
+        // A loopback socket's buffer never fills up, so set the flag directly.
         socket.is_full.store(true, Ordering::Relaxed);
         for sender in &mut senders {
             assert!(poll_fn(|cx| sender.as_mut().poll_writable(cx)).now_or_never().is_none());

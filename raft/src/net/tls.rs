@@ -2,12 +2,12 @@
 //!
 //! From the cluster key every node derives the same Ed25519 CA key, so every node can issue its own leaf and trusts
 //! exactly the leaves that a holder of the key issued. A leaf is issued with a new key at each start and never leaves
-//! memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows whom it calls verifies the first name,
-//! one that joins by address only the second. A server demands a certificate and takes the caller's id from its
-//! `node-<id>.quire` name.
+//! memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows the peer's id verifies
+//! `node-<id>.quire`; a client that joins by address verifies `cluster.quire`. A server demands a certificate and takes
+//! the caller's id from its `node-<id>.quire` name.
 //!
 //! Validity runs from 1975 to 4096: trust rests on the key alone, and a node with a wrong clock (a board without a
-//! battery starts in 1980) must still find its cluster. Revocation is a rotation of the cluster key.
+//! battery starts in 1980) must still find its cluster. To revoke certificates, rotate the cluster key.
 //!
 //! TLS 1.3 only, no session resumption, no early data: nothing is ever replayed.
 
@@ -25,7 +25,7 @@ use quinn::crypto::rustls::HandshakeData;
 
 use crate::{ClusterKey, NodeId};
 
-/// The ALPN names of the protocol versions, newest first. Peers without a common one fail the handshake.
+/// The ALPN names of the protocol versions, newest first. Peers without a common version fail the handshake.
 ///
 /// | version | what is new |
 /// |---|---|
@@ -147,16 +147,16 @@ pub(crate) fn is_certificate_error(error: &quinn::ConnectionError) -> bool {
 
 /// Describes a connection error, with the remedy for a version mismatch.
 pub(crate) fn describe_error(error: &quinn::ConnectionError) -> String {
-    let versions = quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
+    let version_mismatch = quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL);
     let code = match error {
         quinn::ConnectionError::ConnectionClosed(close) => Some(close.error_code),
         quinn::ConnectionError::TransportError(error) => Some(error.code),
         _ => None,
     };
-    if code == Some(versions) {
-        let ours = ALPN.map(String::from_utf8_lossy).join(" or ");
+    if code == Some(version_mismatch) {
+        let supported = ALPN.map(String::from_utf8_lossy).join(" or ");
         return format!(
-            "the nodes share no protocol version (this one speaks {ours}): run the same version of Quire on all nodes ({error})"
+            "the nodes share no protocol version (this one speaks {supported}): run the same version of Quire on all nodes ({error})"
         );
     }
     error.to_string()
@@ -191,7 +191,7 @@ pub(crate) fn supports_packed(connection: &quinn::Connection) -> bool {
     version(connection) >= PACKED_SINCE
 }
 
-/// The verified certificate of a connection's peer. Each process of a node has its own.
+/// The verified certificate of a connection's peer. A node gets a new certificate each time it starts.
 pub(crate) fn certificate(connection: &quinn::Connection) -> Option<CertificateDer<'static>> {
     let chain = connection.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     chain.first().cloned()
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(Tls::new(&key, 44, 1).unwrap().client.alpn_protocols, [b"quire-raft/1"]);
     }
 
-    /// Regression: each restart of a node filled the logs of the others with refusals.
+    /// Regression: each restart of a node filled the other nodes' logs with refusals.
     #[test]
     fn a_peer_shutdown_is_not_a_refusal() {
         use quinn::{ConnectionError, TransportErrorCode};

@@ -31,12 +31,12 @@ fn offsets(content: &[u8], rng: &mut Rng) -> (Vec<(usize, u64)>, u64) {
 /// Flips bits throughout the log, and checks the result against the model. `unmarked` is set if no mark follows the
 /// last write, to the number of records before that write.
 async fn flip_everywhere(disk: &SimDisk, model: &Model, unmarked: Option<usize>, rng: &mut Rng) {
-    let known = model.now();
-    assert_eq!(known.acked, known.begun);
-    let complete = &model.images[known.acked];
+    let progress = model.now();
+    assert_eq!(progress.acked, progress.begun);
+    let complete = &model.images[progress.acked];
     let files = disk.contents();
     let last = files.keys().rfind(|n| n.ends_with(".seg")).unwrap().clone();
-    let (mut flips, mut refused, mut cut) = (0, 0, 0);
+    let (mut flips, mut refused, mut truncated) = (0, 0, 0);
     for (name, content) in files.iter().filter(|(n, _)| n.ends_with(".seg")) {
         let (offsets, last_write) = offsets(content, rng);
         for (at, start) in offsets {
@@ -58,21 +58,24 @@ async fn flip_everywhere(disk: &SimDisk, model: &Model, unmarked: Option<usize>,
                         let before = unmarked.filter(|_| in_last_write);
                         let before =
                             before.unwrap_or_else(|| panic!("flip at {at} of {name} changed the log"));
-                        assert!(model.images[before..known.acked].contains(&found), "flip at {at} of {name}");
-                        cut += 1;
+                        assert!(
+                            model.images[before..progress.acked].contains(&found),
+                            "flip at {at} of {name}"
+                        );
+                        truncated += 1;
                     }
                     close(log).await;
                 }
             }
         }
     }
-    println!("{flips} flips, {refused} refused, {cut} taken for a torn write");
-    assert!(refused > flips / 2 && (cut > 0) == unmarked.is_some());
+    println!("{flips} flips, {refused} refused, {truncated} taken for a torn write");
+    assert!(refused > flips / 2 && (truncated > 0) == unmarked.is_some());
     for at in (0..96).chain(4096..4192).chain([100, 4000, 4200, 8191]) {
         let bad = disk.fork();
         bad.corrupt("vote", |b| b[at] ^= 1 << rng.below(8));
         let mut log = open_small(&bad).unwrap();
-        model.check(&mut log, &known).await;
+        model.check(&mut log, &progress).await;
         close(log).await;
     }
 }

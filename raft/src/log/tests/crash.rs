@@ -13,8 +13,8 @@ fn hash(disk: &SimDisk) -> u64 {
     h.finish()
 }
 
-/// What a power cut may leave of a disk: nothing that wasn't synced, all of it, all but one write, one write only,
-/// writes torn between sectors; each with various numbers of name changes.
+/// The disk images that a power cut may leave. Of the unsynced writes, they keep none, all, all but one, only one, or
+/// some sectors; each with various numbers of directory changes.
 fn images(disk: &SimDisk, rng: &mut Rng) -> Vec<SimDisk> {
     let (writes, names) = disk.unsynced();
     let mut images: Vec<_> = (0..=names).map(|n| disk.image(|_, _| false, n)).collect();
@@ -80,7 +80,7 @@ fn every_power_cut_leaves_what_was_acknowledged() {
     run(async {
         let mut rng = Rng::new(seed());
         let (changes, model) = recorded(&mut rng).await;
-        // Many points leave the same image, which must satisfy all of them.
+        // Many crash points leave the same image, which must be valid for each of those points.
         let mut cuts: HashMap<u64, (SimDisk, Vec<usize>)> = HashMap::new();
         SimDisk::default().replay(&changes, |_, noted, disk| {
             for image in images(disk, &mut rng) {
@@ -154,7 +154,7 @@ fn opening_makes_unsynced_writes_durable() {
             let next = found.next();
             let mut longer = found.clone();
             longer.entries.insert(next, (at(99, next), 5));
-            // The disk may be too full for it.
+            // This append may fail, as the disk is full.
             if append(&mut log, vec![command(99, next, 5)]).await.is_ok() {
                 disk.note(3);
             }
@@ -162,8 +162,8 @@ fn opening_makes_unsynced_writes_durable() {
             close(log).await;
             let mut cuts = Vec::new();
             killed.replay(&changes, |_, at, disk| {
-                // Until the log is open, only the previous process's guarantees hold. Other tests cover that, so only
-                // sample it.
+                // Until the log is open, only the previous process's guarantees hold. Other tests cover that phase, so
+                // check only a sample of it.
                 if at > 0 || rng.below(8) == 0 {
                     cuts.extend(images(disk, &mut rng).into_iter().map(|image| (at, image)));
                 }

@@ -6,7 +6,7 @@ use crate::log::simdisk::{SYNCS, Site};
 
 struct Fault {
     sites: &'static [Site],
-    /// One operation fails, or all from there on.
+    /// If true, only one operation fails; otherwise all later operations fail too.
     once: bool,
     kind: io::ErrorKind,
     /// A failed sync drops its data, though reads still show it.
@@ -46,7 +46,7 @@ async fn every_operation(fault: Fault) {
             run.settled().await;
             let triggered = disk.triggered();
             if done.is_err() || triggered.iter().any(is_fatal) {
-                assert!(!triggered.is_empty(), "an error from nowhere: {done:?}");
+                assert!(!triggered.is_empty(), "an error without an injected fault: {done:?}");
                 assert_failed(&mut run).await;
                 break;
             }
@@ -127,16 +127,16 @@ fn appends_wait_for_space_on_a_full_disk() {
                 let from = log.last().map_or(0, |p| p.index + 1);
                 let mut waiting = Vec::new();
                 for n in from..from + 12 {
-                    let mut ours = log.clone();
+                    let mut appender = log.clone();
                     let entry = command(1, n, if n < from + 6 { 900 } else { size });
-                    waiting.push(tokio::spawn(async move { append(&mut ours, vec![entry]).await }));
+                    waiting.push(tokio::spawn(async move { append(&mut appender, vec![entry]).await }));
                     tokio::task::yield_now().await;
                 }
                 let mut voter = log.clone();
                 let vote = tokio::spawn(async move { voter.save_vote(&Vote::new(2 + round, 1)).await });
-                until("it waits for space", || log.is_waiting()).await;
+                until("the writer waits for space", || log.is_waiting()).await;
                 assert!(log.check_space(1).is_err() && log.failed().is_none());
-                assert!(!vote.is_finished(), "it comes after what was appended before it");
+                assert!(!vote.is_finished(), "the vote must wait for the earlier appends");
                 if gives_up {
                     close(log).await;
                     let results = futures_util::future::join_all(waiting).await;

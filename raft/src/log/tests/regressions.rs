@@ -39,20 +39,20 @@ fn a_failed_retirement_leaves_no_gap() {
         let mut other = open_small(&disk.crash(|| true)).unwrap();
         assert_indexes(&mut other, 26..30).await;
         close(other).await;
-        // It is tried again, at the latest when the log is closed.
+        // The retirement is retried, at the latest when the log is closed.
         close(log).await;
         assert_eq!(segments(&disk), [7, 8]);
     });
 }
 
-/// Each attempt to make a spare left a file behind when the names could not be synced, one every second.
+/// Each attempt to make a spare left a file behind when the directory could not be synced, one file per second.
 #[test]
 fn spares_do_not_pile_up_when_names_can_not_be_synced() {
     run(async {
         let disk = SimDisk::default();
         let mut log = filled(&disk, 3).await;
         disk.fail(&[Site::SyncNames], 1, false, io::ErrorKind::Other, false);
-        // One sync for the new segment, the next one for a new spare.
+        // The first directory sync, for the new segment, succeeds; the next, for a new spare, fails.
         let mut acked = 3;
         for i in 3..5 {
             match append(&mut log, vec![command(1, i, 900)]).await {
@@ -64,7 +64,8 @@ fn spares_do_not_pile_up_when_names_can_not_be_synced() {
         assert!(acked > 3);
         log.settled().await;
         let files = disk.files_made();
-        // The sync that failed was that of the spare, or the segment's, and there is a spare.
+        // Either the spare's sync failed and the preparer has exited, or the segment's sync failed and a spare is
+        // ready.
         until("no more attempts", || log.is_preparer_done()).await;
         assert_eq!(disk.files_made(), files);
         assert!(log.failed().is_some());
@@ -138,9 +139,9 @@ async fn waiting(
     log.settled().await;
     disk.limit_to_used_space();
     let entries = (n..).zip(sizes).map(|(i, size)| command(1, i, *size)).collect();
-    let mut ours = log.clone();
-    let append = tokio::spawn(async move { append(&mut ours, entries).await });
-    until("it waits for space", || log.is_waiting()).await;
+    let mut task_log = log.clone();
+    let append = tokio::spawn(async move { append(&mut task_log, entries).await });
+    until("the writer waits for space", || log.is_waiting()).await;
     (log, append)
 }
 
@@ -173,19 +174,20 @@ fn a_purge_frees_space_for_a_waiting_append() {
     }
 }
 
-/// A purge may overtake a waiting append, but not a truncation: it may cover entries that are appended after that.
+/// A purge may overtake a waiting append, but not a truncation: it may cover entries that are appended after the
+/// truncation.
 #[test]
 fn a_purge_does_not_overtake_a_truncation() {
     run(async {
         let disk = SimDisk::default();
         close(filled(&disk, 30).await).await;
         let (mut log, waiting) = waiting(&disk, 30, &[900; 12]).await;
-        let mut ours = log.clone();
-        let truncate = tokio::spawn(async move { ours.truncate_after(Some(log_id(at(1, 19)))).await });
+        let mut task_log = log.clone();
+        let truncate = tokio::spawn(async move { task_log.truncate_after(Some(log_id(at(1, 19)))).await });
         until("the truncation", || log.last() == Some(at(1, 19))).await;
-        let mut ours = log.clone();
+        let mut task_log = log.clone();
         let entries: Vec<_> = (20..24).map(|i| command(2, i, 900)).collect();
-        let again = tokio::spawn(async move { append(&mut ours, entries).await });
+        let again = tokio::spawn(async move { append(&mut task_log, entries).await });
         until("the append", || log.last() == Some(at(2, 23))).await;
         log.purge(log_id(at(2, 21))).await.unwrap();
         assert!(log.is_waiting());
@@ -205,8 +207,8 @@ fn a_purge_does_not_overtake_a_truncation() {
     });
 }
 
-/// A truncation or a purge that was the last record of a closed log had no mark after it: a flipped bit in it passed
-/// for a torn write, and what it had removed came back.
+/// A truncation or a purge that was the last record of a closed log had no mark after it: a flipped bit in the record
+/// was mistaken for a torn write, and the removed entries reappeared.
 #[test]
 fn a_flip_in_a_truncation_or_purge_at_the_end_is_refused() {
     for purge in [false, true] {
@@ -221,7 +223,7 @@ fn a_flip_in_a_truncation_or_purge_at_the_end_is_refused() {
                 log.truncate_after(Some(log_id(at(1, 1)))).await.unwrap();
             }
             close(log).await;
-            // Three entries and a mark before it.
+            // Three entries and a mark precede the record to corrupt.
             let offset = DATA_START as usize + 3 * record::size(900) + record::size(0);
             disk.corrupt(&segment::file_name(1), |b| b[offset + 40] ^= 1);
             assert_eq!(expect_corrupt(open_small(&disk)).1, offset as u64);
@@ -229,8 +231,8 @@ fn a_flip_in_a_truncation_or_purge_at_the_end_is_refused() {
     }
 }
 
-/// After a crash nothing followed the last write, until the next one: a flipped bit in it passed for a torn write,
-/// even though it had been read, and counted as durable, in the meantime.
+/// After a crash, no mark followed the last write until the next append. A flipped bit in that write was mistaken for a
+/// torn write, even though its entries had been read, and counted as durable, in the meantime.
 #[test]
 fn recovered_records_get_a_mark() {
     run(async {
@@ -268,7 +270,7 @@ fn purged_segments_are_retired_after_a_crash() {
     });
 }
 
-/// A bad second vote slot was restored by writing the first one, the only good one, first.
+/// A bad second vote slot was restored only after the first slot, the only good copy, had been overwritten.
 #[test]
 fn a_bad_vote_slot_is_restored_before_the_good_one_is_written() {
     run(async {

@@ -104,11 +104,11 @@ fn purging_keeps_the_disk_bounded() {
     run(async {
         let disk = SimDisk::default();
         let mut log = open_small(&disk).unwrap();
-        let mut most = 0;
+        let mut max_files = 0;
         for next in 0..1500 {
             append(&mut log, vec![command(1, next, (next as usize * 97) % 1200)]).await.unwrap();
             if next % 10 == 0 {
-                // From disk.
+                // Read old entries, which come from disk.
                 let from = next.saturating_sub(40);
                 let _ = log.try_get_log_entries(from..from + 3).await.unwrap();
             }
@@ -122,7 +122,7 @@ fn purging_keeps_the_disk_bounded() {
                 assert_eq!(log.purge_point(next, 30_000), None);
             }
             assert!(log.log_bytes() < 30_000 + 2 * SMALL);
-            most = most.max(disk.list().unwrap().len());
+            max_files = max_files.max(disk.list().unwrap().len());
             if next % 400 == 399 {
                 close(log).await;
                 log = open_small(&disk).unwrap();
@@ -130,7 +130,7 @@ fn purging_keeps_the_disk_bounded() {
         }
         close(log).await;
         // Eight or nine segments of 4 KiB of records, at most four spares and one being prepared, and the vote file.
-        assert!(most <= 17, "{most} files");
+        assert!(max_files <= 17, "{max_files} files");
         let segments =
             segment::parse_file_name(disk.list().unwrap().iter().rfind(|n| n.ends_with(".seg")).unwrap());
         let made = disk.files_made() as u64;
@@ -139,7 +139,7 @@ fn purging_keeps_the_disk_bounded() {
     });
 }
 
-/// Entries that were read don't keep their segment from being used again, and are not changed by that.
+/// Entries that were read don't keep their segment from being recycled, and stay intact when it is.
 #[test]
 fn a_segment_that_was_read_is_recycled() {
     run(async {

@@ -9,7 +9,7 @@ use super::{
 };
 pub(super) use crate::rng::{Rng, seed};
 
-/// One thing that a caller does.
+/// One operation on the log.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     /// Append entries of these sizes.
@@ -125,7 +125,7 @@ pub(super) fn durable_votes(disk: &SimDisk) -> [Option<Vote>; 2] {
 /// A run on a disk.
 pub(super) struct Run {
     pub(super) disk: SimDisk,
-    /// `None` if it could not be opened.
+    /// `None` if the log could not be opened.
     pub(super) log: Option<LogStore>,
     pub(super) model: Model,
     term: u64,
@@ -249,22 +249,22 @@ pub(super) fn workload(rng: &mut Rng, more: usize) -> Vec<Step> {
         Step::Append(vec![1500, 1500]),
         Step::Append(vec![900]),
         Step::Commit,
-        // Needs a segment of its own size.
+        // This entry needs an oversized segment.
         Step::Append(vec![6000]),
         Step::Append(vec![50, 50, 50]),
         Step::Truncate(2),
         Step::Append(vec![300]),
         Step::Reopen,
-        // Rolls in the middle.
+        // This batch rolls over to a new segment midway.
         Step::Append(vec![2000, 2000, 2000]),
         Step::Vote,
-        // Back over segments.
+        // This truncation crosses a segment boundary.
         Step::Truncate(4),
         Step::Append(vec![1000]),
         Step::Append(vec![1000, 1000, 1000]),
         Step::Purge(3),
         Step::Append(vec![10]),
-        // Into segments used before.
+        // These appends go into recycled segments.
         Step::Append(vec![3000]),
         Step::Append(vec![3000]),
         Step::Commit,
