@@ -13,7 +13,7 @@
 //!
 //! - *What is committed*: the leader records the commit index in [`AnnouncedCommit`] before it sends it to a node or
 //!   passes the entries to the state machine, so no client can have read a later entry.
-//! - **Which leader a node follows*: the log store saves each vote before any other node learns of it.
+//! - *Which leader a node follows*: the log store saves each vote before any other node learns of it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
