@@ -1,7 +1,7 @@
-//! The harness of the fuzz target `archive_files` (`fuzz/`): files as a corrupt store may return them. The first byte selects
-//! an LTX file, its page index or a journal.
+//! The harness of the fuzz target `archive_files` (`fuzz/`): it decodes arbitrary bytes, as a corrupt store may return
+//! them. The first byte selects an LTX file, its page index or a journal.
 //!
-//! An LTX file that is accepted has ascending pages within its size.
+//! Invariant: in an accepted LTX file, page numbers ascend and don't exceed the database size.
 
 use crate::format::{journal, ltx};
 

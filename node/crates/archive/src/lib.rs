@@ -18,7 +18,7 @@
 //! | `history` | restore, historical views, diffs and row changes |
 //! | `url` | how users name an archive |
 //!
-//! Nothing here needs a running node; the uploader is in `quire-node-server`.
+//! Nothing in this crate needs a running node; the uploader is in `quire-node-server`.
 
 pub mod compaction;
 pub mod format;
@@ -73,7 +73,7 @@ pub enum ArchiveError {
         "quire.json is missing: if the archive's disk is unmounted, mount it; otherwise a new archive will be started shortly"
     )]
     ManifestMissing,
-    /// The manifest is not the one that this writer last read or wrote.
+    /// The manifest has changed since this writer last read or wrote it.
     #[error("quire.json was changed by another writer; reloading it")]
     ManifestChanged,
     /// The database with this name has no snapshot to restore from.

@@ -16,7 +16,7 @@ const SIZE: u32 = 512;
 /// Entry N is committed at N seconds.
 pub(super) struct Fixture {
     pub(super) archive: Archive,
-    /// Checksums, by entries.
+    /// The database checksum after each entry.
     pub(super) states: BTreeMap<u64, DbChecksum>,
     hashes: PageHashes,
     pages: Vec<u8>,
@@ -44,7 +44,7 @@ impl Fixture {
         Fixture::of(Archive::in_memory())
     }
 
-    /// In a directory, where files have the times of their last transactions.
+    /// A fixture in a directory, where a file's modification time is that of its last transaction.
     pub(super) async fn in_directory(directory: &Path) -> Fixture {
         let archive = Archive::open(&format!("file://{}", directory.display()), true).unwrap();
         archive
@@ -110,7 +110,7 @@ impl Fixture {
         self.put(File::new(SNAPSHOT, 1, self.last), &pages).await;
     }
 
-    /// Drops the database; the next transaction is of another one.
+    /// Drops the database; the next transaction belongs to a new incarnation.
     pub(super) async fn drop_database(&mut self, index: u64) {
         self.archive.of("app").upload_tombstone((self.last + 1, index), time(index)).await.unwrap();
         (self.last, self.hashes) = (0, PageHashes::new(size()));

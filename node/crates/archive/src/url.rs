@@ -2,11 +2,11 @@
 
 use url::Url;
 
-/// The forms of an archive's URL.
+/// Help text that lists the accepted forms of an archive's URL.
 pub const URL_HELP: &str =
     "give /DIR, file:///DIR, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX";
 
-/// The URL of an archive that is named by a URL, or by a path that begins with `/` or `.`.
+/// Normalizes an archive's location to a URL. The location is a URL, or a path that begins with `/` or `.`.
 pub fn archive_url(text: &str) -> String {
     let path = text.starts_with(['/', '.']).then(|| std::path::absolute(text).ok()).flatten();
     path.and_then(|path| Url::from_file_path(path).ok())
@@ -23,14 +23,14 @@ pub fn without_credentials(text: &str) -> String {
             url.set_query(None);
             url.into()
         }
-        // A password with a slash makes it invalid, and so it stays.
+        // A slash in the password makes the URL invalid. Hide the credentials, but keep the URL invalid.
         Err(_) => rest
             .rsplit_once('@')
             .map_or_else(|| text.to_owned(), |(_, host)| format!("{scheme}://…:…/@{host}")),
     }
 }
 
-/// Why a text is not the URL of an archive.
+/// Explains why a text isn't a valid archive URL.
 pub fn url_problem(error: url::ParseError) -> String {
     match error {
         url::ParseError::RelativeUrlWithoutBase => format!("a directory must begin with / or ./; {URL_HELP}"),

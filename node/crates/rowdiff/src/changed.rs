@@ -9,19 +9,19 @@ use std::sync::Arc;
 /// Selects the tables whose rows are compared.
 pub(crate) type SelectTables<'a> = &'a mut dyn FnMut(&[Object]) -> Result<Vec<Arc<Table>>, RowsError>;
 /// Receives changed rows, or the SQL of changed tables.
-pub(crate) type TakeChange<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> io::Result<()>;
+pub(crate) type ChangeVisitor<'a> = &'a mut dyn FnMut(&Pair, Option<&Change>) -> io::Result<()>;
 
-/// The state between two transactions.
+/// Tracks a database's schema and page tree from one transaction to the next.
 #[derive(Debug, Default)]
 pub struct ChangeTracker {
     schema: Vec<Object>,
     tables: Vec<Arc<Table>>,
-    /// `None`: nothing is known yet.
+    /// `None` until the first state is read.
     parents: Option<Parents>,
 }
 
 impl ChangeTracker {
-    /// The state of an empty database.
+    /// A tracker that starts from an empty database.
     pub fn empty() -> ChangeTracker {
         ChangeTracker { parents: Some(Parents::default()), ..ChangeTracker::default() }
     }
@@ -31,14 +31,14 @@ impl ChangeTracker {
         self.parents.is_some()
     }
 
-    /// Delivers the changes of a transaction that has written these pages. After an error, the caller has to
-    /// begin with a new state.
+    /// Delivers the changes of a transaction that has written these pages. After an error, the caller must start over
+    /// with a new tracker.
     pub fn compare(
         &mut self,
         (before, after): (&dyn Pages, &dyn Pages),
         written: &[u32],
         select_tables: SelectTables<'_>,
-        take: TakeChange<'_>,
+        take: ChangeVisitor<'_>,
     ) -> Result<(), RowsError> {
         let (old, new) = (Side::new(before)?, Side::new(after)?);
         if self.parents.is_none() {
@@ -63,8 +63,8 @@ impl ChangeTracker {
             None => self.tables.iter().filter(|table| comparison.touches(table)).map(same).collect(),
         };
         for pair in pairs {
-            // With another primary key, a reader couldn't find the old rows after the change of the schema. So
-            // they are deleted before it, and all rows are inserted after it.
+            // If the primary key has changed, a reader couldn't find the old rows after the schema change. So report
+            // them as deleted before the schema change, and all rows as inserted after it.
             let replaced = pair.old.as_ref().filter(|_| pair.has_new_key());
             if let Some(old) = replaced {
                 let unaltered = same(old);

@@ -1,8 +1,8 @@
 //! Pairs the changed rows of a table by their primary keys, in bounded memory. Each key gets one change.
 //!
-//! A small difference is buffered in memory and delivered in key order. A large one is read several times. The
-//! first pass delivers the rows that were updated in place. The others may have moved, and are matched by a hash
-//! join that holds only keys and addresses, in as many partitions as the memory limit requires.
+//! A small difference is buffered in memory and delivered in key order. A large difference is read several times. The
+//! first pass delivers the rows that were updated in place. The remaining rows may have moved, and are matched by a
+//! hash join that holds only keys and addresses, in as many partitions as the memory limit requires.
 
 use super::table::Key;
 use super::tree::{self, RowAddress};
@@ -27,9 +27,9 @@ impl KeyJoin<'_> {
         let (mut rows, mut size) = (BTreeMap::<Key, Change>::new(), 0);
         let buffered = self.scan(parents, |key, change, _| {
             size += change.before.iter().chain(&change.after).map(|row| row.size()).sum::<usize>();
-            let both = rows.entry(key).or_default();
-            both.before = change.before.or(both.before.take());
-            both.after = change.after.or(both.after.take());
+            let merged_change = rows.entry(key).or_default();
+            merged_change.before = change.before.or(merged_change.before.take());
+            merged_change.after = change.after.or(merged_change.after.take());
             Ok(if size > self.comparison.max_pairing_bytes {
                 ScanControl::Stop
             } else {
@@ -136,7 +136,7 @@ impl KeyJoin<'_> {
     }
 }
 
-/// Unseeded, so that each node and each call delivers the changes in the same order.
+/// Hashes a key without a seed, so that each node and each call delivers the changes in the same order.
 fn hash(key: &Key) -> usize {
     let mut hasher = crc32fast::Hasher::new();
     key.hash(&mut hasher);

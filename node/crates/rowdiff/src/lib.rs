@@ -1,23 +1,23 @@
 //! Finds the rows that differ between two states of a database, from its pages, without SQL and without I/O.
 //!
-//! A page doesn't record which table it belongs to, and a change of some rows moves others from page to page. So:
+//! A page doesn't record which table it belongs to, and changing some rows moves other rows between pages. So:
 //!
 //! 1. [`Parents`] leads from each changed page up to the root of its table. Unchanged tables are skipped.
 //! 2. `tree` reads both b-trees of a changed table side by side, and skips what they have in common.
-//! 3. Rows that differ are paired by their primary keys. So `INSERT OR REPLACE` counts as a change of a row, though
-//!    that has another rowid, and `VACUUM` changes nothing.
+//! 3. Rows that differ are paired by their primary keys. So `INSERT OR REPLACE` counts as an update, although
+//!    the row gets a new rowid, and `VACUUM` changes nothing.
 //!
-//! The time depends on the size of the difference, not of the database. Corrupt pages cause an error.
+//! The running time depends on the size of the difference, not of the database. Corrupt pages cause an error.
 //!
 //! | module | what it does |
 //! |---|---|
 //! | `page` | b-tree pages, records and values |
 //! | `side` | one state: its pages, its schema |
 //! | `table` | what the records of a table mean, as [`schema`] derives it with an in-memory SQLite |
-//! | `pair` | which tables and columns of two states are the same ones |
-//! | `parents` | which pages lie above the changed ones |
+//! | `pair` | matches the tables and columns of two states |
+//! | `parents` | the ancestors of changed pages |
 //! | `tree` | the rows that differ between two b-trees |
-//! | `keyed` | pairs them by their primary keys |
+//! | `keyed` | pairs those rows by their primary keys |
 //! | [`changed`] | follows a database from one transaction to the next |
 
 pub mod changed;
@@ -51,11 +51,11 @@ const MAX_PAIRING_BYTES: usize = 64 << 20;
 pub trait Pages {
     /// The size of the database, in pages.
     fn count(&self) -> u32;
-    /// The bytes of a page; the first has the number 1.
+    /// The bytes of a page; page numbers start at 1.
     fn read(&self, page: u32) -> Result<Bytes, RowsError>;
 }
 
-/// Rows can't be compared.
+/// Why rows can't be compared.
 #[derive(Debug, thiserror::Error)]
 pub enum RowsError {
     /// The page with this number is not valid, or doesn't exist.
@@ -67,12 +67,12 @@ pub enum RowsError {
     /// A page can't be read, for the reason that [`Pages::read`] gave.
     #[error("{0}")]
     Read(String),
-    /// The receiver of the rows has failed.
+    /// The callback that receives the rows has failed.
     #[error(transparent)]
     Visitor(#[from] std::io::Error),
 }
 
-/// Whether the receiver of the rows wants more.
+/// Whether the callback that receives the rows wants more of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScanControl {
     /// Deliver the next row.
@@ -100,7 +100,7 @@ pub struct Comparison<'s> {
 }
 
 impl<'s> Comparison<'s> {
-    /// Compares two states that can only differ in these pages. `parents` must describe the old one.
+    /// Compares two states that can only differ in these pages. `parents` must describe the old state.
     pub fn new(
         old: TablesAt<'s>,
         new: &'s Side<'s>,
@@ -166,12 +166,12 @@ impl<'s> Comparison<'s> {
         if old.is_none_or(|old| old.root != new.root) {
             parents.set_root(new.root);
         }
-        // Trees of different kinds have different orders.
+        // The two b-trees are sorted differently, so report all old rows as deleted and all new rows as inserted.
         if let Some(was) = old
             && (was.order != new.order)
         {
-            let gone = |row, address| take(Change { before: Some(row), after: None }, address);
-            if tree::all(self.old, was, gone)? == ScanControl::Stop {
+            let report_deleted = |row, address| take(Change { before: Some(row), after: None }, address);
+            if tree::all(self.old, was, report_deleted)? == ScanControl::Stop {
                 return Ok(ScanControl::Stop);
             }
             return tree::compare((self.old, None), (self.new, new), None, parents, take);

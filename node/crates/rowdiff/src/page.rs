@@ -8,9 +8,9 @@ use std::cmp::Ordering;
 #[derive(Clone, Debug)]
 pub(super) struct Page {
     bytes: Bytes,
-    /// Offset of its header: on page 1, after the database's header.
+    /// The offset of the page header, which on page 1 follows the database header.
     start: usize,
-    /// Bytes without those that are reserved at its end.
+    /// The page size minus the reserved bytes at the end of the page.
     usable: usize,
     kind: u8,
     cells: usize,
@@ -23,7 +23,7 @@ const TABLE_LEAF: u8 = 13;
 /// SQLite accepts no page with fewer usable bytes.
 pub(super) const MIN_USABLE_SIZE: usize = 480;
 
-/// The items of a page, in the order of their keys.
+/// An item of a page: a child page or a row. Items are in key order.
 pub(super) enum Item {
     Page(u32),
     Row(PageCell),
@@ -74,7 +74,7 @@ impl Page {
         self.kind >= INDEX_LEAF
     }
 
-    /// Whether it belongs to an index, or to a table without rowids, which is stored like an index.
+    /// Whether the page belongs to an index, or to a table without rowids, which is stored like an index.
     pub(super) fn is_index(&self) -> bool {
         matches!(self.kind, INDEX_INTERIOR | INDEX_LEAF)
     }
@@ -96,7 +96,7 @@ impl Page {
         }
     }
 
-    /// The page that is the item `n` of an interior page of a table with rowids.
+    /// The `n`th child, if this is an interior page of a rowid table.
     pub(super) fn table_child(&self, n: usize) -> Option<u32> {
         (self.kind == TABLE_INTERIOR && n <= self.cells).then(|| self.child(n))?
     }
@@ -113,7 +113,7 @@ impl Page {
     fn row(&self, at: usize) -> Option<PageCell> {
         let is_table = self.kind == TABLE_LEAF;
         let (size, at) = varint(&self.bytes, at)?;
-        // No record is larger than a value may be.
+        // SQLite limits a record to the maximum size of a value.
         let size = usize::try_from(size).ok().filter(|size| *size <= i32::MAX as usize)?;
         let (rowid, at) = if is_table { varint(&self.bytes, at)? } else { (0, at) };
         let max_local = if is_table { self.usable - 35 } else { (self.usable - 12) * 64 / 255 - 23 };
@@ -151,7 +151,7 @@ impl Value {
         Value::Real((number + 0.0).to_bits()) // -0.0 becomes 0.0, as in SQLite
     }
 
-    /// Its approximate size in memory.
+    /// The value's approximate size in memory.
     pub(super) fn size(&self) -> usize {
         size_of::<Value>()
             + match self {
@@ -168,8 +168,8 @@ impl Value {
             Value::Text(_) => 2,
             Value::Blob(_) => 3,
         };
-        // Beside reals, different integers beyond 2^53 may count as equal, which is exact enough to find rows
-        // again.
+        // When compared with a real, distinct integers beyond 2^53 may count as equal. That is precise enough for
+        // matching rows.
         let number = |value: &Value| match value {
             Value::Integer(number) => *number as f64,
             Value::Real(bits) => f64::from_bits(*bits),

@@ -1,25 +1,25 @@
 //! Matches the tables and columns of two states.
 //!
 //! Pages don't record which statements ran, so a rename is inferred from the schemas and from a sample of the rows.
-//! Rows are then compared under the chosen match: an ambiguous case changes how the difference is described, never
-//! the result of applying it. The choice depends on the content alone, so all nodes make the same one.
+//! Rows are then compared under the chosen match: an ambiguous case changes how the difference is described, never the
+//! result of applying it. The choice depends on the content alone, so all nodes make the same choice.
 
 use super::{Change, Column, Comparison, Row, RowsError, ScanControl, Side, Table};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most rows of a table that are sampled, and their approximate size.
+/// Limits on the sample of a table: the number of rows, and their approximate total size.
 const SAMPLE_ROWS: usize = 1000;
 const SAMPLE_BYTES: usize = 4 << 20;
 
 /// A table in both states.
 #[derive(Clone, Debug)]
 pub struct Pair {
-    /// `None`: it is new.
+    /// The table in the old state; `None` if it was created since.
     pub old: Option<Arc<Table>>,
-    /// `None`: it was dropped.
+    /// The table in the new state; `None` if it was dropped.
     pub new: Option<Arc<Table>>,
-    /// For each column of `new`, the column of `old` that it continues, perhaps under another name.
+    /// For each column of `new`, the matching column of `old`, which may have another name.
     pub sources: Vec<Option<usize>>,
 }
 
@@ -51,14 +51,14 @@ impl Pair {
         self.both().filter(|(old, new)| old.name != new.name).map(|(old, _)| old.name.as_str())
     }
 
-    /// Whether other columns identify the rows now.
+    /// Whether the primary key now consists of different columns.
     pub(crate) fn has_new_key(&self) -> bool {
         self.both().is_some_and(|(old, new)| {
             !new.key.iter().map(|at| self.sources[*at]).eq(old.key.iter().copied().map(Some))
         })
     }
 
-    /// Whether a record that is the same in both states is an unchanged row.
+    /// Whether identical record bytes decode to the same row in both states.
     pub(super) fn has_same_layout(&self) -> bool {
         let Some((old, new)) = self.both() else { return false };
         let fields = old.columns.iter().map(|column| column.field + 1).max().unwrap_or(0);
@@ -73,7 +73,7 @@ impl Pair {
         new.columns.iter().enumerate().all(reads_the_same)
     }
 
-    /// Whether a row differs from what the change of the schema alone makes of it.
+    /// Whether a row has changed in a way that the schema change alone doesn't explain.
     pub(super) fn is_changed(&self, change: &Change) -> bool {
         let (Some(before), Some(after), Some(new)) = (&change.before, &change.after, &self.new) else {
             return true;
@@ -82,13 +82,14 @@ impl Pair {
     }
 }
 
-/// Whether a value differs from that of an old column, or without one, from its default.
+/// Whether the new value in column `at` differs from the old value in column `source`, or from the default if there is
+/// no source column.
 fn differs(new: &Table, at: usize, source: Option<usize>, (before, after): (&Row, &Row)) -> bool {
     after.values[at] != *source.map_or(&new.columns[at].default, |source| &before.values[source])
 }
 
 impl Comparison<'_> {
-    /// Pairs the tables of both states: those with the same name, and those that were renamed.
+    /// Pairs the tables of both states: first by name, then by detecting renames.
     pub fn pairs(&self, old: &[Arc<Table>], new: &[Arc<Table>]) -> Result<Vec<Pair>, RowsError> {
         let mut unmatched = old.to_vec();
         let mut same_name = |new: &Arc<Table>| {
@@ -99,7 +100,7 @@ impl Comparison<'_> {
         let mut all = Vec::new();
         for (new, same_name) in new.iter().zip(same_names) {
             let mut pair = self.pair(same_name, Some(new.clone()))?;
-            // A renamed table keeps its root page. But a new table may also get that of a dropped one.
+            // A renamed table keeps its root page. But a new table may also reuse a dropped table's root page.
             if let Some(at) = unmatched.iter().position(|old| pair.old.is_none() && old.root == new.root) {
                 let renamed = self.pair(Some(unmatched[at].clone()), Some(new.clone()))?;
                 if self.is_same_table(&renamed)? {
@@ -113,18 +114,19 @@ impl Comparison<'_> {
         Ok(all)
     }
 
-    /// Whether a table has kept its key and some row, or was empty and has kept its columns.
+    /// Whether a pair is one renamed table: it has kept its key and at least one sampled row, or it was empty and has
+    /// kept its columns.
     fn is_same_table(&self, pair: &Pair) -> Result<bool, RowsError> {
         let Some((old, new)) = pair.both().filter(|_| !pair.has_new_key()) else { return Ok(false) };
         if self.old.rows(old, |_| Ok(ScanControl::Stop))? == ScanControl::Continue {
             return Ok(old.columns == new.columns);
         }
-        let is_kept =
+        let is_unchanged =
             |(before, after)| !pair.is_changed(&Change { before: Some(before), after: Some(after) });
-        Ok(pair.sources.iter().any(Option::is_some) && self.sample(old, new)?.into_iter().any(is_kept))
+        Ok(pair.sources.iter().any(Option::is_some) && self.sample(old, new)?.into_iter().any(is_unchanged))
     }
 
-    /// Matches the columns of a table, also those that were renamed.
+    /// Matches the columns of a table, including renamed columns.
     pub fn pair(&self, old: Option<Arc<Table>>, new: Option<Arc<Table>>) -> Result<Pair, RowsError> {
         let mut pair = Pair::new(old.clone(), new.clone());
         let Some((old, new)) = old.zip(new) else { return Ok(pair) };
@@ -132,8 +134,8 @@ impl Comparison<'_> {
         // The matches that RENAME COLUMN and ADD COLUMN alone can explain.
         let mut by_position = vec![None; new.columns.len()];
         new_order.iter().zip(&old_order).for_each(|(at, source)| by_position[*at] = Some(*source));
-        let has_all = old.columns.len() <= new.columns.len();
-        if has_all && by_position == pair.sources {
+        let has_no_fewer_columns = old.columns.len() <= new.columns.len();
+        if has_no_fewer_columns && by_position == pair.sources {
             return Ok(pair);
         }
         let sample = self.sample(&old, &new)?;
@@ -151,14 +153,15 @@ impl Comparison<'_> {
             if pair.sources[at].is_some() {
                 continue;
             }
-            let if_added = mismatches(at, None);
-            // A column in another position or of another type needs most of its values as evidence.
+            let mismatches_if_added = mismatches(at, None);
+            // A column with a different position or type counts as renamed only if at least half of the sampled values
+            // match.
             let candidate = |source: &usize| {
                 let (count, is_same_position) =
                     (mismatches(at, Some(*source)), is_same_position(at, *source));
                 let is_likely = match is_same_position {
-                    true => count <= if_added,
-                    false => count < if_added && 2 * count <= sample.len(),
+                    true => count <= mismatches_if_added,
+                    false => count < mismatches_if_added && 2 * count <= sample.len(),
                 };
                 is_likely.then_some((count, !is_same_position, *source))
             };
@@ -167,11 +170,11 @@ impl Comparison<'_> {
                 unmatched.retain(|other| *other != source);
             }
         }
-        // A name may have passed from one column to another.
+        // One column may have been renamed to another column's old name.
         let total = |sources: &[Option<usize>]| -> usize {
             sources.iter().enumerate().map(|(at, source)| mismatches(at, *source)).sum()
         };
-        if has_all
+        if has_no_fewer_columns
             && new_order.iter().zip(&old_order).all(|(at, source)| is_same_position(*at, *source))
             && total(&by_position) < total(&pair.sources)
         {

@@ -1,12 +1,12 @@
-//! Finds the pages above the changed ones.
+//! Finds the ancestors of changed pages.
 //!
-//! [`Parents`] knows the page above each page of a table: the one in the b-tree that points to it, or for an
-//! overflow page the one before it. It is built from the interior pages alone, about one in a hundred, which
-//! don't show the row of an overflow page. SQLite writes an overflow page without its row's own page only if
-//! it overwrites a value by another one of the same length. So the owner of a changed page that may be an overflow
-//! page is searched for: among the free pages, in the rows on changed pages, and only then in all tables, once.
+//! [`Parents`] maps each page of a table to its parent: the b-tree page that points to it, or the previous page in an
+//! overflow chain. The map is built from the interior pages alone, about one page in a hundred, so at first it lacks
+//! the overflow pages. SQLite writes an overflow page without also writing its row's b-tree page only when it
+//! overwrites a value with one of the same length. So if a changed page may be an overflow page, its owner is searched
+//! for: among the free pages, then in the rows on changed pages, and only then, once, in all tables.
 //!
-//! It may also have pages that no table uses any more. They only make [`DirtyPages`] larger than necessary.
+//! The map may also contain pages that no table uses any more. They only make [`DirtyPages`] larger than necessary.
 
 use super::page::{Item, PageCell, u32_at};
 use super::side::Side;
@@ -18,12 +18,12 @@ use std::collections::HashSet;
 /// In databases with more pages, an overflow page may look like a page of a b-tree.
 const AMBIGUOUS_PAGE_COUNT: u32 = 1 << 25;
 
-/// The changed pages, and those above them.
+/// The changed pages and their ancestors.
 #[derive(Debug)]
 pub(super) struct DirtyPages {
-    /// All pages may have changed.
+    /// Whether every page counts as changed.
     all: bool,
-    /// Sorted, as they are few, and are searched for each page that an interior page names.
+    /// Sorted for binary search: there are few dirty pages, and every child of an interior page is looked up.
     pages: Vec<u32>,
 }
 
@@ -37,7 +37,7 @@ impl DirtyPages {
     }
 }
 
-/// The page above each page; 0: none or unknown.
+/// The parent of each page; 0 if the page has none, or its parent is unknown.
 #[derive(Debug, Default)]
 pub struct Parents {
     above: Vec<u32>,
@@ -53,7 +53,7 @@ impl Parents {
         Ok(parents)
     }
 
-    /// Reads the interior pages, and with `all` also the leaves and the overflow pages.
+    /// Reads the interior pages, and if `is_complete` is set, also the leaves and the overflow pages.
     fn read(&mut self, side: &Side<'_>, tables: &[impl AsRef<Table>]) -> Result<(), RowsError> {
         side.reset_budget();
         for table in tables {
@@ -90,7 +90,7 @@ impl Parents {
         if page == 0 {
             return Ok(());
         }
-        // Checked before memory is allocated for it.
+        // Validate the page number before growing the map.
         if page > side.count() {
             return Err(RowsError::Corrupt(parent));
         }
@@ -105,7 +105,7 @@ impl Parents {
         self.above.get(page as usize).copied().unwrap_or(0)
     }
 
-    /// Records that a table's first page has no page above it.
+    /// Records that a table's root page has no parent.
     pub(super) fn set_root(&mut self, page: u32) {
         self.above.get_mut(page as usize).into_iter().for_each(|above| *above = 0);
     }
@@ -143,7 +143,7 @@ impl Parents {
         changed: &[u32],
         tables: &[impl AsRef<Table>],
     ) -> Result<DirtyPages, RowsError> {
-        if !self.is_complete && !self.find_rows(old, new, changed, tables)? {
+        if !self.is_complete && !self.find_overflow_owners(old, new, changed, tables)? {
             self.is_complete = true;
             self.read(old, tables)?;
         }
@@ -159,8 +159,8 @@ impl Parents {
         Ok(DirtyPages { all: false, pages })
     }
 
-    /// Finds the rows that have the changed overflow pages. False: there may be others.
-    fn find_rows(
+    /// Finds the rows that own the changed overflow pages. Returns false if some owners may still be unknown.
+    fn find_overflow_owners(
         &mut self,
         old: &Side<'_>,
         new: &Side<'_>,
@@ -187,7 +187,7 @@ impl Parents {
         let mut changed: HashSet<u32> = changed.iter().copied().collect();
         old.free(|page| {
             unlocated.remove(&page);
-            // Its rows are the same as before.
+            // A page that was free holds no old rows, so don't search it.
             changed.remove(&page);
         })?;
         for number in changed.into_iter().filter(|page| *page <= old.count()) {
@@ -213,8 +213,8 @@ impl Parents {
     }
 }
 
-/// An overflow page begins with the number of the next one. Other pages begin with greater numbers, unless
-/// the database has more than 2^24 pages.
+/// Whether a page may be an overflow page, which begins with the next page's number. The first bytes of a b-tree page
+/// read as a number beyond the database's end, unless the database has more than 2^24 pages.
 fn may_be_overflow(side: &Side<'_>, page: u32) -> Result<bool, RowsError> {
     Ok(page <= side.count() && u32_at(&side.bytes(page)?, 0).is_some_and(|next| next <= side.count()))
 }

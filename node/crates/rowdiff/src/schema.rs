@@ -1,6 +1,6 @@
-//! Derives the record layout of each table. SQLite itself parses the `CREATE TABLE` statements: they become rows of
-//! the schema of a database in memory, as if that had been opened with them. So none of them is run, and functions and
-//! collations that only the app has may be missing.
+//! Derives the record layout of each table. SQLite itself parses the `CREATE TABLE` statements: they are written into
+//! the schema table of an in-memory database, which then reloads its schema. No statement is executed, so the app's own
+//! functions and collations aren't needed.
 
 use crate::{Column, Object, RowsError, SortOrder, Table, Value};
 use rusqlite::types::ValueRef;
@@ -35,7 +35,7 @@ pub fn value_ref(value: &Value) -> ValueRef<'_> {
     }
 }
 
-/// The tables of a schema, without SQLite's own ones, and virtual ones, which have no rows.
+/// The tables of a schema, except SQLite's internal tables, and virtual tables, which store no rows.
 pub fn tables(objects: &[Object]) -> Result<Vec<Arc<Table>>, RowsError> {
     let is_table = |object: &&Object| {
         object.kind == "table" && object.root != 0 && !object.name.to_ascii_lowercase().starts_with("sqlite_")
@@ -72,8 +72,8 @@ fn load<'a>(
     Ok(db)
 }
 
-/// The value that a column has in rows that are older than it. The column gets a table of its own, as the rows of
-/// its real one may be readable only with the app's collations.
+/// The value that a column has in rows written before the column was added. It is evaluated in a separate table, as
+/// reading the real table may require the app's collations.
 fn default_value(encoding: &str, declared: &str, default: &str) -> Result<Value> {
     let declared = if declared.is_empty() { String::new() } else { quoted(declared) };
     let read = |default: String| {
@@ -85,7 +85,7 @@ fn default_value(encoding: &str, declared: &str, default: &str) -> Result<Value>
     read(format!("({default}\n)")).or_else(|_| read(default.to_owned()))
 }
 
-/// The rows of a pragma. Its table-valued function won't do: a table of the same name hides that.
+/// Returns the rows of a pragma. The table-valued form isn't used, as a table with the same name would shadow it.
 fn pragma<T>(
     db: &Connection,
     pragma: &str,
@@ -97,11 +97,11 @@ fn pragma<T>(
 
 fn table(db: &Connection, object: &Object) -> Result<Table> {
     let name = object.name.as_str();
-    // A named rowid needs no index.
+    // Find the primary key's index. A rowid alias has none.
     let indexes = pragma(db, "index_list", name, |row| Ok((row.get("name")?, row.get("origin")?)))?;
     let index =
         indexes.into_iter().find(|(_, origin): &(String, String)| origin == "pk").map(|(name, _)| name);
-    // Without rowids, the records are those of that index: the key's columns, then the others.
+    // Without rowids, the records are those of that index: the key's columns, then the remaining columns.
     let layout = index.as_ref().filter(|_| object.is_index).map(|index| {
         pragma(db, "index_xinfo", index, |row| {
             let sorted = SortOrder { collation: row.get("coll")?, is_descending: row.get("desc")? };
@@ -113,13 +113,13 @@ fn table(db: &Connection, object: &Object) -> Result<Table> {
     let mut stored = 0;
     let found = pragma(db, "table_xinfo", name, |row| {
         let (position, key, hidden): (u32, u32, u32) = (row.get("cid")?, row.get("pk")?, row.get("hidden")?);
-        // A generated column that isn't stored.
+        // Skip virtual generated columns, which aren't stored.
         if hidden == 2 {
             return Ok(None);
         }
         let declared_type: String = row.get("type")?;
         let default = match row.get::<_, Option<String>>("dflt_value")? {
-            // No row is older than the first column, or the key.
+            // The first column, key columns and stored generated columns can't be added later, so need no default.
             Some(default) if key == 0 && position > 0 && hidden == 0 => {
                 let has_no_affinity = declared_type.eq_ignore_ascii_case("ANY") && is_strict()?;
                 default_value(object.encoding, if has_no_affinity { "" } else { &declared_type }, &default)?
@@ -161,7 +161,7 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// SQLite's rule for the affinity of a declared type.
+/// Whether a declared type has REAL affinity, by SQLite's rules.
 fn is_real(declared: &str) -> bool {
     let declared = declared.to_ascii_uppercase();
     let has = |words: &[&str]| words.iter().any(|word| declared.contains(word));

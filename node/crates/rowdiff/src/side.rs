@@ -5,10 +5,10 @@ use super::{Pages, Row, RowsError, ScanControl, Table, tree};
 use bytes::Bytes;
 use std::cell::Cell as Counter;
 
-/// A state of a database that is read.
+/// A reader for one state of a database.
 ///
-/// Corrupt pages may form cycles, or point to one page many times. A valid database has each
-/// page once, so reading ends with an error after many times the number of pages.
+/// Corrupt pages may form cycles, or point to one page many times. A valid database references each page once, so
+/// reading fails once the reads far exceed the number of pages.
 pub struct Side<'s> {
     pages: &'s dyn Pages,
     usable: usize,
@@ -20,25 +20,25 @@ pub struct Side<'s> {
 const MAX_READS_PER_PAGE: u64 = 16;
 const MIN_READ_BUDGET: u64 = 1000;
 
-/// A table, index, view or trigger, as its row in `sqlite_schema` has it.
+/// A table, index, view or trigger, as recorded in `sqlite_schema`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
     /// `table`, `index`, `view` or `trigger`.
     pub kind: String,
-    /// Its name.
+    /// The object's name.
     pub name: String,
-    /// Its first page; 0 if it has none.
+    /// The root page; 0 if the object has none.
     pub(crate) root: u32,
-    /// The SQL that has created it. `None`: it belongs to a constraint of its table.
+    /// The CREATE statement; `None` for an index that a table constraint has created.
     pub sql: Option<String>,
-    /// Whether it is a table without rowids, which is stored like an index.
+    /// Whether the object is a table without rowids, which is stored like an index.
     pub(crate) is_index: bool,
     /// The database's text encoding, as `PRAGMA encoding` names it. The values of defaults may depend on it.
     pub(crate) encoding: &'static str,
 }
 
 impl<'s> Side<'s> {
-    /// Reads the first page.
+    /// Opens a state by reading the database header on page 1.
     pub fn new(pages: &'s dyn Pages) -> Result<Side<'s>, RowsError> {
         let side = Side { pages, usable: 0, encoding: Encoding::Utf8, read_budget: Counter::new(0) };
         if pages.count() == 0 {
@@ -79,23 +79,26 @@ impl<'s> Side<'s> {
         Page::new(page, self.bytes(page)?, self.usable).ok_or(RowsError::Corrupt(page))
     }
 
-    /// Reads a page of a b-tree.
+    /// Reads a page; `None` if it isn't a b-tree page.
     pub(super) fn tree_page(&self, page: u32) -> Result<Option<Page>, RowsError> {
         Ok(Page::new(page, self.bytes(page)?, self.usable))
     }
 
-    /// Whether another state certainly has the same schema. SQLite counts schema changes, but a file that has
-    /// replaced this one may have the same count.
+    /// Whether another state certainly has the same schema. SQLite counts schema changes, but a replacement file may
+    /// have the same count.
     pub(crate) fn has_schema_of(&self, other: &Side<'_>) -> Result<bool, RowsError> {
         if self.count().min(other.count()) == 0 {
             return Ok(self.count() == other.count());
         }
-        let (here, there) = (self.bytes(1)?, other.bytes(1)?);
-        let is_all_there = || self.page(1).map(|page| page.is_leaf());
-        Ok(here == there || here[40..44] == there[40..44] && here[100..] == there[100..] && is_all_there()?)
+        let (own_page, other_page) = (self.bytes(1)?, other.bytes(1)?);
+        let schema_fits_on_page_1 = || self.page(1).map(|page| page.is_leaf());
+        Ok(own_page == other_page
+            || own_page[40..44] == other_page[40..44]
+                && own_page[100..] == other_page[100..]
+                && schema_fits_on_page_1()?)
     }
 
-    /// The free pages.
+    /// Calls `take` with the number of each free page.
     pub(super) fn free(&self, mut take: impl FnMut(u32)) -> Result<(), RowsError> {
         let first = |bytes: Bytes| u32_at(&bytes, 32).ok_or(RowsError::Corrupt(1));
         let mut trunk = if self.count() == 0 { 0 } else { self.bytes(1).and_then(first)? };
@@ -110,7 +113,7 @@ impl<'s> Side<'s> {
         Ok(())
     }
 
-    /// The overflow pages of a row: their numbers, and their part of it.
+    /// The overflow pages of a row: each page's number, and the part of the record on that page.
     pub(super) fn overflow(&self, cell: &PageCell) -> impl Iterator<Item = Result<(u32, Bytes), RowsError>> {
         let (mut next, mut left) = (cell.overflow, cell.size - cell.local.len());
         std::iter::from_fn(move || {
@@ -145,7 +148,7 @@ impl<'s> Side<'s> {
         tree::all(self, table, |row, _| take(row))
     }
 
-    /// All items of the schema, by kind and name.
+    /// All objects of the schema, sorted by kind and name.
     pub fn schema(&self) -> Result<Vec<Object>, RowsError> {
         self.reset_budget();
         let mut pages = if self.count() == 0 { vec![] } else { vec![1] };

@@ -8,17 +8,17 @@ use std::cmp::Ordering;
 pub struct Table {
     /// Its name.
     pub name: String,
-    /// Its first page.
+    /// The table's root page.
     pub(crate) root: u32,
-    /// Its CREATE statement.
+    /// The table's CREATE statement.
     pub sql: String,
     /// The stored columns, in the order of the record.
     pub columns: Vec<Column>,
-    /// The column that is the rowid.
+    /// The column that is an alias of the rowid, if there is one.
     pub alias: Option<usize>,
     /// The columns of the primary key.
     pub key: Vec<usize>,
-    /// The order of rows without rowids: by the first values of the record.
+    /// For a WITHOUT ROWID table, the sort order of each key column. The key columns come first in the record.
     pub order: Option<Vec<SortOrder>>,
 }
 
@@ -27,17 +27,17 @@ pub struct Table {
 pub struct Column {
     /// Its name.
     pub name: String,
-    /// Empty if it has none.
+    /// The declared type; empty if the column has none.
     pub declared_type: String,
-    /// Its position in the record. A key may store a column twice, with different collations.
+    /// The column's position in the record. A key may store a column twice, with different collations.
     pub(crate) field: usize,
-    /// Whether it has REAL affinity: SQLite stores integral values as integers, and reads them as reals.
+    /// Whether the column has REAL affinity: SQLite stores integral values as integers, and reads them as reals.
     pub(crate) is_real: bool,
-    /// Whether it is a stored generated column.
+    /// Whether this is a stored generated column.
     pub is_generated: bool,
-    /// Its position in the table. In a table without rowids, the record has another order.
+    /// The column's position in the table definition. A WITHOUT ROWID table stores its columns in a different order.
     pub(crate) position: u32,
-    /// The value for rows that are older than the column.
+    /// The value in rows that were written before the column was added.
     pub default: Value,
 }
 
@@ -45,7 +45,7 @@ pub struct Column {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SortOrder {
     pub(crate) collation: String,
-    /// Whether the greatest comes first.
+    /// Whether the column sorts in descending order.
     pub(crate) is_descending: bool,
 }
 
@@ -54,7 +54,7 @@ pub struct SortOrder {
 pub struct Row {
     /// 0 in a table without rowids.
     pub rowid: i64,
-    /// One for each column of its table.
+    /// One value for each column in [`Table::columns`].
     pub values: Vec<Value>,
 }
 
@@ -84,8 +84,8 @@ impl Key {
     }
 }
 
-/// Compares texts by one of SQLite's collations. For an app's own collation, more of the table is read than
-/// necessary.
+/// Compares texts by one of SQLite's collations. An app's own collation is treated as BINARY, so more of the table may
+/// be read than necessary.
 fn collate(collation: &str, a: &[u8], b: &[u8]) -> Ordering {
     let lower = |text: &[u8]| text.to_ascii_lowercase();
     let trimmed = |text: &[u8]| text.iter().rposition(|byte| *byte != b' ').map_or(0, |last| last + 1);
@@ -97,7 +97,7 @@ fn collate(collation: &str, a: &[u8], b: &[u8]) -> Ordering {
 }
 
 impl Table {
-    /// Whether only their rowids identify rows.
+    /// Whether the table's rows are identified by rowid alone.
     pub(super) fn is_by_rowid(&self) -> bool {
         self.order.is_none() && (self.alias.is_some() || self.key.is_empty())
     }
@@ -138,7 +138,7 @@ impl Table {
 }
 
 impl Row {
-    /// Its approximate size in memory.
+    /// The row's approximate size in memory.
     pub fn size(&self) -> usize {
         self.values.iter().map(Value::size).sum()
     }

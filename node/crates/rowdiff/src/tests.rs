@@ -1,7 +1,7 @@
 //! Runs random transactions on stock SQLite, and reads all tables by SQL after each one. The changes derived from
 //! the pages must match exactly, also between states several transactions apart. Corrupt pages must not cause a panic.
 //!
-//! `QUIRE_ROWS=long` runs 200 databases with 300 transactions each; `SEED=N` one of them.
+//! `QUIRE_ROWS=long` runs 200 databases with 300 transactions each; `SEED=N` runs one of them.
 
 use super::*;
 use crate::schema;
@@ -13,9 +13,9 @@ use std::path::Path;
 /// Every added column has this default.
 const DEFAULT: &str = "added";
 /// The distance, in transactions, between the states of the additional comparisons.
-const APART: usize = 7;
+const COMPARISON_INTERVAL: usize = 7;
 
-/// An SQL expression.
+/// A random SQL expression.
 fn value(random: &mut Rng) -> String {
     match random.below(9) {
         0 => "NULL".into(),
@@ -44,8 +44,8 @@ impl Pages for Image {
     }
 }
 
-/// A database whose WAL is read beside it.
-struct Watched {
+/// A database whose pages the test follows by reading its WAL.
+struct WatchedDb {
     db: Connection,
     wal: std::path::PathBuf,
     page_size: usize,
@@ -53,9 +53,9 @@ struct Watched {
     image: Image,
 }
 
-impl Watched {
-    /// The pages that have changed since the last call. With `all`, includes those that were rewritten unchanged,
-    /// which a node omits.
+impl WatchedDb {
+    /// The pages that have changed since the last call. With `all`, includes pages that were rewritten unchanged, which
+    /// a node omits.
     fn commit(&mut self, all: bool) -> Option<Vec<u32>> {
         // The WAL exists only after the first write.
         let wal = std::fs::read(&self.wal).ok().filter(|wal| wal.len() > 32)?;
@@ -85,11 +85,11 @@ impl Watched {
     }
 }
 
-type Named = BTreeMap<String, Value>;
-type Rows = BTreeMap<(Option<i64>, Vec<Value>), (i64, Named)>;
+type NamedValues = BTreeMap<String, Value>;
+type Rows = BTreeMap<(Option<i64>, Vec<Value>), (i64, NamedValues)>;
 type Tables = BTreeMap<String, Rows>;
-/// A row before and after, with the rowids.
-type Differences = BTreeMap<String, Vec<(Option<(i64, Named)>, Option<(i64, Named)>)>>;
+/// For each table, the old and new version of each changed row, with its rowid.
+type Differences = BTreeMap<String, Vec<(Option<(i64, NamedValues)>, Option<(i64, NamedValues)>)>>;
 
 /// All rows of a table, by their keys.
 fn read(db: &Connection, table: &str) -> Rows {
@@ -103,9 +103,9 @@ fn read(db: &Connection, table: &str) -> Rows {
     let rows = select.query_map([], |row| {
         let value = |n: usize| schema::value(row.get_ref(n + 1).unwrap());
         let values = names.iter().enumerate().map(|(n, name)| (name.clone(), value(n)));
-        Ok((row.get::<_, i64>(0)?, values.collect::<Named>()))
+        Ok((row.get::<_, i64>(0)?, values.collect::<NamedValues>()))
     });
-    let by_key = |(rowid, values): (i64, Named)| {
+    let by_key = |(rowid, values): (i64, NamedValues)| {
         let key: Vec<_> = keys.iter().map(|name| values[name].clone()).collect();
         let is_key = !key.is_empty() && !key.contains(&Value::Null);
         (if is_key { (None, key) } else { (Some(rowid), vec![]) }, (rowid, values))
@@ -158,7 +158,7 @@ fn found(
         let old = pair.old.as_ref().unwrap_or(new);
         let named = |table: &Table, row: Row| {
             let names = table.columns.iter().map(|column| column.name.clone());
-            (row.rowid, names.zip(row.values).collect::<Named>())
+            (row.rowid, names.zip(row.values).collect::<NamedValues>())
         };
         let mut changes = Vec::new();
         comparison.rows(pair, parents, |change| {
@@ -180,9 +180,12 @@ fn check(found: &Differences, expected: &Differences, context: &str) {
         let (found, expected) = (of(found), of(expected));
         let missing = expected.iter().find(|change| !found.contains(change));
         let surplus = found.iter().find(|change| !expected.contains(change));
-        let (count, most) = (found.len(), expected.len());
+        let (count, expected_count) = (found.len(), expected.len());
         let samples = format!("missing {missing:?}, surplus {surplus:?}");
-        assert!(found == expected, "{context}: {name}: {count} changes instead of {most}: {samples:.800}");
+        assert!(
+            found == expected,
+            "{context}: {name}: {count} changes instead of {expected_count}: {samples:.800}"
+        );
     }
 }
 
@@ -224,7 +227,7 @@ fn statement(random: &mut Rng) -> String {
             "SAVEPOINT s; DELETE FROM a; INSERT INTO n VALUES(1, randomblob(30000)); ROLLBACK TO s; RELEASE s"
                 .into()
         }
-        // A few bytes amid a long value: SQLite writes that page alone.
+        // Change one byte within a long value: SQLite then writes only that overflow page.
         29 => format!(
             "UPDATE a SET b = CAST(substr(b, 1, length(b) - {end} - 9) || x'{:02x}' || substr(b, length(b) - {end} - 7) AS BLOB) \
              WHERE rowid = (SELECT id FROM a WHERE typeof(b) = 'blob' AND length(b) > 700 AND id >= {many} LIMIT 1)",
@@ -234,7 +237,7 @@ fn statement(random: &mut Rng) -> String {
     }
 }
 
-/// Changes the schema.
+/// A random statement that changes the schema, or vacuums.
 fn alteration(random: &mut Rng, number: usize, state: &Tables) -> String {
     let table = random.pick(&["k", "n"]);
     let other = state.keys().find(|name| name.starts_with('t'));
@@ -260,7 +263,7 @@ fn alteration(random: &mut Rng, number: usize, state: &Tables) -> String {
     }
 }
 
-fn create(random: &mut Rng, path: &Path) -> Watched {
+fn create(random: &mut Rng, path: &Path) -> WatchedDb {
     let db = Connection::open(path).unwrap();
     let page_size = random.pick(&[512, 512, 1024, 4096, 65536]);
     let (vacuum, secure) = (random.pick(&["NONE", "FULL", "INCREMENTAL"]), random.below(2));
@@ -285,7 +288,7 @@ fn create(random: &mut Rng, path: &Path) -> Watched {
     .unwrap();
     let file = std::fs::read(path).unwrap();
     let image = Image(file.chunks_exact(page_size).map(Bytes::copy_from_slice).collect());
-    Watched { db, wal: path.with_extension("db-wal"), page_size, frames: 0, image }
+    WatchedDb { db, wal: path.with_extension("db-wal"), page_size, frames: 0, image }
 }
 
 /// Runs random transactions on a database; returns how many there were, and how many rows they changed.
@@ -340,15 +343,15 @@ fn run(seed: u64, transactions: usize, directory: &Path) -> (usize, usize) {
         (count, rows) = (count + 1, rows + all.values().map(Vec::len).sum::<usize>());
         state = (now, watched.image.clone());
         tables = new_tables;
-        if number % APART == 0 {
-            apart(&earlier, &state, &context);
+        if number % COMPARISON_INTERVAL == 0 {
+            check_distant_states(&earlier, &state, &context);
             earlier = state.clone();
         }
     }
     (count, rows)
 }
 
-/// What differs between two states of which nothing is known but the changed pages, as `quire db diff` finds it.
+/// Compares two states given only their changed pages, as `quire db diff` does.
 fn differences(old: &Image, new: &Image, changed: Option<&[u32]>) -> Result<Differences, RowsError> {
     let (old, new) = (Side::new(old)?, Side::new(new)?);
     let (old_tables, new_tables) = (schema::tables(&old.schema()?)?, schema::tables(&new.schema()?)?);
@@ -372,8 +375,8 @@ fn differing(old: &Image, new: &Image) -> Vec<u32> {
     all.filter(|page| old.0.get(*page) != new.0.get(*page)).map(|page| page as u32 + 1).collect()
 }
 
-/// Compares states between which more than one transaction lies.
-fn apart(old: &(Tables, Image), new: &(Tables, Image), context: &str) {
+/// Checks the differences between states that are several transactions apart.
+fn check_distant_states(old: &(Tables, Image), new: &(Tables, Image), context: &str) {
     let expected = expected(&old.0, &new.0);
     let changed = differing(&old.1, &new.1);
     for changed in [Some(&changed[..]), None] {

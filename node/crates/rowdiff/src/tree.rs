@@ -1,8 +1,8 @@
 //! Finds the rows that differ between two states of a table.
 //!
-//! Both b-trees are read in the order of their keys. Where both reach the same page at the same time, and
-//! neither that page nor one below it was written, they skip it with all its rows. That leaves the rows on
-//! changed pages and their neighbours, most of which are equal, too.
+//! Both b-trees are read in the order of their keys. Where both reach the same page at the same time, and neither that
+//! page nor any descendant was written, the page is skipped with all its rows. That leaves the rows on changed pages
+//! and their neighbours, most of which are equal, too.
 
 use super::page::{Item, Page, PageCell, Value};
 use super::parents::{DirtyPages, Parents};
@@ -19,7 +19,7 @@ struct Frame {
     number: u32,
     page: Page,
     next: usize,
-    /// Levels below it. All leaves of a b-tree are equally deep.
+    /// The number of levels below the page. All leaves of a b-tree are equally deep.
     height: usize,
 }
 
@@ -72,7 +72,7 @@ impl<'s> Cursor<'s> {
         Ok(())
     }
 
-    /// The next item. `None`: there are no more.
+    /// The next item; `None` at the end of the tree.
     fn peek(&mut self) -> Result<Option<Item>, RowsError> {
         while let Some(frame) = self.path.last() {
             if frame.next < frame.page.items() {
@@ -114,7 +114,7 @@ impl<'s> Cursor<'s> {
         Ok(self.values.get_or_insert_default())
     }
 
-    /// The next row.
+    /// Reads the next row, and advances past it.
     fn take(&mut self, table: &Table, cell: &PageCell) -> Result<Row, RowsError> {
         let values = std::mem::take(self.values(cell)?);
         self.skip();
@@ -122,7 +122,8 @@ impl<'s> Cursor<'s> {
     }
 }
 
-/// Skips the next page of both trees, and the unchanged pages that follow it: an interior page names hundreds.
+/// Skips the next page of both trees, and the unchanged pages that follow it: an interior page has hundreds of
+/// children.
 fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, dirty: &DirtyPages) {
     before.skip();
     after.skip();
@@ -134,9 +135,9 @@ fn skip_same(before: &mut Cursor<'_>, after: &mut Cursor<'_>, dirty: &DirtyPages
     }
 }
 
-/// Calls `take` with each row that was changed, added or deleted, in the order of the keys, until `take` ends
-/// it. It also gets the address of the old row, if there is one. Records where pages are now.
-/// Without `dirty`, equal bytes may mean different values, and all rows are delivered.
+/// Calls `take` with each row that was changed, added or deleted, in the order of the keys, until `take` stops the
+/// scan. `take` also gets the address of the old row, if there is one. Updates `parents` to the new state. Without
+/// `dirty`, equal bytes may mean different values, so all rows are delivered.
 pub(super) fn compare(
     (old, old_table): (&Side<'_>, Option<&Table>),
     (new, new_table): (&Side<'_>, &Table),
@@ -156,7 +157,7 @@ pub(super) fn compare(
                 skip_same(&mut before, &mut after, dirty);
                 continue;
             }
-            // Descends from the higher page first, so that both reach pages that they share.
+            // Advance the cursor at the higher level first, so that both cursors reach shared pages together.
             (Some(Item::Page(page)), Some(Item::Page(_))) if before.height() >= after.height() => {
                 before.enter(page)?;
                 continue;
@@ -202,9 +203,9 @@ pub(super) fn compare(
     }
 }
 
-/// Reads a row again.
+/// Reads the row at an address.
 pub(super) fn row_at(side: &Side<'_>, table: &Table, address: RowAddress) -> Result<Row, RowsError> {
-    // A page is read once for each of its rows, which is more than the limit of a pass.
+    // A page is read once for each of its rows, which could exhaust the read budget.
     side.reset_budget();
     match side.page(address.page)?.item(address.item) {
         Some(Item::Row(cell)) => Ok(table.row(cell.rowid, side.record(&cell, address.page)?)),
@@ -212,7 +213,7 @@ pub(super) fn row_at(side: &Side<'_>, table: &Table, address: RowAddress) -> Res
     }
 }
 
-/// Calls `take` with all rows of a table, until `take` ends it.
+/// Calls `take` with all rows of a table, until `take` stops the scan.
 pub(super) fn all(
     side: &Side<'_>,
     table: &Table,

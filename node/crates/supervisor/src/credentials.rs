@@ -17,7 +17,7 @@ fn numbers<'a>(status: &'a str, name: &str) -> impl Iterator<Item = &'a str> {
     status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().split_whitespace()
 }
 
-/// Runs a function with the credentials of a program's thread. `user` overrides the thread's user id.
+/// Runs `run` with the credentials of a program's thread. `user` overrides the thread's user id.
 pub(super) fn as_user_of<T: Send>(
     thread: u32,
     user: Option<u32>,
@@ -83,7 +83,7 @@ pub(super) fn with_descriptor_limit(
     done
 }
 
-/// Whether this process may raise hard limits.
+/// Whether the supervisor may raise hard limits.
 fn can_raise_limits() -> bool {
     const CAP_SYS_RESOURCE: u64 = 1 << 24;
     let read = |file| std::fs::read_to_string(file).unwrap_or_default();
@@ -96,8 +96,8 @@ fn can_raise_limits() -> bool {
 
 impl Supervisor {
     /// Handles a change of `RLIMIT_NOFILE`; `new` and `old` are addresses in the program. A hard limit below the
-    /// reserved descriptor range would keep databases from opening. So unless this process can raise it again, the hard
-    /// limit is clamped to that range. The soft limit, which is the one in effect, is set as requested.
+    /// reserved descriptor range would keep databases from opening. So unless the supervisor can raise it again, the
+    /// hard limit is clamped to that range. The soft limit, which the kernel enforces, is set as requested.
     pub(super) fn set_limit(&self, notification: &Notification<'_>, new: u64, old: u64) -> SyscallReply {
         let (thread, needed) = (notification.thread(), u64::from(self.numbers.lowest().end));
         let mut limits = [[0; 8]; 2];
@@ -116,7 +116,8 @@ impl Supervisor {
         SyscallReply::Done(0)
     }
 
-    /// Warns if a program switches to a user who can't reach the databases. It would find them missing.
+    /// Warns if a program switches to a user who can't reach the databases. To that user, they would seem to be
+    /// missing.
     pub(super) fn check_user(&self, notification: &Notification<'_>, user: u32) -> SyscallReply {
         notification.yield_listener();
         let databases = &self.settings.databases;

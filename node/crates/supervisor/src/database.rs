@@ -1,19 +1,19 @@
 //! Connects one process to one database: passes the system calls of the program's SQLite to the shim's own
 //! [`Connection`].
 //!
-//! SQLite takes each kernel lock once for all connections of a process, and only one of them can write at a
-//! time. So one connection of the shim is enough for all of them.
+//! SQLite takes each kernel lock once for all connections of a process, and only one of them can write at a time. So
+//! one shim connection is enough for the whole process.
 //!
 //! | SQLite's lock of `-shm` | handling |
 //! |---|---|
-//! | a reader's slot, shared | the kernel takes it, and keeps it if this process ends |
-//! | the same exclusively, to give the slot another read mark or to restart the WAL | this process takes it, so that it can release it if the program fails to (`locks`) |
+//! | a reader's slot, shared | left to the kernel, so it outlives the supervisor |
+//! | a reader's slot, exclusive (new read mark, WAL restart) | held by the supervisor, in case the unlock is lost |
 //! | WRITE | the node's grant and the gate lock, of which the program gets a copy |
-//! | CKPT, RECOVER | refused: the node has them |
-//! | DMS, held by every process that maps the index | shared: the kernel takes it. Exclusive: refused, as the program would rebuild the index |
+//! | CKPT, RECOVER | refused: the node holds these locks |
+//! | DMS | shared: left to the kernel. Exclusive: refused, as the program would rebuild the index |
 //!
 //! **Each call is idempotent.** A signal can make the kernel discard a reply that it has accepted, and restart the
-//! call. The second time, it gets the same reply and has no further effect.
+//! call. The restarted call gets the same reply and has no further effect.
 
 use super::kernel::SyscallReply;
 use super::locks::{ReadMarks, ReaderSlots, iter_slots};
@@ -48,9 +48,11 @@ use std::time::{Duration, Instant};
 
 /// Where SQLite's locks begin in `-shm` (`UNIX_SHM_BASE`).
 const SHM_LOCK_BASE: i64 = 120;
-/// The lock that follows the eight others, held by every process that maps the index (`UNIX_SHM_DMS`).
+/// The dead-man switch lock, which follows the eight WAL locks. It is held by every process that maps the index
+/// (`UNIX_SHM_DMS`).
 const DMS_LOCK: i64 = 8;
-/// How long a writer waits for others of its process. SQLite calls no busy handler for a transaction that has read.
+/// How long a writer waits for other writers in its process. SQLite calls no busy handler for a transaction that has
+/// already read.
 const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// After a writer's wait has timed out, the writers of its process are refused at once for this long, or until
@@ -58,7 +60,7 @@ const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 /// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The reader slot that is reported to the shim, whichever one the program really holds.
+/// The reader slot that is reported to the shim, whichever slot the program really holds.
 const READER: c_int = WAL_READ_LOCK0;
 
 /// Why a process can't be connected to a database.
@@ -68,7 +70,7 @@ pub(super) enum AttachError {
     Gate(#[from] OpenError),
     #[error("{}: {error}", path.display())]
     File { path: PathBuf, error: io::Error },
-    #[error("the wal-index: {0}")]
+    #[error("can't map the wal-index: {0}")]
     MapIndex(io::Error),
 }
 
@@ -86,9 +88,10 @@ struct State {
     wal: Box<PlainFile>,
     /// The transaction's last write to the WAL.
     last_write: Option<WalWrite>,
-    /// The wal-index header before the transaction's commit is published, once that is decided.
+    /// Set once a commit has succeeded: the wal-index header from before SQLite publishes that commit.
     unpublished: Option<[u32; 12]>,
-    /// The system's newest pid when the program got its copy of the gate lock. A change means that it may have forked.
+    /// The system's newest pid when the program got its copy of the gate lock. If it has changed, the program may have
+    /// forked.
     gate_lock_installed_at: Option<u32>,
     /// When a writer was last refused, and the wal-index header then.
     refused: Option<(Instant, [u32; 12])>,
@@ -102,13 +105,13 @@ struct State {
 /// A write to the WAL. It is remembered because the call may be restarted.
 struct WalWrite {
     range: Range<u64>,
-    /// Its content, if it is a header.
+    /// The written bytes, if they are a WAL header or a frame header.
     head: [u8; HEADER_SIZE],
     /// The reply once the write is done; until then, the pending action.
     progress: Result<SyscallReply, Action>,
 }
 
-/// Where a write goes.
+/// The file offset of a write.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum WriteOffset {
     Given(u64),
@@ -117,7 +120,7 @@ pub(super) enum WriteOffset {
 }
 
 impl SupervisedDb {
-    /// Opens or creates a database at the node, for this process and under this claim.
+    /// Opens or creates a database at the node, for process `pid` and under `claim`.
     pub(super) fn open(
         api: Api,
         target: DbFile,
@@ -136,8 +139,8 @@ impl SupervisedDb {
         let (index, wal) = (open(FileKind::Index)?, open(FileKind::Wal)?);
         let region = MmapOptions::new().len(REGION_SIZE).map_raw(&index);
         let region = region.map_err(AttachError::MapIndex)?;
-        // SAFETY: it is mapped with the size of a region, which is made of atomics, and only the state uses the
-        // reference, which drops the mapping last.
+        // SAFETY: the mapping has the size of a `Region`, which consists of atomics. Only `State` uses the reference,
+        // and it drops the mapping last.
         let index: &'static Region = unsafe { &*region.as_mut_ptr().cast() };
         let mut connection = Connection::new(api, gate, Reads::new(reads, 0));
         connection.attach_index(index, false);
@@ -192,8 +195,8 @@ impl SupervisedDb {
         }
     }
 
-    /// Whether another database has replaced it. False during a commit, so that opening a connection needn't
-    /// wait for that.
+    /// Whether another database has replaced this one. Returns false during a commit, so that opening a connection
+    /// needn't wait for the commit.
     pub(super) fn is_replaced(&self) -> bool {
         try_lock(&self.state).is_some_and(|state| state.connection.is_replaced())
     }
@@ -254,8 +257,8 @@ impl SupervisedDb {
         {
             // SQLite holds a mutex during the call, but not between retries, so wait by failing the call. Waiting is
             // useless if another connection of the process is reading: the WAL couldn't restart.
-            let is_alone = !lock(&open.locks).is_reading();
-            if first > READER && is_alone && state.connection.has_backpressure(BACKPRESSURE_TIMEOUT) {
+            let is_only_reader = !lock(&open.locks).is_reading();
+            if first > READER && is_only_reader && state.connection.has_backpressure(BACKPRESSURE_TIMEOUT) {
                 return SyscallReply::Fail(EAGAIN);
             }
             // A continuous writer sometimes waits here for a checkpoint, so that the WAL can restart.
@@ -298,8 +301,8 @@ impl SupervisedDb {
         {
             return SyscallReply::Fail(error);
         }
-        // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing
-        // or is gone, even if this process dies.
+        // The program gets the gate lock, too, so that the lock lasts until the program has stopped writing or is gone,
+        // even if the supervisor dies.
         if state.gate_lock_installed_at.is_none() || !process.has_gate(&open.database) {
             let newest = last_pid();
             let installed = state
@@ -310,7 +313,7 @@ impl SupervisedDb {
                 && error.raw_os_error() == Some(libc::EMFILE)
             {
                 report::log(&format!(
-                    "can't write to {}: {error}; raise the limit by LimitNOFILE= or ulimit -Hn",
+                    "can't write to {}: {error}; raise the limit with LimitNOFILE= or ulimit -Hn",
                     self.path().display()
                 ));
             }
@@ -338,8 +341,8 @@ impl SupervisedDb {
         }
     }
 
-    /// A tick of the watchdog: releases the locks of a descriptor whose unlock was lost. Returns whether there
-    /// were any. `interrupted` counts the program's interrupted calls.
+    /// A tick of the watchdog: releases the locks of a descriptor whose unlock was lost. Returns whether it released
+    /// any. `interrupted` counts the program's interrupted calls.
     pub(super) fn release_lost(&self, open: &OpenFile, interrupted: u64) -> bool {
         let state = try_lock(&self.state);
         let is_published = state.as_ref().is_some_and(|state| state.is_published());
@@ -354,9 +357,9 @@ impl SupervisedDb {
         true
     }
 
-    /// Handles a write to the WAL from this address in the program's memory. The program performs the write itself,
-    /// except for a commit frame: the call with its second half returns when the outcome is known. Also returns the
-    /// file's new position, if the caller has to set it.
+    /// Handles a write to the WAL; `from` is the data's address in the program. The program performs the write itself,
+    /// except for a commit frame: the call that writes that frame's page returns once the commit's outcome is known.
+    /// Returns the reply, and the file's new position if the caller has to set it.
     pub(super) fn write_wal(
         &self,
         notification: &Notification<'_>,
@@ -372,11 +375,11 @@ impl SupervisedDb {
         let range = at..at.saturating_add(len as u64);
         if let Some(WalWrite { range: last, progress: Ok(reply), .. }) = &state.last_write {
             // The disk filled up during the last write. Let the kernel report that error for the remainder.
-            let is_rest = *reply == SyscallReply::Continue && last.start < at && range.end == last.end;
+            let is_remainder = *reply == SyscallReply::Continue && last.start < at && range.end == last.end;
             // Headers and pages alternate, so a second write of the same length is a restarted call whose position has
             // already advanced.
-            let has_moved = matches!(offset, WriteOffset::Position(_)) && at == last.end;
-            if is_rest || has_moved && *reply == SyscallReply::Done(len as i64) {
+            let has_advanced = matches!(offset, WriteOffset::Position(_)) && at == last.end;
+            if is_remainder || has_advanced && *reply == SyscallReply::Done(len as i64) {
                 return Ok((*reply, None));
             }
         }
@@ -452,12 +455,12 @@ impl State {
         if self.refused.is_some_and(|(at, header)| at.elapsed() < BUSY_BACKOFF && header == self.header()) {
             return Err(EAGAIN);
         }
-        // A child that was forked since has a copy of the gate file, and would keep its lock if the program and
-        // this process were killed.
+        // A child that was forked since has a copy of the gate file, and would keep its lock if the program and the
+        // supervisor were killed.
         if self.gate_lock_installed_at.take_if(|newest| *newest != last_pid()).is_some() {
             self.connection.close_gate_lock();
         }
-        // The current header is that of the program's snapshot or a newer one; SQLite compares them itself.
+        // The current header may be newer than the program's snapshot; SQLite detects that itself.
         self.connection.record_shm_lock(READER, SQLITE_SHM_LOCK | SQLITE_SHM_SHARED, SQLITE_OK);
         let verdict = self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_LOCK | SQLITE_SHM_EXCLUSIVE, 0);
         if verdict == Verdict::Return(SQLITE_OK) {

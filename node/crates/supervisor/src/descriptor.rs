@@ -30,8 +30,8 @@ impl Supervisor {
     ) -> io::Result<SyscallReply> {
         let (_, args) = notification.call();
         let number = args[if THIRD_ARG_FD_CALLS.contains(&call) { 2 } else { 0 }] as u32;
-        let known = self.find_process(notification.thread());
-        let tracked = known.and_then(|process| Some((process.tracked(number)?, process)));
+        let caller = self.find_process(notification.thread());
+        let tracked = caller.and_then(|process| Some((process.tracked(number)?, process)));
         let (process, open) = match (tracked, call) {
             (Some((TrackedFd::File(_), process)), libc::SYS_close) => {
                 close(notification, &process, number);
@@ -66,7 +66,7 @@ impl Supervisor {
                 database.write_wal(notification, args[1], args[2] as usize, WriteOffset::Given(args[3]))?.0
             }
             (libc::SYS_write, FileKind::Wal) if args[2] <= MAX_WRITE => {
-                // The program and this process share the file's position.
+                // The program and the supervisor share the file's position.
                 let mut file = open.file.as_ref().ok_or(Errno::EIO)?;
                 let offset = WriteOffset::Position(file.stream_position()?);
                 let (reply, position) =
@@ -84,8 +84,8 @@ impl Supervisor {
                 log_refused_copy(&database.path(), &database.path());
                 SyscallReply::Fail(libc::EIO)
             }
-            // SQLite uses none of the others, and their effect would go unnoticed. A program that copies a file
-            // with them falls back to plain writes.
+            // SQLite uses none of the remaining calls, and their effect would bypass the node. A program that copies a
+            // file with them falls back to plain writes.
             _ => SyscallReply::Fail(libc::EOPNOTSUPP),
         })
     }
@@ -131,15 +131,15 @@ impl Supervisor {
             database.allow_extension();
         }
         let index = || File::options().read(true).write(true).open(beside(&database.path(), kind.suffix()));
-        let own = (kind == FileKind::Index).then(index).transpose()?;
-        let open = Arc::new(OpenFile::new(kind, database, own));
+        let supervisor_file = (kind == FileKind::Index).then(index).transpose()?;
+        let open = Arc::new(OpenFile::new(kind, database, supervisor_file));
         process.track(number, TrackedFd::File(open.clone()));
         Ok(Some((process, open)))
     }
 }
 
 fn close(notification: &Notification<'_>, process: &Process, number: u32) {
-    // Closing an index releases all locks on it.
+    // Closing the wal-index releases all locks on it.
     if let Some(TrackedFd::File(open)) = process.tracked(number) {
         open.database.unlock_write(notification, &open);
     }

@@ -1,15 +1,15 @@
 //! Finds the databases that a program creates, renames and deletes below the directory of `--dir`.
 //!
-//! A new database has to be replicated when it is opened: SQLite remembers the inode, so the file can't be
-//! exchanged later. The file is empty then, and its name and flags could be any program's. But SQLite keeps a
-//! database's name in one allocation with those of its journal and its WAL (`sqlite3_filename_journal`), and
-//! passes a pointer into that to the kernel:
+//! A new database has to be replicated when it is opened: SQLite remembers the inode, so the file can't be exchanged
+//! later. The file is still empty then, and neither its name nor the open flags identify it as a database. But SQLite
+//! keeps a database's name in one allocation with those of its journal and its WAL (`sqlite3_filename_journal`), and
+//! passes a pointer into that allocation to the kernel:
 //!
 //! ```text
 //! NAME \0 URI parameters \0 NAME-journal \0 NAME-wal \0
 //! ```
 //!
-//! A SQLite that copies the name first isn't recognized. It is stopped when it opens the journal or the WAL.
+//! A SQLite that copies the name first isn't recognized. Its attempt to open the journal or the WAL is then refused.
 
 use super::Supervisor;
 use super::credentials::as_user_of;
@@ -53,12 +53,13 @@ pub(super) enum ReplicateError {
     Unrecognized(PathBuf),
 }
 
-/// A directory whose SQLite databases are all replicated. Paths are absolute, and only their last part may be a link.
+/// A directory whose SQLite databases are all replicated. Paths are absolute, and only their last component may be a
+/// symlink.
 pub trait ManagedDirectory: Send + Sync {
     /// Whether a database at this path is to be replicated.
     fn covers(&self, path: &Path) -> bool;
 
-    /// Makes the path a link to a replicated database, which gets the content of the file that is there.
+    /// Replaces the path with a link to a replicated database, importing the file at that path if there is one.
     fn replicate(&self, path: &Path, claim: Option<u64>) -> Result<(), DirectoryError>;
 
     /// Whether a path is a replicated database's file, or the link to one.
@@ -67,8 +68,8 @@ pub trait ManagedDirectory: Send + Sync {
     /// Whether renaming or deleting at these paths changes the directory's replicated databases.
     fn is_affected_by(&self, paths: &[PathBuf]) -> bool;
 
-    /// Runs an operation that renames or deletes at these paths, and replicates the change to all nodes. Returns its
-    /// result.
+    /// Runs an operation that renames or deletes at these paths, and replicates the change to all nodes. Returns the
+    /// operation's result.
     fn change(
         &self,
         paths: &[PathBuf],
@@ -80,13 +81,13 @@ pub trait ManagedDirectory: Send + Sync {
 /// A path in a system call: the descriptor that it is relative to, and its address.
 type PathArgument = (u64, u64);
 
-/// Translates a path argument of a thread's call into a path that is valid in this process.
+/// Translates a path argument of a thread's call into a path that is valid in the supervisor.
 fn locate(thread: u32, (directory, address): PathArgument) -> Option<PathBuf> {
     let path = process::read_path(thread, address).ok()?;
     Some(paths::entry(thread, directory as i32, &path).ok()??.path())
 }
 
-/// Whether the name at an address is followed by that of its journal, as when SQLite opens a database.
+/// Whether the name at an address is followed by its journal's name, as when SQLite opens a database.
 fn precedes_journal(thread: u32, address: u64, name: &Path) -> bool {
     let name = name.as_os_str().as_bytes();
     let journal = [b"\0", name, b"-journal\0"].concat();
@@ -94,7 +95,7 @@ fn precedes_journal(thread: u32, address: u64, name: &Path) -> bool {
     following.windows(journal.len()).any(|found| found == journal)
 }
 
-/// Whether the name at an address follows that of a journal, as when SQLite opens a WAL.
+/// Whether the name at an address follows a journal's name, as when SQLite opens a WAL.
 fn follows_journal(thread: u32, address: u64) -> bool {
     const END: &[u8] = b"-journal\0";
     read_mapped(thread, address.saturating_sub(END.len() as u64), END.len()) == END
@@ -112,9 +113,8 @@ impl Supervisor {
     ) -> Result<bool, ReplicateError> {
         let (thread, (kind, main)) = (notification.thread(), FileKind::split(&entry.name));
         let Some(directory) = self.settings.directory.as_ref() else { return Ok(false) };
-        let is_opened_as_by_sqlite =
-            flags & (libc::O_ACCMODE | libc::O_TRUNC | libc::O_APPEND) == libc::O_RDWR;
-        if !is_opened_as_by_sqlite {
+        let has_sqlite_flags = flags & (libc::O_ACCMODE | libc::O_TRUNC | libc::O_APPEND) == libc::O_RDWR;
+        if !has_sqlite_flags {
             return Ok(false);
         }
         let path = entry.path();
@@ -124,13 +124,15 @@ impl Supervisor {
         }
         if precedes_journal(thread, address, name) && directory.covers(&path) {
             let found = path.symlink_metadata();
-            // Left to the kernel, which refuses these.
+            // Leave opens that would fail anyway to the kernel.
             let is_refused = match &found {
                 Ok(found) => found.is_dir() || flags & libc::O_EXCL != 0,
                 Err(_) => flags & libc::O_CREAT == 0,
             };
-            let written = if found.is_ok() { &path } else { path.parent().unwrap_or(&path) };
-            if is_refused || as_user_of(thread, None, || Ok(access(written, AccessFlags::W_OK)?)).is_err() {
+            let must_be_writable = if found.is_ok() { &path } else { path.parent().unwrap_or(&path) };
+            if is_refused
+                || as_user_of(thread, None, || Ok(access(must_be_writable, AccessFlags::W_OK)?)).is_err()
+            {
                 return Ok(false);
             }
             return directory
@@ -205,7 +207,7 @@ impl Supervisor {
         else {
             return SyscallReply::Continue;
         };
-        // A link to the app's own link is an alias, as it would be of an ordinary file.
+        // A link to the app's own link is just an alias, as a symlink to an ordinary file would be.
         let is_alias = target.is_symlink() && !HARD_LINKS.contains(&notification.call().0.into());
         if is_alias
             || !directory.is_database(&target)

@@ -23,7 +23,7 @@ const DUP_COMMANDS: [c_int; 2] = [libc::F_DUPFD, libc::F_DUPFD_CLOEXEC];
 const CLONE_IOCTLS: [c_int; 2] = [0x4004_9409, 0x4020_940D];
 
 /// Calls that write to the descriptor in their first argument, sync it, duplicate it or close it.
-const ON_DESCRIPTOR: &[c_long] = &[
+const FIRST_ARG_FD_CALLS: &[c_long] = &[
     libc::SYS_write,
     libc::SYS_pwrite64,
     libc::SYS_close,
@@ -43,26 +43,26 @@ const ON_DESCRIPTOR: &[c_long] = &[
 /// Calls that write to the descriptor in their third argument.
 pub(super) const THIRD_ARG_FD_CALLS: [c_long; 2] = [libc::SYS_copy_file_range, libc::SYS_splice];
 
-/// The end of the lowest range, if the program's limit isn't lower. The kernel sizes a process's descriptor
+/// The end of the lowest reserved range, unless the program's limit is lower. The kernel sizes a process's descriptor
 /// table by its highest number, and copies it at each fork.
-const FIRST_END: u64 = 1 << 14;
-/// The end of the highest range.
-const LAST_END: u64 = 1 << 22;
+const FIRST_RANGE_END: u64 = 1 << 14;
+/// The end of the highest reserved range.
+const LAST_RANGE_END: u64 = 1 << 22;
 const MAX_RANGE_LEN: u64 = 2048;
 /// The lowest descriptor limit that leaves the program enough numbers of its own.
 const MIN_LIMIT: u64 = 256;
 
 /// The descriptor numbers for files of replicated databases: ascending ranges, one below each power of two
-/// from [`FIRST_END`] on, and one below the hard limit. The kernel hands out the lowest free number, so there
+/// starting at [`FIRST_RANGE_END`], and one below the hard limit. The kernel hands out the lowest free number, so there
 /// is always a range that the program hasn't reached, until it is close to its limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ReservedFds(Vec<Range<u32>>);
 
 impl ReservedFds {
-    /// The ranges for a hard limit on open files; `None` if that is too low.
+    /// The ranges for a hard limit on open files; `None` if the limit is too low.
     pub(super) fn below(limit: u64) -> Option<ReservedFds> {
-        let limit = Some(limit.min(LAST_END)).filter(|limit| *limit >= MIN_LIMIT)?;
-        let powers = std::iter::successors(Some(FIRST_END), |end| Some(2 * end));
+        let limit = Some(limit.min(LAST_RANGE_END)).filter(|limit| *limit >= MIN_LIMIT)?;
+        let powers = std::iter::successors(Some(FIRST_RANGE_END), |end| Some(2 * end));
         let mut previous = 0;
         let range = |end: u64| {
             let start = (end - MAX_RANGE_LEN.min(end / 8)).max(std::mem::replace(&mut previous, end));
@@ -80,7 +80,7 @@ impl ReservedFds {
     }
 }
 
-/// Optional groups of calls to intercept, besides those on databases.
+/// Optional groups of calls to intercept, besides the calls on database files.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Extras {
     /// Deleting, renaming and linking files, for `--dir`.
@@ -108,7 +108,7 @@ const fn argument(index: u32) -> u32 {
 
 /// A condition on the argument with the given index.
 #[derive(Clone, Copy, Debug)]
-enum Test<'a> {
+enum Condition<'a> {
     OneOf(u32, &'a [c_int]),
     AnyBit(u32, u32),
     AtLeast(u32, u32),
@@ -123,18 +123,18 @@ fn instruction(code: u16, k: u32, if_true: usize, if_false: usize) -> sock_filte
 const ALLOW: sock_filter = sock_filter { code: RETURN, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW };
 const NOTIFY: sock_filter = sock_filter { k: SECCOMP_RET_USER_NOTIF, ..ALLOW };
 
-impl Test<'_> {
+impl Condition<'_> {
     /// Instructions that allow the call unless the condition holds.
     fn compile(self) -> Vec<sock_filter> {
         let (index, jumps): (_, Vec<_>) = match self {
-            Test::AnyBit(index, bits) => (index, vec![instruction(ANY_BIT, bits, 1, 0)]),
-            Test::AtLeast(index, least) => (index, vec![instruction(AT_LEAST, least, 1, 0)]),
-            Test::OneOf(index, values) => {
+            Condition::AnyBit(index, bits) => (index, vec![instruction(ANY_BIT, bits, 1, 0)]),
+            Condition::AtLeast(index, least) => (index, vec![instruction(AT_LEAST, least, 1, 0)]),
+            Condition::OneOf(index, values) => {
                 let equal =
                     |(n, value): (usize, &c_int)| instruction(EQUAL, *value as u32, values.len() - n, 0);
                 (index, values.iter().enumerate().map(equal).collect())
             }
-            Test::Within(index, ReservedFds(ranges)) => {
+            Condition::Within(index, ReservedFds(ranges)) => {
                 let within = |(n, range): (usize, &Range<u32>)| {
                     let left = 2 * (ranges.len() - n) - 1;
                     [instruction(AT_LEAST, range.start, 0, left), instruction(AT_LEAST, range.end, 0, left)]
@@ -158,7 +158,7 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
         instruction(LOAD, NUMBER, 0, 0),
     ];
     // Intercepts these calls if all conditions hold. Each call has one rule.
-    let mut intercept = |calls: &[c_long], tests: &[Test<'_>]| {
+    let mut intercept = |calls: &[c_long], tests: &[Condition<'_>]| {
         let body: Vec<_> = tests.iter().flat_map(|test| test.compile()).chain([NOTIFY]).collect();
         for (n, call) in calls.iter().enumerate() {
             let later = calls.len() - n - 1;
@@ -166,33 +166,36 @@ pub(super) fn filter(numbers: &ReservedFds, extras: Extras) -> Vec<sock_filter> 
         }
         program.extend(body);
     };
-    let reserved = Test::Within(0, numbers);
-    intercept(ON_DESCRIPTOR, &[reserved]);
-    intercept(&[libc::SYS_fcntl], &[reserved, Test::OneOf(1, &[&LOCK_COMMANDS[..], &DUP_COMMANDS].concat())]);
-    intercept(&[libc::SYS_ioctl], &[reserved, Test::OneOf(1, &CLONE_IOCTLS)]);
-    intercept(&THIRD_ARG_FD_CALLS, &[Test::Within(2, numbers)]);
-    intercept(&[libc::SYS_close_range], &[Test::AtLeast(1, numbers.lowest().start)]);
-    intercept(&[libc::SYS_openat], &[Test::AnyBit(2, WRITES)]);
+    let reserved = Condition::Within(0, numbers);
+    intercept(FIRST_ARG_FD_CALLS, &[reserved]);
+    intercept(
+        &[libc::SYS_fcntl],
+        &[reserved, Condition::OneOf(1, &[&LOCK_COMMANDS[..], &DUP_COMMANDS].concat())],
+    );
+    intercept(&[libc::SYS_ioctl], &[reserved, Condition::OneOf(1, &CLONE_IOCTLS)]);
+    intercept(&THIRD_ARG_FD_CALLS, &[Condition::Within(2, numbers)]);
+    intercept(&[libc::SYS_close_range], &[Condition::AtLeast(1, numbers.lowest().start)]);
+    intercept(&[libc::SYS_openat], &[Condition::AnyBit(2, WRITES)]);
     intercept(&[libc::SYS_openat2], &[]);
-    intercept(&[libc::SYS_prlimit64], &[Test::OneOf(1, OPEN_FILES), Test::AnyBit(2, u32::MAX)]);
+    intercept(&[libc::SYS_prlimit64], &[Condition::OneOf(1, OPEN_FILES), Condition::AnyBit(2, u32::MAX)]);
     #[cfg(target_arch = "x86_64")]
     {
-        intercept(&[libc::SYS_open], &[Test::AnyBit(1, WRITES)]);
+        intercept(&[libc::SYS_open], &[Condition::AnyBit(1, WRITES)]);
         intercept(&[libc::SYS_creat], &[]);
-        intercept(&[libc::SYS_setrlimit], &[Test::OneOf(0, OPEN_FILES)]);
+        intercept(&[libc::SYS_setrlimit], &[Condition::OneOf(0, OPEN_FILES)]);
         if extras.renames {
             intercept(&[libc::SYS_unlink, libc::SYS_rename, libc::SYS_link, libc::SYS_symlink], &[]);
         }
     }
     if extras.renames {
-        intercept(&[libc::SYS_unlinkat], &[Test::OneOf(2, &[0])]);
+        intercept(&[libc::SYS_unlinkat], &[Condition::OneOf(2, &[0])]);
         intercept(&[RENAMEAT, libc::SYS_renameat2, libc::SYS_linkat, libc::SYS_symlinkat], &[]);
     }
     if extras.users {
         intercept(&[libc::SYS_setuid, libc::SYS_setreuid, libc::SYS_setresuid], &[]);
     }
     if extras.handlers {
-        intercept(&[libc::SYS_rt_sigaction], &[Test::AnyBit(1, u32::MAX)]);
+        intercept(&[libc::SYS_rt_sigaction], &[Condition::AnyBit(1, u32::MAX)]);
     }
     program.push(ALLOW);
     program
@@ -247,11 +250,11 @@ mod tests {
     fn only_calls_that_may_concern_a_database_are_intercepted() {
         let program = filter(&ReservedFds::below(u64::MAX).unwrap(), Extras::default());
         let intercepts = |call, arguments| intercepts(&program, ARCHITECTURE, call, arguments);
-        let (ours, lock) = (15_000, i64::from(libc::F_SETLK));
+        let (reserved_fd, lock) = (15_000, i64::from(libc::F_SETLK));
         let reserved = [14_336, 16_383, 30_720, 32_767, (1 << 22) - 1].map(|number| (number, true));
         let others = [0, 14_335, 16_384, 30_719, 1 << 22, -1].map(|number| (number, false));
         for (number, expected) in reserved.into_iter().chain(others) {
-            for call in ON_DESCRIPTOR.iter().chain(&[libc::SYS_fcntl]) {
+            for call in FIRST_ARG_FD_CALLS.iter().chain(&[libc::SYS_fcntl]) {
                 assert_eq!(intercepts(*call, [number, lock, 0, 0]), expected, "call {call} on {number}");
             }
             for call in [libc::SYS_read, libc::SYS_pread64, libc::SYS_fstat] {
@@ -270,7 +273,7 @@ mod tests {
             (libc::SYS_ioctl, &[libc::F_GETFL], false),
         ] {
             for command in commands {
-                assert_eq!(intercepts(call, [ours, (*command).into(), 0, 0]), expected, "{command}");
+                assert_eq!(intercepts(call, [reserved_fd, (*command).into(), 0, 0]), expected, "{command}");
                 assert!(!intercepts(call, [50, (*command).into(), 0, 0]), "{command}");
             }
         }
@@ -289,7 +292,7 @@ mod tests {
         assert!(!intercepts(libc::SYS_prlimit64, [0, limit, 0, 0x1000]));
         assert!(!intercepts(libc::SYS_prlimit64, [0, libc::RLIMIT_CORE as i64, 0x1000, 0]));
         // A 32-bit program on x86-64.
-        assert!(!self::intercepts(&program, 0x4000_0003, libc::SYS_pwrite64, [ours, 0, 0, 0]));
+        assert!(!self::intercepts(&program, 0x4000_0003, libc::SYS_pwrite64, [reserved_fd, 0, 0, 0]));
     }
 
     /// A signal can make any intercepted call fail, which used to break `unlink` of unrelated files.

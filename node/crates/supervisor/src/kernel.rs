@@ -1,11 +1,11 @@
 //! The kernel interface, seccomp user notification (`seccomp_unotify(2)`): a thread of the program blocks in a system
-//! call until this process replies.
+//! call until the supervisor replies.
 //!
 //! | Linux | feature |
 //! |---|---|
 //! | 5.9 | adding descriptors to the program (required) |
 //! | 5.14 | adding a descriptor and replying in one step |
-//! | 5.19 | only fatal signals interrupt a call that this process has received |
+//! | 5.19 | only fatal signals interrupt a call that the supervisor has received |
 //! | 6.6 | the woken thread runs at once, on the same core |
 
 use nix::errno::Errno;
@@ -148,8 +148,8 @@ impl Listener {
             SyscallReply::Fail(errno) => (0, -errno, 0),
         };
         let mut response = seccomp_notif_resp { id, val, error, flags };
-        let is_late = self.ioctl(libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response).is_err();
-        self.interrupted.fetch_add(u64::from(is_late), Relaxed);
+        let was_interrupted = self.ioctl(libc::SECCOMP_IOCTL_NOTIF_SEND, &raw mut response).is_err();
+        self.interrupted.fetch_add(u64::from(was_interrupted), Relaxed);
     }
 
     /// Installs a file in the calling process under `number`, replacing any descriptor with that number.

@@ -27,7 +27,7 @@ const HANDLERS: &str = "+handlers";
 /// Checks that programs can be supervised on this machine.
 pub fn check() -> Result<(), Unsupported> {
     // A filter can't be removed, so probe on a temporary thread.
-    let tried = std::thread::spawn(|| {
+    let probe_thread = std::thread::spawn(|| {
         let all = [sock_filter { code: 0x06, jt: 0, jf: 0, k: SECCOMP_RET_ALLOW }];
         let installed = install(&all)?;
         match Listener::new(installed.listener).can_add_fd() {
@@ -35,7 +35,7 @@ pub fn check() -> Result<(), Unsupported> {
             false => Err(io::Error::from(Errno::EINVAL)),
         }
     });
-    tried.join().unwrap_or_else(|_| Err(io::Error::other("the probe thread panicked")))?;
+    probe_thread.join().unwrap_or_else(|_| Err(io::Error::other("the probe thread panicked")))?;
     let scope = std::fs::read_to_string("/proc/sys/kernel/yama/ptrace_scope").unwrap_or_default();
     match scope.trim() {
         "3" => Err(Unsupported::PtraceScope(3)),
@@ -80,7 +80,7 @@ impl From<io::Error> for Unsupported {
 }
 
 /// The open-file limits that programs start with. The supervisor raises its own limit to the maximum, as it opens one
-/// file for each of their connections.
+/// file for each database connection of a program.
 fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
     static ORIGINAL: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
     *ORIGINAL.get_or_init(|| {
@@ -95,33 +95,35 @@ pub(super) fn prepare_command(
     command: &mut Command,
     settings: &SupervisorSettings,
 ) -> io::Result<UnixStream> {
-    let (ours, theirs) = UnixStream::pair()?;
+    let (supervisor_end, program_end) = UnixStream::pair()?;
     let renames = if settings.directory.is_some() { RENAMES } else { "" };
     let handlers = if settings.restarts_syscalls { HANDLERS } else { "" };
-    command.env(VARIABLE, format!("{}{renames}{handlers}", theirs.as_raw_fd()));
+    command.env(VARIABLE, format!("{}{renames}{handlers}", program_end.as_raw_fd()));
     let (soft, hard) = open_files()?;
-    let keep = move || {
-        // SAFETY: takes numbers, and is async-signal-safe. The descriptor is this closure's.
-        Errno::result(unsafe { libc::fcntl(theirs.as_raw_fd(), libc::F_SETFD, 0) })?;
+    let before_exec = move || {
+        // SAFETY: `fcntl` takes only integers, and is async-signal-safe. This closure owns the descriptor.
+        Errno::result(unsafe { libc::fcntl(program_end.as_raw_fd(), libc::F_SETFD, 0) })?;
         Ok(setrlimit(Resource::RLIMIT_NOFILE, soft, hard)?)
     };
-    // SAFETY: between fork and exec, it makes two system calls.
-    unsafe { command.pre_exec(keep) };
-    Ok(ours)
+    // SAFETY: between fork and exec, the closure only makes two async-signal-safe system calls.
+    unsafe { command.pre_exec(before_exec) };
+    Ok(supervisor_end)
 }
 
 /// Puts this process, and every program that it execs or starts, under the supervisor named in the environment. Returns
 /// whether a filter was installed.
 pub fn attach() -> io::Result<bool> {
-    let offered = std::env::var(VARIABLE).unwrap_or_default();
-    let Some(Ok(number)) = offered.split('+').next().map(str::parse::<RawFd>) else { return Ok(false) };
-    let (renames, handlers) = (offered.contains(RENAMES), offered.contains(HANDLERS));
+    let variable_value = std::env::var(VARIABLE).unwrap_or_default();
+    let Some(Ok(number)) = variable_value.split('+').next().map(str::parse::<RawFd>) else {
+        return Ok(false);
+    };
+    let (renames, handlers) = (variable_value.contains(RENAMES), variable_value.contains(HANDLERS));
     let extras = Extras { renames, handlers, users: nix::unistd::geteuid().is_root() };
     // SAFETY: `prepare_command` left this socket open for this process, and nothing else uses it.
     let socket = unsafe { UnixStream::from_raw_fd(number) };
     let limit = u32::try_from(getrlimit(Resource::RLIMIT_NOFILE)?.1).unwrap_or(u32::MAX);
-    let submitted = numbers(limit).and_then(|numbers| install(&filter(&numbers, extras)));
-    let (words, listener) = match &submitted {
+    let install_result = numbers(limit).and_then(|numbers| install(&filter(&numbers, extras)));
+    let (words, listener) = match &install_result {
         Ok(installed) => {
             ([0, limit, u32::from(installed.is_interruptible)], Some(installed.listener.as_raw_fd()))
         }

@@ -1,9 +1,9 @@
-//! Supports programs that can't load the extension: static ones, and those whose SQLite is linked into them or written
+//! Supports programs that can't load the extension: static binaries, and programs whose SQLite is linked in or written
 //! in Go. `quire run` is their *supervisor*: the kernel notifies it of a few system calls (`seccomp_unotify(2)`).
 //!
 //! The program opens the real files of a database, and maps and reads them itself. Three kinds of calls are
-//! intercepted: opening a file to write, locks, and writes; the filter knows the last two by the files' descriptor
-//! numbers. The shim's own [`Connection`](quire_vfs::shim::connection::Connection) decides the replies.
+//! intercepted: opening a file to write, locks, and writes; the filter recognizes locks and writes by descriptor
+//! number. The shim's own [`Connection`](quire_vfs::shim::connection::Connection) decides the replies.
 //!
 //! | module | what it does |
 //! |---|---|
@@ -16,24 +16,24 @@
 //! | `credentials` | a process's user and its limit on open files |
 //! | `open` | opens a database's files for a process |
 //! | `directory` | databases that a program creates, renames and deletes below `--dir` |
-//! | `descriptor` | calls on those files |
+//! | `descriptor` | calls on a database's descriptors |
 //! | `database`, `locks` | a process's locks and writes, handed to the shim |
 //!
 //! | a call on | handling |
 //! |---|---|
 //! | a database, opened to write, also by a link | the node opens or creates it; the program gets the real file |
 //! | `-shm`, a lock | see `database` |
-//! | `-wal`, a write | the shim captures it; the one that completes a commit waits for the quorum |
+//! | `-wal`, a write | the shim captures it; a write that completes a commit waits for the quorum |
 //! | the database file, a write or an exclusive lock | refused: only the node writes there |
 //! | any other file | the kernel runs it |
 //!
-//! **Calls that bypass this do no harm.** The node keeps its real locks on WRITE and CKPT, so a program without a
-//! filter, such as a 32-bit one, gets "database is locked".
+//! **Calls that bypass the supervisor do no harm.** The node keeps its real locks on WRITE and CKPT, so a program
+//! without a filter, such as a 32-bit one, gets "database is locked".
 //!
 //! | what exits | effect |
 //! |---|---|
 //! | the program, even during a COMMIT | its locks are released and its connection to the node is closed, as for an app with the extension |
-//! | this process | the kernel kills each process that has a database open (`process::tether`): it could make no progress, and would hold the gate lock |
+//! | the supervisor | the kernel kills each process with an open database (`process::tether`), to free the gate lock |
 //! | the node | the program stays attached by its own lock, so that the restarted node keeps the WAL |
 
 mod credentials;
@@ -78,8 +78,8 @@ const MAX_CACHED_THREADS: usize = 4096;
 const THREAD_CACHE_TTL: Duration = Duration::from_millis(1);
 /// The maximum number of distinct warnings to print.
 const MAX_WARNINGS: usize = 64;
-/// The error for a database that can't be opened. After any other one, SQLite opens the file read-only instead,
-/// and the connection can never write.
+/// The error for a database that can't be opened. After any other error, SQLite opens the file read-only instead, and
+/// the connection can never write.
 const CANT_OPEN: i32 = libc::EISDIR;
 
 /// The settings of a supervisor.
@@ -120,8 +120,8 @@ impl Launch {
         Ok(Launch(launch::prepare_command(command, &settings)?, settings))
     }
 
-    /// Waits for the program in the background, and then handles its calls until its last process has exited. If that
-    /// is impossible, `failed` gets the reason.
+    /// Waits for the program in the background, and then handles its calls until its last process has exited. If the
+    /// program can't be supervised, `failed` gets the reason.
     pub fn supervise(self, failed: impl FnOnce(Unsupported) + Send + 'static) {
         let Launch(socket, settings) = self;
         std::thread::spawn(move || match launch::receive(&socket) {
@@ -158,16 +158,16 @@ impl Supervisor {
         }
     }
 
-    /// Warns that this process, or one of the program, can't open more files.
+    /// Warns that the supervisor, or a process of the program, can't open more files.
     fn warn_of_limit(&self, error: Errno) {
         self.warn_once(&format!(
-            "a program can't open all of its files: {} in it or in quire run, which has one open for each connection to a \
-             database. Raise the limit, by LimitNOFILE= or ulimit -Hn",
+            "a program can't open all of its files: {} in the program or in quire run, which opens one file for each \
+             database connection. Raise the limit with LimitNOFILE= or ulimit -Hn",
             error.desc()
         ));
     }
 
-    /// Prints a warning, unless the same one was printed before.
+    /// Prints a warning, unless the same warning was printed before.
     fn warn_once(&self, text: &str) {
         let mut warnings = lock(&self.warnings);
         if warnings.len() < MAX_WARNINGS && warnings.insert(text.to_owned()) {
@@ -178,8 +178,8 @@ impl Supervisor {
 
     /// The process of a thread, if it has a database open.
     fn find_process(&self, thread: u32) -> Option<Arc<Process>> {
-        let known = lock(&self.threads).get(&thread).copied();
-        if let Some((pid, cached_at)) = known
+        let cached = lock(&self.threads).get(&thread).copied();
+        if let Some((pid, cached_at)) = cached
             && let Some(process) = lock(&self.processes).get(&pid).cloned()
         {
             if cached_at.elapsed() < THREAD_CACHE_TTL {
@@ -200,20 +200,20 @@ impl Supervisor {
         Some(process)
     }
 
-    /// Returns the calling process, which is about to use a database. On first use, tethers it to this process and
+    /// Returns the calling process, which is about to use a database. On first use, tethers it to the supervisor and
     /// watches it until it exits.
     fn register_process(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Arc<Process>> {
         notification.yield_listener();
-        if let Some(known) = self.find_process(notification.thread()) {
-            if known.runs_same_program(notification.instruction_pointer()) {
-                return Ok(known);
+        if let Some(cached) = self.find_process(notification.thread()) {
+            if cached.runs_same_program(notification.instruction_pointer()) {
+                return Ok(cached);
             }
-            self.forget(&known);
+            self.forget(&cached);
         }
         let pid = process::process_of(notification.thread())?;
         let mut processes = lock(&self.processes);
-        if let Some(known) = processes.get(&pid) {
-            return Ok(known.clone()); // Another thread of it was faster.
+        if let Some(cached) = processes.get(&pid) {
+            return Ok(cached.clone()); // Another thread has just registered it.
         }
         let process = Arc::new(Process::new(notification, pid, self.numbers.clone())?);
         processes.insert(pid, process.clone());
@@ -243,14 +243,14 @@ impl Supervisor {
     }
 
     /// Called when a process has exited, or has exec'd another program.
-    fn forget(&self, gone: &Arc<Process>) {
+    fn forget(&self, ended: &Arc<Process>) {
         let mut processes = lock(&self.processes);
-        if processes.get(&gone.pid).is_some_and(|process| Arc::ptr_eq(process, gone)) {
-            processes.remove(&gone.pid);
-            lock(&self.threads).retain(|_, (pid, _)| *pid != gone.pid);
+        if processes.get(&ended.pid).is_some_and(|process| Arc::ptr_eq(process, ended)) {
+            processes.remove(&ended.pid);
+            lock(&self.threads).retain(|_, (pid, _)| *pid != ended.pid);
         }
         drop(processes);
-        gone.end();
+        ended.end();
     }
 
     fn handle(self: &Arc<Self>, notification: &Notification<'_>) -> io::Result<Option<SyscallReply>> {
@@ -275,7 +275,8 @@ impl Supervisor {
             libc::SYS_symlinkat => self.link(notification, (CWD, a), (b, c)),
             libc::SYS_openat => return open(a, b, c),
             libc::SYS_openat2 => {
-                // The first field of `struct open_how`. If it can't be read, the kernel reports the error.
+                // The flags are the first field of `struct open_how`. If they can't be read, the kernel reports the
+                // error.
                 let mut flags = [0; 8];
                 match notification.read(c, &mut flags).map(|()| u64::from_ne_bytes(flags)) {
                     Ok(flags) if flags as i32 & (libc::O_ACCMODE | libc::O_CREAT) != 0 => {
@@ -299,7 +300,7 @@ impl Supervisor {
 }
 
 /// Adds `SA_RESTART` to the `struct sigaction` at an address, which the C library has built for this call. If that
-/// fails, the handler is installed as it is.
+/// fails, the handler is installed unchanged.
 fn add_restart_flag(notification: &Notification<'_>, action: u64) -> SyscallReply {
     let mut fields = [[0; 8]; 2];
     if notification.read(action, fields.as_flattened_mut()).is_ok() {

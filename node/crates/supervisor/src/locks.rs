@@ -1,11 +1,11 @@
-//! Tracks the locks that a program holds through one descriptor of a wal-index, and finds those that it has failed to
-//! release. Sans-io.
+//! Tracks the locks that a program holds through one descriptor of a wal-index, and finds locks that the program has
+//! failed to release. This module does no I/O.
 //!
 //! Until the supervisor has received a call, a signal can interrupt it. If the handler lacks `SA_RESTART`, the call
 //! then fails with `EINTR`, and SQLite doesn't retry an unlock. Locks that block others are held by the supervisor, so
 //! it can release them on the program's behalf:
 //!
-//! | lock | its unlock was lost if |
+//! | lock | the unlock was lost if |
 //! |---|---|
 //! | WRITE, after a commit | the commit is published in the wal-index |
 //! | WRITE, otherwise | no reader slot that the transaction can have used is held any more |
@@ -16,7 +16,7 @@
 
 use quire_vfs::format::wal_index::READ_MARK_COUNT;
 
-/// Ticks of the watchdog after which a lock counts as lost. A stopped process gets none.
+/// The number of watchdog ticks after which a lock counts as lost. The watchdog skips stopped processes.
 const GRACE_TICKS: u8 = 5;
 
 /// Reader slots, with bit `n` for slot `n`.
@@ -30,7 +30,7 @@ pub(super) fn iter_slots(slots: ReaderSlots) -> impl Iterator<Item = usize> {
 /// The age of a lock.
 #[derive(Clone, Copy, Debug)]
 struct Age {
-    /// The number of interrupted calls when it was taken.
+    /// The number of interrupted calls when the lock was taken.
     interrupted: u64,
     ticks: u8,
 }
@@ -45,7 +45,8 @@ impl Age {
 
 #[derive(Clone, Copy, Debug)]
 struct WriteLock {
-    /// The held slots that may be the transaction's. Others belong to older readers, or were lost.
+    /// The held slots that may belong to the write transaction. Any other held slots belong to older readers, or were
+    /// lost.
     slots: ReaderSlots,
     age: Age,
 }
@@ -98,7 +99,7 @@ impl IndexLocks {
         iter_slots(slots).for_each(|slot| self.exclusive[slot] = Some(Age { interrupted, ticks: 0 }));
     }
 
-    /// Returns those of the slots that were locked exclusively.
+    /// Releases the exclusive locks on `slots`, and returns the slots that had one.
     pub(super) fn unlock_exclusive(&mut self, slots: ReaderSlots) -> ReaderSlots {
         iter_slots(slots)
             .filter(|slot| self.exclusive[*slot].take().is_some())
@@ -112,7 +113,8 @@ impl IndexLocks {
         }
     }
 
-    /// A writer reads the newest state, so it has slot 0 or a slot with the highest mark (`walTryBeginRead`).
+    /// Records the WRITE lock. A writer reads the newest state, so it has slot 0 or a slot with the highest mark
+    /// (`walTryBeginRead`).
     pub(super) fn lock_write(&mut self, index: ReadMarks, interrupted: u64) {
         let marked = self.shared & !1;
         let highest = iter_slots(marked).map(|slot| index.marks[slot]).max();
@@ -150,7 +152,7 @@ mod tests {
         (0..GRACE_TICKS).map(|_| locks.tick(interrupted, false)).last().unwrap()
     }
 
-    /// A writer in slot 2, beside slots 0 and 1 of older readers.
+    /// A writer holds slot 2, and older readers hold slots 0 and 1.
     fn writing() -> IndexLocks {
         let mut locks = IndexLocks::default();
         locks.lock_shared(0b111);
@@ -163,7 +165,7 @@ mod tests {
         let mut locks = writing();
         locks.unlock_shared(0b011);
         assert_eq!(after_grace(&mut locks, 100), NONE);
-        // It restarts the WAL.
+        // The writer restarts the WAL.
         locks.unlock_shared(0b100);
         assert_eq!(locks.tick(100, false), NONE);
         locks.lock_shared(0b010);

@@ -1,7 +1,7 @@
 //! Receives seccomp notifications, and dispatches them to threads.
 //!
-//! Only one thread listens at a time, as the kernel wakes all listeners. It handles quick calls itself and then listens
-//! again, which costs two context switches. Before it blocks, it lets another thread listen
+//! Only one thread listens at a time, as the kernel wakes all listeners. That thread handles quick calls itself and
+//! then listens again, which costs two context switches. Before it blocks, it lets another thread listen
 //! ([`Notification::yield_listener`]), so that no call of the program waits for another one.
 
 use super::kernel::{Installed, Listener, SyscallReply};
@@ -15,7 +15,8 @@ use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-/// The maximum number of idle threads. More are started while others wait for a quorum, and exit afterwards.
+/// The maximum number of idle threads. Extra threads are started while existing threads wait for a quorum, and exit
+/// afterwards.
 const MAX_IDLE_THREADS: usize = 8;
 
 /// A call's number and its arguments.
@@ -26,7 +27,7 @@ pub(super) type Syscall = (i32, [u64; 6]);
 struct ListenerState {
     has_listener: bool,
     idle: usize,
-    /// All supervised processes have exited.
+    /// Whether all supervised processes have exited.
     is_finished: bool,
 }
 
@@ -143,7 +144,7 @@ impl Notification<'_> {
         self.dispatcher
     }
 
-    /// [`Dispatcher::interrupted`] when this call was received.
+    /// The value of [`Dispatcher::interrupted`] when this call was received.
     pub(super) fn interrupted(&self) -> u64 {
         self.interrupted
     }

@@ -1,9 +1,9 @@
-//! Handles calls that open a file for writing. A replicated database's files are opened here, and given to the program
-//! under reserved numbers.
+//! Handles calls that open a file for writing. A replicated database's files are opened by the supervisor, and given to
+//! the program under reserved descriptor numbers.
 //!
-//! A process may have both the extension and another SQLite. For each database, the one that opens it first
-//! decides. If that is the extension, the kernel opens its files, and the node's locks keep the other one from
-//! writing. Otherwise all its files are opened here, so that no descriptor of the WAL escapes a writer's grant.
+//! A process may have both the extension and another SQLite. For each database, whichever opens it first determines the
+//! handling. If the extension is first, the kernel opens the database's files, and the node's locks keep the other
+//! SQLite from writing. Otherwise the supervisor opens all of its files, so that every write to the WAL needs a grant.
 
 use super::credentials::as_user_of;
 use super::database::{AttachError, SupervisedDb};
@@ -80,7 +80,7 @@ impl Supervisor {
                 report::log(&report::replaced_link(&path));
                 SyscallReply::Fail(CANT_OPEN)
             }
-            // If the kernel opened it, writes to it would bypass the node.
+            // The path may be a database. If the kernel opened it, writes would bypass the node.
             Err(error) if paths::is_transient(error) => {
                 if let Errno::EMFILE | Errno::ENFILE = error {
                     self.warn_of_limit(error);
@@ -102,16 +102,16 @@ impl Supervisor {
             .find_process(thread)
             .map(|process| process.awaiting_wal(Path::new(main)))
             .unwrap_or_default();
-        let fits = |open: &Arc<OpenFile>| match resolved {
+        let is_same_database = |open: &Arc<OpenFile>| match resolved {
             Ok(Resolved::Database(target)) => target.path() == open.database.path(),
             Ok(_) => false,
-            Err(_) => true, // It isn't opened.
+            Err(_) => true, // The WAL won't be opened anyway.
         };
-        let is_fit = awaiting.iter().all(fits);
-        if let Some(open) = awaiting.first().filter(|_| is_fit && resolved.is_ok()) {
+        let is_match = awaiting.iter().all(is_same_database);
+        if let Some(open) = awaiting.first().filter(|_| is_match && resolved.is_ok()) {
             lock(&open.awaits_wal).take();
         }
-        is_fit
+        is_match
     }
 
     fn open_database(
@@ -123,11 +123,11 @@ impl Supervisor {
     ) -> io::Result<Option<SyscallReply>> {
         let (thread, main, kind) = (notification.thread(), target.path(), target.kind);
         let mappings = Mappings::of(thread)?;
-        // SQLite never opens a file write-only. A program that does is copying a file, even if it has the extension.
-        let copies = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
+        // SQLite never opens a file write-only. A program that does so is copying a file, even if it has the extension.
+        let is_copying = kind == FileKind::Main && flags & libc::O_ACCMODE == libc::O_WRONLY;
         let is_supervised =
             || self.find_process(thread).is_some_and(|process| process.database(&main).is_some());
-        if !copies && mappings.has_opened(&main) && !is_supervised() {
+        if !is_copying && mappings.has_opened(&main) && !is_supervised() {
             return Ok(Some(SyscallReply::Continue));
         }
         if mappings.has_sqlcipher() {
@@ -167,14 +167,16 @@ impl Supervisor {
         let opened = as_user_of(thread, None, open)?;
         // Keep no duplicate of a file that carries locks: some drivers use locks that last until every duplicate is
         // closed.
-        let own = match kind {
+        let supervisor_file = match kind {
             FileKind::Wal => Some(opened.try_clone()?),
             FileKind::Index => Some(open()?),
             FileKind::Main | FileKind::Journal => None,
         };
         let awaits_wal = Mutex::new((kind == FileKind::Main).then(|| path.to_owned()));
-        let tracked =
-            TrackedFd::File(Arc::new(OpenFile { awaits_wal, ..OpenFile::new(kind, database, own) }));
+        let tracked = TrackedFd::File(Arc::new(OpenFile {
+            awaits_wal,
+            ..OpenFile::new(kind, database, supervisor_file)
+        }));
         process
             .install_fd(notification, tracked, |number| notification.reply_with_fd(opened.as_fd(), number))?;
         Ok(None)
@@ -200,8 +202,8 @@ impl Supervisor {
         let user = (process.pid, self.settings.claim);
         let database = Arc::new(SupervisedDb::open(self.settings.api, target, create, user)?);
         process.register_database(&main, &database);
-        // From here on, the supervisor opens all of the process's files of this database. If the extension has opened
-        // some before, their writes aren't intercepted.
+        // From here on, the supervisor opens all of the process's files of this database. If the extension has already
+        // opened some of them, writes to those files aren't intercepted.
         if Mappings::of(notification.thread()).ok().is_none_or(|mappings| mappings.has_opened(&main)) {
             database.refuse_writers();
         }

@@ -1,5 +1,5 @@
-//! Resolves a path as the program sees it: its working directory, its root and its mounts may differ from
-//! those of this process.
+//! Resolves a path as the program sees it: its working directory, its root and its mounts may differ from the
+//! supervisor's.
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2, readlinkat};
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// The maximum number of symlinks to follow, as they may form a loop.
 const MAX_LINKS: usize = 40;
-/// How often to retry a path resolution that fails because of concurrent renames.
+/// How many times to try a path resolution that fails because of concurrent renames.
 const MAX_RESOLVE_ATTEMPTS: usize = 1000;
 
 /// One of a database's files.
@@ -37,7 +37,7 @@ impl FileKind {
         found.map_or((FileKind::Main, name), |(kind, main)| (kind, OsStr::from_bytes(main)))
     }
 
-    /// The suffix of its name.
+    /// The suffix that this kind of file adds to the main file's name.
     pub(super) const fn suffix(self) -> &'static str {
         match self {
             FileKind::Main => "",
@@ -67,9 +67,9 @@ pub(super) struct DbFile {
 #[derive(Debug)]
 pub(super) enum Resolved {
     Database(DbFile),
-    /// A regular file, or nothing, is where the link to a replicated database should be.
+    /// The path should be a link to a replicated database, but is missing or is a regular file.
     MissingLink,
-    /// Another file, which may be missing.
+    /// Any other file, whether or not it exists.
     Other(DirEntry),
     /// A path without a file name, such as `..`.
     Directory,
@@ -108,10 +108,10 @@ fn open_in_root(thread: u32, path: &Path) -> nix::Result<OwnedFd> {
     let root = open_directory(&format!("/proc/{thread}/root"))?;
     let how = OpenHow::new().flags(DIRECTORY_FLAGS).resolve(ResolveFlag::RESOLVE_IN_ROOT);
     // During any concurrent rename, the kernel may fail a `..` lookup with EAGAIN.
-    let tried = (0..MAX_RESOLVE_ATTEMPTS)
+    let result = (0..MAX_RESOLVE_ATTEMPTS)
         .map(|_| openat2(&root, path, how))
-        .find(|tried| !matches!(tried, Err(Errno::EAGAIN)));
-    tried.unwrap_or(Err(Errno::EAGAIN))
+        .find(|result| !matches!(result, Err(Errno::EAGAIN)));
+    result.unwrap_or(Err(Errno::EAGAIN))
 }
 
 /// Opens the parent directory of a path, without following the last component. `base` anchors a relative path.
@@ -158,7 +158,7 @@ pub(super) fn entry(thread: u32, directory: i32, path: &Path) -> nix::Result<Opt
     open_parent(thread, base(thread, if path.is_absolute() { libc::AT_FDCWD } else { directory })?, path)
 }
 
-/// Resolves a path of a thread, relative to the directory of this descriptor.
+/// Resolves a path of a thread, relative to the descriptor `directory`.
 pub(super) fn resolve(thread: u32, directory: i32, path: &Path, links: &Links) -> nix::Result<Resolved> {
     let directory = if path.is_absolute() { libc::AT_FDCWD } else { directory };
     let Some(entry) = follow(thread, base(thread, directory)?, path)? else { return Ok(Resolved::Directory) };
@@ -178,34 +178,35 @@ fn target(thread: u32, entry: &DirEntry) -> nix::Result<Option<DbFile>> {
     if kind == FileKind::Main || readlinkat(&entry.directory, name).is_err() {
         return Ok(None);
     }
-    // Some drivers open a database by a link, and derive the names of its other files from that. They get the
-    // database's files.
+    // Some drivers open a database by a link, and derive the names of its other files from the link's name. Map those
+    // names to the database's real files.
     let main = follow(thread, directory()?, Path::new(name))?;
     Ok(main.filter(|main| is_replicated(&main.directory, &main.name)).map(|main| DbFile { main, kind }))
 }
 
-/// Whether a file lies in the directory of a node and has the name of a database there.
+/// Whether a file is in a node's database directory, and has a database's file extension.
 fn is_replicated(directory: &OwnedFd, name: &OsStr) -> bool {
     Path::new(name).extension() == Some(OsStr::new(EXTENSION))
         && faccessat(directory, MARKER, AccessFlags::F_OK, AtFlags::empty()).is_ok()
 }
 
 impl DbFile {
-    /// The main file's path for this process, as long as this value lives.
+    /// The main file's path in the supervisor. It is valid as long as this value lives.
     pub(super) fn path(&self) -> PathBuf {
         self.main.path()
     }
 }
 
 impl DirEntry {
-    /// Its path for this process, as long as this value lives.
+    /// The entry's path in the supervisor. It is valid as long as this value lives.
     pub(super) fn path(&self) -> PathBuf {
-        let here = PathBuf::from(format!("/proc/self/fd/{}", self.directory.as_raw_fd()));
+        let fd_path = PathBuf::from(format!("/proc/self/fd/{}", self.directory.as_raw_fd()));
         let id = |path: &Path| path.metadata().map(|found| (found.dev(), found.ino())).ok();
         // A file on a mount that only the program has is reachable only through the descriptor.
-        let named =
-            std::fs::read_link(&here).ok().filter(|named| id(named).is_some() && id(named) == id(&here));
-        named.unwrap_or(here).join(&self.name)
+        let named = std::fs::read_link(&fd_path)
+            .ok()
+            .filter(|named| id(named).is_some() && id(named) == id(&fd_path));
+        named.unwrap_or(fd_path).join(&self.name)
     }
 }
 

@@ -1,6 +1,6 @@
 //! A process of the program: its memory, and the files of replicated databases that it has open.
 //!
-//! `/proc` is read by the calling thread's id: the main thread may have exited, and its entries are empty then.
+//! `/proc` is accessed by the calling thread's id, because the main thread's entries are empty once it has exited.
 
 use super::credentials::with_descriptor_limit;
 use super::database::SupervisedDb;
@@ -29,7 +29,7 @@ use std::sync::{Arc, Mutex, Weak};
 const WATCHDOG_INTERVAL_MS: u8 = 200;
 /// The longest path that a system call takes.
 const MAX_PATH: usize = 4096;
-/// File names of the extension and of this program.
+/// File names of the extension and of the `quire` binary.
 const EXTENSION: &str = "libquire_vfs";
 const QUIRE: &str = "quire";
 
@@ -37,10 +37,10 @@ const QUIRE: &str = "quire";
 pub(super) struct OpenFile {
     pub(super) kind: FileKind,
     pub(super) database: Arc<SupervisedDb>,
-    /// For a WAL, a duplicate that shares the file position with the program, as some drivers use `write(2)`. For an
-    /// index, the supervisor's own descriptor for locking reader slots.
+    /// For a WAL, a duplicate that shares the file position with the program, as some drivers use `write(2)`. For a
+    /// wal-index, the supervisor's own descriptor for locking reader slots.
     pub(super) file: Option<File>,
-    /// What is locked through an index.
+    /// For a wal-index, the locks held through this descriptor.
     pub(super) locks: Mutex<IndexLocks>,
     /// The name by which a main file was opened, until a WAL is opened by that name.
     pub(super) awaits_wal: Mutex<Option<PathBuf>>,
@@ -66,7 +66,7 @@ pub(super) enum TrackedFd {
 pub(super) struct Process {
     pub(super) pid: u32,
     numbers: ReservedFds,
-    /// Its `/proc/PID/mem`. Reads fail once the process has exec'd another program.
+    /// The process's `/proc/PID/mem`. Reads fail once the process has exec'd another program.
     memory: File,
     tracked: Mutex<HashMap<u32, TrackedFd>>,
     /// Databases by device and inode of the main file.
@@ -175,11 +175,12 @@ impl Mappings {
 pub(super) fn is_quire(thread: u32) -> bool {
     let program = std::fs::read_link(format!("/proc/{thread}/exe")).unwrap_or_default();
     let name = program.file_name().unwrap_or_default();
-    name == QUIRE || std::env::current_exe().is_ok_and(|own| own == program)
+    name == QUIRE || std::env::current_exe().is_ok_and(|own_program| own_program == program)
 }
 
-/// Makes the kernel kill a process when this one exits for any reason. Otherwise the process would keep the gate lock,
-/// and block all writers. The process holds `end` of a socket pair, which raises SIGKILL when the other end closes.
+/// Makes the kernel kill a process when the supervisor exits for any reason. Otherwise the process would keep the gate
+/// lock, and block all writers. The process holds `end` of a socket pair, which raises SIGKILL when the other end
+/// closes.
 fn tether(pid: u32, end: &UnixStream) -> io::Result<()> {
     /// `F_SETSIG`, which not every C library defines.
     const SET_SIGNAL: i32 = 10;
@@ -193,32 +194,32 @@ fn tether(pid: u32, end: &UnixStream) -> io::Result<()> {
 }
 
 impl Process {
-    /// Registers the calling process, and ties it to this one by a [`tether`].
+    /// Registers the calling process, and ties it to the supervisor by a [`tether`].
     pub(super) fn new(
         notification: &Notification<'_>,
         pid: u32,
         numbers: ReservedFds,
     ) -> io::Result<Process> {
         let memory = File::open(format!("/proc/{}/mem", notification.thread()))?;
-        let (ours, theirs) = UnixStream::pair()?;
+        let (supervisor_end, program_end) = UnixStream::pair()?;
         let (tracked, databases, opening) = Default::default();
-        let process = Process { pid, numbers, memory, tracked, databases, opening, tether: ours };
+        let process = Process { pid, numbers, memory, tracked, databases, opening, tether: supervisor_end };
         process.install_fd(notification, TrackedFd::Tether, |number| {
-            notification.add_fd(theirs.as_fd(), number)
+            notification.add_fd(program_end.as_fd(), number)
         })?;
         // Do this last: from here on, dropping the `Process` kills the process.
-        tether(pid, &theirs)?;
+        tether(pid, &program_end)?;
         Ok(process)
     }
 
-    /// Whether a known thread still belongs to this process, as numbers are reused.
+    /// Whether a known thread still belongs to this process, as thread ids are reused.
     pub(super) fn has_thread(&self, thread: u32) -> bool {
         // SAFETY: takes only integers, and signal 0 only checks that the thread exists.
         let result = unsafe { libc::syscall(libc::SYS_tgkill, self.pid, thread, 0) };
         Errno::result(result) != Err(Errno::ESRCH)
     }
 
-    /// Whether it still runs the same program. `at` is an address in that program.
+    /// Whether the process still runs the same program. `at` is an address in that program.
     pub(super) fn runs_same_program(&self, at: u64) -> bool {
         self.memory.read_at(&mut [0], at).is_ok_and(|n| n == 1)
     }
@@ -243,14 +244,14 @@ impl Process {
 
     /// Whether the process has an intercepted descriptor of this database's WAL.
     pub(super) fn has_wal(&self, database: &Arc<SupervisedDb>) -> bool {
-        let is_one = |tracked: &TrackedFd| match tracked {
+        let is_database_wal = |tracked: &TrackedFd| match tracked {
             TrackedFd::File(open) => open.kind == FileKind::Wal && Arc::ptr_eq(&open.database, database),
             TrackedFd::Gate(_) | TrackedFd::Tether => false,
         };
-        lock(&self.tracked).values().any(is_one)
+        lock(&self.tracked).values().any(is_database_wal)
     }
 
-    /// Its main files that were opened by this name, and have no WAL yet.
+    /// The process's main files that were opened by this name, and have no WAL yet.
     pub(super) fn awaiting_wal(&self, name: &Path) -> Vec<Arc<OpenFile>> {
         let awaiting = |tracked: &TrackedFd| match tracked {
             TrackedFd::File(open) if lock(&open.awaits_wal).as_deref() == Some(name) => Some(open.clone()),
@@ -259,14 +260,14 @@ impl Process {
         lock(&self.tracked).values().filter_map(awaiting).collect()
     }
 
-    /// Whether it has a copy of a database's gate lock.
+    /// Whether the process has a copy of a database's gate lock.
     pub(super) fn has_gate(&self, database: &Arc<SupervisedDb>) -> bool {
         lock(&self.tracked)
             .values()
             .any(|tracked| matches!(tracked, TrackedFd::Gate(of) if of.as_ptr() == Arc::as_ptr(database)))
     }
 
-    /// Installs a copy of a database's gate lock in the process, replacing an earlier one if there is any.
+    /// Installs a copy of a database's gate lock in the process, replacing any earlier copy.
     pub(super) fn install_gate_lock(
         &self,
         notification: &Notification<'_>,
@@ -280,8 +281,10 @@ impl Process {
             TrackedFd::Gate(of) => Some((*number, of)),
             TrackedFd::File(_) | TrackedFd::Tether => None,
         });
-        let own = gates.clone().find(|(_, of)| of.as_ptr() == Arc::as_ptr(database));
-        let Some((number, _)) = own.or_else(|| gates.clone().find(|(_, of)| of.strong_count() == 0)) else {
+        let existing_gate = gates.clone().find(|(_, of)| of.as_ptr() == Arc::as_ptr(database));
+        let Some((number, _)) =
+            existing_gate.or_else(|| gates.clone().find(|(_, of)| of.strong_count() == 0))
+        else {
             drop(all);
             return self.install_fd(notification, tracked, add_fd);
         };
@@ -349,7 +352,7 @@ impl Process {
 
     /// Waits until the process has exited, or has exec'd another program. Calls `tick` regularly meanwhile.
     pub(super) fn wait(&self, tick: impl Fn()) {
-        // SAFETY: takes numbers, and returns a new descriptor.
+        // SAFETY: `pidfd_open` takes only integers, and returns a new descriptor.
         let end = unsafe {
             let end = libc::syscall(libc::SYS_pidfd_open, self.pid, 0);
             (end >= 0).then(|| OwnedFd::from_raw_fd(end as i32))
@@ -365,7 +368,7 @@ impl Process {
 
     /// Releases locks of a process that has ended, as a forked child may still have the files open.
     pub(super) fn end(&self) {
-        // Release the lock first: a call that holds a database's state may be waiting for it.
+        // Release the `tracked` mutex first: a call that holds a database's state may be waiting for it.
         let all = std::mem::take(&mut *lock(&self.tracked));
         for tracked in all.into_values() {
             if let TrackedFd::File(open) = tracked {

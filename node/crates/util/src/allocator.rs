@@ -1,5 +1,5 @@
-//! The program's allocator: mimalloc, which is faster than glibc's; musl's has one lock for all threads. It counts
-//! allocations for `quire bench --calls`, and only then, as all threads share the counter.
+//! The program's allocator: mimalloc. It is faster than glibc's allocator, and musl's has one lock for all threads.
+//! Allocations are counted only for `quire bench --calls`, as all threads would contend for the counter.
 
 use mimalloc::MiMalloc;
 use std::alloc::{GlobalAlloc, Layout};

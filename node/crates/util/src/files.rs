@@ -16,7 +16,7 @@ pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     sync_dir(path)
 }
 
-/// Makes a directory entry durable.
+/// Syncs the directory that contains `file`, which makes the file's directory entry durable.
 pub fn sync_dir(file: &Path) -> io::Result<()> {
     File::open(file.parent().unwrap_or(Path::new(".")))?.sync_all()
 }
@@ -48,7 +48,7 @@ pub fn uri_path(path: &Path) -> String {
 mod tests {
     use super::*;
 
-    /// A node that met a full disk at its first start must be able to start later.
+    /// A node whose disk was full at its first start must be able to start later.
     #[test]
     fn a_file_that_can_not_be_replaced_is_not_left_half_written() {
         let dir = tempfile::tempdir().unwrap();

@@ -14,10 +14,10 @@ use std::sync::Mutex;
 
 const MIN_PAGE_SIZE: u64 = 512;
 
-/// Device and inode of each locked database. The mutex is held while a file is open here.
+/// Device and inode of each locked database. The mutex is held while [`has_sqlite_header`] has a file open.
 static LOCKED: Mutex<Vec<(u64, u64)>> = Mutex::new(Vec::new());
 
-/// A database on which this process may hold locks, until this is dropped.
+/// Marks a database as one that this process may hold locks on, until the value is dropped.
 #[derive(Debug)]
 pub struct Locked((u64, u64));
 
@@ -61,7 +61,7 @@ mod tests {
         let path = dir.path().join("a.db");
         let db = rusqlite::Connection::open(&path).unwrap();
         db.execute_batch("CREATE TABLE t(a)").unwrap();
-        // It stays open, and sees the locks of this process as another's.
+        // This descriptor stays open. Its OFD lock queries see this process's POSIX locks as conflicts.
         let observer = File::open(&path).unwrap();
         let is_locked = || {
             let mut any =

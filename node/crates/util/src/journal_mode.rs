@@ -7,9 +7,9 @@ pub const VERSIONS: std::ops::Range<usize> = 18..20;
 /// The journal mode of an exported or restored file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JournalMode {
-    /// WAL, like the database: the file is identical to it.
+    /// WAL mode: the file is identical to the replicated database.
     Wal,
-    /// A rollback journal: the file can be opened anywhere, also where SQLite can't create files beside it.
+    /// A rollback journal: the file can be opened anywhere, even where SQLite can't create files beside it.
     Delete,
 }
 

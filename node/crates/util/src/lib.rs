@@ -1,4 +1,4 @@
-//! Small helpers that the node's other crates share. None of them knows Raft or a replicated database.
+//! Small helpers that the node's other crates share. None of them depends on Raft or on replicated databases.
 
 pub mod allocator;
 pub mod files;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 /// The node needs no more open files than this.
 const MAX_OPEN_FILES: u64 = 65_536;
-/// Assumed if the limit can't be read.
+/// The limit on open files that is assumed if the real limit can't be read.
 const ASSUMED_OPEN_FILES: u64 = 1024;
 
 /// Raises the soft limit on open files as far as possible, and returns it.
@@ -18,8 +18,8 @@ pub fn open_files() -> u64 {
     if setrlimit(Resource::RLIMIT_NOFILE, raised, hard).is_ok() { raised } else { soft }
 }
 
-/// Whether a new connection leaves one in `divisor` of the descriptors for the node's own files: without
-/// one, its log fails. The kernel hands out the lowest free number, so all below this one are in use.
+/// Whether accepting a connection still leaves 1/`divisor` of the descriptors for the node's own files, without which
+/// its log would fail. The kernel hands out the lowest free number, so all numbers below the connection's are in use.
 pub fn leaves_descriptors(connection: &impl AsRawFd, divisor: u64) -> bool {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(ASSUMED_OPEN_FILES, |(soft, _)| soft);
     u64::try_from(connection.as_raw_fd())

@@ -1,12 +1,13 @@
 //! Checks database names. A name becomes a file name on every node, so it must be valid on every file system.
 
-/// Longest name, in bytes.
+/// The maximum length of a name, in bytes.
 pub const MAX_LEN: usize = 64;
 
 /// The name isn't valid for a database.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{name:?} can't name a database: {reason}; use 1 to 64 letters, digits, '_', '-' or '.', not first a '.' or '-'"
+    "{name:?} can't name a database: {reason}; use 1 to 64 letters, digits, '_', '-' or '.', not \
+     starting with '.' or '-'"
 )]
 pub struct NameError {
     name: String,

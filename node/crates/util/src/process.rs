@@ -2,8 +2,8 @@
 
 use std::fs::read_to_string;
 
-/// The process of the app behind a connection that `peer` holds. A `quire run` holds the connections of the programs
-/// that it supervises, so the id that the app has reported counts if it is a descendant's.
+/// The pid of the app behind a connection that process `peer` holds. `quire run` holds the connections of the programs
+/// that it supervises, so the pid that the app has `reported` is trusted if it is a descendant of `peer`.
 pub fn behind(peer: u32, reported: u32) -> u32 {
     if is_descendant(reported, peer) { reported } else { peer }
 }
@@ -13,7 +13,7 @@ pub fn is_stopped(pid: u32) -> bool {
     probe(pid).0
 }
 
-/// Whether a process is stopped by a signal or frozen, and its processor time. A process that can't be
+/// Returns whether a process is stopped by a signal or frozen, and its CPU time in clock ticks. A process that can't be
 /// read doesn't count as stopped.
 pub fn probe(pid: u32) -> (bool, u64) {
     let stat = read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -40,7 +40,7 @@ fn parse(stat: &str) -> Option<(char, u64)> {
     Some((state, times.next()? + times.next()?))
 }
 
-/// Whether its control group is frozen, as by `docker pause`: the state of such a process is "sleeping".
+/// Whether a process's control group is frozen, as by `docker pause`. `/proc` shows such a process as sleeping.
 fn is_frozen(pid: u32) -> bool {
     let groups = read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     groups.lines().any(|line| {

@@ -1,8 +1,8 @@
-//! Creates or replaces an ordinary database file. The new one is written as `FILE.partial`; until it is
-//! complete, `FILE` stays unchanged.
+//! Creates or replaces an ordinary database file. The new file is written as `FILE.partial`; until it is complete,
+//! `FILE` stays unchanged.
 //!
-//! A WAL or a rollback journal beside the old file belongs to the old file. SQLite would apply it to the new
-//! one, too. So SQLite first copies it into the old file, and then one rename replaces the old database.
+//! A WAL or a rollback journal beside the old file belongs to the old file. SQLite would apply it to the new file, too.
+//! So SQLite first merges it into the old file, and then a single rename replaces the old database.
 
 use crate::files::{beside, remove_if_there};
 use rusqlite::{Connection, ErrorCode, OpenFlags};
@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Suffixes of the files that SQLite keeps beside a database.
-const JOURNALS: [&str; 3] = ["-journal", "-wal", "-shm"];
+const JOURNAL_SUFFIXES: [&str; 3] = ["-journal", "-wal", "-shm"];
 /// How long to wait for other processes to unlock the old file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -22,10 +22,10 @@ pub fn partial(file: &Path) -> PathBuf {
     beside(file, ".partial")
 }
 
-/// Opens `FILE.partial`, with the content of an earlier attempt, and locks it while it is open.
+/// Opens `FILE.partial`, keeping the content of any earlier attempt. The file is locked while it is open.
 pub fn open_partial(file: &Path) -> io::Result<File> {
     let path = partial(file);
-    // The unfinished file isn't readable for others.
+    // The old file may be private, so keep other users from reading its replacement until that gets the old mode.
     let mode = if file.exists() { 0o600 } else { 0o666 };
     let options = File::options().read(true).write(true).create(true).truncate(false).mode(mode).clone();
     loop {
@@ -38,15 +38,18 @@ pub fn open_partial(file: &Path) -> io::Result<File> {
                 return Err(io::Error::new(io::ErrorKind::ResourceBusy, why));
             }
         }
-        // The command that had it locked may have finished and renamed it meanwhile.
-        let found = opened.metadata()?;
-        if path.metadata().is_ok_and(|there| (there.dev(), there.ino()) == (found.dev(), found.ino())) {
+        // The command that held the lock may have finished and renamed it meanwhile.
+        let opened_metadata = opened.metadata()?;
+        if path.metadata().is_ok_and(|at_path| {
+            (at_path.dev(), at_path.ino()) == (opened_metadata.dev(), opened_metadata.ino())
+        }) {
             return Ok(opened);
         }
     }
 }
 
-/// Renames `FILE.partial`, which must be complete and synced, to `FILE`. It gets the mode and owner of the old file.
+/// Renames `FILE.partial`, which must be complete and synced, to `FILE`. The new file gets the mode and owner of the
+/// old file.
 pub fn replace(file: &Path, new: &File) -> io::Result<()> {
     match file.metadata() {
         Ok(old) => {
@@ -58,21 +61,21 @@ pub fn replace(file: &Path, new: &File) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    for ending in JOURNALS {
-        remove_if_there(&beside(file, ending))?;
+    for suffix in JOURNAL_SUFFIXES {
+        remove_if_there(&beside(file, suffix))?;
     }
     std::fs::rename(partial(file), file)
 }
 
 /// Lets SQLite copy a database's journals into the file. Fails if another process uses them.
 fn merge_journals(file: &Path) -> io::Result<()> {
-    if !JOURNALS.iter().any(|ending| beside(file, ending).exists()) {
+    if !JOURNAL_SUFFIXES.iter().any(|suffix| beside(file, suffix).exists()) {
         return Ok(());
     }
     let merge = || {
         let connection = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
         connection.busy_timeout(BUSY_TIMEOUT)?;
-        // As the only user, SQLite removes the WAL when it closes.
+        // With exclusive access, SQLite checkpoints and removes the WAL when the connection closes.
         connection.execute_batch("PRAGMA locking_mode=EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")
     };
     match merge() {
@@ -80,7 +83,7 @@ fn merge_journals(file: &Path) -> io::Result<()> {
             let why = "another program has the old file open, and would corrupt the new one; stop it first";
             Err(io::Error::new(io::ErrorKind::ResourceBusy, why))
         }
-        // A file that SQLite can't open has nothing to save.
+        // If SQLite can't open the old file, there is nothing to preserve.
         _ => Ok(()),
     }
 }
@@ -92,7 +95,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     /// A file in WAL mode, as a killed app leaves it: its last row is only in the WAL.
-    fn killed(file: &Path) {
+    fn create_crashed_database(file: &Path) {
         let other = beside(file, ".live");
         let app = Connection::open(&other).unwrap();
         app.execute_batch(
@@ -122,16 +125,16 @@ mod tests {
     fn nothing_of_the_old_database_gets_into_the_new_one() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("app.db");
-        killed(&file);
+        create_crashed_database(&file);
         std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).unwrap();
         let new = new_database(&file);
         replace(&file, &new).unwrap();
-        assert!(JOURNALS.iter().all(|ending| !beside(&file, ending).exists()));
+        assert!(JOURNAL_SUFFIXES.iter().all(|suffix| !beside(&file, suffix).exists()));
         assert_eq!(tables(&file), "new");
         assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o640);
         assert!(!partial(&file).exists());
         // The same holds if only the old WAL is left.
-        killed(&file);
+        create_crashed_database(&file);
         std::fs::remove_file(&file).unwrap();
         replace(&file, &new_database(&file)).unwrap();
         assert_eq!(tables(&file), "new");
@@ -142,7 +145,7 @@ mod tests {
     fn the_old_database_is_intact_until_it_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("app.db");
-        killed(&file);
+        create_crashed_database(&file);
         merge_journals(&file).unwrap();
         assert!(!beside(&file, "-wal").exists());
         let rows = |file: &Path| {

@@ -1,6 +1,6 @@
-//! Reads text as UTF-8, as SQLite expects. Windows' tools begin a file with a byte-order mark, and
-//! PowerShell's `>` writes UTF-16. A mark is left out, and UTF-16 with one is converted, as is any encoding
-//! that the caller names. Everything else stays unchanged, as in SQLite's shell.
+//! Reads text as UTF-8, as SQLite expects. Windows' tools begin a file with a byte-order mark, and PowerShell's `>`
+//! writes UTF-16. A byte-order mark is stripped, and UTF-16 with such a mark is converted, as is any encoding that the
+//! caller names. Everything else stays unchanged, as in SQLite's shell.
 //!
 //! [`read`] does the same for the node's own files, which must be valid text.
 
@@ -44,10 +44,10 @@ pub fn read(path: &Path) -> io::Result<String> {
     })
 }
 
-enum Form {
-    /// Nothing was read.
+enum DecodeState {
+    /// Nothing was read yet.
     New,
-    /// It needs no conversion.
+    /// The input needs no conversion.
     Plain,
     Decoded(Decoder),
     Ended,
@@ -57,10 +57,10 @@ enum Form {
 pub struct Utf8<R> {
     inner: R,
     encoding: &'static Encoding,
-    form: Form,
+    state: DecodeState,
     /// Bytes that were read and not decoded yet.
     raw: Vec<u8>,
-    /// Decoded bytes, of which those up to `at` were returned.
+    /// Decoded bytes; the first `at` of them were already returned.
     ready: Vec<u8>,
     at: usize,
 }
@@ -71,40 +71,40 @@ impl<R: Read> Utf8<R> {
         Utf8::of(inner, UTF_8)
     }
 
-    /// Reads a text in this encoding, unless it begins with the mark of another one.
+    /// Reads a text in this encoding, unless it begins with another encoding's byte-order mark.
     pub fn of(inner: R, encoding: &'static Encoding) -> Utf8<R> {
-        Utf8 { inner, encoding, form: Form::New, raw: Vec::new(), ready: Vec::new(), at: 0 }
+        Utf8 { inner, encoding, state: DecodeState::New, raw: Vec::new(), ready: Vec::new(), at: 0 }
     }
 
     fn begin(&mut self) -> io::Result<()> {
         let mut head = Vec::new();
         self.inner.by_ref().take(UTF8_BOM.len() as u64).read_to_end(&mut head)?;
         if is_utf_16(&head) || (self.encoding != UTF_8 && !head.starts_with(&UTF8_BOM)) {
-            self.form = Form::Decoded(self.encoding.new_decoder());
+            self.state = DecodeState::Decoded(self.encoding.new_decoder());
             self.raw = head;
         } else {
-            self.form = Form::Plain;
+            self.state = DecodeState::Plain;
             self.at = if head.starts_with(&UTF8_BOM) { UTF8_BOM.len() } else { 0 };
             self.ready = head;
         }
         Ok(())
     }
 
-    /// Decodes the next piece; nothing at the end.
+    /// Decodes the next chunk into `ready`, which stays empty at the end of the input.
     fn decode(&mut self) -> io::Result<()> {
         self.ready.clear();
         self.at = 0;
         while self.ready.is_empty() {
-            let Form::Decoded(decoder) = &mut self.form else { return Ok(()) };
+            let DecodeState::Decoded(decoder) = &mut self.state else { return Ok(()) };
             let is_end = self.inner.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut self.raw)? == 0;
-            let most = decoder.max_utf8_buffer_length_without_replacement(self.raw.len());
-            self.ready.resize(most.unwrap_or(4 * CHUNK_BYTES), 0);
+            let max_length = decoder.max_utf8_buffer_length_without_replacement(self.raw.len());
+            self.ready.resize(max_length.unwrap_or(4 * CHUNK_BYTES), 0);
             let (result, read, written) =
                 decoder.decode_to_utf8_without_replacement(&self.raw, &mut self.ready, is_end);
             self.ready.truncate(written);
             self.raw.drain(..read);
             match result {
-                DecoderResult::InputEmpty if is_end => self.form = Form::Ended,
+                DecoderResult::InputEmpty if is_end => self.state = DecodeState::Ended,
                 DecoderResult::InputEmpty | DecoderResult::OutputFull => {}
                 DecoderResult::Malformed(..) => {
                     let why = format!("its text is not valid {}", decoder.encoding().name());
@@ -118,11 +118,11 @@ impl<R: Read> Utf8<R> {
 
 impl<R: Read> Read for Utf8<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        if let Form::New = self.form {
+        if let DecodeState::New = self.state {
             self.begin()?;
         }
         if self.at == self.ready.len() {
-            if let Form::Plain = self.form {
+            if let DecodeState::Plain = self.state {
                 return self.inner.read(into);
             }
             self.decode()?;
@@ -137,10 +137,10 @@ impl<R: Read> Read for Utf8<R> {
 mod tests {
     use super::*;
 
-    /// Gives a byte at a time.
-    struct Slow<'a>(&'a [u8]);
+    /// A reader that returns one byte at a time.
+    struct OneByteReader<'a>(&'a [u8]);
 
-    impl Read for Slow<'_> {
+    impl Read for OneByteReader<'_> {
         fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
             let n = into.len().min(1);
             self.0.read(&mut into[..n])
@@ -150,7 +150,7 @@ mod tests {
     fn all(bytes: &[u8]) -> io::Result<Vec<u8>> {
         let (mut at_once, mut slowly) = (Vec::new(), Vec::new());
         let result = Utf8::new(bytes).read_to_end(&mut at_once);
-        assert_eq!(Utf8::new(Slow(bytes)).read_to_end(&mut slowly).is_ok(), result.is_ok());
+        assert_eq!(Utf8::new(OneByteReader(bytes)).read_to_end(&mut slowly).is_ok(), result.is_ok());
         result.map(|_| {
             assert_eq!(at_once, slowly);
             at_once

@@ -1,9 +1,9 @@
-//! Merges files, so that a long history has few of them, and a restore needs few.
+//! Merges files, to keep their number small: both in a long history and in each restore.
 //!
-//! Once a level has enough files, they become one file of the next level. A file that is large enough goes straight
-//! to the highest level, and is never merged again: readers restore states within its range from the journal.
-//! Journals are merged wherever the LTX files of the same entries are. No merge spans a snapshot, as the files
-//! before it may expire.
+//! Once a level has enough files, they are merged into one file of the next level. A file that is large enough goes
+//! straight to the highest level, and is never merged again: readers restore states within its range from the journal.
+//! Journals are merged wherever the LTX files of the same entries are. No merge spans a snapshot, as the files before
+//! it may expire.
 
 use crate::ArchiveError;
 use crate::format::chain::{ArchiveFiles, File, JOURNAL, MAX_LEVEL, SNAPSHOT, cover};
@@ -13,23 +13,23 @@ use crate::store::reader::{Journal, LtxPages};
 use quire_vfs::format::PageNo;
 use std::cmp::Reverse;
 
-/// How many files of a level become one of the next.
+/// How many files of a level are merged into one file of the next level.
 pub(crate) const MERGE_FANOUT: usize = 60;
-/// Limit for the inputs of one merge, which are all open at once.
+/// The maximum number of input files of one merge, which are all open at once.
 const MAX_MERGE_INPUTS: usize = 4 * MERGE_FANOUT;
 /// A file with this many bytes, including its journals, isn't merged further.
 pub(super) const TARGET_FILE_BYTES: u64 = 64 << 20;
 
-/// Files that become one.
+/// A planned merge: the output's level, and the input files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Merge {
     pub(super) level: u8,
-    /// In order, and without a gap.
+    /// The input files, in order and without a gap.
     pub(super) files: Vec<File>,
 }
 
-/// Splits files into runs without a gap or a snapshot in between, each with the fewest files that cover it. Initial
-/// files are left out.
+/// Splits files into runs without a gap or a snapshot in between, each with the fewest files that cover it. Snapshots
+/// and each incarnation's first journal are left out.
 fn runs<'a>(all: &ArchiveFiles, files: impl Iterator<Item = &'a File>) -> Vec<Vec<File>> {
     let snapshots: Vec<u64> =
         all.ltx.iter().filter(|file| file.level == SNAPSHOT).map(|file| file.max).collect();
@@ -38,12 +38,12 @@ fn runs<'a>(all: &ArchiveFiles, files: impl Iterator<Item = &'a File>) -> Vec<Ve
     files.sort_unstable_by_key(|file| (file.min, Reverse(file.max)));
     let (mut runs, mut rest) = (Vec::new(), &files[..]);
     while let Some(first) = rest.first() {
-        // Up to the first gap.
+        // A run ends at the first gap.
         let mut reach = first.max;
         let end = rest.iter().position(|file| {
-            let is_after = file.min > reach.saturating_add(1);
+            let is_after_gap = file.min > reach.saturating_add(1);
             reach = reach.max(file.max);
-            is_after
+            is_after_gap
         });
         let (run, others) = rest.split_at(end.unwrap_or(rest.len()));
         let run = cover(run.iter(), first.min.saturating_sub(1), u64::MAX);
@@ -63,7 +63,7 @@ fn journals_of<'a>(files: &'a ArchiveFiles, file: &File) -> impl Iterator<Item =
     within.filter(move |journal| journal.min >= min && !journal.is_initial() && !journal.is_tombstone())
 }
 
-/// Splits runs into the inputs of single merges, each with whether its output reaches the final size.
+/// Splits runs into groups, one for each merge. A group's flag says whether it reaches [`TARGET_FILE_BYTES`].
 fn parts(runs: Vec<Vec<File>>, size: impl Fn(&File) -> u64) -> Vec<(Vec<File>, bool)> {
     let mut parts = Vec::new();
     for run in runs {
@@ -105,8 +105,8 @@ fn due_pages(files: &ArchiveFiles) -> Vec<Merge> {
         parts.into_iter().map(|(files, _)| Merge { level, files }).collect::<Vec<_>>()
     };
     let mut full = parts(runs(files, after(0..MAX_LEVEL)), bytes);
-    let ends = full.iter().rposition(|(_, is_full)| *is_full);
-    if let Some(end) = ends {
+    let last_full = full.iter().rposition(|(_, is_full)| *is_full);
+    if let Some(end) = last_full {
         // A file of the highest level must include everything before it.
         full.truncate(end + 1);
         return merges(MAX_LEVEL, full);
@@ -134,7 +134,7 @@ fn due_journals(files: &ArchiveFiles) -> Vec<Merge> {
     merges
 }
 
-/// Each file that supersedes others, with those files.
+/// Pairs each merged file with the files that it supersedes.
 pub(super) fn superseded(files: &ArchiveFiles) -> Vec<(File, Vec<File>)> {
     let mut merged: Vec<(File, Vec<File>)> = Vec::new();
     for files in [&files.ltx, &files.journals] {
@@ -156,7 +156,7 @@ pub(super) fn superseded(files: &ArchiveFiles) -> Vec<(File, Vec<File>)> {
 }
 
 impl Merge {
-    /// Writes the new file.
+    /// Writes the merged file.
     pub(super) async fn run(&self, folder: &Folder) -> Result<(), ArchiveError> {
         let (Some(first), Some(last)) = (self.files.first(), self.files.last()) else { return Ok(()) };
         let size = self.files.iter().map(|file| file.size).sum();
@@ -177,16 +177,16 @@ async fn merge_pages(folder: &Folder, files: &[File], file: File) -> Result<(), 
     let Some(last) = inputs.last().map(|input| input.header) else { return Ok(()) };
     let header = ltx::Header { min: file.min, ..last };
     // Pages that were truncated away in between are zeros, unless they were written again.
-    let min_pages = inputs.iter().map(|input| input.header.pages).min().unwrap_or_default();
+    let min_db_pages = inputs.iter().map(|input| input.header.pages).min().unwrap_or_default();
     let mut encoder = ltx::LtxEncoder::new(header);
     let mut upload = folder.create(file, header.time);
-    let mut at = min_pages;
+    let mut at = min_db_pages;
     loop {
         let cut = Some(PageNo(at + 1)).filter(|page| page.0 <= header.pages);
         let written = inputs.iter().filter_map(|input| Some(input.next.as_ref()?.0));
         let Some(page) = written.chain(cut).min() else { break };
         at = at.max(page.0);
-        let mut newest = (page.0 > min_pages).then(|| vec![0; header.page_size.bytes()]);
+        let mut newest = (page.0 > min_db_pages).then(|| vec![0; header.page_size.bytes()]);
         for input in &mut inputs {
             if input.header.pages < page.0 {
                 newest = Some(vec![0; header.page_size.bytes()]);
@@ -214,7 +214,7 @@ async fn merge_journals(folder: &Folder, files: &[File], file: File) -> Result<(
         while let Some(next) = journal.next().await? {
             match next {
                 journal::JournalItem::Record(record) => {
-                    // Two uploaders may both have written it.
+                    // Two uploaders may have archived the same transaction.
                     is_new = record.index > newest;
                     newest = newest.max(record.index);
                     if is_new {
@@ -255,7 +255,7 @@ mod tests {
         let small: Vec<_> = many(0, 11, 90).chain([(SNAPSHOT, 1, 10, 90)]).collect();
         assert_eq!(names(&due(&files(&small[1..]))), []);
         assert_eq!(names(&due(&files(&small))), [(1, 11, 70, MERGE_FANOUT)]);
-        // Overlapping files of two leaders.
+        // Two leaders have uploaded overlapping files.
         let twice = [&small[..], &[(0, 15, 22, 90)]].concat();
         assert_eq!(names(&due(&files(&twice))), [(1, 11, 70, MERGE_FANOUT - 7)]);
         let lost: Vec<_> =
@@ -293,7 +293,7 @@ mod tests {
         files.sorted()
     }
 
-    /// Four small commits a second, and an upload a minute.
+    /// Simulates four small commits a second, and one upload a minute.
     #[test]
     fn three_months_leave_hundreds_of_files_and_a_state_needs_few_of_them() {
         const DAY: u64 = 24 * 60;

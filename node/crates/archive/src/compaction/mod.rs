@@ -22,9 +22,9 @@ use retention::{Retention, expire};
 use std::collections::HashSet;
 use tracing::warn;
 
-/// Concurrent deletes.
+/// The maximum number of delete requests in flight.
 const MAX_CONCURRENT_DELETES: usize = 16;
-/// Most merges in one round, so that other databases get their turn.
+/// The maximum number of merges in one round, so that other databases get their turn.
 const MAX_MERGES_PER_ROUND: usize = 16;
 
 /// Reads a file to its end, to check that it is complete.
@@ -41,8 +41,8 @@ async fn read_all(folder: &Folder, file: &File) -> Result<(), ArchiveError> {
     Ok(())
 }
 
-/// Checks a file before those that it supersedes are removed. In a directory, a power loss may have truncated it;
-/// it is then removed itself, and the result is false.
+/// Validates a file before the files that it supersedes are removed. In a directory archive, a power loss may have
+/// truncated the file; this function then removes it and returns false.
 pub(super) async fn validate_or_remove(folder: &Folder, file: &File) -> Result<bool, ArchiveError> {
     if !folder.archive.is_directory() {
         return Ok(true);
@@ -143,7 +143,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::time::Duration;
 
-    /// Entries of the sample are a second apart.
+    /// The fixture's entries are a second apart, so an index also counts seconds.
     const HOUR: u64 = 3600;
     const DAY: u64 = 24 * HOUR;
 
@@ -154,7 +154,7 @@ mod tests {
         let mut last = 0;
         for n in 1..=2 * (MERGE_FANOUT * MERGE_FANOUT) as u64 + 90 {
             last = 3 * n;
-            // It grows and shrinks.
+            // The database grows and shrinks.
             fixture.write(last, 5 + (n as u32 / 7) % 4).await;
             if n % 70 == 0 {
                 compact(&fixture.archive.of("app"), None).await.unwrap();
@@ -187,7 +187,7 @@ mod tests {
         }
     }
 
-    /// Weeks of a database that is written in some hours, on some days, or never again.
+    /// Simulates weeks of a database that is written every few hours or every few days.
     #[tokio::test]
     async fn expired_states_are_removed_within_a_day_and_the_rest_stays() {
         for (days, hours) in [(1, 1), (2, 5), (1, 31), (5, 100)] {
@@ -282,7 +282,7 @@ mod tests {
         run_maintenance(&fixture, true, 1, 40 + DAY + 2 * HOUR).await;
         fixture.lacks(30, "the first one in it is that of entry 86400").await;
         fixture.has(DAY, DAY + HOUR).await;
-        // The archive doesn't know that it was dropped.
+        // The database was dropped, but the archive has no tombstone yet.
         assert!(ensure_tombstone(&fixture.archive.of("app"), 3 * DAY, time(3 * DAY)).await.unwrap());
         assert!(!ensure_tombstone(&fixture.archive.of("app"), 4 * DAY, time(4 * DAY)).await.unwrap());
         run_maintenance(&fixture, false, 1, 4 * DAY).await;

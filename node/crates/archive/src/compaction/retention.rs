@@ -8,13 +8,14 @@ use crate::store::Folder;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use std::time::Duration;
 
-/// Concurrent deletes.
+/// The maximum number of delete requests in flight.
 const MAX_CONCURRENT_DELETES: usize = 16;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// Extra retention, so that a reader that has just found the oldest state can still read it.
 const READER_GRACE_MS: u64 = HOUR_MS;
-/// A new snapshot is due when the files since the last one exceed both its size and this.
+/// A new snapshot is due when the files written since the last snapshot exceed both that snapshot's size and this
+/// threshold.
 const MIN_BYTES_BETWEEN_SNAPSHOTS: u64 = 64 << 20;
 
 /// The retention period and the current time, in milliseconds.
@@ -24,10 +25,10 @@ pub struct Retention {
     now: u64,
 }
 
-/// Whether a file expires once `cut` is old enough: every file up to `cut` does, except for a snapshot that is
-/// `cut` itself.
-fn expires_with(file: &File, cut: &File) -> bool {
-    file.max <= cut.max && (cut.is_tombstone() || file != cut)
+/// Whether `file` expires once `cutoff` is old enough. Every file up to `cutoff` does, but if `cutoff` is a snapshot,
+/// that snapshot is kept.
+fn expires_with(file: &File, cutoff: &File) -> bool {
+    file.max <= cutoff.max && (cutoff.is_tombstone() || file != cutoff)
 }
 
 impl Retention {
@@ -41,69 +42,70 @@ impl Retention {
         self.now.saturating_sub(self.period + READER_GRACE_MS)
     }
 
-    /// The age at which a snapshot gets a successor, so that states are removed at most a day, or a quarter of the
-    /// retention period, late. A few hours of that are reserved for readers and for the upload.
+    /// The age at which the next snapshot is due. States then outlive the retention period by at most a day, or by a
+    /// quarter of the period if that is longer. Four hours of that margin are reserved for readers and for the upload.
     fn snapshot_interval(&self) -> u64 {
         DAY_MS.max(self.period / 4) - 4 * HOUR_MS
     }
 
-    /// Snapshots and tombstones up to which files may have expired, newest first. It uses the times from the
-    /// listing, which the caller must confirm.
-    fn cuts(&self, files: &ArchiveFiles) -> Vec<File> {
-        let bases = files.ltx.iter().filter(|file| file.level == SNAPSHOT);
-        let ends = files.journals.iter().filter(|file| file.is_tombstone());
-        let old = bases.chain(ends).filter(|file| file.changed <= self.oldest());
-        let mut cuts: Vec<File> = old.copied().collect();
-        cuts.sort_unstable_by_key(|cut| std::cmp::Reverse((cut.max, cut.is_tombstone())));
-        cuts.retain(|cut| files.all().any(|file| expires_with(file, cut)));
-        cuts
+    /// Snapshots and tombstones up to which files may have expired, newest first. Their ages come from the listing, so
+    /// the caller must confirm them.
+    fn cutoffs(&self, files: &ArchiveFiles) -> Vec<File> {
+        let snapshots = files.ltx.iter().filter(|file| file.level == SNAPSHOT);
+        let tombstones = files.journals.iter().filter(|file| file.is_tombstone());
+        let old = snapshots.chain(tombstones).filter(|file| file.changed <= self.oldest());
+        let mut cutoffs: Vec<File> = old.copied().collect();
+        cutoffs.sort_unstable_by_key(|cutoff| std::cmp::Reverse((cutoff.max, cutoff.is_tombstone())));
+        cutoffs.retain(|cutoff| files.all().any(|file| expires_with(file, cutoff)));
+        cutoffs
     }
 
-    /// Whether some files may be too old.
+    /// Whether any files may have expired.
     pub(super) fn is_due(&self, files: &ArchiveFiles) -> bool {
-        !self.cuts(files).is_empty()
+        !self.cutoffs(files).is_empty()
     }
 }
 
 /// Whether a database needs a new snapshot.
-pub(super) fn needs_snapshot(files: &ArchiveFiles, limit: Option<&Retention>) -> bool {
+pub(super) fn needs_snapshot(files: &ArchiveFiles, retention: Option<&Retention>) -> bool {
     let Some(base) = files.ltx.iter().rfind(|file| file.level == SNAPSHOT) else {
         // The first snapshot is missing, although later files exist.
         return files.all().any(|file| !file.is_initial() && !file.is_tombstone());
     };
-    let since = |files: &[File]| -> u64 {
+    let bytes_since_snapshot = |files: &[File]| -> u64 {
         cover(files.iter(), base.max, u64::MAX).iter().map(|file| file.size).sum()
     };
-    let is_old = |limit: &Retention| base.changed + limit.snapshot_interval() <= limit.now;
+    let is_old = |retention: &Retention| base.changed + retention.snapshot_interval() <= retention.now;
     let has_changed = files.all().any(|file| file.max > base.max && !file.is_tombstone());
-    since(&files.ltx).max(since(&files.journals)) > base.size.max(MIN_BYTES_BETWEEN_SNAPSHOTS)
-        || has_changed && limit.is_some_and(is_old)
+    bytes_since_snapshot(&files.ltx).max(bytes_since_snapshot(&files.journals))
+        > base.size.max(MIN_BYTES_BETWEEN_SNAPSHOTS)
+        || has_changed && retention.is_some_and(is_old)
 }
 
 /// Removes files that no retained state needs. Returns whether there were any.
 pub(super) async fn expire(
     folder: &Folder,
     files: &ArchiveFiles,
-    limit: &Retention,
+    retention: &Retention,
 ) -> Result<bool, ArchiveError> {
-    for cut in limit.cuts(files) {
-        let time = match cut.level {
-            SNAPSHOT => header(folder, &cut).await.map(|header| header.time),
-            _ => folder.time(&cut).await,
+    for cutoff in retention.cutoffs(files) {
+        let time = match cutoff.level {
+            SNAPSHOT => header(folder, &cutoff).await.map(|header| header.time),
+            _ => folder.time(&cutoff).await,
         };
         let is_old = match time {
             Err(ArchiveError::Corrupt { .. }) => {
-                validate_or_remove(folder, &cut).await?;
+                validate_or_remove(folder, &cutoff).await?;
                 false
             }
-            time => time? <= limit.oldest(),
+            time => time? <= retention.oldest(),
         };
-        if is_old && validate_or_remove(folder, &cut).await? {
-            let others = files.all().filter(|file| expires_with(file, &cut) && **file != cut);
-            remove(folder, others.copied()).await?;
-            // Remove a tombstone last: after an interruption, it shows that the others have expired.
-            if cut.is_tombstone() {
-                folder.remove(&cut).await?;
+        if is_old && validate_or_remove(folder, &cutoff).await? {
+            let expired = files.all().filter(|file| expires_with(file, &cutoff) && **file != cutoff);
+            remove(folder, expired.copied()).await?;
+            // Remove a tombstone last: after an interruption, it shows that the remaining files have expired.
+            if cutoff.is_tombstone() {
+                folder.remove(&cutoff).await?;
             }
             return Ok(true);
         }
@@ -113,11 +115,11 @@ pub(super) async fn expire(
 
 /// Removes files in an order that never leaves a gap: first the snapshots and first journals, oldest first.
 async fn remove(folder: &Folder, files: impl Iterator<Item = File>) -> Result<(), ArchiveError> {
-    let (mut firsts, rest): (Vec<File>, Vec<File>) = files.partition(File::is_initial);
-    firsts.sort_unstable_by_key(|file| file.max);
-    for file in &firsts {
+    let (mut initial_files, later_files): (Vec<File>, Vec<File>) = files.partition(File::is_initial);
+    initial_files.sort_unstable_by_key(|file| file.max);
+    for file in &initial_files {
         folder.remove(file).await?;
     }
-    let removed = stream::iter(rest).map(|file| async move { folder.remove(&file).await });
+    let removed = stream::iter(later_files).map(|file| async move { folder.remove(&file).await });
     removed.buffer_unordered(MAX_CONCURRENT_DELETES).try_collect().await
 }

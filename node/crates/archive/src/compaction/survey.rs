@@ -1,5 +1,5 @@
-//! Surveys an archive: its size, its oldest state, whether all uploaded files still exist, and which
-//! ones to merge or remove.
+//! Surveys an archive: its size, its oldest state, whether all uploaded files still exist, and which files to merge or
+//! remove.
 
 use super::retention::{Retention, needs_snapshot};
 use crate::format::chain::{ArchiveFiles, File};
@@ -16,13 +16,13 @@ pub struct Survey {
     pub size: u64,
     /// The oldest restorable time, in milliseconds since 1970.
     pub oldest: Option<u64>,
-    /// One for each requested database.
+    /// The result for each expected database, by name.
     pub databases: BTreeMap<String, DatabaseSurvey>,
     /// Databases that need compaction.
     pub to_compact: VecDeque<String>,
-    /// Other databases that have files but no tombstone.
+    /// Databases that weren't expected, and have files but no tombstone.
     pub unknown: Vec<String>,
-    /// The newest file of each requested database that has a later one than expected.
+    /// Expected databases whose newest file ends after the expected entry, each with that file.
     pub ahead: Vec<(String, File)>,
 }
 
@@ -31,13 +31,13 @@ pub struct Survey {
 pub struct DatabaseSurvey {
     /// Whether the last uploaded transaction can be restored.
     pub is_restorable: bool,
-    /// Whether LTX files alone restore it.
+    /// Whether LTX files alone, without journals, restore that transaction.
     pub has_ltx: bool,
-    /// The number of gaps between its states.
+    /// The number of gaps between the database's restorable states.
     pub holes: usize,
-    /// Whether it needs a new snapshot.
+    /// Whether the database needs a new snapshot.
     pub needs_snapshot: bool,
-    /// The entry of its newest snapshot.
+    /// The log index of the newest snapshot; 0 if there is none.
     pub base: u64,
 }
 
@@ -63,7 +63,7 @@ pub async fn survey(
     found.databases.extend(expected.keys().map(|name| (name.clone(), DatabaseSurvey::default())));
     let mut first = None::<(u64, String, ArchiveFiles)>;
     let (mut to_compact, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
-    let take = |name: String, files: ArchiveFiles| {
+    let visit = |name: String, files: ArchiveFiles| {
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
             *found = DatabaseSurvey::of(&files, last, limit);
             ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));
@@ -73,14 +73,14 @@ pub async fn survey(
         if compaction::is_due(&files, limit) {
             to_compact.push_back(name.clone());
         }
-        let begin = files.all().filter(|file| file.is_initial()).map(|file| file.max).min();
-        if let Some(begin) = begin
-            && first.as_ref().is_none_or(|(other, ..)| begin < *other)
+        let first_index = files.all().filter(|file| file.is_initial()).map(|file| file.max).min();
+        if let Some(first_index) = first_index
+            && first.as_ref().is_none_or(|(other, ..)| first_index < *other)
         {
-            first = Some((begin, name, files));
+            first = Some((first_index, name, files));
         }
     };
-    found.size = archive.list_all(take).await?;
+    found.size = archive.list_all(visit).await?;
     (found.to_compact, found.unknown, found.ahead) = (to_compact, unknown, ahead);
     // The directory's disk may have been unmounted or mounted during the listing.
     for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_restorable) {

@@ -21,18 +21,18 @@ pub const JOURNAL: u8 = u8::MAX;
 /// An LTX file or a journal of a database, as a listing describes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct File {
-    /// Its compaction level, or [`SNAPSHOT`], or [`JOURNAL`].
+    /// The file's compaction level, or [`SNAPSHOT`], or [`JOURNAL`].
     pub level: u8,
-    /// The first entry that it covers.
+    /// The first log index that the file covers.
     pub min: u64,
-    /// The last entry that it covers.
+    /// The last log index that the file covers.
     pub max: u64,
     /// Size in bytes; expected size for a file that isn't written yet.
     pub size: u64,
-    /// Whether it was copied from another kind of store, which names the folders differently.
+    /// Whether the file was copied from another kind of store, which names the folders differently.
     pub is_foreign_layout: bool,
-    /// In a directory, the time of its last transaction; in a store, its upload time. In milliseconds since
-    /// 1970.
+    /// The modification time, in milliseconds since 1970: in a directory, the time of the file's last transaction; in
+    /// an object store, the upload time.
     pub changed: u64,
 }
 
@@ -40,17 +40,17 @@ pub struct File {
 const MAX_TOMBSTONE_SIZE: u64 = 32;
 
 impl File {
-    /// A file that isn't written yet.
+    /// Describes a file that isn't written yet.
     pub fn new(level: u8, min: u64, max: u64) -> File {
         File { level, min, max, size: 0, is_foreign_layout: false, changed: 0 }
     }
 
-    /// Whether it needs no earlier file: it is a snapshot, or the first journal of an incarnation.
+    /// Whether the file needs no earlier file, because it is a snapshot or the first journal of an incarnation.
     pub(crate) fn is_initial(&self) -> bool {
         self.min == 1
     }
 
-    /// Whether it is an empty journal, which records that its last entry dropped the database.
+    /// Whether the file is a tombstone: an empty journal that ends with the entry that dropped the database.
     pub(crate) fn is_tombstone(&self) -> bool {
         self.level == JOURNAL && (1..MAX_TOMBSTONE_SIZE).contains(&self.size)
     }
@@ -59,7 +59,7 @@ impl File {
 /// The files of one database in the archive.
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveFiles {
-    /// Sorted by `max`.
+    /// The LTX files, sorted by `max`.
     pub ltx: Vec<File>,
     pub(crate) journals: Vec<File>,
 }
@@ -67,9 +67,9 @@ pub struct ArchiveFiles {
 /// A state of a database, and the files that restore it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Chain {
-    /// To be applied in this order.
+    /// The LTX files, in the order in which they are applied.
     pub(crate) files: Vec<File>,
-    /// The journals to replay after those files.
+    /// The journals to replay after the LTX files.
     pub(crate) journals: Vec<File>,
     /// The last entry of the state.
     pub through: u64,
@@ -79,16 +79,16 @@ pub struct Chain {
 pub(crate) fn cover<'a>(files: impl Iterator<Item = &'a File>, mut at: u64, through: u64) -> Vec<File> {
     let mut all: Vec<File> = files.filter(|file| !file.is_initial() && file.max > at).copied().collect();
     all.sort_unstable_by_key(|file| file.min);
-    let (mut chosen, mut best, mut rest) = (Vec::new(), None::<File>, all.into_iter().peekable());
+    let (mut covering, mut best, mut rest) = (Vec::new(), None::<File>, all.into_iter().peekable());
     while at < through {
         while let Some(file) = rest.next_if(|file| file.min <= at.saturating_add(1)) {
             best = best.filter(|best| best.max >= file.max).or(Some(file));
         }
         let Some(next) = best.take_if(|best| best.max > at) else { break };
         at = next.max;
-        chosen.push(next);
+        covering.push(next);
     }
-    chosen
+    covering
 }
 
 impl ArchiveFiles {
@@ -97,14 +97,14 @@ impl ArchiveFiles {
             match file.level {
                 JOURNAL => self.journals.push(file),
                 0..=MAX_LEVEL | SNAPSHOT => self.ltx.push(file),
-                // A file of another program.
+                // Ignore other levels: another program wrote them.
                 _ => {}
             }
         }
     }
 
     pub(crate) fn sorted(mut self) -> ArchiveFiles {
-        // If two end with the same entry, the snapshot comes first.
+        // If two files end with the same entry, the snapshot comes first.
         self.ltx.sort_unstable_by_key(|file| (file.max, file.min));
         self.journals.sort_unstable_by_key(|file| (file.max, file.min));
         self
@@ -136,7 +136,7 @@ impl ArchiveFiles {
         Chain { files: Vec::new(), journals: [vec![first], rest].concat(), through }
     }
 
-    /// The first journals of incarnations, if they end after entry `at`.
+    /// The first journal of each incarnation, if that journal ends after entry `at`.
     pub(crate) fn incarnations_after(&self, at: u64) -> impl DoubleEndedIterator<Item = File> + '_ {
         self.journals.iter().filter(move |file| file.is_initial() && file.max > at).copied()
     }
@@ -154,7 +154,7 @@ impl ArchiveFiles {
         self.chain(u64::MAX).files.last().map(|file| file.max)
     }
 
-    /// The last entry that both LTX files and journals reach from entry `at`. If `at` is 0, they start with the
+    /// The last entry that both LTX files and journals reach from entry `at`. If `at` is 0, both chains start with the
     /// first files of the database created by entry `created`.
     pub fn complete_after(&self, at: u64, created: u64) -> u64 {
         let reach = |files: &[File]| {
@@ -201,7 +201,7 @@ impl Chain {
         self.files.is_empty() && self.journals.is_empty()
     }
 
-    /// Bytes to be read.
+    /// The total size of the chain's files, in bytes.
     pub(crate) fn size(&self) -> u64 {
         self.files.iter().chain(&self.journals).map(|file| file.size).sum()
     }
@@ -271,7 +271,7 @@ mod tests {
     fn an_archive_resumes_where_both_kinds_of_files_end() {
         let all = files(&[(9, 1, 10), (0, 11, 20), (0, 21, 30), (JOURNAL, 1, 10), (JOURNAL, 11, 40)]);
         assert_eq!([0, 10, 20].map(|at| all.complete_after(at, 5)), [30; 3]);
-        // Another database of that name.
+        // These files belong to an earlier database with the same name.
         assert_eq!(all.complete_after(0, 12), 0);
         let started = files(&[(JOURNAL, 1, 10)]);
         assert_eq!(

@@ -19,12 +19,12 @@ use std::io::Write;
 const ZSTD_LEVEL: i32 = 1;
 const ZSTD_WINDOW_LOG: u32 = 22;
 const HEAD_SIZE: usize = 28;
-/// Pieces above this size aren't valid.
+/// The maximum size of a valid piece.
 const MAX_PIECE_BYTES: usize = 64 << 20;
 /// Input bytes per decompression step, which bounds the output of one step.
 const DECOMPRESS_STEP_BYTES: usize = 1 << 10;
 
-/// A journal is corrupt.
+/// The ways in which a journal can be corrupt.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum JournalError {
     #[error(transparent)]
@@ -44,11 +44,11 @@ pub(crate) enum JournalError {
 /// A transaction without its pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JournalRecord {
-    /// The log index of the entry that committed it.
+    /// The log index of the entry that committed the transaction.
     pub index: u64,
-    /// When it was committed, in milliseconds since 1970.
+    /// The commit time, in milliseconds since 1970.
     pub time: u64,
-    /// The database's checksum after it.
+    /// The database's checksum after the transaction.
     pub checksum: DbChecksum,
     /// The number of pieces that follow: more than 1 in a large transaction.
     pub pieces: u32,
@@ -99,7 +99,7 @@ impl JournalEncoder {
 pub(crate) enum JournalItem<'a> {
     /// A transaction begins.
     Record(JournalRecord),
-    /// A piece of it, encoded and decoded.
+    /// A piece of the current transaction: its raw bytes, and their decoded form.
     Piece(&'a [u8], Transaction<'a>),
 }
 
@@ -109,7 +109,7 @@ pub(crate) struct JournalDecoder {
     input: BytesMut,
     /// Decompressed bytes that weren't read yet.
     buffer: BytesMut,
-    /// Pieces of the current transaction that are still missing.
+    /// How many pieces of the current transaction are still to be read.
     pieces_left: u32,
     piece: BytesMut,
     has_ended: bool,
@@ -191,7 +191,7 @@ impl JournalDecoder {
         Ok(Some(JournalItem::Record(JournalRecord { index, time, checksum, pieces: self.pieces_left })))
     }
 
-    /// Checks that the journal is complete, after its last byte.
+    /// Checks that the journal is complete. Call this after all input was read.
     pub(crate) fn finish(&self) -> Result<(), JournalError> {
         match self.has_ended && self.buffer.is_empty() {
             true => Ok(()),

@@ -37,7 +37,7 @@ const NO_CHECKSUM: u32 = 2;
 const HAS_SIZE: u16 = 1;
 const CHECKSUM_FLAG: u64 = 1 << 63;
 
-/// An LTX file is corrupt.
+/// The ways in which an LTX file can be corrupt.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LtxError {
     #[error("{0} bytes are too few for an LTX header")]
@@ -52,7 +52,7 @@ pub(crate) enum LtxError {
     PageHeader { page: u32, length: usize, previous: u32 },
     #[error(transparent)]
     Decompress(#[from] lz4_flex::block::DecompressError),
-    #[error("a page has {0} bytes")]
+    #[error("a page decompresses to {0} bytes, which isn't the page size")]
     PageLength(usize),
     #[error("its page index is invalid")]
     Index,
@@ -69,9 +69,9 @@ pub struct Header {
     pub page_size: PageSize,
     /// Size of the database after `max`, in pages.
     pub pages: u32,
-    /// The first transaction in it; 1 in a snapshot.
+    /// The first transaction in the file; 1 in a snapshot.
     pub min: u64,
-    /// The last one.
+    /// The last transaction in the file.
     pub max: u64,
     /// When `max` was committed, in milliseconds since 1970.
     pub time: u64,
@@ -97,7 +97,7 @@ impl Header {
         out
     }
 
-    /// Reads the first bytes of a file.
+    /// Decodes the header from the first bytes of a file.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Header, LtxError> {
         let Some(mut bytes) = bytes.get(..HEADER_SIZE) else {
             return Err(LtxError::ShortHeader(bytes.len()));
@@ -168,7 +168,7 @@ impl LtxEncoder {
         self.out.extend_from_slice(bytes);
     }
 
-    /// Adds a page; they must ascend. A page beyond the database's end is left out.
+    /// Adds a page; page numbers must ascend. A page beyond the database's end is left out.
     pub fn page(&mut self, page: PageNo, image: &[u8]) {
         debug_assert!(page.0 > self.last && image.len() == self.header.page_size.bytes());
         if page.0 > self.header.pages || page == lock_page(self.header.page_size) {
@@ -278,7 +278,7 @@ impl LtxDecoder {
         Ok(Some((PageNo(page), &self.image)))
     }
 
-    /// Checks the file's checksums, after its last byte.
+    /// Verifies the file's checksum. Call this after all input was read.
     pub(crate) fn finish(mut self) -> Result<(), LtxError> {
         if !self.pages_done || self.buffer.len() < 8 {
             return Err(LtxError::Truncated);
@@ -292,7 +292,7 @@ impl LtxDecoder {
     }
 }
 
-/// Reads a page of a file: its number and its image.
+/// Decodes one page frame into its number and its image.
 pub(crate) fn read_frame(frame: &[u8], page_size: PageSize) -> Result<(PageNo, Vec<u8>), LtxError> {
     let Some((mut head, block)) = frame.split_at_checked(PAGE_HEADER_SIZE) else {
         return Err(LtxError::Truncated);
@@ -316,10 +316,10 @@ pub(crate) struct PageLocation {
     pub length: u32,
 }
 
-/// The size of a file's last bytes, which start with the length of the page index.
+/// The size of a file's tail: the length of the page index, followed by the trailer.
 pub(crate) const TAIL_SIZE: usize = 8 + TRAILER_SIZE;
 
-/// The length of the index, from the last bytes of a file.
+/// Reads the length of the page index from a file's tail.
 pub(crate) fn index_size(tail: &[u8]) -> Result<u64, LtxError> {
     tail.first_chunk::<8>().map(|bytes| u64::from_be_bytes(*bytes)).ok_or(LtxError::Truncated)
 }
@@ -401,7 +401,7 @@ mod tests {
             let at = at.index(bytes.len());
             prop_assert!(decode(&bytes[..at], piece).is_err());
             bytes[at] ^= 1;
-            // The checksum is that of the uncompressed pages, and LZ4 has bits that mean nothing.
+            // A flipped bit may go unnoticed: the checksum covers the uncompressed pages, and LZ4 ignores some bits.
             if let Ok(read) = decode(&bytes, piece) {
                 prop_assert_eq!(read, (header(50), pages), "a changed byte at {} is not noticed", at);
             }
@@ -418,7 +418,7 @@ mod tests {
         }
     }
 
-    /// A file that Litestream 0.5 has restored.
+    /// Litestream 0.5 has successfully restored the golden file.
     #[test]
     fn the_format_matches_the_golden_file() {
         let page_size = PageSize::new(512).unwrap();

@@ -20,13 +20,13 @@ use std::path::Path;
 use std::sync::Arc;
 use tokio::runtime::Handle;
 
-/// Consecutive retries after a listed file has disappeared, as compaction causes.
+/// The maximum number of consecutive retries after compaction has removed a listed file.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// The transactions of a database between two points in time.
 pub struct Changes {
     folder: Folder,
-    /// `None`: there was no database of that name.
+    /// The state before the first transaction; `None` if the database didn't exist then.
     base: Option<Arc<HistoricalView>>,
     /// The last entry that is included.
     pub through: u64,
@@ -35,13 +35,14 @@ pub struct Changes {
 /// Selects tables and rows.
 #[derive(Clone, Debug, Default)]
 pub struct ChangeFilter {
-    /// Rows of these tables; of all tables if the list is empty.
+    /// Selects rows of these tables, or of all tables if the list is empty.
     pub tables: Vec<String>,
-    /// Rows with this primary key, by its columns, a BLOB as `x'6869'`; all rows if the list is empty.
+    /// Selects rows with this primary key, or all rows if the list is empty. Each item is the value of one key column;
+    /// a BLOB is written as `x'6869'`.
     pub key: Vec<String>,
 }
 
-/// A change by a transaction.
+/// A change that a transaction has made.
 #[derive(Debug)]
 pub enum Event<'a> {
     /// A table was created, altered or dropped.
@@ -52,7 +53,7 @@ pub enum Event<'a> {
     Dropped,
 }
 
-/// The time of a change: the entry, and milliseconds since 1970.
+/// The commit that made a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct At {
     /// The log index of the commit.
@@ -61,7 +62,7 @@ pub struct At {
     pub time: u64,
 }
 
-pub(crate) type TakeEvent<'a> = &'a mut dyn FnMut(At, Event<'_>) -> io::Result<()>;
+pub(crate) type EventVisitor<'a> = &'a mut dyn FnMut(At, Event<'_>) -> io::Result<()>;
 
 /// Why row changes can't be read from the archive.
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +71,7 @@ pub enum ChangesError {
     #[error("the archive: {0}")]
     Archive(#[from] ArchiveError),
     /// The rows of the commit at this log index can't be compared.
-    #[error("the rows at entry {0}: {1}")]
+    #[error("can't compare the rows at entry {0}: {1}")]
     Rows(u64, rowdiff::RowsError),
     /// A requested table didn't exist anywhere in the requested range.
     #[error("there was no table {0} in that time")]
@@ -90,11 +91,12 @@ impl Changes {
         let after = base.as_ref().map_or(0, |base| base.index);
         let last = folder.archive.manifest().await?.map_or(0, |head| head.last_of(&folder.database));
         let files = folder.list().await?;
-        let is_between = |(from, to): &(u64, Option<u64>)| *from < through && to.is_none_or(|to| to > after);
-        if let Some((from, to)) = find_gaps(&files, last).into_iter().find(is_between) {
-            let rest = to.map_or_else(String::new, |to| format!(", or from entry {to} on"));
+        let is_in_range = |(from, to): &(u64, Option<u64>)| *from < through && to.is_none_or(|to| to > after);
+        if let Some((from, to)) = find_gaps(&files, last).into_iter().find(is_in_range) {
+            let alternative = to.map_or_else(String::new, |to| format!(", or from entry {to} on"));
             return Err(ArchiveError::Gap(format!(
-                "the archive lacks transactions of {} after entry {from}: request the changes up to that one{rest}",
+                "the archive lacks transactions of {} after entry {from}: request the changes up to \
+                 that entry{alternative}",
                 folder.database
             )));
         }
@@ -114,7 +116,7 @@ impl Changes {
         filter: &ChangeFilter,
         directory: &Path,
         check_cancelled: CancelCheck<'_>,
-        take: TakeEvent<'_>,
+        take: EventVisitor<'_>,
     ) -> Result<(), ChangesError> {
         let base = self.base.as_deref().map(|view| CancellableView { view, check_cancelled });
         let at = self.base.as_ref().map_or(0, |base| base.index);
@@ -145,7 +147,7 @@ impl Changes {
                 }
             }
         }
-        // Without a transaction, no schema was read so far.
+        // If no transaction was replayed, no schema was read yet. Look for the requested tables in the base state.
         if !reader.changed.is_known() && !reader.missing.is_empty() {
             let Some(view) = self.base.as_deref() else { return Ok(()) };
             let schema = Side::new(&CancellableView { view, check_cancelled }).and_then(|side| side.schema());
@@ -160,7 +162,7 @@ impl Changes {
         let (files, mut all) = (self.folder.list().await?, Vec::new());
         while at < self.through {
             let next = cover(files.journals.iter(), at, self.through);
-            // Otherwise, continue with the next incarnation's first journal.
+            // If no journal follows, continue with the next incarnation's first journal.
             let incarnation = files.incarnations_after(at).next().filter(|_| next.is_empty());
             let Some(last) = next.last().copied().or(incarnation) else { break };
             all.extend(next.into_iter().chain(incarnation));
@@ -177,10 +179,10 @@ struct Reader<'a> {
     /// The last entry that was read, and its time.
     at: u64,
     time: u64,
-    /// Requested tables that didn't exist yet.
+    /// Requested tables that weren't found in any schema so far.
     missing: Vec<String>,
     changed: ChangeTracker,
-    take: TakeEvent<'a>,
+    take: EventVisitor<'a>,
 }
 
 impl Reader<'_> {
@@ -264,7 +266,7 @@ impl Reader<'_> {
 }
 
 impl ChangeFilter {
-    /// The requested tables of a state.
+    /// Returns the tables of `schema` that the filter selects, and removes their names from `missing`.
     pub fn tables(
         &self,
         schema: &[Object],
@@ -293,7 +295,7 @@ impl ChangeFilter {
     }
 }
 
-/// Whether a row has this primary key, or this rowid if it has no other.
+/// Whether a row has this primary key, or this rowid if its table has no primary key.
 fn is_key(table: &Table, row: &Row, key: &[String]) -> bool {
     let is_value = |value: &Value, text: &String| match value {
         Value::Null => false,

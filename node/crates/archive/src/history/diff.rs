@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-/// Memory limit for a table's differing rows; the rest of the table isn't read.
+/// Memory limit for a table's differing rows; once it is reached, the rest of the table isn't read.
 const MAX_BUFFERED_BYTES: usize = 64 << 20;
 
 /// The caller has cancelled the work, for this reason.
@@ -52,7 +52,7 @@ impl Pages for CancellableView<'_> {
     }
 }
 
-/// Two states, the earlier one first, and the pages in which they may differ.
+/// Two states, the earlier one first, and the pages that may differ between them.
 pub struct Diff {
     states: [Arc<HistoricalView>; 2],
     changed: Vec<u32>,
@@ -60,7 +60,7 @@ pub struct Diff {
 }
 
 /// Receives a table whose SQL differs, or one of its changed rows.
-pub(crate) type TakeDifference<'a> =
+pub(crate) type DifferenceVisitor<'a> =
     &'a mut dyn FnMut(&Pair, Option<&Change>) -> Result<ScanControl, rowdiff::RowsError>;
 
 /// The schemas and pages of the two states.
@@ -129,10 +129,10 @@ impl Diff {
     pub fn changes(
         &self,
         check_cancelled: CancelCheck<'_>,
-        take: TakeDifference<'_>,
+        take: DifferenceVisitor<'_>,
     ) -> Result<Vec<Value>, rowdiff::RowsError> {
-        self.compare(check_cancelled, |mut both| {
-            for pair in both.comparison.pairs(both.tables, both.new_tables)? {
+        self.compare(check_cancelled, |mut compared| {
+            for pair in compared.comparison.pairs(compared.tables, compared.new_tables)? {
                 let oriented = match self.is_backwards {
                     true => pair.reversed(),
                     false => pair.clone(),
@@ -141,17 +141,18 @@ impl Diff {
                 if old != new && take(&oriented, None)? == ScanControl::Stop {
                     continue;
                 }
-                both.comparison.rows(&pair, &mut both.parents, |change| {
+                compared.comparison.rows(&pair, &mut compared.parents, |change| {
                     let change = if self.is_backwards { invert(change) } else { change };
                     take(&oriented, Some(&change))
                 })?;
             }
-            let others = objects(both.was, both.is).into_iter().filter(|((_, kind, _), _)| *kind != "table");
-            Ok(others.filter_map(|(object, sql)| self.altered(object, sql)).collect())
+            let non_tables =
+                objects(compared.was, compared.is).into_iter().filter(|((_, kind, _), _)| *kind != "table");
+            Ok(non_tables.filter_map(|(object, sql)| self.altered(object, sql)).collect())
         })
     }
 
-    /// The first of these names that no table has in either state. Blocks.
+    /// Returns the first of `names` that isn't a table in either state. Blocks.
     pub fn missing_table(
         &self,
         names: &[String],
@@ -174,19 +175,23 @@ impl Diff {
         (was != is).then(|| json!({ kind: name, "was": was, "is": is }))
     }
 
-    /// The differences as JSON: `{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}` with the values as
-    /// SQL has them and one row more than `limit` if there are more, or `"more": true` if they are too large;
-    /// and `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
+    /// Returns the differences as JSON. Changed rows are `{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}`,
+    /// with the values as SQL literals. If more than `limit` rows differ, `limit + 1` are listed; `"more": true` means
+    /// that the memory limit was reached. A changed schema object is `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
     pub fn differences(
         &self,
         limit: usize,
         check_cancelled: CancelCheck<'_>,
     ) -> Result<Vec<Value>, rowdiff::RowsError> {
-        self.compare(check_cancelled, |both| self.listed(both, limit))
+        self.compare(check_cancelled, |compared| self.list_differences(compared, limit))
     }
 
-    fn listed(&self, both: ComparedStates<'_>, limit: usize) -> Result<Vec<Value>, rowdiff::RowsError> {
-        let ComparedStates { was, is, tables, new_tables, comparison, mut parents } = both;
+    fn list_differences(
+        &self,
+        compared: ComparedStates<'_>,
+        limit: usize,
+    ) -> Result<Vec<Value>, rowdiff::RowsError> {
+        let ComparedStates { was, is, tables, new_tables, comparison, mut parents } = compared;
         let of = |tables: &[Arc<Table>], name: &str| tables.iter().find(|table| table.name == name).cloned();
         let formatter = Connection::open_in_memory()?;
         let mut all = Vec::new();
@@ -215,7 +220,7 @@ impl Diff {
             let removed = removed.iter().map(|row| ("-", from, row));
             let rows = removed.chain(added.iter().map(|row| ("+", to, row))).take(limit + 1);
             let rows: Vec<Value> = rows
-                .map(|(mark, table, row)| line(&formatter, mark, table, row))
+                .map(|(mark, table, row)| format_row(&formatter, mark, table, row))
                 .collect::<Result<_, _>>()?;
             if !rows.is_empty() {
                 let mut found = json!({ "table": name, "rows": rows });
@@ -234,35 +239,36 @@ fn invert(change: Change) -> Change {
     Change { before: change.after, after: change.before }
 }
 
-/// Kind and name, tables first.
+/// A schema object's sort key: a flag that sorts tables first, the kind, and the name.
 type Key<'a> = (bool, &'a str, &'a str);
-/// The SQL on both sides.
+/// A schema object's SQL in the old state and in the new state.
 type Sql<'a> = (Option<&'a str>, Option<&'a str>);
 
 /// The objects of both schemas.
 fn objects<'a>(was: &'a [Object], is: &'a [Object]) -> BTreeMap<Key<'a>, Sql<'a>> {
     let mut all = BTreeMap::<Key<'a>, Sql<'a>>::new();
-    let own = |object: &&Object| !object.name.starts_with("sqlite_");
+    let is_user_object = |object: &&Object| !object.name.starts_with("sqlite_");
     let key = |object: &'a Object| (object.kind != "table", object.kind.as_str(), object.name.as_str());
-    for object in was.iter().filter(own) {
+    for object in was.iter().filter(is_user_object) {
         all.entry(key(object)).or_default().0 = object.sql.as_deref();
     }
-    for object in is.iter().filter(own) {
+    for object in is.iter().filter(is_user_object) {
         all.entry(key(object)).or_default().1 = object.sql.as_deref();
     }
     all
 }
 
-/// Rows of a table that are only on one side.
+/// The rows of a table that exist in only one of the two states.
 #[derive(Default)]
 struct RowDifferences {
     limit: usize,
-    /// Equal rows may have different rowids on the two sides.
+    /// Whether rows are matched by their values alone, as equal rows may have different rowids in the two states.
     is_keyless: bool,
     removed: Vec<Row>,
     added: Vec<Row>,
-    /// By row values: the order of first appearance, and the surplus on the new side.
-    open: HashMap<Row, (u64, i64)>,
+    /// For each unmatched row: its order of first appearance, and its count in the new state minus its count in the old
+    /// state.
+    unmatched: HashMap<Row, (u64, i64)>,
     number: u64,
     size: usize,
 }
@@ -285,19 +291,19 @@ impl RowDifferences {
                 ScanControl::Continue
             };
         }
-        for (row, more) in [(change.before, -1), (change.after, 1)] {
+        for (row, surplus) in [(change.before, -1), (change.after, 1)] {
             let Some(row) = row else { continue };
             let row = Row { rowid: 0, ..row };
             let size = row.size();
             self.number += 1;
-            match self.open.get_mut(&row) {
-                Some((_, count)) if *count == -more => {
-                    self.open.remove(&row);
+            match self.unmatched.get_mut(&row) {
+                Some((_, count)) if *count == -surplus => {
+                    self.unmatched.remove(&row);
                     self.size -= size;
                 }
-                Some((_, count)) => *count += more,
+                Some((_, count)) => *count += surplus,
                 None => {
-                    self.open.insert(row, (self.number, more));
+                    self.unmatched.insert(row, (self.number, surplus));
                     self.size += size;
                 }
             }
@@ -308,29 +314,34 @@ impl RowDifferences {
     /// The removed and the added rows.
     fn finish(self) -> [Vec<Row>; 2] {
         let (mut removed, mut added) = (self.removed, self.added);
-        let mut open: Vec<_> = self.open.into_iter().collect();
-        open.sort_by_key(|(_, (number, _))| *number);
-        for (row, (_, more)) in open {
-            let side = if more < 0 { &mut removed } else { &mut added };
-            let count = usize::try_from(more.unsigned_abs()).unwrap_or(usize::MAX);
+        let mut unmatched: Vec<_> = self.unmatched.into_iter().collect();
+        unmatched.sort_by_key(|(_, (number, _))| *number);
+        for (row, (_, surplus)) in unmatched {
+            let side = if surplus < 0 { &mut removed } else { &mut added };
+            let count = usize::try_from(surplus.unsigned_abs()).unwrap_or(usize::MAX);
             side.extend(std::iter::repeat_n(row, count.min(self.limit + 1)));
         }
         [removed, added]
     }
 }
 
-/// Formats a row as SQL.
-fn line(formatter: &Connection, mark: &str, table: &Table, row: &Row) -> Result<Value, rowdiff::RowsError> {
-    let mut line = vec![json!(mark)];
+/// Formats a row as a JSON array: `mark`, then the values as SQL literals.
+fn format_row(
+    formatter: &Connection,
+    mark: &str,
+    table: &Table,
+    row: &Row,
+) -> Result<Value, rowdiff::RowsError> {
+    let mut cells = vec![json!(mark)];
     for column in table.declared() {
         if !table.columns[column].is_generated {
-            line.push(json!(quoted(formatter, &row.values[column])?));
+            cells.push(json!(quoted(formatter, &row.values[column])?));
         }
     }
-    Ok(Value::Array(line))
+    Ok(Value::Array(cells))
 }
 
-/// Formats a value as SQL.
+/// Formats a value as an SQL literal.
 pub(super) fn quoted(formatter: &Connection, value: &rowdiff::Value) -> Result<String, rowdiff::RowsError> {
     let value = schema::value_ref(value);
     let text = formatter.prepare_cached("SELECT quote(?)")?.query_row([value], |row| {

@@ -8,8 +8,8 @@ use crate::format::chain::{ArchiveFiles, records};
 use crate::store::Folder;
 use std::collections::BTreeSet;
 
-/// The entry before the last `count` transactions up to entry `through`, or before as many as the archive has
-/// without a gap.
+/// Returns the log index just before the last `count` transactions up to entry `through`. It covers fewer transactions
+/// if the archive has a gap or starts later.
 pub async fn before_last(folder: &Folder, count: usize, through: u64) -> Result<u64, ArchiveError> {
     attempt(|| find(folder, count, through)).await
 }
@@ -22,23 +22,24 @@ async fn find(folder: &Folder, count: usize, through: u64) -> Result<u64, Archiv
     let start = first.saturating_sub(1);
     let has_creation = is_before_first(folder, &files, PointInTime::Entry(start)).await?;
     let start = if has_creation { start } else { first };
-    let after_holes =
+    let gap_ends =
         find_gaps(&files, through).into_iter().filter_map(|(_, to)| to).filter(|to| *to <= through);
-    let floor = after_holes.max().unwrap_or_default().max(start);
-    let mut found = BTreeSet::new();
+    let floor = gap_ends.max().unwrap_or_default().max(start);
+    let mut indexes = BTreeSet::new();
     for file in files.journals.iter().rev().filter(|file| file.min <= through) {
-        // Merged journals overlap with others, so the number of files doesn't show the number of
-        // transactions.
-        if file.max <= floor || found.len() >= count && found.first().is_some_and(|first| file.max < *first) {
+        // Merged journals overlap with their inputs, so the number of files doesn't show the number of transactions.
+        if file.max <= floor
+            || indexes.len() >= count && indexes.first().is_some_and(|first| file.max < *first)
+        {
             break;
         }
         let records = records(folder, file).await?.into_iter().map(|record| record.index);
-        found.extend(records.filter(|index| *index > floor && *index <= through));
-        while found.len() > count {
-            found.pop_first();
+        indexes.extend(records.filter(|index| *index > floor && *index <= through));
+        while indexes.len() > count {
+            indexes.pop_first();
         }
     }
-    Ok(found.first().map_or(through, |first| first - 1))
+    Ok(indexes.first().map_or(through, |first| first - 1))
 }
 
 /// Whether this point precedes the database's first transaction, and the archive has that transaction.

@@ -1,7 +1,7 @@
-//! Finds the state at a point in time, and the files that restore it. If earlier files are missing or may still
-//! arrive, it fails, and the error names the nearest complete states.
+//! Finds the state at a point in time, and the files that restore it. If earlier files are missing or not yet uploaded,
+//! the search fails, and the error names the nearest complete states.
 //!
-//! The manifest has the entry and the time up to which the archive is complete.
+//! The manifest records the entry and the time up to which the archive is complete.
 
 use super::point_in_time::{PointInTime, rfc3339};
 use crate::ArchiveError;
@@ -12,9 +12,9 @@ use crate::store::reader::first_record;
 use quire_node_core::settings::Epoch;
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
 
-/// Attempts if a listed file has disappeared, as compaction causes.
+/// The maximum number of attempts if compaction keeps removing listed files.
 const MAX_ATTEMPTS: u32 = 5;
-/// A larger entry number is probably meant as a Unix time.
+/// A requested entry above this number is probably meant as a Unix time.
 const UNIX_TIME_THRESHOLD: u64 = 1_000_000_000;
 
 /// A database's files, and what the manifest records about them.
@@ -26,7 +26,7 @@ pub struct History<'a> {
     uncertain: Vec<UncertainPeriod>,
 }
 
-/// The archive's progress, as far as known.
+/// How far the archive is complete, according to the manifest.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     /// The archive has everything up to this entry.
@@ -58,7 +58,8 @@ where
     find().await
 }
 
-/// The first transaction of the incarnation whose files come next after an entry, if the archive has its journal.
+/// If the next files after entry `after` start a new incarnation, and the archive has that incarnation's first journal,
+/// returns its first transaction.
 pub(super) async fn first_transaction(
     folder: &Folder,
     files: &ArchiveFiles,
@@ -160,7 +161,7 @@ impl<'a> History<'a> {
             let why = match period.cause {
                 Uncertainty::Restore => format!(
                     "commits before {at} may be lost: the archive was complete until {from}, and the cluster was \
-                     restored from it at {to}. Its state of {database} at that time is that of entry {first}"
+                     restored from it at {to}. The archive has {database} at entry {first} for that time"
                 ),
                 Uncertainty::Clock { paused_at } => {
                     let second = match self.at_time(paused_at).await {
@@ -188,10 +189,10 @@ impl<'a> History<'a> {
     async fn at_entry(&self, through: u64, point: PointInTime) -> Result<Chain, ArchiveError> {
         let (mut chain, next) = self.chain(through).await?;
         if chain.reach() < through || chain.is_empty() {
-            self.check_rest(&chain, next, point).await?;
+            self.check_no_gap_after(&chain, next, point).await?;
         }
         if point == PointInTime::Newest {
-            // Later files are of another state.
+            // Pin the target entry, so that a retry doesn't pick up newer files.
             chain.through = chain.reach();
         }
         Ok(chain)
@@ -224,23 +225,23 @@ impl<'a> History<'a> {
     }
 
     /// Checks that nothing is missing between the last file and the requested entry.
-    async fn check_rest(
+    async fn check_no_gap_after(
         &self,
         chain: &Chain,
         next: Option<u64>,
         point: PointInTime,
     ) -> Result<(), ArchiveError> {
         if chain.is_empty() {
-            return Err(self.too_early(point).await?);
+            return Err(self.too_early_error(point).await?);
         }
         let reach = chain.reach();
-        let is_lost = |file: &&File| file.max > reach && next.is_none_or(|next| file.max < next);
-        let has_later = self.files.all().any(|file| is_lost(&file));
+        let is_after_gap = |file: &&File| file.max > reach && next.is_none_or(|next| file.max < next);
+        let has_later = self.files.all().any(|file| is_after_gap(&file));
         if next.is_none() && self.end.last == u64::MAX && (point == PointInTime::Newest || !has_later) {
             let last = self
                 .last(chain)
                 .await?
-                .map(|last| format!("; the last one there is that of {}", describe(last)));
+                .map(|last| format!("; the last archived state is that of {}", describe(last)));
             return Err(ArchiveError::NotYetArchived(format!(
                 "the current state of {} is not archived yet{}",
                 self.folder.database,
@@ -248,7 +249,7 @@ impl<'a> History<'a> {
             )));
         }
         if has_later || next.is_none() && self.end.last > reach {
-            return Err(self.gap(chain, point).await?);
+            return Err(self.gap_error(chain, point).await?);
         }
         let is_pending = match point {
             PointInTime::Newest | PointInTime::Ago(_) => false,
@@ -273,7 +274,7 @@ impl<'a> History<'a> {
         let until = until.unwrap_or_default();
         let hint = match point {
             PointInTime::Entry(index) if index > UNIX_TIME_THRESHOLD => {
-                "; seconds since 1970 are written with an @ before them"
+                "; write seconds since 1970 with an @ prefix"
             }
             _ => "",
         };
@@ -284,7 +285,8 @@ impl<'a> History<'a> {
 
     async fn at_time(&self, time: u64) -> Result<Chain, ArchiveError> {
         let (folder, point) = (self.folder, PointInTime::Time(time));
-        // Times ascend with the entries, so the first file whose last transaction is later contains the requested one.
+        // Times ascend with the entries, so the requested transaction is in or just before the first file that ends
+        // after `time`.
         let ltx = &self.files.ltx;
         let (mut low, mut high) = (0, ltx.len());
         while low < high {
@@ -308,10 +310,10 @@ impl<'a> History<'a> {
         let (mut low, mut high) = (0, journals.len());
         while low < high {
             let middle = low.midpoint(high);
-            let is_before = self.starts_by(&journals[..=middle], time).await?;
+            let is_before = self.starts_at_or_before(&journals[..=middle], time).await?;
             if is_before { low = middle + 1 } else { high = middle }
         }
-        // The next transaction is known if it was read, or follows directly.
+        // The result is certain only if the next transaction was read, or no gap precedes that transaction.
         let (mut found, mut is_next_known) = (before, false);
         if let Some(last) = low.checked_sub(1) {
             for record in records(folder, &journals[last]).await? {
@@ -333,14 +335,14 @@ impl<'a> History<'a> {
             let through = found.max(end.saturating_sub(1));
             let (rest, next) = self.chain(through).await?;
             if rest.reach() < through {
-                self.check_rest(&rest, next, point).await?;
+                self.check_no_gap_after(&rest, next, point).await?;
             }
         }
         self.at_entry(found, point).await
     }
 
     /// Whether the last non-empty journal starts at or before `time`.
-    async fn starts_by(&self, journals: &[File], time: u64) -> Result<bool, ArchiveError> {
+    async fn starts_at_or_before(&self, journals: &[File], time: u64) -> Result<bool, ArchiveError> {
         for journal in journals.iter().rev() {
             // A tombstone has no transactions.
             if let Some(first) = first_record(self.folder, journal).await? {
@@ -363,7 +365,7 @@ impl<'a> History<'a> {
         Ok(Some((file.max, header(self.folder, file).await?.time)))
     }
 
-    async fn gap(&self, chain: &Chain, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
+    async fn gap_error(&self, chain: &Chain, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
         let (before, after) =
             (self.last(chain).await?, next_state(self.folder, &self.files, chain.reach()).await?);
         let nearest = match (before, after) {
@@ -385,7 +387,7 @@ impl<'a> History<'a> {
         )))
     }
 
-    async fn too_early(&self, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
+    async fn too_early_error(&self, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
         let oldest = next_state(self.folder, &self.files, 0).await?.map_or_else(String::new, |oldest| {
             format!(": the first one in it is that of {}", describe(oldest))
         });

@@ -24,7 +24,7 @@ pub struct Pool {
     /// Bytes that may still be held in memory.
     free_bytes: usize,
     images: SpillFile,
-    /// The number of pages in the file.
+    /// The number of pages in the spill file.
     spilled: usize,
 }
 
@@ -40,7 +40,7 @@ enum Image {
 pub struct PageOverlay {
     pool: SharedPool,
     count: u32,
-    /// Each with the index of the transaction that wrote it last.
+    /// Each page's image, with the log index of the transaction that last wrote the page.
     pages: HashMap<u32, (u64, Image)>,
 }
 
@@ -52,9 +52,9 @@ pub struct NextPages {
 }
 
 impl Pool {
-    /// Keeps up to `held` bytes in memory, and spills the rest to `images`.
-    pub fn new(images: SpillFile, held: usize) -> Pool {
-        Pool { free_bytes: held, images, spilled: 0 }
+    /// Keeps up to `max_memory_bytes` bytes in memory, and spills the rest to `images`.
+    pub fn new(images: SpillFile, max_memory_bytes: usize) -> Pool {
+        Pool { free_bytes: max_memory_bytes, images, spilled: 0 }
     }
 
     fn add(&mut self, image: &[u8]) -> io::Result<Image> {
@@ -127,12 +127,12 @@ impl PageOverlay {
         self.pages.is_empty()
     }
 
-    /// How many pages the database has; with `next`, after that transaction.
+    /// The database size in pages. If `next` is given, the size after that transaction.
     pub fn count(&self, next: Option<&NextPages>) -> u32 {
         next.map_or(self.count, |next| next.count)
     }
 
-    /// A page, if it was written; with `next`, as it is after that transaction.
+    /// Reads a page; `None` if it wasn't written since the base state. If `next` is given, its writes are included.
     pub fn read(&self, next: Option<&NextPages>, page: u32) -> Result<Option<Bytes>, RowsError> {
         let written = || self.pages.get(&page).map(|(_, image)| image);
         let Some(image) = next.and_then(|next| next.pages.get(&page)).or_else(written) else {
@@ -143,7 +143,9 @@ impl PageOverlay {
             Image::Spilled(at, size) => {
                 let mut image = vec![0; *size];
                 let read = lock(&self.pool).images.read(*at, &mut image);
-                read.map_err(|error| RowsError::Read(format!("the pages that have changed: {error}")))?;
+                read.map_err(|error| {
+                    RowsError::Read(format!("can't read the spill file of changed pages: {error}"))
+                })?;
                 Ok(Some(image.into()))
             }
         }

@@ -8,7 +8,7 @@ use rusqlite::Connection;
 use serde_json::{Value as Json, json};
 use std::sync::Arc;
 
-/// Limit for the rows included, over all tables; further rows are only counted.
+/// The maximum total size of the rows in the output; further rows are only counted.
 const MAX_ROW_BYTES: usize = 16 << 20;
 
 /// A table that differs.
@@ -22,9 +22,10 @@ struct TableDiff {
 }
 
 impl Diff {
-    /// What differs: for each table `{"table", "columns", "inserted", "updated", "deleted", "rows": [{"key", "was", "is"}]}`, with `limit`
-    /// rows at most and their values as SQL has them, and `"sql": {"was", "is"}` if that differs; `{KIND: NAME, "was": SQL, "is": SQL}`
-    /// for each other object. Blocks.
+    /// Returns the differences as JSON. Each table is
+    /// `{"table", "columns", "inserted", "updated", "deleted", "rows": [{"key", "was", "is"}]}`, with at most `limit`
+    /// rows and the values as SQL literals, plus `"sql": {"was", "is"}` if its definition differs. Any other schema
+    /// object is `{KIND: NAME, "was": SQL, "is": SQL}`. Blocks.
     pub fn paired(
         &self,
         filter: &ChangeFilter,
@@ -32,8 +33,8 @@ impl Diff {
         check_cancelled: CancelCheck<'_>,
     ) -> Result<Vec<Json>, rowdiff::RowsError> {
         let formatter = Connection::open_in_memory()?;
-        let (mut all, mut written) = (Vec::<TableDiff>::new(), 0);
-        let others = self.changes(check_cancelled, &mut |pair, change| {
+        let (mut all, mut row_bytes) = (Vec::<TableDiff>::new(), 0);
+        let non_tables = self.changes(check_cancelled, &mut |pair, change| {
             if !filter.has_table(pair) {
                 return Ok(ScanControl::Stop);
             }
@@ -48,8 +49,8 @@ impl Diff {
                 return Ok(ScanControl::Continue);
             };
             found.count(change);
-            if found.rows.len() < limit && written < MAX_ROW_BYTES {
-                written +=
+            if found.rows.len() < limit && row_bytes < MAX_ROW_BYTES {
+                row_bytes +=
                     [&change.before, &change.after].into_iter().flatten().map(Row::size).sum::<usize>();
                 found.rows.push(row(&formatter, pair, change)?);
             }
@@ -57,13 +58,13 @@ impl Diff {
         })?;
         let mut found: Vec<Json> = all.into_iter().map(TableDiff::finish).collect();
         if filter.tables.is_empty() {
-            found.extend(others);
+            found.extend(non_tables);
         }
         Ok(found)
     }
 }
 
-/// The latest name of a table.
+/// A table's name in the new state, or in the old state if it was dropped.
 pub fn name(pair: &Pair) -> &str {
     pair.new.as_ref().or(pair.old.as_ref()).map_or("", |table| &table.name)
 }
@@ -97,19 +98,20 @@ impl TableDiff {
     }
 }
 
-/// The names of the columns that have values of their own.
+/// The names of a table's columns, except generated columns.
 fn columns(table: &Table) -> Vec<&str> {
-    let own = table.declared().into_iter().map(|at| &table.columns[at]).filter(|column| !column.is_generated);
-    own.map(|column| column.name.as_str()).collect()
+    let ordinary_columns =
+        table.declared().into_iter().map(|at| &table.columns[at]).filter(|column| !column.is_generated);
+    ordinary_columns.map(|column| column.name.as_str()).collect()
 }
 
 fn row(formatter: &Connection, pair: &Pair, change: &Change) -> Result<Json, rowdiff::RowsError> {
     let Some(latest) = pair.new.as_ref().or(pair.old.as_ref()) else { return Ok(Json::Null) };
-    // Both sides have the latest columns, as the table may have been altered.
+    // Show both versions of the row with the latest columns, as the table may have been altered.
     let side = |row: &Option<Row>, is_mapped: bool| -> Result<Json, rowdiff::RowsError> {
         let Some(row) = row else { return Ok(Json::Null) };
-        let own = latest.declared().into_iter().filter(|at| !latest.columns[*at].is_generated);
-        let values = own.map(|at| {
+        let ordinary_columns = latest.declared().into_iter().filter(|at| !latest.columns[*at].is_generated);
+        let values = ordinary_columns.map(|at| {
             let at = if is_mapped { pair.sources[at] } else { Some(at) };
             at.map(|at| quoted(formatter, &row.values[at])).transpose()
         });
@@ -119,7 +121,7 @@ fn row(formatter: &Connection, pair: &Pair, change: &Change) -> Result<Json, row
     Ok(json!({ "key": key_of(pair, change), "was": was, "is": is }))
 }
 
-/// The latest key of a changed row.
+/// A changed row's key after the change, or before it if the row was deleted.
 pub(crate) fn key_of(pair: &Pair, change: &Change) -> Option<Vec<String>> {
     let last = pair.new.as_ref().zip(change.after.as_ref());
     let (table, row) = last.or(pair.old.as_ref().zip(change.before.as_ref()))?;
@@ -134,7 +136,7 @@ fn key(table: &Table, row: &Row) -> Option<Vec<String>> {
     table.key.iter().map(|column| key_text(row.values.get(*column)?)).collect()
 }
 
-/// One column of such a key.
+/// Formats the value of one key column, as requests write it.
 pub fn key_text(value: &Value) -> Option<String> {
     match value {
         Value::Null => None,

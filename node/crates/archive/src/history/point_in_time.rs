@@ -1,15 +1,17 @@
 //! A point in a database's history: a log entry, or a time.
 //!
-//! The forms here mean the same on every machine. The command line resolves local times, such as `11:04`, itself.
+//! The formats that this module parses mean the same on every machine. The command line resolves local times, such as
+//! `11:04`, itself.
 
 use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, SecondsFormat, Utc};
 use std::fmt;
 use std::str::FromStr;
 
-/// Times without a zone, which are in UTC.
-const FORMS: [&str; 3] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"];
-/// Times from which [`split_zone`] has removed the zone: ISO 8601, and the output of `date` in English locales.
-const DATE_TIME_FORMS: [&str; 10] = [
+/// Formats of times without a zone, which are read as UTC.
+const UTC_FORMATS: [&str; 3] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S"];
+/// Formats of times from which [`split_zone`] has removed the zone: ISO 8601, and the output of `date` in English
+/// locales.
+const DATE_TIME_FORMATS: [&str; 10] = [
     "%Y-%m-%dT%H:%M:%S%.f",
     "%Y-%m-%dT%H:%M",
     "%Y-%m-%d %H:%M:%S%.f",
@@ -21,7 +23,7 @@ const DATE_TIME_FORMS: [&str; 10] = [
     "%a %d %b %Y %I:%M:%S %p",
     "%a, %d %b %Y %H:%M:%S",
 ];
-/// Abbreviations with a single meaning, and their hours east of UTC. CST, IST, BST and many others have several.
+/// Unambiguous zone abbreviations, and their hours east of UTC. CST, IST, BST and many others are ambiguous.
 const ZONES: [(&str, i32); 10] = [
     ("Z", 0),
     ("UTC", 0),
@@ -50,10 +52,10 @@ pub enum PointInTime {
     Ago(u64),
 }
 
-/// A point in time can't be used.
+/// Why a point in time is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PointInTimeError {
-    /// This text has none of the accepted forms.
+    /// This text has none of the accepted formats.
     #[error("{0:?} is not a valid point in time: {help}", help = HELP)]
     Invalid(String),
     /// The time is later than the clock of this process.
@@ -99,7 +101,7 @@ impl PointInTime {
     }
 }
 
-/// `1h30m`.
+/// Parses a duration such as `1h30m` into milliseconds.
 fn ago(mut text: &str) -> Option<u64> {
     let mut total = 0u64;
     while !text.is_empty() {
@@ -119,8 +121,8 @@ fn ago(mut text: &str) -> Option<u64> {
     Some(total)
 }
 
-/// `@1777630830` or `@1777630830.5`, as GNU `date` accepts.
-fn since_1970(text: &str) -> Option<u64> {
+/// Parses the seconds in `@1777630830` or `@1777630830.5`, as GNU `date` does, into milliseconds.
+fn parse_unix_time(text: &str) -> Option<u64> {
     let (seconds, rest) = text.split_once('.').unwrap_or((text, ""));
     let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let millis: u64 = format!("{:0<3.3}", rest).parse().ok().filter(|_| is_number(rest))?;
@@ -158,9 +160,9 @@ pub fn zone_offset(zone: &str) -> Option<FixedOffset> {
     format!("{}{digits}{minutes}", &zone[..1]).parse().ok()
 }
 
-/// A date with a time of day, without a zone.
+/// Parses a date and a time of day, without a zone.
 pub fn parse_date_time(text: &str) -> Option<NaiveDateTime> {
-    DATE_TIME_FORMS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
+    DATE_TIME_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
 }
 
 fn zoned_time(text: &str) -> Option<i64> {
@@ -168,18 +170,19 @@ fn zoned_time(text: &str) -> Option<i64> {
     Some(parse_date_time(&rest)?.and_local_timezone(zone_offset(zone?)?).single()?.timestamp_millis())
 }
 
-/// RFC 3339, or a part of it in UTC.
+/// Parses RFC 3339, or a shortened form without a zone, which is read as UTC.
 fn iso_time(text: &str) -> Option<i64> {
     let text = text.replacen(' ', "T", 1).replace(" +", "+").replace(" -", "-");
     if let Ok(time) = DateTime::parse_from_rfc3339(&text) {
         return Some(time.timestamp_millis());
     }
-    // A zone without a colon.
+    // Accept an offset without a colon, such as `+0200`.
     if let Ok(time) = DateTime::parse_from_str(&text, "%Y-%m-%dT%H:%M:%S%.f%z") {
         return Some(time.timestamp_millis());
     }
     let day = || NaiveDate::parse_from_str(&text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0);
-    let found = FORMS.iter().find_map(|form| NaiveDateTime::parse_from_str(&text, form).ok()).or_else(day);
+    let found =
+        UTC_FORMATS.iter().find_map(|form| NaiveDateTime::parse_from_str(&text, form).ok()).or_else(day);
     found.map(|time| time.and_utc().timestamp_millis())
 }
 
@@ -196,7 +199,7 @@ impl FromStr for PointInTime {
             return ago(text).map(PointInTime::Ago).ok_or_else(bad);
         }
         if let Some(text) = text.strip_prefix('@') {
-            return since_1970(text).map(PointInTime::Time).ok_or_else(bad);
+            return parse_unix_time(text).map(PointInTime::Time).ok_or_else(bad);
         }
         if let Ok(index) = text.parse() {
             return Ok(PointInTime::Entry(index));

@@ -11,16 +11,16 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-/// A database before the next transaction.
+/// The state of a database during a replay.
 pub(super) struct Replay<'a> {
     base: Option<CancellableView<'a>>,
-    /// Pages up to this one come from `base`, unless they were written since; higher ones were truncated away.
+    /// Pages up to this number come from `base`, unless they were written since; higher pages were truncated away.
     base_pages: u32,
     page_size: PageSize,
     written: PageOverlay,
 }
 
-/// The pages of a replay; with `next`, as they are after that transaction.
+/// The current pages of a replay. If `next` is given, its writes are included.
 pub(super) struct ReplayedState<'r, 'a> {
     pub(super) replay: &'r Replay<'a>,
     pub(super) next: Option<&'r NextPages>,
@@ -38,7 +38,7 @@ impl<'a> Replay<'a> {
     /// Resets to an empty database after a drop. A new incarnation may follow.
     pub(super) fn clear(&mut self) {
         (self.base, self.base_pages) = (None, 0);
-        // A transaction that leaves no page.
+        // Apply an empty transaction, which truncates the overlay to zero pages.
         self.written.apply(0, NextPages::default());
     }
 

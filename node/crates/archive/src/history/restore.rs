@@ -21,23 +21,23 @@ use std::io::{self, Read as _, Seek as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Consecutive retries after a listed file has disappeared, as compaction causes.
+/// The maximum number of consecutive retries after compaction has removed a listed file.
 const MAX_ATTEMPTS: u32 = 5;
 
-/// The progress of a restore.
+/// Receives the progress of a restore.
 pub trait RestoreProgress {
-    /// The number of bytes to read.
+    /// Reports the total number of bytes to read.
     fn begin(&self, bytes: u64);
-    /// This many more bytes were read.
+    /// Reports that this many more bytes were read.
     fn advance(&self, bytes: u64);
 }
 
-/// A state of the file.
+/// The database state that a restored file contains.
 #[derive(Clone, Copy, Debug)]
 pub struct Restored {
-    /// The last entry that changed it.
+    /// The last entry that changed the database.
     pub index: u64,
-    /// When that was committed, in milliseconds since 1970.
+    /// That entry's commit time, in milliseconds since 1970.
     pub time: u64,
     /// The database's page size.
     pub page_size: PageSize,
@@ -53,7 +53,7 @@ impl Restored {
     }
 }
 
-/// The file while it is being written.
+/// The output file of a running restore.
 struct Target {
     folder: Folder,
     /// The target entry.
@@ -64,7 +64,7 @@ struct Target {
     partial: PathBuf,
     progress_path: PathBuf,
     file: std::fs::File,
-    /// Its state, once it has one.
+    /// The state that the file has reached; `None` until the first input is applied.
     state: Option<Restored>,
     /// The last durable state.
     durable: Option<Restored>,
@@ -147,24 +147,25 @@ impl Target {
         progress: &dyn RestoreProgress,
     ) -> Result<Restored, ArchiveError> {
         progress.begin(chain.size());
-        for part in &chain.files {
-            apply(part, self, progress).await?;
+        for archive_file in &chain.files {
+            apply(archive_file, self, progress).await?;
             self.save_progress()?;
         }
-        for part in &chain.journals {
-            replay(part, self, progress).await?;
+        for archive_file in &chain.journals {
+            replay(archive_file, self, progress).await?;
         }
         let Some(state) = self.state else {
             let _ = remove_if_there(&self.partial);
             return Err(ArchiveError::Empty(self.folder.database.clone()));
         };
-        let found = self.checksum(&state)?;
-        if found != state.checksum {
+        let actual_checksum = self.checksum(&state)?;
+        if actual_checksum != state.checksum {
             let _ = remove_if_there(&self.progress_path);
             return Err(ArchiveError::Corrupt {
                 path: format!("the archive of {}", self.folder.database),
                 reason: format!(
-                    "the state at entry {} has the checksum {found} instead of {}; restore another point in time with --at",
+                    "the state at entry {} has the checksum {actual_checksum} instead of {}; restore \
+                     another point in time with --at",
                     state.index, state.checksum
                 ),
             });
@@ -206,14 +207,14 @@ pub async fn restore(
         &std::path::absolute(file).map_err(|error| ArchiveError::Io { path: file.to_owned(), error })?;
     let point = point.resolve(now()).map_err(|error| ArchiveError::Missing(error.to_string()))?;
     let (mut history, mut chain) = History::look_up(folder, point, false).await?;
-    let (mut attempts, mut before) = (0, None);
+    let (mut attempts, mut previous_durable) = (0, None);
     loop {
         let mut target = Target::open(folder, file, chain.through)?;
         if let Some(durable) = target.durable {
             // Plan only the remainder, as the applied files may have been merged since.
-            let rest = history.files.chain_after(durable.index, chain.through);
-            if rest.reach().max(durable.index) >= chain.reach() {
-                chain = rest;
+            let remaining_chain = history.files.chain_after(durable.index, chain.through);
+            if remaining_chain.reach().max(durable.index) >= chain.reach() {
+                chain = remaining_chain;
             } else {
                 target.reset()?;
             }
@@ -222,8 +223,8 @@ pub async fn restore(
             // Compaction has removed a file meanwhile.
             Err(ArchiveError::Store(object_store::Error::NotFound { .. })) if attempts < MAX_ATTEMPTS => {
                 let durable = target.durable.map(|durable| durable.index);
-                attempts = if durable == before { attempts + 1 } else { 0 };
-                before = durable;
+                attempts = if durable == previous_durable { attempts + 1 } else { 0 };
+                previous_durable = durable;
                 let through = PointInTime::Entry(chain.through);
                 (history, chain) = History::look_up(folder, through, true).await?;
             }
@@ -231,18 +232,22 @@ pub async fn restore(
             Err(why @ ArchiveError::Corrupt { .. }) if target.state.is_none() => {
                 let Some(base) = chain.files.first().copied() else { return Err(why) };
                 history.files.ltx.retain(|file| *file != base);
-                let Ok(other) = history.find(PointInTime::Entry(chain.through)).await else {
+                let Ok(fallback_chain) = history.find(PointInTime::Entry(chain.through)).await else {
                     return Err(why);
                 };
-                chain = other;
+                chain = fallback_chain;
             }
             done => return done,
         }
     }
 }
 
-async fn apply(part: &File, target: &mut Target, progress: &dyn RestoreProgress) -> Result<(), ArchiveError> {
-    let mut input = LtxPages::open(&target.folder, part).await?;
+async fn apply(
+    archive_file: &File,
+    target: &mut Target,
+    progress: &dyn RestoreProgress,
+) -> Result<(), ArchiveError> {
+    let mut input = LtxPages::open(&target.folder, archive_file).await?;
     while let Some((page, image)) = input.next.take() {
         target.write(page, &image)?;
         input.advance().await?;
@@ -253,15 +258,15 @@ async fn apply(part: &File, target: &mut Target, progress: &dyn RestoreProgress)
 }
 
 async fn replay(
-    part: &File,
+    archive_file: &File,
     target: &mut Target,
     progress: &dyn RestoreProgress,
 ) -> Result<(), ArchiveError> {
-    let mut journal = Journal::open(&target.folder, part).await?;
+    let mut journal = Journal::open(&target.folder, archive_file).await?;
     let mut current = None;
     while let Some(next) = journal.next().await? {
         match next {
-            // Everything after that transaction is skipped.
+            // Stop at the first transaction after the target entry.
             journal::JournalItem::Record(record) if record.index > target.through => return Ok(()),
             journal::JournalItem::Record(record) => current = Some(record),
             journal::JournalItem::Piece(_, txn) => {

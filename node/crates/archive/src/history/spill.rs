@@ -6,11 +6,11 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Free disk space reserved for the node's own writes, and after how many bytes it is checked again.
+/// The free disk space reserved for the node's own writes, and how many bytes the file may grow between checks.
 const MIN_FREE_BYTES: u64 = 256 << 20;
 const SPACE_CHECK_BYTES: u64 = 16 << 20;
 
-/// Images of one size, addressed by their offsets in the file.
+/// Page images of one size, addressed by their offsets in the file.
 #[derive(Debug)]
 pub struct SpillFile {
     directory: PathBuf,
@@ -54,7 +54,7 @@ impl SpillFile {
 
     /// Discards all images, and frees their disk space.
     pub(crate) fn clear(&mut self) {
-        // If that fails, the file keeps its length and is overwritten.
+        // If truncation fails, the file keeps its length and is overwritten.
         if self.end >= SPACE_CHECK_BYTES {
             let _ = self.file.set_len(0);
         }

@@ -13,22 +13,22 @@ const MAX_UPLOAD_DELAY: Duration = Duration::from_secs(40);
 /// An entry at most this far ahead of the archive is worth waiting for.
 const MAX_ENTRIES_AHEAD: u64 = 10_000;
 
-/// The states of a database.
+/// The restorable states of a database.
 #[derive(Clone, Debug)]
 pub struct Summary {
     /// Entry and time of the oldest state, in milliseconds since 1970.
     pub oldest: ArchivedState,
     /// Entry and time of the newest state.
     pub newest: ArchivedState,
-    /// The states between each pair are missing; without a second state, all after the first.
+    /// The gaps, each as the states before and after it. A gap without a second state extends to the end.
     pub gaps: Vec<(ArchivedState, Option<ArchivedState>)>,
-    /// Size of all its files.
+    /// The total size of the database's archived files.
     pub bytes: u64,
-    /// The number of its files.
+    /// The number of archived files.
     pub files: usize,
 }
 
-/// The states of a database; `None` if none is complete.
+/// Summarizes the restorable states of a database; `None` if there are none.
 pub async fn summary(folder: &Folder) -> Result<Option<Summary>, ArchiveError> {
     attempt(|| summarize(folder)).await
 }
@@ -71,7 +71,7 @@ impl Archive {
             .collect())
     }
 
-    /// The databases of the newest state.
+    /// The names of the databases that exist in the newest state.
     pub async fn existing(&self) -> Result<Vec<String>, ArchiveError> {
         let mut found = Vec::new();
         for name in self.expected().await? {
@@ -83,8 +83,8 @@ impl Archive {
     }
 }
 
-/// Whether a database with this name existed at a point in time. Except for the newest state, this includes one
-/// that was dropped by then.
+/// Whether a database with this name existed at a point in time. For any point but the newest state, a database that
+/// was already dropped also counts.
 pub async fn existed(folder: &Folder, point: PointInTime) -> Result<bool, ArchiveError> {
     if point == PointInTime::Newest {
         // Read the manifest first: newer files may record the database's creation or its drop.
@@ -110,7 +110,7 @@ pub async fn wait_timeout(archive: &Archive, point: PointInTime) -> Result<Optio
     Ok(is_near.then(|| MAX_UPLOAD_DELAY + Duration::from_millis(2 * manifest.interval)))
 }
 
-/// A complete state, by the last entry of its files.
+/// The entry and commit time of the state whose files end at `index`.
 async fn state(folder: &Folder, files: &ArchiveFiles, index: u64) -> Result<ArchivedState, ArchiveError> {
     if let Some(file) = files.ltx.iter().find(|file| file.max == index) {
         return Ok((index, header(folder, file).await?.time));
@@ -123,7 +123,7 @@ async fn state(folder: &Folder, files: &ArchiveFiles, index: u64) -> Result<Arch
     Ok((index, 0))
 }
 
-/// The gaps, as the entries around them. `last` is the last entry that was ever archived.
+/// Finds the gaps, each as the entries before and after it. `last` is the last entry that was ever archived.
 pub(crate) fn find_gaps(files: &ArchiveFiles, last: u64) -> Vec<(u64, Option<u64>)> {
     let reach = |at: u64| cover(files.journals.iter(), at, u64::MAX).last().map_or(at, |file| file.max);
     let next_incarnation = |at: u64| files.incarnations_after(at).next();
@@ -132,12 +132,12 @@ pub(crate) fn find_gaps(files: &ArchiveFiles, last: u64) -> Vec<(u64, Option<u64
     loop {
         at = reach(at);
         let (ltx_file, incarnation) = (files.next_complete(at), next_incarnation(at));
-        let is_lost = |file: &File| {
+        let is_after_gap = |file: &File| {
             file.max > at
                 && !file.is_initial()
                 && incarnation.is_none_or(|incarnation| file.max < incarnation.max)
         };
-        let is_missing = files.all().any(is_lost);
+        let is_missing = files.all().any(is_after_gap);
         match (ltx_file, incarnation) {
             // Another incarnation starts.
             (ltx_file, Some(incarnation))
@@ -181,9 +181,9 @@ mod tests {
         assert_eq!(found(&complete, &complete, 31), [(30, None)]);
         assert_eq!(found(&[(1, 10), (21, 30)], &[(1, 10), (21, 30)], 30), [(10, None)]);
         assert_eq!(found(&complete, &[(1, 10), (21, 30)], 30), [(10, Some(20))]);
-        // Restarted with a snapshot.
+        // Archiving resumed with a new snapshot.
         assert_eq!(found(&[(1, 10), (1, 25), (26, 30)], &[(1, 10), (26, 30)], 30), [(10, Some(25))]);
-        // Another database of that name.
+        // A new database reuses the name.
         assert_eq!(found(&[(1, 10), (1, 25)], &[(1, 10), (11, 15), (1, 25)], 25), []);
         assert_eq!(found(&[(1, 10), (1, 25)], &[(1, 10), (13, 15), (1, 25)], 25), [(10, Some(25))]);
     }

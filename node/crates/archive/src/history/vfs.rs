@@ -112,7 +112,7 @@ impl Vfs for ViewVfs {
 
     fn random(&self, buffer: &mut [i8]) {
         let mut bytes = vec![0; buffer.len()];
-        // Zeros are enough, as nothing is written here.
+        // If this fails, zeros will do: views are read-only.
         let _ = getrandom::fill(&mut bytes);
         buffer.iter_mut().zip(bytes).for_each(|(to, byte): (&mut i8, u8)| *to = byte as i8);
     }

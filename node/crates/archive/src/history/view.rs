@@ -1,5 +1,5 @@
-//! A historical view of a database. Each page is fetched from the archive on demand, by a range request. Pages that
-//! the log shows to be unchanged since come from this node's replica (`LocalPages`).
+//! A historical view of a database. Each page is fetched from the archive on demand, by a range request. Pages that the
+//! log shows to be unchanged since that state come from this node's replica (`LocalPages`).
 
 use super::locate::{History, attempt};
 use super::point_in_time::PointInTime;
@@ -26,7 +26,7 @@ use tracing::warn;
 /// The size of a range request, and how many such blocks a view caches.
 const BLOCK_BYTES: u64 = 256 << 10;
 const MAX_CACHED_BLOCKS: usize = 64;
-/// How often a view's files are looked up again while reading one page.
+/// How many times a view's files are looked up again while reading one page.
 const MAX_RELOADS: usize = 3;
 /// A list of possibly changed pages is narrowed down only if it is at least this long.
 const NARROW_THRESHOLD: usize = 1000;
@@ -35,7 +35,7 @@ const MAX_CONCURRENT_INDEXES: usize = 16;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct PageAddress {
-    /// Its file in [`HistoricalView::files`], counted from 1; 0 if the page is all zeros.
+    /// The position of the page's file in [`HistoricalView::files`], counted from 1; 0 if the page is all zeros.
     file: u32,
     length: u32,
     offset: u64,
@@ -50,14 +50,14 @@ pub trait LocalReplica: Send + Sync {
 /// This node's replica, for a view whose later transactions are all in the log.
 #[derive(Debug)]
 pub struct LocalPages {
-    /// It may be closed meanwhile.
+    /// The replica, which may be closed while the view is open.
     pub source: Weak<dyn LocalReplica>,
-    /// The hash of each page that hasn't changed since that state.
+    /// The hash of each page that hasn't changed since the view's state.
     pub hashes: Vec<Option<u64>>,
 }
 
 impl LocalPages {
-    /// A page, if the replica still has the same image.
+    /// Reads a page from the replica; `None` unless it still has the view's image.
     fn page(&self, page: PageNo, size: PageSize) -> Option<Bytes> {
         let hash = (*self.hashes.get(page.0 as usize - 1)?)?;
         let mut image = vec![0; size.bytes()];
@@ -71,24 +71,24 @@ impl LocalPages {
 pub struct HistoricalView {
     folder: Folder,
     runtime: Handle,
-    /// The last entry that changed it.
+    /// The last entry that changed the database.
     pub index: u64,
-    /// When that was committed, in milliseconds since 1970.
+    /// That entry's commit time, in milliseconds since 1970.
     pub time: u64,
     /// The checksum of the whole database, if the archive has it.
     pub checksum: Option<DbChecksum>,
     page_size: PageSize,
     files: Vec<File>,
     addresses: Vec<PageAddress>,
-    /// Pages of that state that no LTX file has.
-    newer: BTreeMap<PageNo, Bytes>,
-    /// A local source of pages, which saves fetching those that haven't changed since.
+    /// Pages written after the view's last LTX file.
+    replayed_pages: BTreeMap<PageNo, Bytes>,
+    /// A local source of pages, which saves fetching pages that haven't changed since this state.
     pub local: Option<LocalPages>,
     /// The most recently fetched blocks, by file and block number.
     blocks: Mutex<VecDeque<((u32, u64), Bytes)>>,
-    /// The same view over newer files, after compaction has removed some of these.
+    /// The same view over newer files, after compaction has removed some of `files`.
     reloaded: Mutex<Option<Arc<HistoricalView>>>,
-    /// Its file name in the VFS, once it is registered.
+    /// The view's file name in the VFS, once it is registered.
     pub(crate) key: String,
 }
 
@@ -129,7 +129,7 @@ impl HistoricalView {
             page_size,
             files: chain.files,
             addresses,
-            newer: BTreeMap::new(),
+            replayed_pages: BTreeMap::new(),
             local: None,
             blocks: Mutex::default(),
             reloaded: Mutex::default(),
@@ -167,14 +167,14 @@ impl HistoricalView {
     /// Applies a transaction, or a piece of one.
     pub fn apply(&mut self, txn: &Transaction<'_>) {
         if txn.page_size() != self.page_size {
-            // Another incarnation.
+            // A different page size means a new incarnation of the database.
             self.page_size = txn.page_size();
             self.addresses.clear();
-            self.newer.clear();
+            self.replayed_pages.clear();
         }
         let images = txn.pages().map(|(page, image)| (page, Bytes::copy_from_slice(image)));
-        self.newer.extend(images);
-        self.newer.split_off(&PageNo(txn.db_size() + 1));
+        self.replayed_pages.extend(images);
+        self.replayed_pages.split_off(&PageNo(txn.db_size() + 1));
         self.addresses.resize(txn.db_size() as usize, PageAddress::default());
     }
 
@@ -205,7 +205,7 @@ impl HistoricalView {
         if hash(self).is_some_and(|own_hash| hash(other) == Some(own_hash)) {
             return true;
         }
-        match (self.newer.get(&page), other.newer.get(&page)) {
+        match (self.replayed_pages.get(&page), other.replayed_pages.get(&page)) {
             (None, None) => {}
             (a, b) => return a == b,
         }
@@ -238,7 +238,7 @@ impl HistoricalView {
         if between.last().map_or(earlier.index, |file| file.max) < through {
             return Ok(changed);
         }
-        let mut written: HashSet<u32> = self.newer.keys().map(|page| page.0).collect();
+        let mut written: HashSet<u32> = self.replayed_pages.keys().map(|page| page.0).collect();
         for file in between {
             written.extend(index(&self.folder, file).await?.1.iter().map(|address| address.page.0));
         }
@@ -299,7 +299,7 @@ impl HistoricalView {
     }
 
     fn archived_page(&self, page: PageNo) -> Result<Bytes, ArchiveError> {
-        if let Some(image) = self.newer.get(&page) {
+        if let Some(image) = self.replayed_pages.get(&page) {
             return Ok(image.clone());
         }
         let address = self.addresses.get(page.0 as usize - 1).copied().unwrap_or_default();
@@ -323,7 +323,7 @@ impl HistoricalView {
         }
     }
 
-    /// A page of the view, as in a database in rollback journal mode. Blocks.
+    /// Reads a page of the view. The header on page 1 is changed to rollback journal mode. Blocks.
     pub fn image(&self, page: PageNo) -> Result<Bytes, ArchiveError> {
         let image = self.page(page).inspect_err(|error| {
             warn!(database = self.folder.database, entry = self.index, "historical read failed: {error}");

@@ -47,7 +47,7 @@ impl<S: ObjectStore + MultipartStore> Uploads for S {}
 /// The clients for reading from a store and for writing to it.
 pub(super) struct StoreClient {
     pub(super) store: Arc<dyn ObjectStore>,
-    /// Has no request timeout, as a part may be large and the network slow.
+    /// The client for uploads. It has no request timeout, as a part may be large and the network slow.
     pub(super) uploads: Arc<dyn Uploads>,
     pub(super) dialect: Dialect,
 }
@@ -102,16 +102,16 @@ impl StoreClient {
     }
 }
 
-/// Overrides client options with those in the environment.
+/// Overrides client options with the values of environment variables.
 fn from_env(prefix: &str, options: ClientOptions) -> ClientOptions {
-    let found = std::env::vars_os().filter_map(|(name, value)| {
+    let overrides = std::env::vars_os().filter_map(|(name, value)| {
         let key = name.to_str()?.strip_prefix(prefix)?.to_ascii_lowercase().parse().ok()?;
         Some((key, value.into_string().ok().filter(|value| !value.is_empty())?))
     });
-    found.fold(options, |options, (key, value)| options.with_config(key, with_unit(key, value)))
+    overrides.fold(options, |options, (key, value)| options.with_config(key, with_unit(key, value)))
 }
 
-/// A duration without a unit is in seconds.
+/// Appends `s` to a timeout without a unit, so that it counts as seconds.
 fn with_unit(key: ClientConfigKey, value: String) -> String {
     let is_number = value.bytes().all(|byte| byte.is_ascii_digit());
     match key {

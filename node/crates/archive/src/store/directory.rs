@@ -14,18 +14,18 @@ use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;
 use tracing::info;
 
-/// From this many files on, one `syncfs` is faster than an `fsync` of each.
+/// With at least this many files, one `syncfs` is faster than an `fsync` of each file.
 const SYNCFS_THRESHOLD: usize = 8;
 
 /// A temporary file that hasn't been modified for this long is abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A directory with group sync.
+/// An archive directory whose file syncs are batched.
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
     pending: Arc<Mutex<PendingSyncs>>,
-    /// Permits one sync at a time. Files that are finished meanwhile share the next one.
+    /// Permits one sync at a time. Files that are finished meanwhile share the next sync.
     sync_lock: tokio::sync::Mutex<()>,
 }
 
@@ -33,7 +33,7 @@ pub(super) struct Directory {
 struct PendingSyncs {
     last: u64,
     files: BTreeMap<u64, PathBuf>,
-    /// Permanent, as a later sync may succeed although the failed one has lost data.
+    /// The error of a failed sync. It is permanent, as a later sync may succeed although data was lost.
     failed: Option<(io::ErrorKind, String)>,
 }
 
@@ -113,7 +113,7 @@ impl DirectoryUpload {
         path: object_store::path::Path,
         time: u64,
     ) -> DirectoryUpload {
-        // Our file names need no escaping, so the object path is also the file system path.
+        // Archive file names need no escaping, so the object path is also the file system path.
         let file = directory.path().join(path.as_ref());
         DirectoryUpload { writer: BufWriter::new(store, path), directory, file, time }
     }
@@ -131,7 +131,7 @@ impl DirectoryUpload {
             let file = self.file.clone();
             spawn_blocking(move || std::fs::File::options().write(true).open(file)?.set_modified(time))
                 .await??;
-            // The log may be purged afterwards.
+            // The file must be durable, as its entries may be purged from the Raft log afterwards.
             self.directory.sync(self.file.clone()).await
         };
         let synced: std::io::Result<()> = synced.await;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// A connection that delivers nothing for this long is closed.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// Consecutive retries of a request that a caller waits for.
+/// The maximum number of consecutive retries of a request that a caller is waiting for.
 pub(super) const MAX_ATTEMPTS: u32 = 5;
 /// The delay before a retry, multiplied by the number of attempts.
 pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ impl Download {
         self.received - std::mem::replace(&mut self.reported, self.received)
     }
 
-    /// The next chunk. The future is boxed, as those that await it are already large.
+    /// The next chunk. The future is boxed, as the futures that await it are already large.
     pub(super) fn next(&mut self) -> BoxFuture<'_, Result<Option<Bytes>, ArchiveError>> {
         Box::pin(self.fetch())
     }
@@ -68,7 +68,7 @@ impl Download {
                 }
                 tokio::time::sleep(RETRY_BACKOFF * self.attempts).await;
                 match (self.request_range)(self.received).await {
-                    Ok(rest) => self.bytes = rest,
+                    Ok(resumed) => self.bytes = resumed,
                     // The file was merged into another one, or removed.
                     Err(not_found @ ArchiveError::Store(object_store::Error::NotFound { .. })) => {
                         return Err(not_found);
@@ -89,7 +89,7 @@ mod tests {
 
     const SIZE: u64 = 100;
 
-    /// What a store sends from an offset on, before it stalls or ends the stream.
+    /// A simulated response: `bytes` bytes from offset `from`, after which the stream stalls or ends.
     fn part(from: u64, bytes: u64, stalls: bool) -> ByteStream {
         let sent = stream::iter((from..SIZE.min(from + bytes)).map(|byte| Ok(Bytes::from(vec![byte as u8]))));
         if stalls { sent.chain(stream::pending()).boxed() } else { sent.boxed() }

@@ -31,8 +31,8 @@ impl Listing {
         Listing { store, prefix, stream, last: None, attempts: 0 }
     }
 
-    /// The next file. Object stores list in order, which resuming needs; a directory doesn't, but has no connection
-    /// to break.
+    /// The next file. Resuming relies on sorted listings, which object stores provide. A directory's listing is
+    /// unsorted, but has no connection that could break.
     pub(super) async fn next(&mut self) -> Result<Option<ObjectMeta>, ArchiveError> {
         loop {
             match with_timeout(self.stream.try_next()).await {

@@ -50,7 +50,7 @@ use url::Url;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
 /// The directory of markers for running multipart uploads, in a node's data directory.
 const OPEN_UPLOADS_DIR: &str = "uploads";
-/// The manifest's version: without epochs, and with them.
+/// The manifest's format versions: without epochs, and with epochs.
 pub(crate) const VERSION: u32 = 1;
 const VERSION_WITH_EPOCHS: u32 = 2;
 /// The manifest is rewritten this often even without commits, to advance the time up to which the archive is
@@ -70,7 +70,7 @@ pub struct Archive {
 #[derive(Clone, Debug)]
 enum Backend {
     Store(UploadClient),
-    /// The directory that `root` is below.
+    /// A local directory; `root` is relative to it.
     Directory(Arc<Directory>),
 }
 
@@ -103,16 +103,16 @@ pub struct ArchiveManifest {
     /// How often the leader uploads, in milliseconds.
     #[serde(default)]
     pub interval: u64,
-    /// The epochs of its history, oldest first. Empty in version 1.
+    /// The epochs of the archive's history, oldest first. Empty in version 1.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub epochs: Vec<Epoch>,
-    /// `None` in version 1.
+    /// The process that last wrote the manifest; `None` in version 1.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writer: Option<ArchiveWriter>,
-    /// Set once the cluster has left it: the URL of the next archive, or "" if there is none.
+    /// Set once the cluster has stopped using this archive: the URL of the next archive, or "" if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub successor: Option<String>,
-    /// Oldest first.
+    /// The periods in which a time doesn't identify a single state, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub uncertain: Vec<UncertainPeriod>,
 }
@@ -120,17 +120,17 @@ pub struct ArchiveManifest {
 /// The process that last wrote the manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveWriter {
-    /// Its node's id.
+    /// The writer's node id.
     pub node: u64,
-    /// The name of its machine.
+    /// The writer's host name.
     pub host: String,
-    /// Equal only for processes that can't run at the same time.
+    /// An instance id. Two processes share it only if they can't run at the same time.
     pub instance: String,
-    /// The number of voters in its cluster.
+    /// The number of voters in the writer's cluster.
     pub voters: usize,
-    /// When it wrote the manifest, in milliseconds since 1970.
+    /// When the writer wrote the manifest, in milliseconds since 1970.
     pub time: u64,
-    /// Whether it was stopping then.
+    /// Whether the writer was shutting down at that time.
     pub stopped: bool,
 }
 
@@ -140,17 +140,17 @@ impl std::fmt::Display for ArchiveWriter {
     }
 }
 
-/// The archived part of a database.
+/// How far a database is archived.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Archived {
     /// The database's name.
     pub name: String,
-    /// The last entry that has changed it.
+    /// The last archived entry that changed the database.
     pub last: u64,
 }
 
 impl ArchiveManifest {
-    /// Sets the history and the writer. A cluster without epochs may have members that read only version 1.
+    /// Sets the epochs and the writer. A cluster without epochs may have members that read only version 1.
     pub fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
         self.version = if epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
         self.writer = (!epochs.is_empty()).then_some(writer);
@@ -163,12 +163,12 @@ impl ArchiveManifest {
         ArchiveManifest { time: None, writer, ..self.clone() }
     }
 
-    /// A running writer rewrites the manifest well within this time.
+    /// The duration of the writer's lease. A running writer rewrites the manifest well within this time.
     pub(crate) fn lease(&self) -> Duration {
         2 * (MANIFEST_REFRESH_INTERVAL + Duration::from_millis(self.interval))
     }
 
-    /// When its writer's lease expires, in milliseconds since 1970.
+    /// When the writer's lease expires, in milliseconds since 1970.
     pub fn lease_end(&self) -> u64 {
         let written = self.writer.as_ref().map(|writer| writer.time).or(self.time);
         written.map_or(0, |time| time.saturating_add(self.lease().as_millis() as u64))
@@ -190,7 +190,7 @@ impl Archive {
         let text = &archive_url(text);
         let invalid = |reason: String| ArchiveError::Url { url: text.to_owned(), reason };
         let url = Url::parse(text).map_err(|error| invalid(url_problem(error)))?;
-        // The client of the stores uses the process's default provider, which may exist already.
+        // The object store client uses the process's default crypto provider, which may already be installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let (scheme, root) = ObjectStoreScheme::parse(&url).map_err(|_| invalid(URL_HELP.to_owned()))?;
         let failed = |error: object_store::Error| invalid(error.to_string());
@@ -219,7 +219,7 @@ impl Archive {
         Archive::new("", StoreClient::in_memory(), Path::from("a/b"))
     }
 
-    /// Configures it for an uploading node, which retries for longer and tracks its multipart uploads.
+    /// Configures the archive for an uploading node, which retries for longer and tracks its multipart uploads.
     pub fn for_node(mut self, data_dir: &std::path::Path) -> Archive {
         if let Backend::Store(uploads) = &mut self.backend {
             uploads.unfinished = Some(OpenUploads::new(data_dir.join(OPEN_UPLOADS_DIR)));
@@ -232,12 +232,12 @@ impl Archive {
         Folder { archive: self.clone(), database: database.to_owned() }
     }
 
-    /// Whether it is in a directory of this machine.
+    /// Whether the archive is a local directory.
     pub fn is_directory(&self) -> bool {
         matches!(self.backend, Backend::Directory(_))
     }
 
-    /// The folder of a level; with `is_foreign_layout`, under the name that the other kind of store uses.
+    /// The folder of a level. With `is_foreign_layout`, the folder is named as in the other kind of store.
     fn folder(&self, database: &str, level: u8, is_foreign_layout: bool) -> Path {
         let folder = self.root.clone().join(database);
         match level {
@@ -255,7 +255,7 @@ impl Archive {
         folder.join(format!("{:016x}-{:016x}.{extension}", file.min, file.max))
     }
 
-    /// Parses a file's name, and returns its database; `None` if the file isn't an archive's.
+    /// Parses an object's path into a database name and a file; `None` if the object isn't an archive file.
     fn file_of(&self, object: &ObjectMeta) -> Option<(String, File)> {
         let mut parts = object.location.prefix_match(&self.root)?;
         let database = parts.next()?.as_ref().to_owned();
@@ -305,7 +305,7 @@ impl Archive {
         }
     }
 
-    /// Waits until the error of the requests being retried changes, and returns the new one.
+    /// Waits until a retried request fails again or ends. Returns the current error, if any request is still failing.
     pub async fn next_error(&self) -> Option<String> {
         let Backend::Store(uploads) = &self.backend else { return std::future::pending().await };
         uploads.retrier.changed().await;
@@ -455,8 +455,8 @@ impl Folder {
         let request_range: RangeRequest = Box::new(move |from| {
             let (store, path) = (store.clone(), path.clone());
             Box::pin(async move {
-                let rest = GetOptions { range: Some((from..size).into()), ..GetOptions::default() };
-                Ok(with_timeout(store.get_opts(&path, rest)).await?.into_stream())
+                let range_options = GetOptions { range: Some((from..size).into()), ..GetOptions::default() };
+                Ok(with_timeout(store.get_opts(&path, range_options)).await?.into_stream())
             })
         });
         Ok(Download::new(name, size, response.into_stream(), request_range))
@@ -467,7 +467,7 @@ impl Folder {
         self.archive.request(|| self.archive.store.get_range(&path, range.clone())).await
     }
 
-    /// A file's name for errors.
+    /// A file's name, for error messages.
     pub(crate) fn name(&self, file: &File) -> String {
         self.path(file).to_string()
     }
@@ -503,10 +503,12 @@ impl Folder {
         let head = GetOptions { head: true, ..GetOptions::default() };
         let path = self.path(file);
         let found = self.archive.request(|| self.archive.store.get_opts(&path, head.clone())).await?;
-        let given = found.attributes.get(&self.archive.dialect.timestamp_attribute());
-        let given = given.and_then(|time| DateTime::parse_from_rfc3339(time.as_ref()).ok());
-        let times =
-            [Some(found.meta.last_modified.timestamp_millis()), given.map(|time| time.timestamp_millis())];
+        let stored_time = found.attributes.get(&self.archive.dialect.timestamp_attribute());
+        let stored_time = stored_time.and_then(|time| DateTime::parse_from_rfc3339(time.as_ref()).ok());
+        let times = [
+            Some(found.meta.last_modified.timestamp_millis()),
+            stored_time.map(|time| time.timestamp_millis()),
+        ];
         Ok(times.into_iter().flatten().max().unwrap_or_default().max(0) as u64)
     }
 
@@ -519,10 +521,10 @@ impl Folder {
     }
 }
 
-/// Aborts the multipart uploads that this node has abandoned. Returns whether others are still running.
+/// Aborts the multipart uploads that this node has abandoned. Returns whether other uploads are still running.
 pub async fn abort_unfinished(data_dir: &std::path::Path) -> bool {
-    let abort = async |begun: OpenUpload| match Archive::open(&begun.archive, false)?.backend {
-        Backend::Store(uploads) => uploads.abort(&Path::from(begun.path), &begun.upload).await,
+    let abort = async |open_upload: OpenUpload| match Archive::open(&open_upload.archive, false)?.backend {
+        Backend::Store(uploads) => uploads.abort(&Path::from(open_upload.path), &open_upload.upload).await,
         Backend::Directory(_) => Ok(()),
     };
     OpenUploads::new(data_dir.join(OPEN_UPLOADS_DIR)).abort(abort).await

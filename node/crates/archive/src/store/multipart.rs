@@ -1,8 +1,8 @@
 //! Uploads a file of any size to an object store, without an overall timeout.
 //!
-//! A small file takes one request; others use a multipart upload. Stores accept 10,000 parts, so the part size
-//! follows from the file's expected size. All parts but the last are equal, as some stores require. A failed part
-//! is retried on its own.
+//! A small file takes one request; larger files use a multipart upload. Stores accept at most 10,000 parts, so the part
+//! size follows from the file's expected size. All parts but the last have the same size, as some stores require. A
+//! failed part is retried on its own.
 
 use super::client::{StoreClient, Uploads};
 use super::open_uploads::{OpenUpload, OpenUploads, UploadMarker};
@@ -19,11 +19,11 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
 const MIB: u64 = 1 << 20;
-/// Size of a part, at least.
+/// The minimum size of a part.
 const MIN_PART_BYTES: u64 = 8 * MIB;
-/// The target limit of parts per file. It leaves a margin for a file that gets larger than expected.
+/// The planned maximum number of parts per file. It leaves a margin for a file that gets larger than expected.
 const MAX_PARTS: u64 = 9_000;
-/// Limit for the parts in flight, over all files. A larger part is sent alone.
+/// The maximum total size of the parts in flight, across all files. A larger part is sent alone.
 const MAX_IN_FLIGHT_MIB: u32 = 64;
 /// Timeout for a store to combine the parts, which takes minutes for a large file.
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -67,7 +67,7 @@ impl UploadClient {
         match timeout(ABORT_TIMEOUT, self.store.abort_multipart(path, upload)).await {
             Ok(Ok(()) | Err(Error::NotFound { .. })) => Ok(()),
             Ok(Err(error)) => Err(error.into()),
-            Err(_) => Err(ArchiveError::Node("the store timed out".into())),
+            Err(_) => Err(ArchiveError::Node("the request to abort the upload timed out".into())),
         }
     }
 }
@@ -116,7 +116,7 @@ impl StoreUpload {
 
     /// Completes the file.
     pub(super) async fn finish(mut self) -> Result<(), ArchiveError> {
-        let done = self.send_rest().await;
+        let done = self.send_remainder().await;
         self.clean_up(done, true).await
     }
 
@@ -179,7 +179,7 @@ impl StoreUpload {
         Ok(Multipart { upload, marker, bytes: 0, count: 0, in_flight, uploaded })
     }
 
-    async fn send_rest(&mut self) -> object_store::Result<()> {
+    async fn send_remainder(&mut self) -> object_store::Result<()> {
         let UploadClient { store, retrier, .. } = &self.uploads.clone();
         if self.parts.is_none() {
             let payload = PutPayload::from(std::mem::take(&mut self.buffer));
@@ -207,18 +207,18 @@ impl StoreUpload {
         }
     }
 
-    /// Cleans up after the final step or a failed one; a failed multipart upload is aborted.
+    /// Cleans up after the final step, or after any step that failed; a failed multipart upload is aborted.
     async fn clean_up(&mut self, done: object_store::Result<()>, is_final: bool) -> Result<(), ArchiveError> {
         if done.is_ok() && !is_final {
             return Ok(());
         }
         let Some(mut parts) = self.parts.take() else { return Ok(done?) };
         parts.in_flight.shutdown().await;
-        let is_closed = match &done {
+        let is_completed_or_aborted = match &done {
             Ok(()) => true,
             Err(_) => self.uploads.abort(&self.path, &parts.upload).await.is_ok(),
         };
-        if let Some(marker) = parts.marker.filter(|_| is_closed) {
+        if let Some(marker) = parts.marker.filter(|_| is_completed_or_aborted) {
             marker.remove();
         }
         let lost = |error| match error {
@@ -254,7 +254,8 @@ mod tests {
         }
     }
 
-    /// Azure rejects attributes on multipart uploads, which failed every large file. This test sends no request.
+    /// Regression: every large upload failed on Azure, which rejects attributes on multipart uploads. This test sends
+    /// no request.
     #[tokio::test]
     async fn a_multipart_upload_starts_on_azure() {
         let _ = rustls::crypto::ring::default_provider().install_default();

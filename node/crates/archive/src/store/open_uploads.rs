@@ -15,13 +15,13 @@ use tracing::{info, warn};
 /// The extension of a fully written marker.
 const MARKER_EXTENSION: &str = "json";
 
-/// A node's markers.
+/// The marker files of a node's multipart uploads.
 #[derive(Clone, Debug)]
 pub(super) struct OpenUploads {
     directory: PathBuf,
 }
 
-/// An upload that the store keeps parts of.
+/// A multipart upload that was neither completed nor aborted yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct OpenUpload {
     pub(super) archive: String,
@@ -62,7 +62,7 @@ impl OpenUploads {
         let mut name = DefaultHasher::new();
         open_upload.upload.hash(&mut name);
         let path = self.directory.join(format!("{:016x}.{MARKER_EXTENSION}", name.finish()));
-        // Lock it before it gets its name, so that no reader finds it unlocked.
+        // Lock the marker before it gets its final name, so that no reader finds it unlocked.
         let new = path.with_extension("new");
         let mut file = File::create(&new)?;
         file.lock()?;
@@ -71,12 +71,12 @@ impl OpenUploads {
         Ok(UploadMarker { path, _lock: file })
     }
 
-    /// Aborts abandoned uploads. Returns whether others are still running.
+    /// Aborts abandoned uploads. Returns whether other uploads are still running.
     pub(super) async fn abort<F>(&self, abort: impl Fn(OpenUpload) -> F) -> bool
     where
         F: Future<Output = Result<(), ArchiveError>>,
     {
-        let (abandoned, others) = self.all();
+        let (abandoned, has_running) = self.all();
         for (open_upload, marker) in abandoned {
             let (path, file) = (open_upload.path.clone(), marker.path.display().to_string());
             match abort(open_upload).await {
@@ -90,12 +90,12 @@ impl OpenUploads {
                 ),
             }
         }
-        others
+        has_running
     }
 
-    /// The abandoned uploads, and whether others are running.
+    /// Returns the abandoned uploads, and whether any other upload is running.
     fn all(&self) -> (Vec<(OpenUpload, UploadMarker)>, bool) {
-        let (mut abandoned, mut others) = (Vec::new(), false);
+        let (mut abandoned, mut has_running) = (Vec::new(), false);
         let markers = std::fs::read_dir(&self.directory).into_iter().flatten();
         let paths = markers.filter_map(|marker| Some(marker.ok()?.path()));
         for path in
@@ -103,11 +103,11 @@ impl OpenUploads {
         {
             match read(&path) {
                 Ok(Some(found)) => abandoned.push(found),
-                Ok(None) => others = true,
+                Ok(None) => has_running = true,
                 Err(error) => warn!("{}: {error}", path.display()),
             }
         }
-        (abandoned, others)
+        (abandoned, has_running)
     }
 }
 
@@ -122,7 +122,7 @@ fn read(path: &Path) -> io::Result<Option<(OpenUpload, UploadMarker)>> {
     let mut text = String::new();
     file.read_to_string(&mut text)?;
     let open_upload = serde_json::from_str(&text).inspect_err(|_| {
-        // A power loss has truncated it.
+        // A power loss has truncated the marker.
         let _ = std::fs::remove_file(path);
     })?;
     Ok(Some((open_upload, UploadMarker { path: path.to_owned(), _lock: file })))

@@ -16,7 +16,7 @@ use tracing::warn;
 /// The backoff between attempts.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// A request fails only after both this time and this many attempts.
+/// Retrying stops only once this time has passed and [`MIN_ATTEMPTS`] attempts have failed.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(900);
 const MIN_ATTEMPTS: u32 = 6;
 /// The base timeout of an attempt.
@@ -28,7 +28,7 @@ const MAX_MS_PER_MIB: u64 = 600_000;
 /// The adaptive timeout, and the requests that are currently failing.
 #[derive(Clone, Debug)]
 pub(super) struct Retrier {
-    per_mib: Arc<AtomicU64>,
+    ms_per_mib: Arc<AtomicU64>,
     failures: Arc<watch::Sender<Failures>>,
 }
 
@@ -37,7 +37,7 @@ type Failures = BTreeMap<u64, String>;
 
 impl Default for Retrier {
     fn default() -> Retrier {
-        Retrier { per_mib: Arc::new(AtomicU64::new(MIN_MS_PER_MIB)), failures: Arc::default() }
+        Retrier { ms_per_mib: Arc::new(AtomicU64::new(MIN_MS_PER_MIB)), failures: Arc::default() }
     }
 }
 
@@ -83,17 +83,17 @@ impl Retrier {
         mib: u64,
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
-        let (began, per_mib) = (Instant::now(), self.per_mib.load(Ordering::Relaxed));
-        let deadline = base_timeout + Duration::from_millis(per_mib * mib);
+        let (began, ms_per_mib) = (Instant::now(), self.ms_per_mib.load(Ordering::Relaxed));
+        let deadline = base_timeout + Duration::from_millis(ms_per_mib * mib);
         let result = timeout(deadline, request).await;
         match &result {
             Ok(Ok(_)) => {
                 if let Some(needed) = (4 * began.elapsed().as_millis() as u64).checked_div(mib) {
-                    self.per_mib.store(needed.clamp(MIN_MS_PER_MIB, MAX_MS_PER_MIB), Ordering::Relaxed);
+                    self.ms_per_mib.store(needed.clamp(MIN_MS_PER_MIB, MAX_MS_PER_MIB), Ordering::Relaxed);
                 }
             }
             Err(_) if mib > 0 => {
-                _ = self.per_mib.fetch_max((2 * per_mib).min(MAX_MS_PER_MIB), Ordering::Relaxed)
+                _ = self.ms_per_mib.fetch_max((2 * ms_per_mib).min(MAX_MS_PER_MIB), Ordering::Relaxed)
             }
             _ => {}
         }
@@ -112,7 +112,7 @@ impl Retrier {
     /// Waits until [`Retrier::last_error`] changes.
     pub(super) async fn changed(&self) {
         let mut failures = self.failures.subscribe();
-        // Fails only without a sender, which is here.
+        // This can't fail, as `self` keeps the sender alive.
         let _ = failures.changed().await;
     }
 }
@@ -127,7 +127,7 @@ fn is_permanent(error: &Error) -> bool {
     }
 }
 
-/// Keeps a request in the list of failing ones until it is dropped.
+/// Lists a request as failing until the guard is dropped.
 struct FailureGuard<'a> {
     number: u64,
     all: &'a watch::Sender<Failures>,
