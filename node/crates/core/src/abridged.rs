@@ -30,8 +30,8 @@ pub fn abridge(database: DbId, command: &[u8], pages: &[(PageNo, bool)], page_si
         out.put_slice(bytes);
     };
     put_literal(&mut out, head);
-    let is_same_run = |(a, has_a): &(PageNo, bool), (b, has_b): &(PageNo, bool)| {
-        has_a == has_b && (!has_a || a.0 + 1 == b.0)
+    let is_same_run = |(a, a_is_shared): &(PageNo, bool), (b, b_is_shared): &(PageNo, bool)| {
+        a_is_shared == b_is_shared && (!a_is_shared || a.0 + 1 == b.0)
     };
     let mut rest = images;
     for run in pages.chunk_by(is_same_run) {
@@ -111,8 +111,8 @@ mod tests {
             let abridged = abridge(DbId(7), &command, &pages, SIZE);
             let open = |id| (id == DbId(7)).then(|| Arc::new(Numbers));
             prop_assert_eq!(complete(abridged.clone(), command.len(), open).unwrap(), command.clone());
-            if let Some(less) = command.len().checked_sub(1) {
-                prop_assert_eq!(complete(abridged.clone(), less, open), None);
+            if let Some(too_small) = command.len().checked_sub(1) {
+                prop_assert_eq!(complete(abridged.clone(), too_small, open), None);
             }
             prop_assert_eq!(complete(abridged, command.len(), |_| None::<Arc<Numbers>>), None);
         }

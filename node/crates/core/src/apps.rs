@@ -182,10 +182,11 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
         let runs: Vec<Run<'_>> = runs().filter(|(.., run)| run.single && run.app == *name).collect();
         let claims = || claims().filter(|(_, claim)| claim.app == *name);
         // Prefer a `RunReport` to a claim: `quire run` also holds the claim while the app is down between restarts.
-        let own = claims().filter(|(id, _)| runs.iter().all(|(other, ..)| other != id));
-        let own = own.filter_map(|(id, claim)| Some((id, Some(claim.since?))));
-        let silent = claims().filter_map(|(_, claim)| claim.holder).filter(|id| !nodes.contains_key(id));
-        let holder = own.chain(silent.map(|id| (id, None))).next();
+        let held_claims = claims().filter(|(id, _)| runs.iter().all(|(other, ..)| other != id));
+        let held_claims = held_claims.filter_map(|(id, claim)| Some((id, Some(claim.since?))));
+        let unreported_holders =
+            claims().filter_map(|(_, claim)| claim.holder).filter(|id| !nodes.contains_key(id));
+        let holder = held_claims.chain(unreported_holders.map(|id| (id, None))).next();
         let mut status = status(name, &runs, holder);
         let ids: BTreeSet<u64> = runs.iter().map(|(id, ..)| *id).chain(claims().map(|(id, _)| id)).collect();
         let ids = ids.iter().map(u64::to_string);
@@ -193,9 +194,10 @@ pub fn statuses(nodes: &BTreeMap<u64, NodeApps>) -> Vec<AppStatus> {
         AppStatus { single: true, ..status }
     };
     // Skip a `quire run` that is about to start its app, or to exit after it: that is not an outage.
-    let others = runs().filter(|(.., run)| !run.single && (run.since.is_some() || !run.exits.is_empty()));
-    let others = others.map(|run| status(&run.2.app, &[run], None));
-    let mut all: Vec<AppStatus> = singles.into_iter().map(single).chain(others).collect();
+    let multi_instance =
+        runs().filter(|(.., run)| !run.single && (run.since.is_some() || !run.exits.is_empty()));
+    let multi_instance = multi_instance.map(|run| status(&run.2.app, &[run], None));
+    let mut all: Vec<AppStatus> = singles.into_iter().map(single).chain(multi_instance).collect();
     all.sort_by(|one, other| one.name.cmp(&other.name));
     all
 }

@@ -78,15 +78,15 @@ pub struct ClaimTable {
 
 impl ClaimTable {
     /// Begins a term that this node leads. Until `grace_end`, claims are kept for their holders from the previous term.
-    pub fn begin(&mut self, term: u64, early: Instant) {
+    pub fn begin(&mut self, term: u64, grace_end: Instant) {
         if self.term.is_none_or(|(last, _)| last < term) {
-            *self = ClaimTable { term: Some((term, early)), claims: BTreeMap::new() };
+            *self = ClaimTable { term: Some((term, grace_end)), claims: BTreeMap::new() };
         }
     }
 
     /// Whether holders of the last term may still renew their claims.
     fn is_early(&self, now: Instant) -> bool {
-        self.term.is_none_or(|(_, early)| now < early)
+        self.term.is_none_or(|(_, grace_end)| now < grace_end)
     }
 
     /// Handles a node's request to run an app, and reserves the claim if it is free.
@@ -161,7 +161,7 @@ impl ClaimTable {
 
     /// Whether an app may write under this number, in this term.
     pub fn allows(&self, term: u64, number: u64) -> bool {
-        self.term.is_some_and(|(ours, _)| ours == term)
+        self.term.is_some_and(|(current_term, _)| current_term == term)
             && self.claims.values().any(|claim| claim.number == Some(number))
     }
 }
@@ -250,7 +250,7 @@ mod tests {
     proptest! {
         /// In any order of events, a number is permanently void once a later one is granted.
         #[test]
-        fn one_may_write_at_a_time(steps in proptest::collection::vec((0u8..4, 1u64..4, 0u64..4), 1..80)) {
+        fn only_one_claim_may_write_at_a_time(steps in proptest::collection::vec((0u8..4, 1u64..4, 0u64..4), 1..80)) {
             let mut now = Instant::now();
             let mut table = table(now);
             let (mut numbers, mut last) = ([0; 4], 0);

@@ -123,7 +123,7 @@ impl Head {
 
     /// Adopts the state that the members' replicas agree on.
     pub(crate) fn agree(&mut self, last: u64, checksum: DbChecksum) {
-        if last != self.last || self.checksum.is_some_and(|known| known != checksum) {
+        if last != self.last || self.checksum.is_some_and(|own_checksum| own_checksum != checksum) {
             self.overrule(last);
         }
         (self.checksum, self.source) = (Some(checksum), HeadSource::Quorum);
@@ -231,7 +231,7 @@ mod tests {
 
     /// The replicas can agree amid a large transaction whose first parts came before the seed.
     #[test]
-    fn an_entry_that_contradicts_an_agreed_head_has_it_verified_again() {
+    fn an_entry_that_contradicts_an_agreed_head_makes_it_unverified() {
         let mut head = Head::seeded(5);
         head.agree(5, SUM);
         assert_eq!((head.is_verified(), head.overruled), (true, None));

@@ -91,16 +91,16 @@ impl HeadTable {
         let bytes = &mut bytes;
         let (term, decided, since) = (word(bytes)?, word(bytes)?, word(bytes)?);
         let heads = ascending(bytes, |bytes| Some((DbId(word(bytes)?), head(bytes)?)))?;
-        let exceptions = ascending(bytes, |bytes| Some((word(bytes)?, coded(bytes, &EXCEPTIONS)?)))?;
+        let exceptions = ascending(bytes, |bytes| Some((word(bytes)?, read_coded(bytes, &EXCEPTIONS)?)))?;
         bytes.is_empty().then_some(HeadTable { term, decided, since, heads, exceptions })
     }
 }
 
 fn code<T: PartialEq>(values: &[T], value: T) -> u8 {
-    values.iter().position(|known| *known == value).unwrap_or_default() as u8
+    values.iter().position(|candidate| *candidate == value).unwrap_or_default() as u8
 }
 
-fn coded<T: Copy>(bytes: &mut &[u8], values: &[T]) -> Option<T> {
+fn read_coded<T: Copy>(bytes: &mut &[u8], values: &[T]) -> Option<T> {
     values.get(usize::from(bytes.try_get_u8().ok()?)).copied()
 }
 
@@ -114,7 +114,7 @@ fn count(bytes: &mut &[u8]) -> Option<u32> {
 
 /// Reads a value that may be absent. The outer `None` means that the input is malformed.
 fn optional<T>(bytes: &mut &[u8], read: fn(&mut &[u8]) -> Option<T>) -> Option<Option<T>> {
-    if coded(bytes, &[false, true])? { read(bytes).map(Some) } else { Some(None) }
+    if read_coded(bytes, &[false, true])? { read(bytes).map(Some) } else { Some(None) }
 }
 
 /// Reads a count, followed by that many items with strictly ascending keys.
@@ -133,7 +133,7 @@ fn ascending<K: Ord, V>(bytes: &mut &[u8], read: fn(&mut &[u8]) -> Option<(K, V)
 fn head(bytes: &mut &[u8]) -> Option<Head> {
     Some(Head {
         last: word(bytes)?,
-        source: coded(bytes, &SOURCES)?,
+        source: read_coded(bytes, &SOURCES)?,
         checksum: optional(bytes, word)?.map(DbChecksum),
         overruled: optional(bytes, word)?,
         runs: Runs::from(optional(bytes, run)?),

@@ -55,9 +55,9 @@ struct Recent {
     decided: VecDeque<Decided>,
     since: Option<u64>,
     /// All commits after this entry are remembered.
-    reach: u64,
+    commits_known_after: u64,
     /// The last entry that was a transaction or a part.
-    written: u64,
+    last_write_index: u64,
 }
 
 impl Recent {
@@ -67,7 +67,7 @@ impl Recent {
         {
             self.since = Some(oldest.index + 1);
             if oldest.decision == Decision::Accepted {
-                self.reach = self.reach.max(oldest.index);
+                self.commits_known_after = self.commits_known_after.max(oldest.index);
             }
         }
     }
@@ -79,7 +79,7 @@ pub struct Heads {
     node: NodeId,
     table: HeadTable,
     /// Entries up to this one are replayed.
-    restored: u64,
+    replay_until: u64,
     /// The last entry that was dispatched.
     dispatched: u64,
     recent: BTreeMap<DbId, Recent>,
@@ -88,9 +88,10 @@ pub struct Heads {
 impl Heads {
     /// Restores the heads from a table. The log is read on from the entry after `dispatched`.
     pub fn new(node: NodeId, table: HeadTable, dispatched: u64) -> Heads {
-        let recent = |head: &Head| Recent { reach: head.last.min(dispatched), ..Recent::default() };
+        let recent =
+            |head: &Head| Recent { commits_known_after: head.last.min(dispatched), ..Recent::default() };
         let recent = table.heads.iter().map(|(id, head)| (*id, recent(head))).collect();
-        Heads { node, restored: table.decided, table, dispatched, recent }
+        Heads { node, replay_until: table.decided, table, dispatched, recent }
     }
     /// The heads and decisions, as a manifest stores them.
     pub fn table(&self) -> &HeadTable {
@@ -105,7 +106,7 @@ impl Heads {
     /// Whether the entry at `at` shows that the table was built from a different log. That happens if `quire recover`
     /// discards entries that a snapshot's table has decided.
     pub fn is_contradicted_by(&self, at: LogPosition) -> bool {
-        at.index <= self.restored && at.term > self.table.term
+        at.index <= self.replay_until && at.term > self.table.term
     }
 
     /// Records that the log has reached an entry.
@@ -128,9 +129,9 @@ impl Heads {
     /// Applies the entry that creates a database with this checksum.
     pub fn create(&mut self, at: LogPosition, checksum: DbChecksum) {
         self.advance(at);
-        if at.index > self.restored {
+        if at.index > self.replay_until {
             self.table.heads.insert(DbId(at.index), Head::created(at.index, checksum));
-            self.recent.insert(DbId(at.index), Recent { reach: at.index, ..Recent::default() });
+            self.recent.insert(DbId(at.index), Recent { commits_known_after: at.index, ..Recent::default() });
         }
     }
 
@@ -146,29 +147,33 @@ impl Heads {
         let (entry, part) = (Candidate::new(at, head), Part::of(txn));
         let before = self.get(head.database);
         let decision = match (self.table.heads.get_mut(&head.database), &part) {
-            _ if at.index <= self.restored => self.table.decision(at.index),
+            _ if at.index <= self.replay_until => self.table.decision(at.index),
             (None, _) => Decision::Unknown,
-            (Some(known), Some(part)) => known.part(&entry, part),
-            (Some(known), None) => {
-                known.transaction(&entry, LastPart::of(txn).as_ref(), head.checksum, at.leader == self.node)
-            }
+            (Some(current_head), Some(part)) => current_head.part(&entry, part),
+            (Some(current_head), None) => current_head.transaction(
+                &entry,
+                LastPart::of(txn).as_ref(),
+                head.checksum,
+                at.leader == self.node,
+            ),
         };
-        if decision != Decision::Accepted && at.index > self.restored {
+        if decision != Decision::Accepted && at.index > self.replay_until {
             self.table.exceptions.insert(at.index, decision);
         }
         let last = self.get(head.database).map(|after| after.last);
         let Some(recent) = self.recent.get_mut(&head.database) else { return decision };
-        recent.written = at.index;
+        recent.last_write_index = at.index;
         if last == Some(head.base) && before.is_some_and(|before| before.last < head.base) {
             // The entry has moved a stale seed past commits that this node never saw.
-            recent.reach = head.base;
+            recent.commits_known_after = head.base;
         }
         if part.is_some() {
             return decision;
         }
         if decision == Decision::Accepted {
             let has_gap = before.is_none_or(|before| !before.is_verified() || before.last < head.base);
-            recent.reach = if has_gap { head.base } else { recent.reach.min(head.base) };
+            recent.commits_known_after =
+                if has_gap { head.base } else { recent.commits_known_after.min(head.base) };
         }
         recent.truncate(MAX_RECENT - 1);
         recent.since = recent.since.or(Some(at.index));
@@ -184,7 +189,7 @@ impl Heads {
     /// Applies an entry that ends a large transaction without a commit.
     pub fn void_transaction(&mut self, at: LogPosition, database: DbId, id: TxnId) {
         self.advance(at);
-        if let Some(head) = self.table.heads.get_mut(&database).filter(|_| at.index > self.restored) {
+        if let Some(head) = self.table.heads.get_mut(&database).filter(|_| at.index > self.replay_until) {
             head.runs.void(id);
         }
     }
@@ -221,7 +226,7 @@ impl Heads {
 
     /// Whether an entry after `index` was a transaction of this database, or a part of one.
     pub fn is_written_after(&self, id: DbId, index: u64) -> bool {
-        self.recent.get(&id).is_some_and(|recent| recent.written > index)
+        self.recent.get(&id).is_some_and(|recent| recent.last_write_index > index)
     }
 
     /// Verifies a head with the state that the members' replicas had from the entry `since` on. Returns false if the
@@ -232,11 +237,11 @@ impl Heads {
         let Some((head, recent)) = self.table.heads.get_mut(&id).zip(self.recent.get_mut(&id)) else {
             return false;
         };
-        if head.is_verified() || is_written || self.dispatched < last.max(self.restored) {
+        if head.is_verified() || is_written || self.dispatched < last.max(self.replay_until) {
             return false;
         }
         if head.last != last {
-            recent.reach = last;
+            recent.commits_known_after = last;
         }
         head.agree(last, checksum);
         true
@@ -262,7 +267,8 @@ impl Heads {
         base >= id.0
             && self.get(id).is_some_and(|head| head.is_verified())
             && self.recent.get(&id).is_some_and(|recent| {
-                base >= recent.reach || recent.since.is_some_and(|since| since <= base.saturating_add(1))
+                base >= recent.commits_known_after
+                    || recent.since.is_some_and(|since| since <= base.saturating_add(1))
             })
     }
 

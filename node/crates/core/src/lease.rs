@@ -108,10 +108,10 @@ pub struct GrantCondition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QueueFull {
     /// The limit for the writer's node is reached.
-    #[error("too many writers of this node wait for it")]
+    #[error("too many writers on this node are waiting for it")]
     Node,
     /// The limit for all nodes together is reached.
-    #[error("too many writers wait for it")]
+    #[error("too many writers are waiting for it")]
     Cluster,
 }
 
@@ -245,8 +245,8 @@ impl LeaseTable {
             (waiter.ticket, waiter.deadline) = (ticket, deadline);
             return Ok(None);
         }
-        let here = self.waiters.iter().filter(|waiter| waiter.who.node == who.node).count();
-        if here >= MAX_WAITING_PER_NODE {
+        let waiting_on_node = self.waiters.iter().filter(|waiter| waiter.who.node == who.node).count();
+        if waiting_on_node >= MAX_WAITING_PER_NODE {
             return Err(QueueFull::Node);
         }
         if self.waiters.len() >= MAX_WAITING {
@@ -359,8 +359,8 @@ impl LeaseTable {
         }
         // Grant first: on a busy machine, a writer's deadline may pass before the table is polled at all.
         let mut actions = open.map_or_else(Vec::new, |open| self.grant_next(now, open, alive));
-        let over: Vec<_> = self.waiters.iter().filter(|waiter| waiter.deadline <= now).copied().collect();
-        for Waiter { who, position, attempts, .. } in over {
+        let expired: Vec<_> = self.waiters.iter().filter(|waiter| waiter.deadline <= now).copied().collect();
+        for Waiter { who, position, attempts, .. } in expired {
             actions.push(Action::Expire(who));
             self.keep_reservation(Reservation {
                 who,
@@ -582,7 +582,7 @@ mod tests {
         let (mut t, mut now) = table();
         let (mut head, mut ticket) = (1, 0);
         let slow = who(3, 1);
-        let (mut back, mut snapshot, mut tries) = (now, None, 0);
+        let (mut retry_at, mut snapshot, mut tries) = (now, None, 0);
         for step in 0..2000 {
             now += MS;
             for n in [1, 2] {
@@ -591,7 +591,7 @@ mod tests {
                     t.request(who(n, 1), (ticket, 0), head, now + 100 * MS, now).unwrap();
                 }
             }
-            if now >= back && snapshot.is_none() {
+            if now >= retry_at && snapshot.is_none() {
                 (ticket, snapshot) = (ticket + 1, Some(head));
                 t.request(slow, (ticket, 0), head, now + 100 * MS, now).unwrap();
             }
@@ -609,10 +609,10 @@ mod tests {
                             return;
                         }
                         t.release(lease.token, true, now);
-                        (back, snapshot, tries) = (now + 100 * MS, None, tries + 1);
+                        (retry_at, snapshot, tries) = (now + 100 * MS, None, tries + 1);
                     }
                     Action::Expire(who) if who == slow => {
-                        (back, snapshot, tries) = (now + 100 * MS, None, tries + 1);
+                        (retry_at, snapshot, tries) = (now + 100 * MS, None, tries + 1);
                     }
                     _ => {}
                 }

@@ -66,8 +66,8 @@ pub fn plan(
     if publications.iter().any(|p| p.seen && p.salts == header.salts && p.frame > header.max_frame) {
         return WalPlan::Rebuild;
     }
-    let shows = |p: &Publication| header.salts == p.salts && header.max_frame == p.frame;
-    let newest = publications.iter().rev().find(|p| p.seen || shows(p));
+    let matches_header = |p: &Publication| header.salts == p.salts && header.max_frame == p.frame;
+    let newest = publications.iter().rev().find(|p| p.seen || matches_header(p));
     WalPlan::Resume { published: newest.map_or(durable, |p| p.index.max(durable)) }
 }
 
@@ -81,8 +81,8 @@ pub fn has_state(
     publications: &[Publication],
     ring: usize,
 ) -> bool {
-    let overtaken = publications.len() >= ring && publications.iter().all(|p| p.index > index);
-    published >= index && (is_on_record || overtaken)
+    let is_overwritten = publications.len() >= ring && publications.iter().all(|p| p.index > index);
+    published >= index && (is_on_record || is_overwritten)
 }
 
 #[cfg(test)]

@@ -230,20 +230,20 @@ mod tests {
         let (mut entries, mut states, mut term) = (vec![], vec![db], 1);
         for (n, &(what, who, wrong)) in steps.iter().enumerate() {
             let index = n as u64 + 1;
-            let slip = |this: u8| u64::from(wrong == this);
-            let base = db.last.saturating_sub(slip(1));
-            let lease_term = term - slip(2).min(term);
+            let fault = |this: u8| u64::from(wrong == this);
+            let base = db.last.saturating_sub(fault(1));
+            let lease_term = term - fault(2).min(term);
             let run = db.runs.open().copied().filter(|_| wrong != 3);
             let before = run.map_or(Before::default(), |run| run.before);
-            let first = PageNo(run.map_or(1, |run| run.last.0 + 1) - slip(4) as u32);
-            let db_size = 1000 + slip(5) as u32;
+            let first = PageNo(run.map_or(1, |run| run.last.0 + 1) - fault(4) as u32);
+            let db_size = 1000 + fault(5) as u32;
             let id = match run {
                 Some(run) if wrong != 6 => run.id,
                 _ => id(who),
             };
             let entry = match what {
                 0..=4 => {
-                    let (sequence, last) = (before.parts + slip(7) as u32, PageNo(first.0 + 3));
+                    let (sequence, last) = (before.parts + fault(7) as u32, PageNo(first.0 + 3));
                     let part = Part { id, sequence, db_size, pages: 2, fills: u32::from(who), first, last };
                     Entry::Part { part, base, lease_term }
                 }
@@ -278,13 +278,13 @@ mod tests {
             // While a run is open, the durable index is at most the run's base.
             let bound = if states[at].runs.open().is_some() { states[at].last as usize } else { at };
             let from = from.index(bound + 1);
-            let mut again = Db { large: states[at].large, ..Db::new(states[at].last) };
+            let mut replayed = Db { large: states[at].large, ..Db::new(states[at].last) };
             for (n, (term, entry)) in entries.iter().enumerate().skip(from) {
-                again.take(n as u64 + 1, *term, entry);
+                replayed.take(n as u64 + 1, *term, entry);
             }
             let never_stopped = states.last().unwrap();
-            again.term = never_stopped.term; // Without entries there is no term to be seen.
-            prop_assert_eq!(&again, never_stopped);
+            replayed.term = never_stopped.term; // Without entries there is no term to be seen.
+            prop_assert_eq!(&replayed, never_stopped);
         }
 
         /// An applied transaction is complete: exactly the parts that its last part names, in order, of one lease,
@@ -304,12 +304,12 @@ mod tests {
                 for (back, (term, entry)) in entries[..n].iter().enumerate().rev() {
                     if wanted == 0 { break; }
                     prop_assert!(back as u64 >= *base, "reaches back beyond its base");
-                    let Entry::Part { part, base: its_base, lease_term: its_term } = entry else { continue };
+                    let Entry::Part { part, base: part_base, lease_term: part_term } = entry else { continue };
                     // A part that the commit rule skipped doesn't count, whatever it contains.
-                    if part.id != last.id || its_base != base || term != its_term { continue; }
+                    if part.id != last.id || part_base != base || term != part_term { continue; }
                     if part.sequence + 1 != wanted { continue; }
                     prop_assert!(part.last < next);
-                    prop_assert_eq!((*its_term, part.db_size), (*lease_term, last.db_size));
+                    prop_assert_eq!((*part_term, part.db_size), (*lease_term, last.db_size));
                     wanted -= 1;
                     pages -= part.pages;
                     next = part.first;

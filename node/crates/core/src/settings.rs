@@ -102,7 +102,7 @@ impl ClusterSettings {
 
     /// Why a position that was read in `epoch` may not belong to this history; `None` if it does.
     pub fn foreign(&self, epoch: &str, index: u64) -> Option<String> {
-        let Some(at) = self.epochs.iter().position(|known| known.id == epoch) else {
+        let Some(at) = self.epochs.iter().position(|candidate| candidate.id == epoch) else {
             return Some(format!("entry {index} is of another history, as this cluster never had its epoch"));
         };
         // A recovery also commits entries of its survivor that a lost majority may have replaced.

@@ -127,7 +127,7 @@ impl Databases {
             && refusal.message.contains(IS_COMPARED)
         {
             if let Some(why) = stop.reason() {
-                bail!("{refusal}; given up: {why}");
+                bail!("{refusal}; stopped waiting: {why}");
             }
             if !std::mem::replace(&mut is_reported, true) {
                 note!(
@@ -170,7 +170,7 @@ impl Databases {
     }
 
     /// Refuses a database of another node on this machine.
-    fn check_own(&self, database: &Path) -> anyhow::Result<()> {
+    fn check_same_node(&self, database: &Path) -> anyhow::Result<()> {
         if database.parent() != Some(&*self.directory) {
             let (shown, other) = (database.display(), database.ancestors().nth(2).unwrap_or(database));
             bail!("it links to {shown}, a database of another node: use --data-dir {}", other.display());
@@ -192,7 +192,7 @@ impl Databases {
             None => {
                 if let Some(other) = is_new.then(|| target.other()).flatten() {
                     note!(
-                        "{shown} links to the database {found}, as {} does. If this app is to have one of its own, \
+                        "{shown} links to the database {found}, as {} does. To give this app its own database, \
                          remove this link, and use --name",
                         other.display()
                     );
@@ -210,14 +210,14 @@ impl Databases {
         has_extension: bool,
         stop: &Stop,
     ) -> anyhow::Result<()> {
-        let (file, known) = match follow(file)? {
+        let (file, previous_name) = match follow(file)? {
             AppPath::Ordinary(file) => (file, None),
             AppPath::Interrupted { link, name } => {
                 roll_back(&link)?;
                 (link, Some(name))
             }
             AppPath::Replicated { link, database } => {
-                let Some(link) = link else { return self.check_own(&database) };
+                let Some(link) = link else { return self.check_same_node(&database) };
                 self.resume(&link, &database, stop)?;
                 self.warn_if_shared(&link, &database, name);
                 // Check the file first: a database that another app creates meanwhile is then known to the node.
@@ -230,18 +230,18 @@ impl Databases {
                         (link, Some(name_of(&database)?))
                     }
                     _ if is_new && !side_path(&database).exists() => {
-                        check_kept(&link, false)?;
+                        check_import_not_lost(&link, false)?;
                         return self.guard(&database);
                     }
                     _ => {
                         let found = self.open_or_create(&database, PageSize::DEFAULT)?;
-                        return check_kept(&link, has_content(&found)?);
+                        return check_import_not_lost(&link, has_content(&found)?);
                     }
                 }
             }
         };
         let may_share = name.is_some();
-        let name = name.map(str::to_owned).or(known).map_or_else(|| name_of(&file), Ok)?;
+        let name = name.map(str::to_owned).or(previous_name).map_or_else(|| name_of(&file), Ok)?;
         name::check(&name)?;
         let target = LinkTarget { directory: &self.directory, name: &name, file: &file };
         if !may_share {
@@ -253,25 +253,25 @@ impl Databases {
             // A missing file counts as an empty database.
             Ok(found) if found.len() > 0 => {
                 ImportSource::with(&file, |source| self.import(source, target, may_share, stop))?;
-                let kept = beside(&file, ORIGINAL_SUFFIX);
-                let kept = kept.display();
-                note!("imported {shown} as \"{name}\". Original kept as {kept}.");
+                let original_path = beside(&file, ORIGINAL_SUFFIX);
+                let original_path = original_path.display();
+                note!("imported {shown} as \"{name}\". Original kept as {original_path}.");
             }
             found => {
                 let database = target.database();
-                let is_to_create = found.is_err() && has_extension && !self.knows(&database)?;
-                let has_content = !is_to_create && {
+                let app_creates_it = found.is_err() && has_extension && !self.knows(&database)?;
+                let has_content = !app_creates_it && {
                     let found = self.open_or_create(&database, PageSize::DEFAULT)?;
                     has_content(&found)?
                 };
-                check_kept(&file, has_content)?;
-                if is_to_create {
+                check_import_not_lost(&file, has_content)?;
+                if app_creates_it {
                     self.guard(&database)?;
                 }
                 let claimed = target.claim(may_share)?;
                 link(&database, &file)?;
                 drop(claimed);
-                if is_to_create {
+                if app_creates_it {
                     note!(
                         "{shown} links to the database {name}, which the app creates when it opens that file"
                     );
@@ -281,7 +281,7 @@ impl Databases {
                     note!("{shown} links to the cluster's database {name}");
                 } else {
                     note!(
-                        "{shown} links to the cluster's database {name}. If that is another app's, remove this link, and \
+                        "{shown} links to the cluster's database {name}. If another app owns it, remove this link, and \
                          give the file a database of its own with --name"
                     );
                 }
@@ -292,7 +292,7 @@ impl Databases {
 
     /// Prepares the database of an existing link for the app, and returns its name.
     pub(super) fn resume(&self, link: &Path, database: &Path, stop: &Stop) -> anyhow::Result<String> {
-        self.check_own(database)?;
+        self.check_same_node(database)?;
         if beside(link, IMPORT_SUFFIX).exists() {
             keep_original(link)?;
         }
@@ -318,7 +318,7 @@ impl Databases {
         name: &str,
         stop: &Stop,
     ) -> anyhow::Result<()> {
-        let empty = self.open_for(source, file, name, stop)?;
+        let empty = self.open_import_target(source, file, name, stop)?;
         empty.map_or(Ok(()), |empty| self.copy(source, &empty, &self.path(name), stop))
     }
 
@@ -341,7 +341,7 @@ impl Databases {
 
     /// Opens the database that a file is to be imported into. Returns `None` if the database has the file's content
     /// already.
-    fn open_for(
+    fn open_import_target(
         &self,
         source: &mut ImportSource,
         file: &Path,
@@ -356,8 +356,8 @@ impl Databases {
         }
         if !are_same(&source.reader, &found) {
             bail!(
-                "this file and the cluster's database {name} both have content. To go on with the database, move the file \
-                 away. To go on with the file, have it replace what the database has: quire run -- quire restore {} --db \
+                "this file and the cluster's database {name} both have content. To keep the database, move the file \
+                 away. To keep the file, restore it over the database: quire run -- quire restore {} --db \
                  {name} --force; or give it a database of its own with --name",
                 quoted(&file.display().to_string())
             );
@@ -375,7 +375,7 @@ impl Databases {
     ) -> anyhow::Result<()> {
         let (file, name, database) = (target.file, target.name, &target.database());
         let importing = beside(file, IMPORT_SUFFIX);
-        let empty = self.open_for(source, file, name, stop)?;
+        let empty = self.open_import_target(source, file, name, stop)?;
         // An attempt that was killed after step 1 has left a hard link to the same file.
         if importing.metadata().is_ok_and(|found| procfs::is_same(&found, &source.file)) {
             remove_if_there(&importing)?;
@@ -438,7 +438,7 @@ impl Databases {
     }
 
     /// Opens a database for a linearizable read, waiting until a majority of nodes is up.
-    fn open_newest(&self, database: &Path, stop: &Stop) -> anyhow::Result<Connection> {
+    fn open_linearizable(&self, database: &Path, stop: &Stop) -> anyhow::Result<Connection> {
         let mut is_reported = false;
         loop {
             let found = self.open(database, None, ReadLevel::Linearizable)?;
@@ -470,26 +470,26 @@ impl Databases {
                 bail!("this is the replicated database itself; copy it with quire backup")
             }
         };
-        self.check_own(&database)?;
+        self.check_same_node(&database)?;
         if !self.knows(&database)? {
-            check_kept(&link, false)?;
+            check_import_not_lost(&link, false)?;
             creation::remove_guard(&database)?;
             std::fs::remove_file(&link)?;
-            note!("{} led to a database that no app has created; the link is removed", link.display());
+            note!("{} linked to a database that was never created; removed the link", link.display());
             return Ok(());
         }
-        let from = self.open_newest(&database, stop)?;
-        check_kept(&link, has_content(&from)?)?;
+        let from = self.open_linearizable(&database, stop)?;
+        check_import_not_lost(&link, has_content(&from)?)?;
         let check_unused = || check_unused(&database.metadata()?, Some(&self.lock.metadata()?));
         check_unused()?;
-        let (new, kept) = (beside(&link, ".quire-undo"), beside(&link, ORIGINAL_SUFFIX));
-        write(&from, &new, &kept).with_context(|| format!("can't write {}", new.display()))?;
+        let (new, original_path) = (beside(&link, ".quire-undo"), beside(&link, ORIGINAL_SUFFIX));
+        write(&from, &new, &original_path).with_context(|| format!("can't write {}", new.display()))?;
         // An app that has opened the database since the last check would keep writing to the replicated one.
         check_unused()?;
         std::fs::rename(&new, &link)?;
         sync_dir(&link)?;
         remove_if_there(&beside(&link, IMPORT_SUFFIX))?;
-        remove_with_journals(&kept)?;
+        remove_with_journals(&original_path)?;
         let name = database.file_stem().unwrap_or_default().display();
         note!(
             "{} is an ordinary file with the content of {name} now. The cluster still has that database; \
@@ -548,16 +548,19 @@ pub(super) fn link(target: &Path, file: &Path) -> anyhow::Result<()> {
     let new = beside(file, &format!(".quire-link{}", std::process::id()));
     let linked = remove_if_there(&new).and_then(|_| symlink(target, &new));
     let linked = linked.and_then(|()| std::fs::rename(&new, file)).and_then(|()| sync_dir(file));
-    linked.with_context(|| format!("can't put a link to the database at {}", file.display()))
+    linked.with_context(|| format!("can't create a link to the database at {}", file.display()))
 }
 
 /// Replaces `link` with its target `created`: an ordinary file that a program has created in the node's directory.
 fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
     let journal = ImportSource::hold(created)?.journal;
     let new = beside(link, ".quire-link");
-    let taken = remove_if_there(&new).and_then(|_| std::fs::copy(created, &new));
-    let taken = taken.and_then(|_| File::open(&new)?.sync_all()).and_then(|()| std::fs::rename(&new, link));
-    taken.and_then(|()| sync_dir(link)).with_context(|| format!("can't copy {} here", created.display()))?;
+    let copy_result = remove_if_there(&new).and_then(|_| std::fs::copy(created, &new));
+    let copy_result =
+        copy_result.and_then(|_| File::open(&new)?.sync_all()).and_then(|()| std::fs::rename(&new, link));
+    copy_result
+        .and_then(|()| sync_dir(link))
+        .with_context(|| format!("can't copy {} here", created.display()))?;
     set_journal(link, &journal)?;
     remove_with_journals(created)?;
     Ok(())
@@ -566,21 +569,22 @@ fn move_to_link(created: &Path, link: &Path) -> anyhow::Result<()> {
 /// Completes an import by keeping the original beside the link. The original from an earlier import gets a numeric
 /// suffix.
 fn keep_original(file: &Path) -> anyhow::Result<()> {
-    let kept = beside(file, ORIGINAL_SUFFIX);
-    if kept.exists() {
-        let numbered = (1..).map(|number: u32| beside(&kept, &format!(".{number}")));
+    let original_path = beside(file, ORIGINAL_SUFFIX);
+    if original_path.exists() {
+        let numbered = (1..).map(|number: u32| beside(&original_path, &format!(".{number}")));
         let earlier = numbered.into_iter().find(|earlier| !earlier.exists()).unwrap_or_default();
-        std::fs::rename(&kept, &earlier).with_context(|| kept.display().to_string())?;
-        note!("what was imported before is {} now", earlier.display());
+        std::fs::rename(&original_path, &earlier).with_context(|| original_path.display().to_string())?;
+        note!("renamed the original of an earlier import to {}", earlier.display());
     }
-    std::fs::rename(beside(file, IMPORT_SUFFIX), &kept).with_context(|| kept.display().to_string())
+    std::fs::rename(beside(file, IMPORT_SUFFIX), &original_path)
+        .with_context(|| original_path.display().to_string())
 }
 
 /// Rolls an import back: the app's file returns to its path.
 pub(super) fn roll_back(file: &Path) -> anyhow::Result<()> {
     let importing = beside(file, IMPORT_SUFFIX);
     let renamed = std::fs::rename(&importing, file).and_then(|()| sync_dir(file));
-    renamed.with_context(|| format!("can't put {} back to {}", importing.display(), file.display()))?;
+    renamed.with_context(|| format!("can't rename {} back to {}", importing.display(), file.display()))?;
     // If both paths were hard links to one file, the rename was a no-op.
     remove_if_there(&importing)?;
     Ok(())
@@ -588,11 +592,14 @@ pub(super) fn roll_back(file: &Path) -> anyhow::Result<()> {
 
 /// Fails if the database is empty although a file was imported earlier: the imported data was lost with its node, or
 /// dropped.
-fn check_kept(file: &Path, has_content: bool) -> anyhow::Result<()> {
-    let kept = beside(file, ORIGINAL_SUFFIX);
-    if kept.exists() && !has_content {
-        let (kept, file) = (kept.display(), file.display());
-        bail!("the database is empty, and {kept} has what was imported once. To use that: mv {kept} {file}");
+fn check_import_not_lost(file: &Path, has_content: bool) -> anyhow::Result<()> {
+    let original_path = beside(file, ORIGINAL_SUFFIX);
+    if original_path.exists() && !has_content {
+        let (original_path, file) = (original_path.display(), file.display());
+        bail!(
+            "the database is empty, and {original_path} has what was imported once. To use that: \
+             mv {original_path} {file}"
+        );
     }
     Ok(())
 }

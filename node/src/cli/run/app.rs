@@ -208,8 +208,8 @@ impl<'a> App<'a> {
                     state.set_deadline(self.stop_timeout);
                 }
                 () = sleep_until_some(state.deadline) => {
-                    let who = app.map_or_else(|| orphans.names(), |_| "the app".into());
-                    note!("{who} did not end within {:?} after SIGTERM, and is killed", self.stop_timeout);
+                    let processes = app.map_or_else(|| orphans.names(), |_| "the app".into());
+                    note!("{processes} did not end within {:?} after SIGTERM, and is killed", self.stop_timeout);
                     match app {
                         Some(_) => child.kill().await?,
                         None => orphans.signal_all(Signal::SIGKILL),

@@ -60,7 +60,7 @@ impl Catalog {
     pub(super) fn write<T>(&self, change: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
         let behavior = rusqlite::TransactionBehavior::Immediate;
         let transaction = rusqlite::Transaction::new_unchecked(&self.0, behavior);
-        let transaction = transaction.context("the cluster takes no writes at present")?;
+        let transaction = transaction.context("the cluster is not accepting writes")?;
         let result = change()?;
         transaction.commit().context("the cluster hasn't confirmed the change")?;
         Ok(result)

@@ -38,7 +38,7 @@ impl GateChannel {
                     return Ok(Response::decode(&self.buffer.split_to(len))?);
                 }
             }
-            if self.stream.read_buf(&mut self.buffer).await.context("the node")? == 0 {
+            if self.stream.read_buf(&mut self.buffer).await.context("reading from the node")? == 0 {
                 bail!(io::Error::from(io::ErrorKind::UnexpectedEof));
             }
         }

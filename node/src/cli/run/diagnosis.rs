@@ -119,7 +119,8 @@ impl Diagnosis {
             // exiting process has no mappings.
             let maps = std::fs::read(format!("/proc/{pid}/maps")).ok().filter(|maps| !maps.is_empty())?;
             let maps = String::from_utf8_lossy(&maps);
-            let found = open.into_iter().find(|database| !expectation.is_met(&maps, database))?;
+            let found =
+                open.into_iter().find(|database| !expectation.is_opened_with_extension(&maps, database))?;
             Some(format!(
                 "{} has opened {} without the extension, so its",
                 procfs::process(pid),
@@ -158,7 +159,7 @@ impl Diagnosis {
 
 impl Expectation {
     /// Whether a process with these mappings has opened a database through the extension.
-    fn is_met(&self, maps: &str, database: &Path) -> bool {
+    fn is_opened_with_extension(&self, maps: &str, database: &Path) -> bool {
         let own = self.extension.to_string_lossy();
         // A copy of the extension that the app bundles may be too old to leave marks.
         is_marked_in(maps, database)

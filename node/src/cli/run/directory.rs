@@ -142,7 +142,7 @@ impl AppDirectory {
                     let name = target.file_stem().unwrap_or_default().to_string_lossy();
                     let is_database = target.ends_with(format!("db/{name}.db"));
                     if is_database && !catalog.has(&name)? {
-                        self.check_foreign(&name).with_context(|| path.display().to_string())?;
+                        self.check_not_lost(&name).with_context(|| path.display().to_string())?;
                     }
                 }
                 _ => {}
@@ -151,7 +151,7 @@ impl AppDirectory {
         files.retain(|file| file.exists());
         for file in &files {
             let imported = self.import(&catalog, &self.databases, file, true, stop);
-            imported.with_context(|| format!("{} (--ignore leaves it out)", file.display()))?;
+            imported.with_context(|| format!("{} (use --ignore to skip it)", file.display()))?;
         }
         match files.len() {
             0 => {}
@@ -200,11 +200,11 @@ impl AppDirectory {
             let added = catalog.write(|| Ok(catalog.set(&name, Some(path))?));
             return added.map(|()| Some(name)).context("the cluster has another database at this path");
         }
-        self.check_foreign(&name).map(|()| None)
+        self.check_not_lost(&name).map(|()| None)
     }
 
     /// Refuses a link to a database that the cluster doesn't have, if the database's name has this directory's prefix.
-    fn check_foreign(&self, name: &str) -> anyhow::Result<()> {
+    fn check_not_lost(&self, name: &str) -> anyhow::Result<()> {
         ensure!(
             !name.starts_with(&format!("{}.", self.name)),
             "the cluster has no database {name}: its data directory may have been lost. Restore it from the archive, or \
@@ -291,9 +291,9 @@ impl AppDirectory {
 
     /// Links a path to a database, or removes its link. Never removes a file with content.
     fn set_link(&self, path: &Path, name: Option<&str>) -> anyhow::Result<()> {
-        let present = self.databases.linked(path);
+        let linked_name = self.databases.linked(path);
         match name {
-            _ if present.as_deref() == name => Ok(()),
+            _ if linked_name.as_deref() == name => Ok(()),
             None => Ok(remove_if_there(path).map(drop)?),
             Some(name) => {
                 let database = self.databases.path(name);
@@ -302,12 +302,12 @@ impl AppDirectory {
                     && std::fs::read_link(path).is_ok_and(|to| to.file_name() == database.file_name());
                 let is_free = match path.symlink_metadata() {
                     Ok(found) if found.is_dir() => std::fs::remove_dir(path).is_ok(),
-                    Ok(found) => present.is_some() || dangles || found.is_file() && found.len() == 0,
+                    Ok(found) => linked_name.is_some() || dangles || found.is_file() && found.len() == 0,
                     Err(_) => true,
                 };
                 ensure!(
                     is_free,
-                    "another file is in the place of the database {name}; move it away, and restart quire run"
+                    "another file is where the link to the database {name} belongs; move it away, and restart quire run"
                 );
                 create_parents(path)?;
                 adopt::link(&database, path)
@@ -356,8 +356,8 @@ impl AppDirectory {
         stop: &Stop,
     ) -> anyhow::Result<()> {
         ImportSource::with(file, |source| {
-            let known = catalog.layout()?.remove(self.relative(file));
-            let own = known.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
+            let existing_name = catalog.layout()?.remove(self.relative(file));
+            let own = existing_name.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
             databases.fill(source, file, &own, stop)?;
             let name = self.publish(catalog, file, || Ok(own.clone()))?;
             // Another machine has published this path first, perhaps with the same file.
@@ -407,7 +407,7 @@ impl AppDirectory {
             return Ok(());
         }
         let has_content = path.metadata().is_ok_and(|found| found.len() > 0);
-        ensure!(!has_content || has_sqlite_header(path), "{}; --ignore leaves it out", NOT_A_DATABASE);
+        ensure!(!has_content || has_sqlite_header(path), "{}; use --ignore to skip it", NOT_A_DATABASE);
         let (catalog, databases) = (self.catalog(claim)?, self.databases.with_claim(claim));
         if has_content {
             self.import(&catalog, &databases, path, false, &Stop::after(super::IMPORT_TIMEOUT))?;

@@ -71,15 +71,17 @@ impl Forwarder {
         summaries: Summaries,
     ) -> anyhow::Result<Forwarder> {
         let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
-        let ours = listener.local_addr()?;
-        let is_ours = |address: &SocketAddr| {
-            address.port() == ours.port() && (ours.ip().is_unspecified() || address.ip() == ours.ip())
+        let bound = listener.local_addr()?;
+        let is_listen_address = |address: &SocketAddr| {
+            address.port() == bound.port() && (bound.ip().is_unspecified() || address.ip() == bound.ip())
         };
-        let found: Vec<_> = lookup_host(&app).await.with_context(|| format!("--app-addr {app}"))?.collect();
-        if found.iter().any(is_ours) {
+        let resolved: Vec<_> =
+            lookup_host(&app).await.with_context(|| format!("--app-addr {app}"))?.collect();
+        if resolved.iter().any(is_listen_address) {
             bail!("--listen and --app-addr are the same address: have the app listen on another port");
         }
-        let is_loopback = found.iter().any(|found| found.ip().is_loopback() || found.ip().is_unspecified());
+        let is_loopback =
+            resolved.iter().any(|resolved| resolved.ip().is_loopback() || resolved.ip().is_unspecified());
         let seen_as = if is_loopback { "loopback" } else { "this machine" };
         let target = Target { app, mode, location, summaries, seen_as };
         Ok(Forwarder { listener, target: Arc::new(target) })

@@ -123,7 +123,7 @@ pub(super) fn find(program: &OsStr) -> anyhow::Result<PathBuf> {
         let path = PathBuf::from(program);
         let found = path.metadata().with_context(|| shown.to_string())?;
         if !found.is_file() || !is_program(&path) {
-            bail!("{shown} is not a program: it is a directory, or lacks the permission to be executed");
+            bail!("{shown} is not a program: it is a directory, or lacks execute permission");
         }
         return Ok(path);
     }
@@ -178,8 +178,8 @@ pub(super) fn write_mode(program: &Path, is_single: bool) -> WriteMode {
 
 /// The write mode of a program that needs a supervisor because of `flag`. With `needs_own`, the program can't share the
 /// supervisor of an outer `quire run`.
-pub(super) fn supervised(flag: &str, is_own: bool) -> anyhow::Result<WriteMode> {
-    if !is_own && std::env::var_os(supervisor::SUPERVISED).is_some() {
+pub(super) fn supervised(flag: &str, needs_own: bool) -> anyhow::Result<WriteMode> {
+    if !needs_own && std::env::var_os(supervisor::SUPERVISED).is_some() {
         return Ok(WriteMode::Direct);
     }
     supervisor::check().map_err(|why| anyhow!("{flag} doesn't work here: {why}"))?;
@@ -192,11 +192,11 @@ pub(super) fn is_out_of_reach(program: &Path) -> bool {
 }
 
 fn is_runtime(program: &Path) -> bool {
-    let is_one = |path: &Path| {
+    let has_runtime_name = |path: &Path| {
         let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
         RUNTIMES.iter().any(|runtime| name.starts_with(runtime)) || OTHER_RUNTIMES.contains(&name)
     };
-    is_one(program) || program.canonicalize().is_ok_and(|real| is_one(&real))
+    has_runtime_name(program) || program.canonicalize().is_ok_and(|real| has_runtime_name(&real))
 }
 
 /// The fifth byte of an ELF file is its class.
@@ -259,8 +259,8 @@ pub(super) fn unpack(data_dir: &Path, libc: Libc) -> anyhow::Result<PathBuf> {
     }
     // If both fail, the error is that of the cache directory.
     own.or_else(|why| extension::unpack(Some(&data_dir.join("extension")), libc).map_err(|_| why)).context(
-        "the app needs the extension from a directory that this user may write: name one in XDG_CACHE_HOME, or with \
-         CacheDirectory= in the app's unit of systemd",
+        "can't unpack the extension into a directory that this user may write: name one in XDG_CACHE_HOME, or with \
+         CacheDirectory= in the app's systemd unit",
     )
 }
 
@@ -289,8 +289,8 @@ mod tests {
         assert!(!is_out_of_reach(&dir.path().join("missing")));
         let old = program("old", b"\x7fELF\x01");
         assert!(matches!(write_mode(&old, false), WriteMode::Extension(why) if why.contains("32 bits")));
-        for itself in ["python3.13", "java", "Rscript"] {
-            assert_eq!(write_mode(&program(itself, &built_in), false), WriteMode::Direct);
+        for runtime_name in ["python3.13", "java", "Rscript"] {
+            assert_eq!(write_mode(&program(runtime_name, &built_in), false), WriteMode::Direct);
         }
         assert_eq!(write_mode(&std::env::current_exe().unwrap(), true), WriteMode::Direct);
     }

@@ -118,8 +118,7 @@ impl<'a> Launcher<'a> {
         let offer = Launch::new(command.as_std_mut(), settings).context("can't start the app")?;
         let child = command.spawn().context("can't start the app")?;
         let (program, remedy) = (self.program.display().to_string(), self.expectation.remedy.clone());
-        offer
-            .supervise(move |why| note!("{program} can read databases, and not write them: {why}. {remedy}"));
+        offer.supervise(move |why| note!("{program} can read databases but not write them: {why}. {remedy}"));
         Ok(child)
     }
 

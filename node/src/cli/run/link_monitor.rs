@@ -28,7 +28,7 @@ enum LinkState {
 
 /// A path that should link to a replicated database.
 #[derive(Clone, Debug)]
-struct Watched {
+struct WatchedPath {
     file: PathBuf,
     database: PathBuf,
     last: LinkState,
@@ -37,12 +37,12 @@ struct Watched {
 
 /// The paths of an app's databases.
 #[derive(Clone, Debug)]
-pub(super) struct LinkMonitor(Vec<Watched>);
+pub(super) struct LinkMonitor(Vec<WatchedPath>);
 
 impl LinkMonitor {
     pub(super) fn new(files: &[PathBuf]) -> LinkMonitor {
         let watched = |file: &PathBuf| match follow(file).ok()? {
-            AppPath::Replicated { link: Some(_), database } => Some(Watched {
+            AppPath::Replicated { link: Some(_), database } => Some(WatchedPath {
                 file: file.clone(),
                 database,
                 last: LinkState::Database,
@@ -59,7 +59,7 @@ impl LinkMonitor {
             sleep(POLL_INTERVAL).await;
             // The file system may block.
             let polled = spawn_blocking(move || {
-                self.0.iter_mut().filter_map(Watched::poll).for_each(|text| note!("{text}"));
+                self.0.iter_mut().filter_map(WatchedPath::poll).for_each(|text| note!("{text}"));
                 self
             });
             match polled.await {
@@ -70,7 +70,7 @@ impl LinkMonitor {
     }
 }
 
-impl Watched {
+impl WatchedPath {
     fn state(&self) -> LinkState {
         match follow(&self.file) {
             Ok(AppPath::Replicated { database, .. }) if database != self.database => {
@@ -100,21 +100,22 @@ impl Watched {
     fn text(&self) -> String {
         let shown = self.file.display();
         let name = self.database.file_stem().unwrap_or_default().display();
-        let who = |file: &Path| {
+        let opened_by = |file: &Path| {
             let users = file.metadata().map(|found| users(&found, None)).unwrap_or_default();
             users.first().map_or_else(String::new, |user| format!(", which {user} has open"))
         };
         match &self.reported {
             LinkState::Database => format!("{shown} links to the database {name} again"),
             LinkState::Missing => format!(
-                "ATTENTION: {shown} was removed. It led to the database {name}; what the app creates there now is NOT REPLICATED. \
-                 Start this command again, and it leads there again"
+                "ATTENTION: {shown} was removed. It linked to the database {name}; what the app creates there now \
+                 is NOT REPLICATED. Restart this command to restore the link"
             ),
             LinkState::File(file) => format!(
-                "ATTENTION: {shown} doesn't lead to the database {name} any more: there is another file{}, and what is written to \
-                 it is NOT REPLICATED. Stop the app. To go on with that file, have it replace what the database has: quire run -- \
-                 quire restore {} --db {name} --force. To go on with the database, move the file away. Then start the app again",
-                who(file),
+                "ATTENTION: {shown} no longer links to the database {name}: there is another file{}, \
+                 and what is written to it is NOT REPLICATED. Stop the app. To keep that file, restore it over the \
+                 database: quire run -- quire restore {} --db {name} --force. To keep the database, move the file \
+                 away. Then start the app again",
+                opened_by(file),
                 quoted(&shown.to_string())
             ),
             LinkState::Other(other) => {
@@ -126,7 +127,7 @@ impl Watched {
             LinkState::Stray => format!(
                 "ATTENTION: {shown} was created without the extension{}, and is NOT REPLICATED. Stop the app, and start this \
                  command again: that imports the file. docs/hosts.md shows how programs load the extension",
-                who(&self.database)
+                opened_by(&self.database)
             ),
         }
     }

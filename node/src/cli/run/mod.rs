@@ -85,7 +85,7 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     let config = super::configure::configure_for_app(args.node.clone())?;
     // Checked before a node is started.
     let program = args.app.first().map(|program| hooks::find(program)).transpose()?;
-    ensure!(args.name.is_none() || args.db.len() <= 1, "--name is for one --db");
+    ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");
     ignore::Ignored::new(&args.ignore)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let code = runtime.block_on(Box::pin(on_node(args, &config, program)));
@@ -101,7 +101,7 @@ pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     // A supervised app can't run without its supervisor.
     let is_supervised = supervisor::attach()?;
     end_with_parent(if is_single || is_supervised { Signal::SIGKILL } else { Signal::SIGTERM })?;
-    let (program, arguments) = app.split_first().context("no app is named")?;
+    let (program, arguments) = app.split_first().context("no command to run was given")?;
     let mut app = Command::new(program);
     systemd::readdress(&mut app);
     if is_supervised {

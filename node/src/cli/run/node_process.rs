@@ -65,7 +65,7 @@ fn name_of(user: Uid) -> String {
 
 /// The owner of a data directory, if it is another user. A node that root started would leave files that the
 /// owner can't open.
-fn other_owner(directory: &Path) -> Option<String> {
+fn foreign_owner(directory: &Path) -> Option<String> {
     let owner = Uid::from_raw(directory.metadata().ok()?.uid());
     let is_own = match geteuid().is_root() {
         true => Access::check_user(directory).is_ok(),
@@ -80,7 +80,8 @@ fn access_advice(directory: &Path) -> String {
     let group = group.and_then(|found| Group::from_gid(Gid::from_raw(found.gid())).ok().flatten());
     match group {
         Some(group) => format!(
-            "the members of the group {0} may. Run `sudo usermod --append --groups {0} {1}`, and log in again",
+            "access requires membership of the group {0}. Run `sudo usermod --append --groups {0} {1}`, \
+             and log in again",
             group.name,
             name_of(geteuid())
         ),
@@ -118,8 +119,8 @@ impl NodeProcess {
     /// Finds or starts the node of the data directory, and waits until it serves. Unless `needs_leader` is set, stops
     /// waiting for a leader after a timeout, as apps can read without one.
     pub(super) async fn start(&mut self, needs_leader: bool) -> anyhow::Result<()> {
-        if let Some(owner) = other_owner(&self.dir) {
-            return self.wait_for(&owner).await;
+        if let Some(owner) = foreign_owner(&self.dir) {
+            return self.wait_for_owner(&owner).await;
         }
         if self.is_up() {
             self.node = if self.try_lock()? { Node::Foreign } else { Node::Shared };
@@ -134,7 +135,10 @@ impl NodeProcess {
                 return Ok(());
             }
             if began.elapsed() > LEADER_TIMEOUT {
-                bail!("{}: another quire run has it, and its node is not responding", self.dir.display());
+                bail!(
+                    "{}: another quire run holds this directory, but its node is not responding",
+                    self.dir.display()
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -155,21 +159,21 @@ impl NodeProcess {
     }
 
     /// Waits for the node of another user, which may be starting.
-    async fn wait_for(&mut self, owner: &str) -> anyhow::Result<()> {
+    async fn wait_for_owner(&mut self, owner: &str) -> anyhow::Result<()> {
         let (dir, began) = (self.dir.display().to_string(), Instant::now());
         let mut hint = Some(WAIT_NOTICE_DELAY);
         while let Err(error) = self.connect() {
             if error.kind() == io::ErrorKind::PermissionDenied {
                 bail!(
-                    "this user may not open the databases of the node in {dir}: {}. Or have a node of your own, with \
+                    "this user may not open the databases of the node in {dir}: {}. Or run your own node, with \
                      another --data-dir",
                     access_advice(&self.dir)
                 );
             }
             if began.elapsed() > LEADER_TIMEOUT && !self.restarts {
                 bail!(
-                    "no node runs in {dir}, and it is for {owner} to start one there: start its service (`sudo systemctl \
-                     start quire`), or have a node of your own, with another --data-dir"
+                    "no node runs in {dir}, and only {owner} may start one there: start its service (`sudo systemctl \
+                     start quire`), or run your own node, with another --data-dir"
                 );
             }
             if hint.take_if(|hint| began.elapsed() > *hint).is_some() {
@@ -233,7 +237,7 @@ impl NodeProcess {
                         note!("{}", String::from_utf8_lossy(line));
                     },
                 },
-                status = child.wait() => bail!("the node has ended ({}); its last line says why", status?),
+                status = child.wait() => bail!("the node has ended ({}); its last log line says why", status?),
                 () = sleep_until(hint.unwrap_or_else(Instant::now)), if hint.is_some() => {
                     hint = None;
                     note!("{NO_MAJORITY}");
@@ -297,7 +301,7 @@ impl NodeProcess {
         let stop_timeout = self.stop_timeout;
         if timeout(stop_timeout, child.wait()).await.is_err() {
             note!(
-                "the node takes longer than {stop_timeout:?} to stop, and is killed; the next start reads its log"
+                "the node did not stop within {stop_timeout:?}; killing it. The next start replays its log"
             );
             let _ = child.kill().await;
         }

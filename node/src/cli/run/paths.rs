@@ -183,7 +183,9 @@ impl LinkTarget<'_> {
         loop {
             match Flock::lock(directory, FlockArg::LockExclusiveNonblock) {
                 Ok(lock) => return Some(lock),
-                Err((back, Errno::EWOULDBLOCK)) if began.elapsed() < LOCK_TIMEOUT => directory = back,
+                Err((file_handle, Errno::EWOULDBLOCK)) if began.elapsed() < LOCK_TIMEOUT => {
+                    directory = file_handle
+                }
                 Err(_) => return None,
             }
             sleep(LOCK_RETRY_DELAY);
@@ -207,8 +209,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         let directory = root.join("node/db");
-        for made in [&directory, &root.join("apps/shop"), &root.join("apps/blog")] {
-            std::fs::create_dir_all(made).unwrap();
+        for path_to_create in [&directory, &root.join("apps/shop"), &root.join("apps/blog")] {
+            std::fs::create_dir_all(path_to_create).unwrap();
         }
         std::fs::write(directory.join(MARKER), "").unwrap();
         let (shop, blog) = (root.join("apps/shop/db.sqlite3"), root.join("apps/blog/db.sqlite3"));

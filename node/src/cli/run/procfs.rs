@@ -83,8 +83,8 @@ pub(super) fn databases(pid: u32, directory: &Path) -> BTreeSet<PathBuf> {
 /// A process that has a database of a directory open, and that doesn't descend from any `quire run`.
 pub(super) fn foreign_process(directory: &Path) -> Option<(FileUser, PathBuf)> {
     let own = process(std::process::id()).name;
-    let served = with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
-    let mut others = all().filter(|pid| !served.contains(pid));
+    let managed = with_descendants(&all().filter(|&pid| process(pid).name == own).collect::<Vec<_>>());
+    let mut others = all().filter(|pid| !managed.contains(pid));
     others.find_map(|pid| Some((process(pid), databases(pid, directory).pop_first()?)))
 }
 

@@ -101,7 +101,7 @@ impl Single<'_> {
             match outcome? {
                 AppExit::Ended(code) => return Ok(code),
                 AppExit::Failed { backoff: next } => backoff = next,
-                AppExit::Moved(why) => note!("{} has ended here: {why}", self.name),
+                AppExit::Moved(why) => note!("{} was stopped on this node: {why}", self.name),
             }
         }
     }
@@ -163,7 +163,7 @@ impl Single<'_> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", command]).env("QUIRE_APP", &self.name).stdin(Stdio::null()).kill_on_drop(true);
         let ended = async {
-            let status = shell.status().await.context("can't start it")?;
+            let status = shell.status().await.context("can't start the hook")?;
             if status.success() { Ok(()) } else { Err(anyhow::anyhow!("{status}")) }
         };
         let why = match timeout(limit, ended).await {

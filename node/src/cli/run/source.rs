@@ -123,10 +123,12 @@ impl ImportSource {
             Ok((Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?, lock, journal))
         };
         let (reader, lock, journal) = held().map_err(|error| match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseBusy) => anyhow!("another process uses it; stop that first"),
+            Some(ErrorCode::DatabaseBusy) => {
+                anyhow!("another process has locked this file; stop that process first")
+            }
             Some(ErrorCode::NotADatabase) => anyhow!(NOT_A_DATABASE),
             Some(ErrorCode::ReadOnly | ErrorCode::CannotOpen) => {
-                anyhow!("this user may not write it ({error}); run this as its owner")
+                anyhow!("this user may not write this file ({error}); run this as its owner")
             }
             _ => error.into(),
         })?;

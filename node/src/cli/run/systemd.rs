@@ -42,14 +42,14 @@ const MAX_MESSAGE: usize = 4096;
 const MAX_FILES: usize = 253;
 
 /// Whether a service manager has passed sockets or a watchdog to the `quire run` that started this process.
-fn is_for_parent(variable: &str) -> bool {
+fn is_addressed_to_parent(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|pid| Some(pid) == std::env::var_os(PARENT))
 }
 
 /// Replaces the parent's process id with that of this process, which becomes the app.
 pub(super) fn readdress(app: &mut Command) {
     let own = std::process::id().to_string();
-    for variable in PID_VARIABLES.iter().filter(|variable| is_for_parent(variable)) {
+    for variable in PID_VARIABLES.iter().filter(|variable| is_addressed_to_parent(variable)) {
         app.env(variable, &own);
     }
     // This variable identifies the parent by the id of its pidfd.
@@ -60,7 +60,7 @@ pub(super) fn readdress(app: &mut Command) {
 /// long as the node runs. Must be called before the process opens anything.
 pub(in crate::cli) fn close_sockets() {
     let number = std::env::var("LISTEN_FDS").ok().and_then(|number| number.parse::<u16>().ok());
-    if let Some(number) = number.filter(|_| is_for_parent("LISTEN_PID")) {
+    if let Some(number) = number.filter(|_| is_addressed_to_parent("LISTEN_PID")) {
         (FIRST_FD..FIRST_FD + RawFd::from(number)).for_each(|file| {
             let _ = close(file);
         });
@@ -144,8 +144,8 @@ impl Relay {
         let (mut files, mut sender) = (Vec::new(), None);
         for part in received.cmsgs()? {
             match part {
-                ControlMessageOwned::ScmRights(some) => files.extend(some),
-                ControlMessageOwned::ScmCredentials(one) => sender = Some(one),
+                ControlMessageOwned::ScmRights(passed_files) => files.extend(passed_files),
+                ControlMessageOwned::ScmCredentials(credentials) => sender = Some(credentials),
                 _ => {}
             }
         }
@@ -153,7 +153,7 @@ impl Relay {
         let state = without_main_process(&message[..len]);
         let sent = match sender {
             // Any process on this machine may write to the socket.
-            Some(sender) if is_of_app(&sender) && !state.is_empty() => {
+            Some(sender) if is_from_app(&sender) && !state.is_empty() => {
                 send(&self.socket, &self.to, &state, &files)
             }
             _ => Ok(()),
@@ -170,7 +170,7 @@ impl Relay {
 
 /// Whether a sender counts as the app: it descends from this process, or runs as root or as this user, who could
 /// control the service anyway.
-fn is_of_app(sender: &UnixCredentials) -> bool {
+fn is_from_app(sender: &UnixCredentials) -> bool {
     let is_trusted = [0, geteuid().as_raw()].contains(&sender.uid());
     is_trusted
         || with_descendants(&[std::process::id()])

@@ -132,8 +132,8 @@ impl FileMonitor {
 /// The messages about paths that were found since `before`.
 fn messages(before: &Unreplicated, now: &Unreplicated, cwd: &Path, is_quiet: bool) -> Vec<String> {
     let prefix = printable(&cwd.join("").to_string_lossy());
-    let new = |all: &[String], known: &[String]| {
-        let new = all.iter().filter(|path| !known.contains(path));
+    let new = |all: &[String], reported: &[String]| {
+        let new = all.iter().filter(|path| !reported.contains(path));
         let relative = new.map(|path| path.strip_prefix(&prefix).unwrap_or(path));
         Some(relative.collect::<Vec<_>>().join(", ")).filter(|list| !list.is_empty())
     };

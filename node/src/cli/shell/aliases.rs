@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_other_shells_have_is_understood() {
+    fn commands_of_other_shells_are_translated() {
         let command = |line: &str| command(line, Mode::Table, false);
         for (line, expected) in [
             ("exit", ".quit"),

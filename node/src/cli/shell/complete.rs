@@ -33,7 +33,7 @@ pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> 
     let names = names();
     let mut found = BTreeSet::new();
     let mut add = |name: &str| {
-        if begins(name, word) {
+        if has_prefix(name, word) {
             found.insert(quoted(name));
         }
     };
@@ -62,13 +62,13 @@ pub(super) fn offer(before: &str, line: &str, names: impl FnOnce() -> Names) -> 
     }
     let mut found: Vec<String> = found.into_iter().collect();
     let is_lower = word.chars().any(char::is_lowercase);
-    for keyword in KEYWORDS.iter().filter(|keyword| begins(keyword, word)) {
+    for keyword in KEYWORDS.iter().filter(|keyword| has_prefix(keyword, word)) {
         found.push(if is_lower { keyword.to_lowercase() } else { (*keyword).to_owned() });
     }
     Completions::Words(start, found)
 }
 
-fn begins(name: &str, with: &str) -> bool {
+fn has_prefix(name: &str, with: &str) -> bool {
     name.get(..with.len()).is_some_and(|start| start.eq_ignore_ascii_case(with))
 }
 
@@ -83,14 +83,14 @@ fn follows_table_word(before: &str, head: &str) -> bool {
 fn dot(line: &str, names: impl FnOnce() -> Names) -> Completions {
     let Some((command, arguments)) = line.split_once(char::is_whitespace) else {
         let known = super::dot::COMMANDS.iter().flat_map(|command| command.names);
-        let known = known.map(|name| format!(".{name}")).filter(|name| begins(name, line));
+        let known = known.map(|name| format!(".{name}")).filter(|name| has_prefix(name, line));
         return Completions::Words(0, known.collect());
     };
     let start = line.len() - arguments.split(char::is_whitespace).next_back().unwrap_or("").len();
     let word = &line[start..];
     let of = |words: Vec<&str>| {
-        let fitting = words.into_iter().filter(|known| begins(known, word)).map(str::to_owned);
-        Completions::Words(start, fitting.collect())
+        let matching = words.into_iter().filter(|known| has_prefix(known, word)).map(str::to_owned);
+        Completions::Words(start, matching.collect())
     };
     match command {
         ".mode" => of(MODES.iter().map(|(name, _)| *name).collect()),
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_replaced() {
+    fn a_completion_replaces_only_the_last_word() {
         assert_eq!(offer("", "SELECT é, it", names), Completions::Words(11, vec!["item".into()]));
         assert_eq!(offer("", ".mode js", names), Completions::Words(6, vec!["json".into()]));
     }

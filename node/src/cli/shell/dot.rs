@@ -29,8 +29,8 @@ const CATEGORIES: [(Category, &str); 6] = [
 /// Unsupported commands of `sqlite3`, with their alternatives.
 const UNSUPPORTED: [(&str, &str); 4] = [
     ("open", "the databases are the cluster's: .db NAME switches to another one"),
-    ("save", ".backup FILE does that"),
-    ("once", ".output FILE does that until the next .output"),
+    ("save", "use .backup FILE"),
+    ("once", "use .output FILE, which applies until the next .output"),
     ("load", "the node loads no extensions"),
 ];
 
@@ -88,13 +88,13 @@ pub(super) const COMMANDS: &[DotCommand] = commands! {
         shell.style.null = args.first().cloned().unwrap_or_default();
         Ok(())
     };
-    Results, ["output"], "[FILE]", 1, "Write results to a file; without one, here again", dot_files::output;
+    Results, ["output"], "[FILE]", 1, "Write results to a file; without FILE, to standard output", dot_files::output;
     Results, ["print"], "[TEXT …]", 100, "Print a text", |shell, args| {
         Ok(shell.output.line(&args.join(" "))?)
     };
     Shell, ["quit", "exit"], "[STATUS]", 1, "Leave the shell", quit;
     Files, ["read"], "FILE", 1, "Run the statements and commands of a file", dot_files::read;
-    Cluster, ["ready"], "", 0, "Show whether the node serves", dot_cluster::ready;
+    Cluster, ["ready"], "", 0, "Show whether the node is ready", dot_cluster::ready;
     Cluster, ["remove"], "NODE_ID", 1, "Remove a member from the cluster permanently", dot_cluster::remove;
     Files, ["restore"], "[--force] FILE", 2, "Replace the database by a SQLite file or an SQL script", dot_files::restore;
     Inspect, ["schema"], "[PATTERN]", 1, "Show the CREATE statements of tables, indexes, views and triggers", dot_schema::schema;
@@ -157,8 +157,8 @@ fn find(name: &str) -> Result<&'static DotCommand, DotCommandError> {
 /// The commands with this prefix, each with its first matching name.
 fn by_prefix(name: &str) -> Vec<(&'static str, &'static DotCommand)> {
     let begins = |command: &'static DotCommand| {
-        let known = command.names.iter().find(|known| !name.is_empty() && known.starts_with(name));
-        known.map(|known| (*known, command))
+        let alias = command.names.iter().find(|alias| !name.is_empty() && alias.starts_with(name));
+        alias.map(|alias| (*alias, command))
     };
     COMMANDS.iter().filter_map(begins).collect()
 }
@@ -240,7 +240,7 @@ fn timeout(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
         Some(timeout) if timeout.as_millis() > 0 && timeout.as_secs() <= 3600 => {
             shell.session.timeout = timeout
         }
-        _ => return Err(ShellError::message("give a time from 1ms to 1h")),
+        _ => return Err(ShellError::message("the timeout must be between 1ms and 1h")),
     }
     Ok(())
 }
@@ -290,7 +290,7 @@ fn help(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
         }
     };
     for command in commands {
-        shell.output.line(&command.explained())?;
+        shell.output.line(&command.full_help())?;
     }
     Ok(())
 }
@@ -301,11 +301,11 @@ fn overview() -> String {
     for (category, heading) in CATEGORIES {
         text += &format!("{heading}\n");
         for command in COMMANDS.iter().filter(|command| command.category == category) {
-            text += &format!("  {:<32} {}\n", command.short(), command.help);
+            text += &format!("  {:<32} {}\n", command.short_usage(), command.help);
         }
         text.push('\n');
     }
-    text + "Any unambiguous beginning of a name works; .help NAME shows all about a command.\nA statement ends with a \
+    text + "Any unique prefix of a name works; .help NAME shows a command's full usage.\nA statement ends with a \
             semicolon. BEGIN opens a transaction, which COMMIT or ROLLBACK ends.\n"
 }
 
@@ -315,12 +315,12 @@ impl DotCommand {
     }
 
     /// The usage, abbreviated to fit the first column of the overview.
-    fn short(&self) -> String {
+    fn short_usage(&self) -> String {
         let usage = self.usage();
         if usage.chars().count() <= 32 { usage } else { format!(".{} …", self.names[0]) }
     }
 
-    fn explained(&self) -> String {
+    fn full_help(&self) -> String {
         let others: Vec<String> = self.names[1..].iter().map(|name| format!(".{name}")).collect();
         let also = if others.is_empty() { String::new() } else { format!(" (also {})", others.join(", ")) };
         format!("{}\n  {}{also}", self.usage(), self.help)
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn help_has_each_command_once_by_its_task() {
+    fn help_lists_each_command_once_by_category() {
         let text = overview();
         for command in COMMANDS {
             let line = format!("\n  .{} ", command.names[0]);

@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 const MAX_DEPTH: usize = 16;
 
 fn flag(args: &[String], flag: &str) -> (bool, Vec<String>) {
-    let rest: Vec<String> = args.iter().filter(|arg| *arg != flag).cloned().collect();
-    (rest.len() < args.len(), rest)
+    let operands: Vec<String> = args.iter().filter(|arg| *arg != flag).cloned().collect();
+    (operands.len() < args.len(), operands)
 }
 
 /// Converts an error. After Ctrl-C, reports the interruption instead of the closed connection's error.
@@ -27,8 +27,8 @@ fn interrupted(shell: &Shell, error: anyhow::Error) -> ShellError {
 }
 
 pub(super) fn backup(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (is_forced, rest) = flag(args, "--force");
-    let [file] = rest.as_slice() else { return usage_error() };
+    let (is_forced, operands) = flag(args, "--force");
+    let [file] = operands.as_slice() else { return usage_error() };
     fetch(shell, "fmt=delete", file, is_forced)
 }
 
@@ -49,10 +49,10 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
 }
 
 pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (is_forced, rest) = flag(args, "--force");
+    let (is_forced, operands) = flag(args, "--force");
     let mut parameters = String::from("fmt=sql");
-    parameters += &backup::tables(rest.get(1..).unwrap_or_default());
-    match rest.first().map(String::as_str) {
+    parameters += &backup::tables(operands.get(1..).unwrap_or_default());
+    match operands.first().map(String::as_str) {
         Some(file) if file != "-" => return fetch(shell, &parameters, file, is_forced),
         _ => {}
     }
@@ -75,14 +75,14 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
 }
 
 pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellError> {
-    let (is_forced, rest) = flag(args, "--force");
-    let (has_former_flag, rest) = flag(&rest, "--replace");
-    let does_replace = is_forced || has_former_flag;
-    let [file] = rest.as_slice() else { return usage_error() };
+    let (is_forced, operands) = flag(args, "--force");
+    let (has_former_flag, operands) = flag(&operands, "--replace");
+    let should_replace = is_forced || has_former_flag;
+    let [file] = operands.as_slice() else { return usage_error() };
     shell.session.check_not_historical(".restore")?;
     shell.session.check_no_transaction(".restore")?;
     if let Server::Other(server) = shell.session.nodes.detect_server()?
-        && !does_replace
+        && !should_replace
     {
         return Err(ShellError::message(format!(
             "{server} replaces the database's content; confirm with --force"
@@ -90,14 +90,14 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     }
     let name = shell.session.database()?;
     let client = shell.session.nodes.reachable_client()?;
-    if does_replace
+    if should_replace
         && shell.may_ask()
         && let Some(content) = database::content(&client, &name)
     {
         confirm::ask(&format!("This replaces {content} with {file}."), Some(&name))?;
     }
     let source = restore::StableFile::open(Path::new(file))?;
-    let loaded = restore::load(&client, source, &name, does_replace);
+    let loaded = restore::load(&client, source, &name, should_replace);
     shell.names = None;
     let loaded = loaded.map_err(|error| interrupted(shell, error))?;
     // rqlite reports an error of the script in the results.

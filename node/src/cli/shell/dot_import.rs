@@ -42,8 +42,8 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     let path = Path::new(".").join(file);
     let input =
         Input::open(if file == "-" { &path } else { Path::new(file) }).map_err(anyhow::Error::from)?;
-    let known = import::columns(&mut shell.session, table)?;
-    let plan = Plan::new(&|| shell.session.should_continue(), &input, &options, &known)?;
+    let table_columns = import::columns(&mut shell.session, table)?;
+    let plan = Plan::new(&|| shell.session.should_continue(), &input, &options, &table_columns)?;
     let done = import::run(&plan, ".import", &mut shell.session, &|_| ());
     shell.names = None;
     let count = done?;

@@ -33,7 +33,7 @@ impl Editor {
             .completion_type(CompletionType::List)
             .history_ignore_space(true)
             .max_history_size(MAX_HISTORY)
-            .context("the history can't be kept")?
+            .context("can't set the history size")?
             // If standard output is redirected, the prompt must still go to the terminal.
             .behavior(if stdout().is_terminal() { Behavior::Stdio } else { Behavior::PreferTerm })
             .build();

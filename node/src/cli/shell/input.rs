@@ -22,7 +22,7 @@ pub(super) struct InputBuffer {
     /// The number of lines read.
     pub(super) lines: u64,
     /// The line on which the open statement begins.
-    begins: u64,
+    start_line: u64,
 }
 
 impl InputBuffer {
@@ -47,7 +47,7 @@ impl InputBuffer {
                 self.add(&line[from..=at]);
                 from = at + 1;
                 let text = std::mem::take(&mut self.text);
-                items.push(InputItem { is_dot: false, text, line: self.begins });
+                items.push(InputItem { is_dot: false, text, line: self.start_line });
             }
         }
         self.splitter.feed(b'\n');
@@ -61,7 +61,7 @@ impl InputBuffer {
 
     fn add(&mut self, text: &str) {
         if self.text.is_empty() {
-            self.begins = self.lines;
+            self.start_line = self.lines;
             self.text.push_str(text.trim_start());
         } else {
             self.text.push_str(text);
@@ -81,7 +81,7 @@ impl InputBuffer {
 
     /// Takes the unterminated statement at the end of the input.
     pub(super) fn rest(&mut self) -> Option<InputItem> {
-        let (text, line) = (std::mem::take(&mut self.text), self.begins);
+        let (text, line) = (std::mem::take(&mut self.text), self.start_line);
         self.splitter = Splitter::default();
         (!text.trim().is_empty()).then_some(InputItem { is_dot: false, text, line })
     }
@@ -132,7 +132,7 @@ mod tests {
         assert!(!buffer.is_open());
         assert_eq!(buffer.take("  SELECT"), []);
         assert!(buffer.is_open());
-        assert_eq!(buffer.take(".tables"), [], "within a statement, it is none");
+        assert_eq!(buffer.take(".tables"), [], "not a dot command within a statement");
         assert_eq!(buffer.awaits(), "");
         assert_eq!(buffer.take("';"), []);
         assert_eq!(buffer.awaits(), "'");

@@ -21,10 +21,10 @@ impl Interrupt {
         let mut signals = SigSet::empty();
         signals.add(Signal::SIGINT);
         signals.thread_block()?;
-        let ours = interrupt.clone();
+        let handler = interrupt.clone();
         std::thread::Builder::new().name("interrupt".into()).spawn(move || {
             while signals.wait().is_ok() {
-                ours.press();
+                handler.press();
             }
         })?;
         Ok(interrupt)

@@ -8,7 +8,7 @@ const CONTEXT_CHARS: usize = 36;
 
 /// The line of `sql` with the error, and a caret below it; `None` if the position is unknown.
 pub(super) fn mark(sql: &str, error: &str) -> Option<String> {
-    let at = parsed(sql, error).or_else(|| named(sql, error))?;
+    let at = syntax_error_offset(sql, error).or_else(|| name_offset(sql, error))?;
     let (before, after) = sql.split_at_checked(at)?;
     let before = before.rsplit('\n').next().unwrap_or_default();
     let after = after.split('\n').next().unwrap_or_default();
@@ -22,7 +22,7 @@ pub(super) fn mark(sql: &str, error: &str) -> Option<String> {
 }
 
 /// The offset of a syntax error. A local SQLite reproduces the node's error, as parsing needs no database.
-fn parsed(sql: &str, error: &str) -> Option<usize> {
+fn syntax_error_offset(sql: &str, error: &str) -> Option<usize> {
     match Connection::open_in_memory().ok()?.prepare(sql) {
         Err(rusqlite::Error::SqlInputError { msg, offset, .. }) if msg == error => offset.try_into().ok(),
         _ => None,
@@ -30,7 +30,7 @@ fn parsed(sql: &str, error: &str) -> Option<usize> {
 }
 
 /// The offset of the name that the error mentions, if it occurs exactly once in the statement.
-fn named(sql: &str, error: &str) -> Option<usize> {
+fn name_offset(sql: &str, error: &str) -> Option<usize> {
     const KINDS: [&str; 5] =
         ["no such column: ", "no such table: ", "no such function: ", "column named ", "column name: "];
     let name = KINDS.iter().find_map(|kind| Some(error.split_once(kind)?.1))?;

@@ -49,9 +49,12 @@ impl Mode {
     /// Finds a mode by name or unique prefix.
     pub(super) fn named(name: &str) -> Option<Mode> {
         let name = name.to_ascii_lowercase();
-        let exact = MODES.iter().find(|(known, _)| *known == name);
-        let mut begins = MODES.iter().filter(|(known, _)| !name.is_empty() && known.starts_with(&name));
-        exact.or_else(|| begins.next().filter(|_| begins.next().is_none())).map(|(_, mode)| *mode)
+        let exact = MODES.iter().find(|(mode_name, _)| *mode_name == name);
+        let mut prefix_matches =
+            MODES.iter().filter(|(mode_name, _)| !name.is_empty() && mode_name.starts_with(&name));
+        exact
+            .or_else(|| prefix_matches.next().filter(|_| prefix_matches.next().is_none()))
+            .map(|(_, mode)| *mode)
     }
 
     /// Like `named`, with an error that lists the modes.
@@ -104,7 +107,7 @@ impl<'a> Printer<'a> {
 
     /// Ends the result, which may be incomplete because of an error.
     pub(super) fn end(self, is_complete: bool) -> io::Result<()> {
-        if is_complete && self.rows == 0 && !self.names.is_empty() && self.is_for_people() {
+        if is_complete && self.rows == 0 && !self.names.is_empty() && self.is_for_display() {
             return self.output.line("(no rows)");
         }
         if let Some(mut table) = self.table {
@@ -120,13 +123,13 @@ impl<'a> Printer<'a> {
     }
 
     /// Whether a person reads the result, rather than a program that relies on its form.
-    fn is_for_people(&self) -> bool {
+    fn is_for_display(&self) -> bool {
         self.output.is_terminal() && (self.style.mode.is_table() || self.style.mode == Mode::Line)
     }
 
     /// The text for NULL. At a terminal, it must differ from the empty string.
     fn null(&self) -> &'a str {
-        if self.style.null.is_empty() && self.is_for_people() { "NULL" } else { &self.style.null }
+        if self.style.null.is_empty() && self.is_for_display() { "NULL" } else { &self.style.null }
     }
 
     fn values(&self, row: &[Cell], separator: &str, form: impl Fn(&Cell) -> String) -> String {
@@ -230,7 +233,7 @@ impl Rows for Printer<'_> {
 /// A field as in RFC 4180. Ambiguous text is quoted too: the empty string, the text for NULL, a BLOB literal,
 /// and anything that has a meaning at the beginning of a file.
 fn csv(text: &str, null: &str) -> String {
-    let must = text.is_empty()
+    let needs_quotes = text.is_empty()
         || text == null
         || blob_literal(text).is_some()
         || text.starts_with('\u{feff}')
@@ -238,7 +241,7 @@ fn csv(text: &str, null: &str) -> String {
         || text.contains([',', '"', '\n', '\r'])
         || text.starts_with(' ')
         || text.ends_with(' ');
-    if must { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
+    if needs_quotes { format!("\"{}\"", text.replace('"', "\"\"")) } else { text.to_owned() }
 }
 
 /// A quoted field. Quotes don't keep a spreadsheet from evaluating it, so text that it may read as a formula, a

@@ -34,7 +34,7 @@ pub(super) enum Server {
 pub(super) struct Nodes {
     /// The client of the node that responded last. It owns the connection pool.
     client: Client,
-    known: Vec<String>,
+    addresses: Vec<String>,
     at: usize,
     pub(super) server: Server,
     has_discovered: bool,
@@ -55,9 +55,10 @@ pub(super) struct NodeRequest<'a> {
 impl Nodes {
     /// Starts with the node of `client`. `others` are the addresses to fail over to.
     pub(super) fn new(client: Client, others: &[&str], interrupt: Arc<Interrupt>) -> Nodes {
-        let known = std::iter::once(client.address().to_owned());
-        let known = known.chain(others.iter().map(|other| client.at(other).address().to_owned())).collect();
-        Nodes { client, known, at: 0, server: Server::Unknown, has_discovered: false, interrupt }
+        let addresses = std::iter::once(client.address().to_owned());
+        let addresses =
+            addresses.chain(others.iter().map(|other| client.at(other).address().to_owned())).collect();
+        Nodes { client, addresses, at: 0, server: Server::Unknown, has_discovered: false, interrupt }
     }
 
     /// A client of the node that responded last. Ctrl-C aborts its requests.
@@ -122,9 +123,9 @@ impl Nodes {
                 Err(AttemptError::Retryable(why)) => why,
             };
             tries += 1;
-            let is_round = tries % self.known.len() == 0;
+            let is_end_of_round = tries % self.addresses.len() == 0;
             // If no node has ever responded, the address is probably wrong.
-            let is_unreachable = is_round && self.server == Server::Unknown;
+            let is_unreachable = is_end_of_round && self.server == Server::Unknown;
             if is_unreachable {
                 return Err(ShellError::message(format!(
                     "{why}; start the node, or name another: quire shell HOST:PORT"
@@ -136,7 +137,7 @@ impl Nodes {
             if tries == 1 {
                 eprintln!("quire: {why}; trying other nodes for up to {} s", FAILOVER_TIMEOUT.as_secs());
             }
-            if is_round {
+            if is_end_of_round {
                 std::thread::sleep(RETRY_DELAY);
             }
             self.next_node();
@@ -145,8 +146,8 @@ impl Nodes {
 
     /// Selects the next node for subsequent requests.
     fn next_node(&mut self) {
-        self.at = (self.at + 1) % self.known.len();
-        self.client = self.client.at(&self.known[self.at]);
+        self.at = (self.at + 1) % self.addresses.len();
+        self.client = self.client.at(&self.addresses[self.at]);
     }
 
     fn attempt(&mut self, client: &Client, request: NodeRequest<'_>) -> Result<Response<Body>, AttemptError> {
@@ -157,7 +158,7 @@ impl Nodes {
         let at = client.address();
         match sent {
             Ok(response) => {
-                self.recognize(&response);
+                self.identify_server(&response);
                 match response.status().as_u16() {
                     503 => Err(AttemptError::Retryable(format!("{at}: {}", error_message(response)))),
                     401 => match request.path.strip_prefix("/db/request").filter(|_| request.is_repeatable) {
@@ -171,7 +172,11 @@ impl Nodes {
                 }
             }
             Err(_) if self.interrupt.was_pressed() => {
-                let suffix = if request.is_repeatable { "" } else { "; it may or may not have been done" };
+                let suffix = if request.is_repeatable {
+                    ""
+                } else {
+                    "; the statement may or may not have been executed"
+                };
                 Err(AttemptError::Final(ShellError::Interrupted(suffix)))
             }
             Err(error) if was_not_sent(&error) => {
@@ -188,8 +193,8 @@ impl Nodes {
             }
             Err(error) => {
                 let why = ShellError::message(format!(
-                    "outcome unknown: {at} did not respond ({}); the statement may or may not have been done. Check \
-                     before you try again",
+                    "outcome unknown: {at} did not respond ({}); the statement may or may not have been executed. \
+                     Check before you try again",
                     describe_error(&error)
                 ));
                 let is_timeout = matches!(error, ureq::Error::Timeout(_));
@@ -198,7 +203,7 @@ impl Nodes {
         }
     }
 
-    fn recognize(&mut self, response: &Response<Body>) {
+    fn identify_server(&mut self, response: &Response<Body>) {
         let version = response.headers().get("x-rqlite-version").and_then(|value| value.to_str().ok());
         self.server = match version {
             Some(version) if version.contains("quire") => Server::Quire,
@@ -218,8 +223,8 @@ impl Nodes {
     fn discover(&mut self) {
         self.has_discovered = true;
         for address in self.client().members().unwrap_or_default() {
-            if !self.known.contains(&address) {
-                self.known.push(address);
+            if !self.addresses.contains(&address) {
+                self.addresses.push(address);
             }
         }
     }
@@ -264,12 +269,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_not_sent_can_go_elsewhere() {
+    fn only_connect_errors_count_as_not_sent() {
         let io = |kind: ErrorKind| ureq::Error::Io(kind.into());
         assert!(was_not_sent(&io(ErrorKind::ConnectionRefused)) && was_not_sent(&ureq::Error::HostNotFound));
         assert!(was_not_sent(&ureq::Error::Timeout(Timeout::Connect)));
-        for perhaps in [ErrorKind::ConnectionReset, ErrorKind::UnexpectedEof, ErrorKind::BrokenPipe] {
-            assert!(!was_not_sent(&io(perhaps)), "{perhaps}");
+        for ambiguous in [ErrorKind::ConnectionReset, ErrorKind::UnexpectedEof, ErrorKind::BrokenPipe] {
+            assert!(!was_not_sent(&io(ambiguous)), "{ambiguous}");
         }
         assert!(!was_not_sent(&ureq::Error::Timeout(Timeout::RecvResponse)));
     }
@@ -277,9 +282,9 @@ mod tests {
     #[test]
     fn a_stalled_node_is_tried_once() {
         // Connections succeed and get no response, as with a process that is stopped.
-        let still = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let stalled = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let [first, second] = [&still, &other].map(|listener| listener.local_addr().unwrap().to_string());
+        let [first, second] = [&stalled, &other].map(|listener| listener.local_addr().unwrap().to_string());
         let mut nodes = Nodes::new(Client::new(&first), &[&second], Arc::default());
         let timeout = Duration::from_millis(500);
         for (is_repeatable, why) in [(true, "took longer"), (false, "outcome unknown")] {

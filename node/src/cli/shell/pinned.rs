@@ -11,7 +11,7 @@ pub(super) struct PinnedState {
     ago: Option<u64>,
     began: Instant,
     /// A database's name, and the log index that the time resolved to in that database.
-    found: Option<(String, String)>,
+    resolved: Option<(String, String)>,
 }
 
 impl PinnedState {
@@ -19,13 +19,13 @@ impl PinnedState {
     pub(super) fn new(given: &str) -> anyhow::Result<PinnedState> {
         let point = given.parse().map_err(|why| anyhow::anyhow!("--at: {why}"))?;
         let ago = if let PointInTime::Ago(millis) = point { Some(millis / 1000) } else { None };
-        Ok(PinnedState { given: given.trim().to_owned(), ago, began: Instant::now(), found: None })
+        Ok(PinnedState { given: given.trim().to_owned(), ago, began: Instant::now(), resolved: None })
     }
 
     /// The value of the `at` parameter for a request that is sent now.
     pub(super) fn parameter(&self, database: &str) -> String {
-        match (&self.found, self.ago) {
-            (Some((of, entry)), _) if of == database => entry.clone(),
+        match (&self.resolved, self.ago) {
+            (Some((name, entry)), _) if name == database => entry.clone(),
             (_, Some(ago)) => format!("-{}s", ago + self.began.elapsed().as_secs()),
             _ => self.given.clone(),
         }
@@ -33,13 +33,13 @@ impl PinnedState {
 
     /// Whether a node has to resolve the time to an entry first.
     pub(super) fn is_unresolved(&self, database: &str) -> bool {
-        self.ago.is_some() && self.found.as_ref().is_none_or(|(of, _)| of != database)
+        self.ago.is_some() && self.resolved.as_ref().is_none_or(|(name, _)| name != database)
     }
 
     /// Records the resolved entry. The node encodes it in the file name that SQLite reports: `NAME@ENTRY.NUMBER`.
     pub(super) fn record_entry(&mut self, database: &str, file: &str) {
         let entry = file.rsplit_once('@').and_then(|(_, rest)| rest.split('.').next());
-        self.found = entry.map(|entry| (database.to_owned(), entry.to_owned()));
+        self.resolved = entry.map(|entry| (database.to_owned(), entry.to_owned()));
     }
 }
 
@@ -50,7 +50,7 @@ mod tests {
 
     /// Regression: a backup taken ten minutes into a session had a state that was ten minutes newer.
     #[test]
-    fn it_does_not_move_while_the_shell_runs() {
+    fn the_point_in_time_stays_fixed_while_the_shell_runs() {
         let mut pinned = PinnedState::new("-10m").unwrap();
         assert_eq!((pinned.parameter("app"), pinned.is_unresolved("app")), ("-600s".into(), true));
         if let Some(began) = pinned.began.checked_sub(Duration::from_secs(90)) {

@@ -44,13 +44,16 @@ pub(super) enum ReplyError {
 }
 
 pub(super) fn read(response: impl Read, rows: &mut dyn Rows) -> Result<ReplySummary, ReplyError> {
-    let left = Rc::new(std::cell::Cell::new(MAX_ROW));
-    let input = io::BufReader::with_capacity(64 << 10, Metered { input: response, left: left.clone() });
-    let mut state = State { rows, left, summary: ReplySummary::default(), failed: None, columns: 0 };
+    let remaining = Rc::new(std::cell::Cell::new(MAX_ROW));
+    let input = io::BufReader::with_capacity(
+        64 << 10,
+        RowLimitReader { input: response, remaining: remaining.clone() },
+    );
+    let mut state = State { rows, remaining, summary: ReplySummary::default(), sink_error: None, columns: 0 };
     let mut json = serde_json::Deserializer::from_reader(input);
     let read = Document(&mut state).deserialize(&mut json);
-    if let Some(failed) = state.failed {
-        return Err(ReplyError::Sink(failed));
+    if let Some(sink_error) = state.sink_error {
+        return Err(ReplyError::Sink(sink_error));
     }
     read.map_err(ReplyError::Malformed)?;
     Ok(state.summary)
@@ -58,34 +61,36 @@ pub(super) fn read(response: impl Read, rows: &mut dyn Rows) -> Result<ReplySumm
 
 struct State<'a> {
     rows: &'a mut dyn Rows,
-    left: Rc<std::cell::Cell<u64>>,
+    remaining: Rc<std::cell::Cell<u64>>,
     summary: ReplySummary,
-    failed: Option<io::Error>,
+    sink_error: Option<io::Error>,
     columns: usize,
 }
 
 impl State<'_> {
     fn done<E: serde::de::Error>(&mut self, result: io::Result<()>) -> Result<(), E> {
-        self.left.set(MAX_ROW);
+        self.remaining.set(MAX_ROW);
         result.map_err(|error| {
-            self.failed = Some(error);
+            self.sink_error = Some(error);
             E::custom("the output is closed")
         })
     }
 }
 
 /// A reader that fails once a row exceeds `MAX_ROW`.
-struct Metered<R> {
+struct RowLimitReader<R> {
     input: R,
-    left: Rc<std::cell::Cell<u64>>,
+    remaining: Rc<std::cell::Cell<u64>>,
 }
 
-impl<R: Read> Read for Metered<R> {
+impl<R: Read> Read for RowLimitReader<R> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         let n = self.input.read(out)?;
-        let left = self.left.get().checked_sub(n as u64);
-        self.left
-            .set(left.ok_or_else(|| io::Error::other(format!("a row has more than {} MiB", MAX_ROW >> 20)))?);
+        let remaining = self.remaining.get().checked_sub(n as u64);
+        self.remaining.set(
+            remaining
+                .ok_or_else(|| io::Error::other(format!("a row has more than {} MiB", MAX_ROW >> 20)))?,
+        );
         Ok(n)
     }
 }
@@ -133,12 +138,12 @@ seed! { Document, "a response",
 
 seed! { Results, "a list of results",
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(One(self.0))?.is_some() {}
+        while list.next_element_seed(StatementResult(self.0))?.is_some() {}
         Ok(())
     }
 }
 
-seed! { One, "a result",
+seed! { StatementResult, "a result",
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let state = self.0;
         while let Some(key) = map.next_key::<String>()? {
@@ -146,8 +151,8 @@ seed! { One, "a result",
                 "columns" => {
                     let Some(names) = map.next_value::<Option<Vec<String>>>()? else { continue };
                     state.columns = names.len();
-                    let taken = state.rows.columns(names);
-                    state.done::<A::Error>(taken)?;
+                    let sink_result = state.rows.columns(names);
+                    state.done::<A::Error>(sink_result)?;
                 }
                 "values" => map.next_value_seed(Values(state))?,
                 "last_insert_id" => state.summary.last_insert_id = map.next_value()?,
@@ -165,11 +170,11 @@ seed! { Values, "rows",
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
         while let Some(row) = list.next_element::<Vec<Box<RawValue>>>()? {
             if row.len() != self.0.columns {
-                return Err(A::Error::custom("a row has other columns than the heading"));
+                return Err(A::Error::custom("a row's length differs from the number of columns"));
             }
             let cells = row.iter().map(|value| Cell::parse(value.get())).collect();
-            let taken = self.0.rows.row(cells);
-            self.0.done::<A::Error>(taken)?;
+            let sink_result = self.0.rows.row(cells);
+            self.0.done::<A::Error>(sink_result)?;
             self.0.summary.rows += 1;
         }
         Ok(())
@@ -186,7 +191,7 @@ pub(super) const MAX_COLLECTED_ROWS: usize = 100_000;
 impl Rows for CollectedRows {
     fn row(&mut self, row: Vec<Cell>) -> io::Result<()> {
         if self.0.len() == MAX_COLLECTED_ROWS {
-            return Err(io::Error::other(format!("there are more than {MAX_COLLECTED_ROWS}")));
+            return Err(io::Error::other(format!("the result has more than {MAX_COLLECTED_ROWS} rows")));
         }
         self.0.push(row);
         Ok(())
@@ -199,23 +204,23 @@ mod tests {
 
     #[test]
     fn rows_and_summary_are_parsed() {
-        let mut kept = CollectedRows::default();
+        let mut collected = CollectedRows::default();
         let response = r#"{"results":[{"columns":["a","b"],"types":["","blob"],"values":[[1,[0]],[9e999,null]],
             "time":0.5}],"time":1}"#;
-        let summary = read(response.as_bytes(), &mut kept).unwrap();
+        let summary = read(response.as_bytes(), &mut collected).unwrap();
         assert_eq!(summary, ReplySummary { rows: 2, time: Some(0.5), ..ReplySummary::default() });
         let number = |text: &str| Cell::Number(text.into());
-        assert_eq!(kept.0, [[number("1"), Cell::Blob(vec![0])], [number("9e999"), Cell::Null]]);
-        let mut kept = CollectedRows::default();
+        assert_eq!(collected.0, [[number("1"), Cell::Blob(vec![0])], [number("9e999"), Cell::Null]]);
+        let mut collected = CollectedRows::default();
         let response = r#"{"results":[{"last_insert_id":-3,"rows_affected":1,"rows":null}],"raft_index":9}"#;
-        let summary = read(response.as_bytes(), &mut kept).unwrap();
+        let summary = read(response.as_bytes(), &mut collected).unwrap();
         assert_eq!(summary, ReplySummary { last_insert_id: -3, rows_affected: 1, ..ReplySummary::default() });
         for (response, error) in [
             (r#"{"results":[{"error":"no such table: t"}]}"#, "no such table: t"),
             (r#"{"results":[],"error":"stale read"}"#, "stale read"),
             (r#"{"results":[{"columns":["a"],"types":[""],"values":[[1]],"error":"cut"}]}"#, "cut"),
         ] {
-            assert_eq!(read(response.as_bytes(), &mut kept).unwrap().error.as_deref(), Some(error));
+            assert_eq!(read(response.as_bytes(), &mut collected).unwrap().error.as_deref(), Some(error));
         }
     }
 
@@ -238,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_output_ends_it() {
+    fn a_closed_output_stops_parsing() {
         struct Closed;
         impl Rows for Closed {
             fn columns(&mut self, _: Vec<String>) -> io::Result<()> {

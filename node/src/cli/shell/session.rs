@@ -133,10 +133,12 @@ impl ShellSession {
     }
 
     /// Refuses a command while a transaction is open, as the two could deadlock.
-    pub(super) fn check_no_transaction(&self, what: &str) -> Result<(), ShellError> {
+    pub(super) fn check_no_transaction(&self, command: &str) -> Result<(), ShellError> {
         match self.transaction {
             Transaction::None => Ok(()),
-            _ => Err(ShellError::message(format!("{what}: a transaction is open; COMMIT or ROLLBACK first"))),
+            _ => Err(ShellError::message(format!(
+                "{command}: a transaction is open; COMMIT or ROLLBACK first"
+            ))),
         }
     }
 
@@ -146,20 +148,20 @@ impl ShellSession {
     }
 
     /// Refuses commands that need the current state if the shell has `--at`.
-    pub(super) fn check_not_historical(&self, what: &str) -> Result<(), ShellError> {
+    pub(super) fn check_not_historical(&self, command: &str) -> Result<(), ShellError> {
         match self.pinned {
             None => Ok(()),
             Some(_) => Err(ShellError::message(format!(
-                "{what}: this shell reads a historical state, which can't be changed; start one without --at"
+                "{command}: this shell reads a historical state, which can't be changed; start one without --at"
             ))),
         }
     }
 
     /// Refuses commands that only Quire's nodes support.
-    pub(super) fn check_quire_server(&mut self, what: &str) -> Result<(), ShellError> {
+    pub(super) fn check_quire_server(&mut self, command: &str) -> Result<(), ShellError> {
         match self.nodes.detect_server()? {
             Server::Other(server) => Err(ShellError::message(format!(
-                "{what}: only Quire's nodes can do that, and this is {server}"
+                "{command}: only Quire's nodes can do that, and this is {server}"
             ))),
             Server::Quire | Server::Unknown => Ok(()),
         }
@@ -199,7 +201,7 @@ impl ShellSession {
             Transaction::Open { id, address } => {
                 let path = format!("/tx/{id}/request?{}", self.output());
                 let client = self.nodes.client().at(address);
-                self.within(&client, &path, &body, kind)?
+                self.send_in_transaction(&client, &path, &body, kind)?
             }
             _ => {
                 if self.database != MAIN {
@@ -277,7 +279,7 @@ impl ShellSession {
             }
             Err(error) if kind == StatementKind::Read => return Err(ShellError::message(error.to_string())),
             Err(error) => {
-                return Err(ShellError::message(format!("{error}; the statement may have been done")));
+                return Err(ShellError::message(format!("{error}; the statement may have been executed")));
             }
         };
         match summary.error {
@@ -318,11 +320,11 @@ impl ShellSession {
     /// Runs `work` in a transaction of its own, which is rolled back if `work` fails.
     pub(super) fn in_transaction<T>(
         &mut self,
-        what: &str,
+        command: &str,
         work: impl FnOnce(&mut ShellSession) -> Result<T, ShellError>,
     ) -> Result<T, ShellError> {
-        self.check_no_transaction(what)?;
-        self.check_quire_server(what)?;
+        self.check_no_transaction(command)?;
+        self.check_quire_server(command)?;
         self.begin()?;
         let done = work(self).and_then(|done| self.commit().map(|()| done));
         if !matches!(self.transaction, Transaction::None) {
@@ -347,7 +349,7 @@ impl ShellSession {
         };
         let (path, client) = (format!("/tx/{id}/execute"), self.nodes.client().at(address));
         let mut response =
-            self.within(&client, &path, &json!(statements).to_string(), StatementKind::Write)?;
+            self.send_in_transaction(&client, &path, &json!(statements).to_string(), StatementKind::Write)?;
         if !response.status().is_success() {
             return Err(ShellError::message(error_message(response)));
         }
@@ -383,13 +385,14 @@ impl ShellSession {
         let body = response.body_mut().read_json::<Value>();
         let id = body.ok().and_then(|body| Some(body["id"].as_str()?.to_owned()));
         let id = id.filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()));
-        let id = id.ok_or_else(|| ShellError::message("BEGIN: the node gave the transaction no id"))?;
+        let id =
+            id.ok_or_else(|| ShellError::message("BEGIN: the node's response has no valid transaction id"))?;
         self.transaction = Transaction::Open { id, address: self.nodes.client().address().to_owned() };
         Ok(())
     }
 
     /// Sends a request within the transaction. Status 404 means that the node has rolled the transaction back.
-    fn within(
+    fn send_in_transaction(
         &mut self,
         client: &Client,
         path: &str,
@@ -406,11 +409,11 @@ impl ShellSession {
             Err(_) if self.nodes.was_interrupted() => {
                 return Err(ShellError::Interrupted(match kind {
                     StatementKind::Read => "; the transaction is still open",
-                    _ => "; the transaction may be over",
+                    _ => "; the transaction may have ended",
                 }));
             }
             Err(error) => format!(
-                "{} is not responding ({}), and the transaction is only there; it will be rolled back",
+                "{} is not responding ({}), and the transaction exists only on that node; it will be rolled back",
                 client.address(),
                 describe_error(&error)
             ),
@@ -460,10 +463,10 @@ impl ShellSession {
         &mut self,
         id: String,
         address: &str,
-        how: &str,
+        action: &str,
     ) -> Result<Result<(u16, String), ureq::Error>, ShellError> {
         let client = self.nodes.client().at(address);
-        let response = client.send(&format!("/tx/{id}/{how}"), "", self.timeout + RESPONSE_MARGIN);
+        let response = client.send(&format!("/tx/{id}/{action}"), "", self.timeout + RESPONSE_MARGIN);
         let response = response.map(|response| (response.status().as_u16(), error_message(response)));
         if let Ok((409, why)) = &response
             && is_busy(why)
@@ -490,12 +493,12 @@ fn adapt_advice(error: String) -> String {
         return "savepoints only work inside a transaction; BEGIN opens a transaction, and COMMIT or ROLLBACK ends it"
             .into();
     }
-    for (way, here) in [
+    for (http_advice, shell_advice) in [
         ("; name one with the parameter db", "; .db NAME switches to another one"),
         ("; to write, leave out at=", "; to write, start a shell without --at"),
     ] {
-        if let Some(why) = error.strip_suffix(way) {
-            return format!("{why}{here}");
+        if let Some(why) = error.strip_suffix(http_advice) {
+            return format!("{why}{shell_advice}");
         }
     }
     error

@@ -27,7 +27,7 @@ pub(super) enum StatementKind {
 pub(super) fn kind(sql: &str) -> StatementKind {
     let mut words = words(sql.trim_start_matches(BOM));
     let Some(first) = words.next() else { return StatementKind::Empty };
-    let mut has = |known: &[&str]| words.any(|word| is_any(word, known));
+    let mut has = |keywords: &[&str]| words.any(|word| is_any(word, keywords));
     match first {
         _ if is_any(first, &["begin"]) => StatementKind::Begin,
         _ if is_any(first, &["commit", "end"]) => StatementKind::Commit,
@@ -45,7 +45,7 @@ pub(super) fn kind(sql: &str) -> StatementKind {
 /// statement has its own connection.
 pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
     let words: Vec<Word<'_>> = words(sql).take(6).collect();
-    let is = |at: usize, known: &[&str]| words.get(at).is_some_and(|word| is_any(*word, known));
+    let is = |at: usize, keywords: &[&str]| words.get(at).is_some_and(|word| is_any(*word, keywords));
     if is(0, &["create"]) && is(1, &["temp", "temporary"]) {
         return Some("what is temporary");
     }
@@ -57,8 +57,8 @@ pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
     (sets && words.get(at).is_some_and(|name| is_setting(&name.name()))).then_some("a setting")
 }
 
-fn is_any(word: Word<'_>, known: &[&str]) -> bool {
-    known.iter().any(|known| word.is(known))
+fn is_any(word: Word<'_>, keywords: &[&str]) -> bool {
+    keywords.iter().any(|keywords| word.is(keywords))
 }
 
 #[cfg(test)]

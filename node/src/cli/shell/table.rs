@@ -16,7 +16,7 @@ const MAX_BUFFERED_BYTES: usize = 4 << 20;
 const MAX_BLOB_PREVIEW: usize = 16;
 
 /// A cell formatted for display, split into lines.
-struct Shown {
+struct FormattedCell {
     lines: Vec<String>,
     is_number: bool,
 }
@@ -27,7 +27,7 @@ pub(super) struct TextTable {
     has_headers: bool,
     null: String,
     widths: Vec<usize>,
-    buffered: Vec<Vec<Shown>>,
+    buffered: Vec<Vec<FormattedCell>>,
     bytes: usize,
     /// Whether printing has begun, which fixes the column widths.
     has_begun: bool,
@@ -45,7 +45,7 @@ impl TextTable {
         null: &str,
         max_width: Option<usize>,
     ) -> TextTable {
-        let names: Vec<String> = names.iter().map(|name| flat(name)).collect();
+        let names: Vec<String> = names.iter().map(|name| printable_line(name)).collect();
         // A Markdown table needs headings.
         let has_headers = has_headers || mode == Mode::Markdown;
         let widths = names.iter().map(|name| if has_headers { name.width() } else { 0 }).collect();
@@ -55,7 +55,7 @@ impl TextTable {
     }
 
     pub(super) fn row(&mut self, row: Vec<Cell>, output: &mut ShellOutput) -> io::Result<()> {
-        let row: Vec<Shown> = row.iter().map(|cell| self.show(cell)).collect();
+        let row: Vec<FormattedCell> = row.iter().map(|cell| self.show(cell)).collect();
         if self.has_begun {
             return self.next(&row, output);
         }
@@ -93,8 +93,8 @@ impl TextTable {
         }
         self.rule(["┌", "─", "┬", "┐"], output)?;
         if self.has_headers {
-            let heading = |name: &String| Shown { lines: vec![name.clone()], is_number: false };
-            let heading: Vec<Shown> = self.names.iter().map(heading).collect();
+            let heading = |name: &String| FormattedCell { lines: vec![name.clone()], is_number: false };
+            let heading: Vec<FormattedCell> = self.names.iter().map(heading).collect();
             self.print(&heading, output)?;
             match self.mode {
                 Mode::Markdown => self.line(["|", "-", "|", "|"], output)?,
@@ -111,7 +111,7 @@ impl TextTable {
         Ok(())
     }
 
-    fn next(&mut self, row: &[Shown], output: &mut ShellOutput) -> io::Result<()> {
+    fn next(&mut self, row: &[FormattedCell], output: &mut ShellOutput) -> io::Result<()> {
         let Some(rows) = &mut self.vertical else { return self.print(row, output) };
         *rows += 1;
         output.line(&format!("-- row {rows}"))?;
@@ -126,7 +126,7 @@ impl TextTable {
         Ok(())
     }
 
-    fn show(&self, cell: &Cell) -> Shown {
+    fn show(&self, cell: &Cell) -> FormattedCell {
         let text = match cell {
             Cell::Blob(bytes) if bytes.len() > MAX_BLOB_PREVIEW => {
                 let shown = hex(&bytes[..MAX_BLOB_PREVIEW]);
@@ -135,13 +135,13 @@ impl TextTable {
             cell => cell.text(&self.null),
         };
         let lines = match self.mode {
-            Mode::Markdown => vec![flat(&text.replace('|', "\\|").replace('\n', "<br>"))],
-            _ => text.trim_end_matches('\n').split('\n').map(flat).collect(),
+            Mode::Markdown => vec![printable_line(&text.replace('|', "\\|").replace('\n', "<br>"))],
+            _ => text.trim_end_matches('\n').split('\n').map(printable_line).collect(),
         };
-        Shown { lines, is_number: cell.is_number() }
+        FormattedCell { lines, is_number: cell.is_number() }
     }
 
-    fn print(&self, row: &[Shown], output: &mut ShellOutput) -> io::Result<()> {
+    fn print(&self, row: &[FormattedCell], output: &mut ShellOutput) -> io::Result<()> {
         let (left, between, right) = match self.mode {
             Mode::Table | Mode::Markdown => ("| ", " | ", " |"),
             Mode::Box => ("│ ", " │ ", " │"),
@@ -171,11 +171,11 @@ impl TextTable {
         Ok(())
     }
 
-    /// Prints a horizontal rule, if the mode has them. Box mode uses the characters in `of_box`.
-    fn rule(&self, of_box: [&str; 4], output: &mut ShellOutput) -> io::Result<()> {
+    /// Prints a horizontal rule, if the mode has them. Box mode uses the characters in `box_chars`.
+    fn rule(&self, box_chars: [&str; 4], output: &mut ShellOutput) -> io::Result<()> {
         match self.mode {
             Mode::Table => self.line(["+", "-", "+", "+"], output),
-            Mode::Box => self.line(of_box, output),
+            Mode::Box => self.line(box_chars, output),
             _ => Ok(()),
         }
     }
@@ -188,7 +188,7 @@ impl TextTable {
 }
 
 /// Expands tabs and escapes control characters in one line of a cell, so that its width can be measured.
-fn flat(line: &str) -> String {
+fn printable_line(line: &str) -> String {
     let line = visible(line).replace('\n', "^J");
     if !line.contains('\t') {
         return line;

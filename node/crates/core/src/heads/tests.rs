@@ -70,11 +70,11 @@ proptest! {
     ) {
         let (stored, mut term) = (stored.index(steps.len()), 1);
         let from = from.index(stored + 2);
-        let (mut heads, mut again, mut log) = (created(), None, Vec::new());
-        for (n, (kind, slip)) in steps.into_iter().enumerate() {
+        let (mut heads, mut replayed, mut log) = (created(), None, Vec::new());
+        for (n, (kind, fault)) in steps.into_iter().enumerate() {
             let (index, head) = (n as u64 + 2, heads.get(DB).unwrap());
-            term += u64::from(slip == 0);
-            let run = head.runs.open().filter(|_| slip != 1);
+            term += u64::from(fault == 0);
+            let run = head.runs.open().filter(|_| fault != 1);
             let piece = match (kind, run) {
                 (0..=3, run) => Piece::Part { sequence: run.map_or(0, |run| run.before.parts) },
                 (4 | 5, Some(run)) => Piece::Last(run.before),
@@ -82,23 +82,23 @@ proptest! {
                 _ => Piece::Complete,
             };
             let id = run.filter(|_| piece != Piece::Complete).map_or(id(index), |run| run.id);
-            let (base, lease_term) = (head.last - u64::from(slip == 2), term - u64::from(slip == 3));
+            let (base, lease_term) = (head.last - u64::from(fault == 2), term - u64::from(fault == 3));
             let written = Written { at: at(term, index), id, base, lease_term, piece };
             log.push((written, written.decide(&mut heads)));
             if n == stored {
-                again = Some(restarted(&heads, from as u64 + 1));
+                replayed = Some(restarted(&heads, from as u64 + 1));
             }
         }
-        let mut again = again.unwrap();
+        let mut replayed = replayed.unwrap();
         for (written, decision) in &log[from..] {
-            prop_assert_eq!(written.decide(&mut again), *decision);
+            prop_assert_eq!(written.decide(&mut replayed), *decision);
         }
-        prop_assert_eq!(again.table(), heads.table());
+        prop_assert_eq!(replayed.table(), heads.table());
         for (written, decision) in log {
-            prop_assert_eq!(again.table().decision(written.at.index), decision);
+            prop_assert_eq!(replayed.table().decision(written.at.index), decision);
             let is_commit = decision == Decision::Accepted && !matches!(written.piece, Piece::Part { .. });
-            if is_commit && again.reaches(DB, written.base) {
-                prop_assert_eq!(again.fate(DB, written.id), Some(Fate::Committed(written.at.index)));
+            if is_commit && replayed.reaches(DB, written.base) {
+                prop_assert_eq!(replayed.fate(DB, written.id), Some(Fate::Committed(written.at.index)));
             }
         }
     }
@@ -138,11 +138,11 @@ fn decisions_are_kept_for_as_long_as_their_entries() {
 fn a_head_is_not_current_before_a_replay_reaches_its_last_commit() {
     let mut heads = created();
     Written::on(1, 2).decide(&mut heads);
-    let mut again = restarted(&heads, 1);
-    assert_eq!(again.current(DB), None);
-    assert!(again.is_contradicted_by(at(2, 2)) && !again.is_contradicted_by(at(1, 2)));
-    Written::on(1, 2).decide(&mut again);
-    assert_eq!(again.current(DB), heads.current(DB));
+    let mut replayed = restarted(&heads, 1);
+    assert_eq!(replayed.current(DB), None);
+    assert!(replayed.is_contradicted_by(at(2, 2)) && !replayed.is_contradicted_by(at(1, 2)));
+    Written::on(1, 2).decide(&mut replayed);
+    assert_eq!(replayed.current(DB), heads.current(DB));
 }
 
 #[test]
@@ -180,6 +180,6 @@ fn a_part_that_corrects_a_seed_hides_no_commit() {
 fn a_database_knows_nothing_of_transactions_from_before_its_creation() {
     let mut heads = created();
     heads.create(at(1, 9), DbChecksum(1));
-    let again = restarted(&heads, 1);
-    assert_eq!((again.reaches(DbId(9), 5), again.reaches(DbId(9), 9)), (false, true));
+    let replayed = restarted(&heads, 1);
+    assert_eq!((replayed.reaches(DbId(9), 5), replayed.reaches(DbId(9), 9)), (false, true));
 }

@@ -47,12 +47,12 @@ pub(in crate::cli) fn columns(
 /// request.
 pub(in crate::cli) fn run(
     plan: &Plan<'_>,
-    what: &str,
+    command: &str,
     session: &mut ShellSession,
     progress: &dyn Fn(u64),
 ) -> Result<u64, ShellError> {
     let timeout = session.timeout;
-    let done = session.in_transaction(what, |session| {
+    let done = session.in_transaction(command, |session| {
         session.timeout = IMPORT_TIMEOUT;
         plan.load(session, progress)
     });

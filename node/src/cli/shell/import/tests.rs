@@ -147,12 +147,12 @@ fn import(connection: &Connection, null: &str, file: &Path) {
         is_literal: true,
         ..ImportOptions::default()
     };
-    let known: Vec<ImportColumn> = ["i INTEGER", "r REAL", "t TEXT", "b BLOB", "d DATETIME", "x "]
+    let table_columns: Vec<ImportColumn> = ["i INTEGER", "r REAL", "t TEXT", "b BLOB", "d DATETIME", "x "]
         .iter()
         .filter_map(|column| column.split_once(' '))
         .map(|(name, kind)| ImportColumn { name: name.into(), kind: kind.into(), commas: None })
         .collect();
-    let plan = Plan::new(&|| true, &input, &options, &known).unwrap();
+    let plan = Plan::new(&|| true, &input, &options, &table_columns).unwrap();
     plan.load(&mut Local(connection), &|_| ()).unwrap();
 }
 
@@ -183,7 +183,7 @@ proptest! {
     /// What the shell exports is read back as it was: dates, 64-bit integers, REALs, BLOBs, NULL beside the empty text,
     /// line breaks and quotes.
     #[test]
-    fn exports_come_back(
+    fn exports_round_trip(
         rows in proptest::collection::vec(row(), 1..12),
         null in proptest::sample::select(vec!["", "NIL"]),
         headers in any::<bool>(),
