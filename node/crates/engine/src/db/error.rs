@@ -60,7 +60,7 @@ pub enum DbError {
         error: rusqlite::Error,
     },
     /// A committed transaction is not based on the replica's last entry.
-    #[error("{}: entry {index} is based on entry {base}, but the last one here is {last}: some are missing", path.display())]
+    #[error("{}: entry {index} is based on entry {base}, but this replica is at entry {last}", path.display())]
     Missing {
         /// The database file.
         path: PathBuf,

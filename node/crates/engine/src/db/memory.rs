@@ -17,7 +17,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 /// An allocation of at least this many bytes counts as a long value.
-const LONG: usize = 4 << 20;
+const LONG_VALUE_BYTES: usize = 4 << 20;
 /// The total size of the long values in memory at a time, in bytes. A single value may exceed it.
 const BUDGET: usize = 128 << 20;
 /// Replaces `BUDGET` while slow clients hold long values.
@@ -87,14 +87,14 @@ pub(crate) fn install() {
         if SYSTEM_ALLOCATOR.set(Allocator { malloc, free, realloc, size }).is_err() {
             return;
         }
-        let ours = ffi::sqlite3_mem_methods {
+        let methods = ffi::sqlite3_mem_methods {
             xMalloc: Some(allocate),
             xFree: Some(release),
             xRealloc: Some(reallocate),
             ..system
         };
         ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0 as c_int);
-        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const ours);
+        ffi::sqlite3_config(ffi::SQLITE_CONFIG_MALLOC, &raw const methods);
     }
 }
 
@@ -139,13 +139,13 @@ fn wait_for_turn(bytes: usize) -> Option<MutexGuard<'static, Total>> {
     loop {
         let budget_applies =
             fault::disables_client_timeouts() || budget_applies(Instant::now(), began, total.freed);
-        let may = IS_CANCELLED.try_with(|is_cancelled| match &*is_cancelled.borrow() {
+        let decision = IS_CANCELLED.try_with(|is_cancelled| match &*is_cancelled.borrow() {
             None => Some(true),
             Some(is_cancelled) => may_allocate(bytes, HELD.get(), total.bytes, budget_applies)
                 .or_else(|| is_cancelled().then_some(false)),
         });
         // The thread-local is gone when the thread is exiting; allow the allocation then.
-        match may.unwrap_or(Some(true)) {
+        match decision.unwrap_or(Some(true)) {
             Some(true) => return Some(total),
             Some(false) => return None,
             None => {
@@ -178,7 +178,7 @@ unsafe fn long_size(memory: *mut c_void) -> usize {
     let system = SYSTEM_ALLOCATOR.get().filter(|_| !memory.is_null());
     // SAFETY: the caller's promise.
     let size = system.map_or(0, |system| unsafe { (system.size)(memory) });
-    usize::try_from(size).ok().filter(|size| *size >= LONG).unwrap_or(0)
+    usize::try_from(size).ok().filter(|size| *size >= LONG_VALUE_BYTES).unwrap_or(0)
 }
 
 /// SQLite's `xMalloc`.
@@ -198,7 +198,7 @@ unsafe extern "C" fn reallocate(memory: *mut c_void, bytes: c_int) -> *mut c_voi
     // SAFETY: as above.
     let before = unsafe { long_size(memory) };
     let wanted = usize::try_from(bytes).unwrap_or(0);
-    if wanted < LONG && before == 0 {
+    if wanted < LONG_VALUE_BYTES && before == 0 {
         return resize();
     }
     let Some(total) = wait_for_turn(wanted.saturating_sub(before)) else { return std::ptr::null_mut() };

@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 pub(crate) const REMEMBERED: usize = 16;
 
 /// Appends an item, and evicts the oldest if the list is full.
-pub(crate) fn remember<T>(latest: &mut VecDeque<T>, one: T) {
+pub(crate) fn remember<T>(latest: &mut VecDeque<T>, item: T) {
     if latest.len() == REMEMBERED {
         latest.pop_front();
     }
-    latest.push_back(one);
+    latest.push_back(item);
 }
 
 #[cfg(test)]
@@ -20,7 +20,7 @@ mod tests {
     #[test]
     fn the_oldest_are_evicted() {
         let mut latest = VecDeque::new();
-        (1..=REMEMBERED + 2).for_each(|one| remember(&mut latest, one));
+        (1..=REMEMBERED + 2).for_each(|item| remember(&mut latest, item));
         assert!(latest.into_iter().eq(3..=REMEMBERED + 2));
     }
 }

@@ -61,7 +61,11 @@ impl Applied {
     }
 
     /// Records the unresolved findings of the inspection at open.
-    pub(crate) fn set_doubts(&mut self, change: Option<OfflineChange>, unproven: Option<FileHistory>) {
+    pub(crate) fn set_inspection_findings(
+        &mut self,
+        change: Option<OfflineChange>,
+        unproven: Option<FileHistory>,
+    ) {
         (self.offline_change, self.unproven) = (change, unproven);
     }
 
@@ -121,19 +125,19 @@ impl Applied {
 
     /// Forgets an offline change whose state the log has reached.
     pub(crate) fn forget_known_change(&mut self) {
-        self.offline_change.take_if(|found| found.is_known());
+        self.offline_change.take_if(|change| change.is_known());
     }
 
     /// Size in pages and checksum of an offline change that the log doesn't account for.
-    pub(crate) fn unresolved_size(&self) -> Option<(u32, DbChecksum)> {
-        let hashes = self.offline_change.as_ref().filter(|found| !found.is_known())?.hashes();
+    pub(crate) fn unresolved_size_and_checksum(&self) -> Option<(u32, DbChecksum)> {
+        let hashes = self.offline_change.as_ref().filter(|change| !change.is_known())?.hashes();
         Some((hashes.len(), hashes.checksum()))
     }
 
     /// Decides what to do about an offline change. The caller holds the lease, so the last entry is the cluster's.
     pub(crate) fn decide_offline_change(&self) -> FileChange {
-        let unresolved = self.offline_change.as_ref().filter(|found| !found.is_known());
-        unresolved.map_or(FileChange::Known, |found| found.decide(self.last(), &self.hashes))
+        let unresolved = self.offline_change.as_ref().filter(|change| !change.is_known());
+        unresolved.map_or(FileChange::Known, |change| change.decide(self.last(), &self.hashes))
     }
 
     pub(crate) fn unproven(&self) -> Option<FileHistory> {
@@ -222,12 +226,12 @@ impl Applied {
         let old_size = self.hashes.len();
         self.position = position;
         self.hashes.apply(delta);
-        if let Some(found) = &mut self.offline_change {
-            found.follow(position.index, &self.hashes);
+        if let Some(change) = &mut self.offline_change {
+            change.follow(position.index, &self.hashes);
         }
         mark(&mut self.dirty, delta.pages());
         mark(&mut self.dirty, (old_size.min(delta.new_len())..delta.new_len()).map(|n| PageNo(n + 1)));
-        self.forget_beyond_end();
+        self.drop_dirty_beyond_end();
     }
 
     /// Advances to an installed state. The caller tracks whether that state is published.
@@ -236,10 +240,10 @@ impl Applied {
         let old = std::mem::replace(&mut self.hashes, incoming.hashes.clone());
         mark(&mut self.dirty, incoming.pages().map(|(page, _)| page));
         // Other pages may have changed, too: the WAL of a fenced database may have entries that it skipped.
-        let all = (1..=self.hashes.len()).map(PageNo);
-        let changed: Vec<_> = all.filter(|&page| old.get(page) != self.hashes.get(page)).collect();
+        let all_pages = (1..=self.hashes.len()).map(PageNo);
+        let changed: Vec<_> = all_pages.filter(|&page| old.get(page) != self.hashes.get(page)).collect();
         mark(&mut self.dirty, changed.into_iter());
-        self.forget_beyond_end();
+        self.drop_dirty_beyond_end();
         self.installed = Some(incoming.clone());
         // The state's pages were selected against the file's actual content, so they overwrite any external change.
         (self.offline_change, self.unproven) = (None, None);
@@ -264,7 +268,7 @@ impl Applied {
         self.hashes = PageHashes::new(page_size);
     }
 
-    fn forget_beyond_end(&mut self) {
+    fn drop_dirty_beyond_end(&mut self) {
         self.dirty.split_off(&PageNo(self.hashes.len() + 1));
     }
 }

@@ -94,7 +94,7 @@ impl<'a> Applier<'a> {
         if !files.confirm_published(record)? {
             return Ok(false);
         }
-        let mut fills = self.fills_before(entry)?;
+        let mut fills = self.fills_in_parts(entry)?;
         fills.extend(txn.fills(entry.old_size).map(|(page, _)| page));
         if !fills.is_empty() {
             let zeros = vec![0; self.storage.page_size().bytes()];
@@ -122,7 +122,7 @@ impl<'a> Applier<'a> {
 
     /// Returns the pages in a large transaction's parts that may be fills: all-zero pages beyond the database's old
     /// size.
-    fn fills_before(&self, entry: &Unpublished) -> Result<Vec<PageNo>, DbError> {
+    fn fills_in_parts(&self, entry: &Unpublished) -> Result<Vec<PageNo>, DbError> {
         let mut fills = Vec::new();
         for part in entry.before.iter().filter(|part| part.has_fills()) {
             part.each(self.storage.path(), self.log, &mut |page, data| {

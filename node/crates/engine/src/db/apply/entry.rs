@@ -53,7 +53,7 @@ impl Entry {
     }
 
     /// The entry's index, if the replica may have to replay the entry after a restart.
-    pub(crate) fn changes_at(&self) -> Option<u64> {
+    pub(crate) fn replay_index(&self) -> Option<u64> {
         match self {
             Entry::Transaction(logged) | Entry::Part(logged) => Some(logged.position.index),
             Entry::Skipped { index, .. } | Entry::Void { index } => Some(*index),

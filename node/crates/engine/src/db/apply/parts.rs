@@ -67,14 +67,14 @@ impl PartPages {
         take: &mut TakePage<'_>,
     ) -> Result<(), DbError> {
         let failed = |error| DbError::io(database, "reading a large transaction's pages from the log")(error);
-        let differs =
-            || failed(io::Error::other(format!("entry {} has other pages than before", self.index)));
+        let mismatch =
+            || failed(io::Error::other(format!("entry {} no longer matches its page hashes", self.index)));
         let log = log.ok_or_else(|| failed(io::Error::other("the log is closed")))?;
         let Ok(Command::Part { body, .. }) = Command::decode(&log.read(self.index).map_err(failed)?) else {
-            return Err(differs());
+            return Err(mismatch());
         };
         let part = Transaction::decode(&body).ok().filter(|part| hashes(part).eq(self.pages.iter().copied()));
-        part.ok_or_else(differs)?.pages().try_for_each(|(page, data)| take(page, data))
+        part.ok_or_else(mismatch)?.pages().try_for_each(|(page, data)| take(page, data))
     }
 }
 
@@ -189,7 +189,7 @@ mod tests {
         };
         assert_eq!(read(2, &[2, 52]).unwrap(), [(2, 2), (52, 52)]);
         assert_eq!(read(40, &[40, 90]).unwrap(), [(40, 40), (90, 90)]);
-        assert!(read(3, &[2, 52]).unwrap_err().contains("entry 3 has other pages than before"));
+        assert!(read(3, &[2, 52]).unwrap_err().contains("entry 3 no longer matches its page hashes"));
         log.skip(at(30)).unwrap();
         assert!(read(2, &[2, 52]).unwrap_err().contains("the log has no command at entry 2"));
     }

@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// A queue counts as long when it exceeds the node's bound divided by this number.
-const SHARE: usize = 64;
+const LONG_QUEUE_DIVISOR: usize = 64;
 /// How often to recheck the capacity without a notification from a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -66,7 +66,7 @@ impl Context {
 impl Database {
     /// Updates the node's backlog after the queue's length has changed.
     pub(super) fn update_backlog(self: &Arc<Self>, state: &mut State) {
-        let is_long = state.apply.queued_bytes() > self.context.settings.queue_bytes / SHARE;
+        let is_long = state.apply.queued_bytes() > self.context.settings.queue_bytes / LONG_QUEUE_DIVISOR;
         if state.apply.set_long(is_long) {
             let mut long = lock(&self.context.backlog.long);
             match is_long {
@@ -101,7 +101,7 @@ mod tests {
     /// Pages of each transaction.
     const PAGES: u32 = 64;
     /// A number of transactions that far exceeds the queue's bound.
-    const MANY: u64 = 40;
+    const MANY_TRANSACTIONS: u64 = 40;
 
     fn at(index: u64) -> LogPosition {
         LogPosition { term: 1, leader: 1, index }
@@ -111,8 +111,8 @@ mod tests {
     async fn create_two(dir: &Path) -> (Arc<Registry>, Arc<Context>, Arc<Database>, Arc<Database>) {
         crate::db::sql::register().unwrap();
         let context = Arc::new(Context::alone());
-        let keep = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
-        let registry = Arc::new(Registry::new(dir, context.clone(), keep).unwrap());
+        let limits = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
+        let registry = Arc::new(Registry::new(dir, context.clone(), limits).unwrap());
         assert!(
             registry.create(at(1), "busy", SIZE).unwrap() && registry.create(at(2), "other", SIZE).unwrap()
         );
@@ -125,8 +125,8 @@ mod tests {
     fn transaction(id: DbId, index: u64, base: u64) -> (TransactionHead, Bytes) {
         let mut first = database::empty_database(SIZE);
         first[60..64].copy_from_slice(&(index as u32).to_be_bytes());
-        let rest = vec![index as u8; SIZE.bytes()];
-        let image = |page: u32| if page == 1 { first.as_slice() } else { &rest };
+        let filler = vec![index as u8; SIZE.bytes()];
+        let image = |page: u32| if page == 1 { first.as_slice() } else { &filler };
         let pages: Vec<_> = (1..=PAGES).map(PageNo).collect();
         let mut hashes = PageHashes::new(SIZE);
         hashes.apply(&PageHashes::delta(PAGES, pages.iter().map(|page| (*page, image(page.0)))));
@@ -140,7 +140,8 @@ mod tests {
     /// A generous timeout, as other programs may keep the machine busy.
     const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-    /// Dispatches up to `MANY` entries, stopping if a wait for capacity exceeds `limit`. Returns the next index.
+    /// Dispatches up to `MANY_TRANSACTIONS` entries, stopping if a wait for capacity exceeds `limit`. Returns the next
+    /// index.
     async fn dispatch_many(
         context: &Context,
         database: &Arc<Database>,
@@ -149,7 +150,7 @@ mod tests {
         limit: Duration,
     ) -> u64 {
         let first = next;
-        while next < first + MANY && timeout(limit, context.wait_for_capacity()).await.is_ok() {
+        while next < first + MANY_TRANSACTIONS && timeout(limit, context.wait_for_capacity()).await.is_ok() {
             let base = if next == first { base } else { next - 1 };
             let (head, body) = transaction(database.id, next, base);
             database.dispatch(Entry::Transaction(Logged { position: at(next), head, body }), None);
@@ -167,23 +168,23 @@ mod tests {
         let (_registry, context, busy, _) = create_two(dir.path()).await;
         let (locked, is_locked) = mpsc::channel();
         let (release, released) = mpsc::channel::<()>();
-        let ours = busy.clone();
+        let shared = busy.clone();
         // Simulates a stalled disk.
         let disk = std::thread::spawn(move || {
-            let _files = ours.storage.files();
+            let _files = shared.storage.files();
             locked.send(()).unwrap();
             let _ = released.recv();
         });
         is_locked.recv().unwrap();
         let next = dispatch_many(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
-        assert!(next < 3 + MANY, "all {MANY} transactions were dispatched");
+        assert!(next < 3 + MANY_TRANSACTIONS, "all {MANY_TRANSACTIONS} transactions were dispatched");
         assert_eq!(busy.processed_index(), 1);
         drop(release);
         disk.join().unwrap();
         // The worker has freed capacity.
         timeout(TEST_TIMEOUT, context.wait_for_capacity()).await.unwrap();
         let mut next = next;
-        while next < 3 + MANY {
+        while next < 3 + MANY_TRANSACTIONS {
             next = dispatch_many(&context, &busy, next, next - 1, TEST_TIMEOUT).await;
         }
         busy.settled().await;
@@ -193,11 +194,11 @@ mod tests {
 
     /// Checks that the other database keeps applying entries, and that the busy one is fenced once its app is stalled.
     async fn others_continue(context: &Context, busy: &Arc<Database>, other: &Arc<Database>, next: u64) {
-        assert!(next < 3 + MANY, "all {MANY} transactions were dispatched");
+        assert!(next < 3 + MANY_TRANSACTIONS, "all {MANY_TRANSACTIONS} transactions were dispatched");
         assert_eq!(busy.fenced(), None);
         timeout(TEST_TIMEOUT, context.wait_for_capacity()).await.unwrap();
         let last = dispatch_many(context, busy, next, next - 1, TEST_TIMEOUT).await;
-        assert_eq!(last, next + MANY, "a stalled app blocks the log");
+        assert_eq!(last, next + MANY_TRANSACTIONS, "a stalled app blocks the log");
         assert!(busy.fenced().is_some_and(|why| why.contains("has stopped in the middle")));
         let (head, body) = transaction(other.id, last, 2);
         other.dispatch(Entry::Transaction(Logged { position: at(last), head, body }), None);

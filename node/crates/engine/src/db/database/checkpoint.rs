@@ -147,7 +147,7 @@ impl Database {
         drop((reader, checkpointing));
         warn!(
             database = self.name,
-            index, done, "publishing failed; the state installed before is made durable"
+            index, done, "publishing an entry failed; checkpointing the previously installed state"
         );
         Ok(done)
     }
@@ -167,7 +167,7 @@ impl Database {
         if before.stamp.is_corrupt() && is_fenced {
             durable.stamp = durable.stamp.corrupt();
         }
-        files.set_durable(&Durable { stamp: self.external.lasting_stamp(durable.stamp), ..durable })?;
+        files.set_durable(&Durable { stamp: self.external.stamp_to_store(durable.stamp), ..durable })?;
         self.state().applied.set_durable(durable);
         Ok(())
     }
@@ -249,7 +249,7 @@ impl<'a> Checkpoint<'a> {
             reason: "the wal-index has no valid header".into(),
         })?;
         // Changes by other programs must not get into the file.
-        if database.storage.try_files().is_some_and(|files| !files.is_ours(&header)) {
+        if database.storage.try_files().is_some_and(|files| !files.is_known_header(&header)) {
             return Ok(None);
         }
         Ok(Some(Checkpoint {
@@ -271,7 +271,7 @@ impl<'a> Checkpoint<'a> {
     }
 
     fn copy_and_record(&self, feed_timeout: Duration) -> Result<bool, DbError> {
-        let Durable { position, target: ahead, .. } = self.durable;
+        let Durable { position, target: captured_target, .. } = self.durable;
         let index = position.index;
         let before = self.database.state().applied.durable();
         // A repair clears the file's mark, even if it had no page to write.
@@ -288,7 +288,7 @@ impl<'a> Checkpoint<'a> {
             return Ok(false);
         }
         // After a restart, the WAL may contain entries beyond the snapshot's entry.
-        let target = before.target.max(ahead).max(index);
+        let target = before.target.max(captured_target).max(index);
         if !self.await_feed(target, feed_timeout) {
             return Ok(false);
         }
@@ -312,7 +312,11 @@ impl<'a> Checkpoint<'a> {
         }
         self.database.storage.files().write_hashes(&self.hashes)?;
         let stamp = self.database.storage.stamp()?;
-        self.database.update_durable(|_| Durable { target: ahead.max(newest), stamp, ..self.durable })?;
+        self.database.update_durable(|_| Durable {
+            target: captured_target.max(newest),
+            stamp,
+            ..self.durable
+        })?;
         finish().map(|()| true)
     }
 
@@ -374,17 +378,18 @@ mod tests {
         let state = pages(database.path(), 10);
         dispatch_at(&database, 10, 1, &state);
         database.settled().await;
-        let (ours, runtime, repaired) = (database.clone(), tokio::runtime::Handle::current(), state.clone());
+        let (shared, runtime, repaired) =
+            (database.clone(), tokio::runtime::Handle::current(), state.clone());
         let checkpoints = move || {
-            let PausedRead { reader, checkpointing, resume_worker } = ours.pause(true).unwrap().unwrap();
-            let snapshot = Checkpoint::begin(&ours).unwrap().unwrap();
+            let PausedRead { reader, checkpointing, resume_worker } = shared.pause(true).unwrap().unwrap();
+            let snapshot = Checkpoint::begin(&shared).unwrap().unwrap();
             drop(resume_worker);
-            ours.fence(&mut ours.state(), "for a test");
-            runtime.block_on(install_with(&ours, &repaired, 10, true));
+            shared.fence(&mut shared.state(), "for a test");
+            runtime.block_on(install_with(&shared, &repaired, 10, true));
             assert!(snapshot.run(SHORT_FEED_TIMEOUT).unwrap());
             drop((reader, checkpointing));
-            assert!(incoming_path(ours.path()).exists());
-            ours.flush_installed().unwrap();
+            assert!(incoming_path(shared.path()).exists());
+            shared.flush_installed().unwrap();
         };
         tokio::task::spawn_blocking(checkpoints).await.unwrap();
         let mut image = vec![0; database.page_size.bytes()];

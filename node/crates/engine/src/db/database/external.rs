@@ -75,7 +75,7 @@ impl Database {
         let index = rebuild.position.index;
         let (missing, in_log) = rebuild.run()?;
         let pages = self.pages();
-        info!(database = self.name, index, pages, missing = missing.len(), "has new files");
+        info!(database = self.name, index, pages, missing = missing.len(), "rebuilt the database's files");
         // The old hashes must not be used any more, even through a remaining reference.
         self.state().applied.discard_hashes(self.page_size);
         Ok(missing.first().map(|page| match in_log {
@@ -115,7 +115,7 @@ impl Database {
         // A thread that holds the files' lock may change the compared data.
         let Some(files) = self.storage.try_files() else { return };
         let header = self.storage.index_header();
-        if !header.is_some_and(|header| files.is_ours(&header)) {
+        if !header.is_some_and(|header| files.is_known_header(&header)) {
             // The holder of the gate lock may be publishing, or may leave a torn header.
             if !matches!(self.storage.try_lock_gate(), Ok(true)) {
                 return;
@@ -196,7 +196,7 @@ mod tests {
                 }
                 database.end_scan(true).unwrap();
                 assert_eq!(database.external.needs_scan(), is_written);
-                assert_eq!(stored().is_of(database.path()), !is_written);
+                assert_eq!(stored().matches_file(database.path()), !is_written);
                 assert_eq!(database.summary().durable.stamp.is_blank(), is_written);
                 if is_written {
                     let pages = database.summary().durable.pages;
@@ -221,7 +221,7 @@ mod tests {
                 database.begin_scan().unwrap();
                 file.write_all(appended).unwrap();
                 database.end_scan(is_complete).unwrap();
-                let is_stamped = database.summary().durable.stamp.is_of(database.path());
+                let is_stamped = database.summary().durable.stamp.matches_file(database.path());
                 (database.storage.holder().file_size().unwrap() - size, is_stamped)
             };
             assert_eq!(read(b"more", true), (4, false));

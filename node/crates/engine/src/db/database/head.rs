@@ -142,20 +142,21 @@ mod tests {
     /// A piece of the transaction that gives the new database two pages.
     fn logged(database: &Database, index: u64, piece: Piece) -> Logged {
         let all = pages(database.path(), 9);
-        let (some, checksum) = match piece {
+        let (included, checksum) = match piece {
             Piece::Complete => (&all[..], hashes(&all).checksum()),
             Piece::Part { .. } => (&all[..1], DbChecksum(0)),
             Piece::Last(_) => (&all[1..], hashes(&all).checksum()),
         };
-        let (mut body, numbers) = (Vec::new(), some.iter().map(|(page, _)| *page).collect::<Vec<PageNo>>());
+        let (mut body, numbers) =
+            (Vec::new(), included.iter().map(|(page, _)| *page).collect::<Vec<PageNo>>());
         encode_piece(&mut body, piece, ID, database.page_size, 2, &numbers, 0);
-        some.iter().for_each(|(_, image)| body.extend_from_slice(image));
+        included.iter().for_each(|(_, image)| body.extend_from_slice(image));
         let head = TransactionHead { database: DbId(1), base: 1, lease_term: 1, checksum, origin: 1 };
         Logged { position: at(index), head, body: body.into() }
     }
 
     /// Advances the head by an entry without dispatching that entry to the replica.
-    fn miss(database: &Database, logged: Logged) {
+    fn decide_without_dispatch(database: &Database, logged: Logged) {
         let body = logged.body.clone();
         Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());
     }
@@ -170,7 +171,7 @@ mod tests {
     async fn a_replica_that_lacks_parts_of_a_commit_is_fenced() {
         let dir = tempfile::tempdir().unwrap();
         let (_registry, database) = created(dir.path()).await;
-        miss(&database, logged(&database, 2, Piece::Part { sequence: 0 }));
+        decide_without_dispatch(&database, logged(&database, 2, Piece::Part { sequence: 0 }));
         decide_and_dispatch(
             &database,
             logged(&database, 3, Piece::Last(Before { parts: 1, pages: 1, fills: 0 })),
@@ -183,7 +184,7 @@ mod tests {
     async fn an_idle_replica_that_lacks_a_commit_is_fenced_without_another_write() {
         let dir = tempfile::tempdir().unwrap();
         let (registry, database) = created(dir.path()).await;
-        miss(&database, logged(&database, 2, Piece::Complete));
+        decide_without_dispatch(&database, logged(&database, 2, Piece::Complete));
         registry.sync_head(database.id);
         database.fresh().await;
         assert!(database.fenced().is_some_and(|why| why.contains("is 1 here, but 2 in the log")));

@@ -42,8 +42,7 @@ impl Database {
             }
             Ok((!pending()).then_some(()))
         })?;
-        let why =
-            "the state that was installed last is not in the file yet; does a reader hold an old snapshot?";
+        let why = "the last installed state is not checkpointed yet; does a reader hold an old snapshot?";
         let busy = || io::Error::new(io::ErrorKind::ResourceBusy, why);
         done.ok_or_else(|| DbError::io(self.path(), "checkpointing it")(busy()))
     }
@@ -129,7 +128,7 @@ impl Worker {
     /// Moves the database to the installed state.
     fn adopt(&self, state: &mut State, incoming: &Incoming) {
         let position = incoming.target.position;
-        let why = "this node got the database's state from another one, without this transaction's outcome";
+        let why = "this node installed another node's state, which doesn't show this transaction's outcome";
         self.database.step(state, |path| path.report_unknown(why));
         state.applied.install(incoming);
         state.applied.mark_published(position.index);

@@ -43,7 +43,7 @@ impl Database {
         let durable = state.applied.durable();
         DatabaseSummary {
             database: Described { id: self.id, name: self.name.clone(), page_size: self.page_size },
-            durable: Durable { stamp: self.external.lasting_stamp(durable.stamp), ..durable },
+            durable: Durable { stamp: self.external.stamp_to_store(durable.stamp), ..durable },
             scrub: state.health.scrub_mark(),
             verifications: state.health.verifications().clone(),
             large: state.apply.run().clone(),

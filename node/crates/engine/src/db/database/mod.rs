@@ -54,7 +54,7 @@ use crate::db::context::Context;
 use crate::db::repair::Health;
 use crate::db::repair::external::ExternalWrites;
 use crate::db::storage::Storage;
-use crate::db::storage::growth::Growth;
+use crate::db::storage::growth::WalGrowth;
 use crate::db::storage::side_file::Durable;
 use crate::db::write::WritePath;
 use quire_node_core::command::DbId;
@@ -75,7 +75,7 @@ struct State {
     apply: ApplyState,
     applied: Applied,
     health: Health,
-    growth: Growth,
+    growth: WalGrowth,
 }
 
 impl State {

@@ -24,8 +24,8 @@ impl Database {
     pub(crate) fn record_proposal(&self) -> Result<(), DbError> {
         let mark = {
             let mut state = self.state();
-            let Some(found) = state.applied.offline_change_mut() else { return Ok(()) };
-            Some(found.mark_proposed())
+            let Some(change) = state.applied.offline_change_mut() else { return Ok(()) };
+            Some(change.mark_proposed())
         };
         self.update_durable(|durable| Durable { stamp: Stamp { mark, ..durable.stamp }, ..durable })
     }
@@ -39,7 +39,7 @@ impl Database {
 
     pub(crate) fn read_changed_page(&self, page: PageNo, image: &mut [u8]) -> Result<(), DbError> {
         self.storage.holder().read_page(page, self.page_size, image)?;
-        let hash = self.state().applied.offline_change().and_then(|found| found.hashes().get(page));
+        let hash = self.state().applied.offline_change().and_then(|change| change.hashes().get(page));
         match hash == Some(page_hash(page, image)) {
             true => Ok(()),
             false => Err(DbError::io(self.path(), "reading its offline change")(io::Error::other(format!(
@@ -50,14 +50,16 @@ impl Database {
 
     /// Whether the changed file passes the integrity check; true if there is no unresolved change. Blocks.
     pub(crate) fn is_offline_change_intact(&self) -> Result<bool, DbError> {
-        self.with_applied(Applied::unresolved_size)
+        self.with_applied(Applied::unresolved_size_and_checksum)
             .map_or(Ok(true), |(pages, _)| kept::is_intact(self.storage.holder(), self.page_size, pages))
     }
 
     /// Saves a copy of the changed file, and returns its path; `None` if there is no change or the file is corrupt.
     /// Blocks.
     pub(crate) fn keep_offline_change(&self) -> Result<Option<PathBuf>, DbError> {
-        let Some((pages, checksum)) = self.with_applied(Applied::unresolved_size) else { return Ok(None) };
+        let Some((pages, checksum)) = self.with_applied(Applied::unresolved_size_and_checksum) else {
+            return Ok(None);
+        };
         // Naming the copy by its checksum avoids a duplicate after a restart.
         kept::keep(self.storage.holder(), self.page_size, pages, checksum)
     }
@@ -66,7 +68,7 @@ impl Database {
     pub(crate) fn reject_offline_change(self: &Arc<Self>, why: &str) {
         let mut state = self.state();
         let page = match state.applied.offline_change() {
-            Some(found) if !found.is_known() => found.differing(state.applied.hashes()).next(),
+            Some(change) if !change.is_known() => change.differing(state.applied.hashes()).next(),
             _ => return,
         };
         if !state.health.is_fenced() {

@@ -12,7 +12,7 @@ use crate::db::repair::install::install_into_file;
 use crate::db::repair::offline::inspection::{FileCondition, Inspection};
 use crate::db::storage::Storage;
 use crate::db::storage::behind::behind_path;
-use crate::db::storage::growth::Growth;
+use crate::db::storage::growth::WalGrowth;
 use crate::db::storage::incoming::Incoming;
 use crate::db::storage::side_file::{Contents, RING_LEN, Record, SideFile};
 use crate::db::storage::wal::Wal;
@@ -75,14 +75,14 @@ impl Database {
         }
         let files =
             Inspection { holder: &holder, boot, side: &mut side, durable: &mut durable, hashes: &hashes };
-        let (mut found, mut unproven) = (None, None);
+        let (mut offline_change, mut unproven) = (None, None);
         match if is_defined_by_log {
             files.inspect(&records)?
         } else {
             files.verify(&records, index.as_ref(), plan)?
         } {
-            FileCondition::AsLeft => {}
-            FileCondition::Changed(change) => found = Some(change),
+            FileCondition::Unchanged => {}
+            FileCondition::Changed(change) => offline_change = Some(change),
             FileCondition::Corrupt(why) => fenced = fenced.or(Some(why)),
             FileCondition::Unproven(history) => unproven = Some(history),
         }
@@ -103,16 +103,19 @@ impl Database {
         // A sealed state that was never installed may be stale, as the file may be newer than its base.
         let mut incoming = incoming.filter(|incoming| {
             let (base, index) = (incoming.target.base, incoming.target.position.index);
-            let beside = durable.target > base && durable.target < index;
-            durable.position.index == index || (durable.position.index <= base && !beside)
+            let may_have_newer_pages = durable.target > base && durable.target < index;
+            durable.position.index == index || (durable.position.index <= base && !may_have_newer_pages)
         });
         let published = match plan {
             WalPlan::Rebuild => {
                 // After an interrupted checkpoint, the file may have pages of later entries, so even a stock SQLite
                 // reader must wait until those entries are replayed.
-                let behind = durable.target > durable.position.index || found.is_some();
-                if (behind || unproven.is_some() || incoming.is_some()) && !holder.exclude_readers()? {
-                    warn!(database = name, "a stock reader is there while the database is rebuilt");
+                let is_file_ahead = durable.target > durable.position.index || offline_change.is_some();
+                if (is_file_ahead || unproven.is_some() || incoming.is_some()) && !holder.exclude_readers()? {
+                    warn!(
+                        database = name,
+                        "a reader without the quire VFS has the database open during recovery"
+                    );
                 }
                 holder.lock(IndexLock::Recover)?;
                 if let Some(incoming) = incoming.take() {
@@ -126,7 +129,7 @@ impl Database {
                     }
                 }
                 wal.reset(&holder, durable.pages)?;
-                if found.is_some() {
+                if offline_change.is_some() {
                     // The log's pages are older than those in the changed file.
                     wal.hide();
                 }
@@ -154,14 +157,14 @@ impl Database {
         // is kept, readers needn't wait for a newest record that is still unpublished: its app resolves it.
         let newest = publications.iter().map(|p| p.index).max().unwrap_or(0);
         let void = publications.iter().filter(|p| p.is_void()).map(|p| p.index).max().unwrap_or(0);
-        let served = if plan == WalPlan::Rebuild { newest } else { published.max(void) };
+        let served_index = if plan == WalPlan::Rebuild { newest } else { published.max(void) };
         // If apps were attached, the WAL and its index may already contain the incoming state.
         let has_state = incoming.as_ref().is_some_and(|incoming| {
             let index = incoming.target.position.index;
-            let of_this_wal: Vec<_> = records.iter().filter(|r| !r.publication.is_void()).collect();
+            let current_records: Vec<_> = records.iter().filter(|r| !r.publication.is_void()).collect();
             let is_install = |r: &&Record| r.publication.index == index && r.txn == TxnId::default();
-            let is_recorded = of_this_wal.iter().any(is_install);
-            let publications: Vec<_> = of_this_wal.iter().map(|r| r.publication).collect();
+            let is_recorded = current_records.iter().any(is_install);
+            let publications: Vec<_> = current_records.iter().map(|r| r.publication).collect();
             recovery::has_state(published, index, is_recorded, &publications, RING_LEN as usize)
         });
         // A state from another node belongs to no transaction, and may be ahead of this node's log.
@@ -175,7 +178,8 @@ impl Database {
                 records.into_iter().filter(|r| r.publication.index <= published).collect()
             }
         };
-        let mut applied = Applied::new(durable, hashes, published, served.max(durable.target).max(published));
+        let mut applied =
+            Applied::new(durable, hashes, published, served_index.max(durable.target).max(published));
         if let Some(incoming) = incoming {
             // A snapshot may bring the state that the file has already.
             let is_redundant =
@@ -186,7 +190,7 @@ impl Database {
                 fenced = Some("a repair was interrupted".to_owned());
             }
         }
-        applied.set_doubts(found, unproven);
+        applied.set_inspection_findings(offline_change, unproven);
         if let Some(why) = &fenced {
             context.repair_stats.record_fence(id, why);
         }
@@ -201,7 +205,7 @@ impl Database {
             apply: ApplyState::new(recent, is_behind),
             applied,
             health: Health::new(fenced.map(Fence::from), scrub, transactions),
-            growth: Growth::new(page_size, settings.checkpoint_bytes, settings.checkpoint_idle),
+            growth: WalGrowth::new(page_size, settings.checkpoint_bytes, settings.checkpoint_idle),
         };
         Ok(Arc::new(Database {
             id,
@@ -230,7 +234,7 @@ fn take_node_locks(holder: &Holder) -> Result<(), DbError> {
                 holder.lock(lock)?;
                 break;
             }
-            warn!(database = %holder.path().display(), ?lock, "another process holds a lock of the node's");
+            warn!(database = %holder.path().display(), ?lock, "waiting for a lock that another process holds");
             std::thread::sleep(Duration::from_millis(100));
         }
     }

@@ -61,8 +61,8 @@ pub(super) fn hashes(pages: &[(PageNo, Vec<u8>)]) -> PageHashes {
 
 /// A registry with a database that was created by entry 1.
 pub(super) async fn created(dir: &Path) -> (Arc<Registry>, Arc<Database>) {
-    let keep = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
-    let registry = Arc::new(Registry::new(dir, context(), keep).unwrap());
+    let limits = OpenLimits { max_open: 16, idle_timeout: Duration::from_secs(60) };
+    let registry = Arc::new(Registry::new(dir, context(), limits).unwrap());
     assert!(registry.create(at(1), "x", SIZE).unwrap());
     let database = registry.open(DbId(1)).await.unwrap().unwrap();
     (registry, database)
@@ -77,9 +77,9 @@ pub(super) async fn admit(database: &Arc<Database>, session: u64, token: u64) {
 }
 
 /// Polls until a condition is met. The timeout is generous, as other programs may keep the machine busy.
-async fn until(what: &str, met: impl Fn() -> bool) {
+async fn until(what: &str, condition: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !met() {
+    while !condition() {
         assert!(Instant::now() < deadline, "never happened: {what}");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
@@ -189,8 +189,8 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     database.settled().await;
     assert!(database.fenced().is_some());
     *database.storage.files().wal_mut() = Wal::open(&path, SIZE).unwrap();
-    let ours = database.clone();
-    tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
+    let shared = database.clone();
+    tokio::task::spawn_blocking(move || shared.flush_installed()).await.unwrap().unwrap();
     assert!(!incoming_path(&path).exists());
     assert!(database.fenced().is_some(), "only a repair ends that");
     let durable = database.state().applied.durable();
@@ -223,8 +223,8 @@ async fn a_database_that_fell_behind_after_an_installation_can_be_repaired() {
     install(&database, &pages(&path, 10)).await;
     database.leave_behind(30, "for a test".into()).await.unwrap();
 
-    let ours = database.clone();
-    tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
+    let shared = database.clone();
+    tokio::task::spawn_blocking(move || shared.flush_installed()).await.unwrap().unwrap();
     assert!(!incoming_path(&path).exists());
     assert_eq!(database.stored().position, at(10));
     assert!(database.fenced().is_some() && behind_path(&path).exists(), "only a repair ends that");
@@ -277,8 +277,8 @@ async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind()
         assert_eq!(database.durable().0, at(10), "the state is completed");
         let why = database.fenced().unwrap_or_default();
         assert!(why.contains("missed commits"), "start {start}: {why}");
-        let ours = database.clone();
-        tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap();
+        let shared = database.clone();
+        tokio::task::spawn_blocking(move || shared.checkpoint()).await.unwrap().unwrap();
         assert!(behind_path(&path).exists(), "start {start}");
         close(database).await;
     }
@@ -352,8 +352,8 @@ async fn the_node_itself_reads_a_database_from_which_readers_are_kept() {
         stock.query_row("PRAGMA user_version", [], |_| Ok(()))
     };
     assert!(stock().is_err(), "others are kept out");
-    let ours = database.clone();
-    let view = tokio::task::spawn_blocking(move || ours.wait_view()).await.unwrap().unwrap();
+    let shared = database.clone();
+    let view = tokio::task::spawn_blocking(move || shared.wait_view()).await.unwrap().unwrap();
     assert!(!view.consistent);
     drop(view);
     dispatch(&database, 1, &pages(&path, 20));
@@ -428,8 +428,8 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     dispatch(&database, 1, &new);
     database.settled().await;
     assert_eq!((database.has_offline_change(), database.unreadable()), (false, None));
-    let ours = database.clone();
-    assert!(tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap());
+    let shared = database.clone();
+    assert!(tokio::task::spawn_blocking(move || shared.checkpoint()).await.unwrap().unwrap());
     close(database).await;
     let database = open(&path).unwrap();
     assert_eq!((database.fenced(), database.unreadable(), database.processed_index()), (None, None, 20));
@@ -477,8 +477,8 @@ async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     database.state().applied.begin_copying();
     assert_eq!(known(), 0, "a checkpoint is copying them");
     database.state().applied.end_copying(false);
-    let ours = database.clone();
-    assert!(tokio::task::spawn_blocking(move || ours.checkpoint()).await.unwrap().unwrap());
+    let shared = database.clone();
+    assert!(tokio::task::spawn_blocking(move || shared.checkpoint()).await.unwrap().unwrap());
     assert_eq!(known(), 2);
 }
 
@@ -492,8 +492,8 @@ async fn the_scrub_finds_corruption_in_the_file_while_the_wal_still_has_the_page
     let [newer, _] = pages(database.path(), 20);
     dispatch_at(&database, 10, 1, &[first, second.clone()]);
     database.settled().await;
-    let ours = database.clone();
-    let checkpoint = move || (ours.wait_view().unwrap(), ours.checkpoint().unwrap());
+    let shared = database.clone();
+    let checkpoint = move || (shared.wait_view().unwrap(), shared.checkpoint().unwrap());
     // The reader keeps the WAL from restarting.
     let (reader, is_copied) = tokio::task::spawn_blocking(checkpoint).await.unwrap();
     assert!(is_copied);
@@ -526,8 +526,8 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     dispatch_at(&database, 10, 1, &old);
     database.settled().await;
     // The checkpoint waits for the log between its snapshot and the copy.
-    let ours = database.clone();
-    let checkpoint = tokio::task::spawn_blocking(move || ours.checkpoint());
+    let shared = database.clone();
+    let checkpoint = tokio::task::spawn_blocking(move || shared.checkpoint());
     until("the checkpoint has its snapshot", || database.state().applied.dirty().is_empty()).await;
     dispatch_at(&database, 20, 10, &new);
     database.settled().await;
@@ -590,8 +590,8 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     assert!(database.has_offline_change());
     install_with(&database, &state, 10, true).await;
     assert_eq!(database.unreadable(), None);
-    let ours = database.clone();
-    tokio::task::spawn_blocking(move || ours.flush_installed()).await.unwrap().unwrap();
+    let shared = database.clone();
+    tokio::task::spawn_blocking(move || shared.flush_installed()).await.unwrap().unwrap();
     assert!(database.stored().is_exact());
 }
 
@@ -630,8 +630,8 @@ async fn a_checkpoint_waits_for_the_change_feed() {
     dispatch_at(&database, 10, 1, &pages(database.path(), 10));
     database.settled().await;
     let checkpoint = async || {
-        let ours = database.clone();
-        spawn_blocking(move || ours.checkpoint_with_feed_timeout(SHORT_FEED_TIMEOUT / 10))
+        let shared = database.clone();
+        spawn_blocking(move || shared.checkpoint_with_feed_timeout(SHORT_FEED_TIMEOUT / 10))
             .await
             .unwrap()
             .unwrap()

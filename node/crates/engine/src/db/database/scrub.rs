@@ -91,8 +91,8 @@ impl Database {
 /// Scrubs up to `PIECE_BYTES` starting at page `from`, and returns the next page to scrub.
 pub(crate) async fn piece(database: &Arc<Database>, from: PageNo) -> Result<Option<PageNo>, DbError> {
     let count = (PIECE_BYTES / u64::from(database.page_size.get())).max(1) as u32;
-    let ours = database.clone();
-    database.context.on_thread(move || ours.scrub(from, count)).await?
+    let shared = database.clone();
+    database.context.on_thread(move || shared.scrub(from, count)).await?
 }
 
 /// Scrubs an entire database without throttling.
@@ -108,14 +108,14 @@ pub(super) async fn all(database: &Arc<Database>) -> Result<(), DbError> {
 /// recorded.
 pub(super) async fn after_external_write(database: Arc<Database>) {
     let read = async {
-        let ours = database.clone();
-        database.context.on_thread(move || ours.begin_scan()).await??;
+        let shared = database.clone();
+        database.context.on_thread(move || shared.begin_scan()).await??;
         all(&database).await
     };
     let is_complete = read.await.inspect_err(|why| warn!(database = database.name, "{why}")).is_ok();
-    let ours = database.clone();
-    let settled = database.context.on_thread(move || ours.end_scan(is_complete)).await;
-    if let Err(why) = settled.unwrap_or_else(|error| Err(error.into())) {
+    let shared = database.clone();
+    let ended = database.context.on_thread(move || shared.end_scan(is_complete)).await;
+    if let Err(why) = ended.unwrap_or_else(|error| Err(error.into())) {
         warn!(database = database.name, "{why}");
     }
 }
@@ -123,10 +123,10 @@ pub(super) async fn after_external_write(database: Arc<Database>) {
 /// Scrubs an entire database without throttling, for the verification at `index`.
 pub(super) async fn for_verification(database: Arc<Database>, index: u64) {
     let read = all(&database).await;
-    let found = match (database.fenced(), read) {
+    let result = match (database.fenced(), read) {
         (Some(why), _) => Scrubbed::Corrupt(why),
         (None, Err(why)) => Scrubbed::Corrupt(format!("not read: {why}")),
         (None, Ok(())) => Scrubbed::Valid,
     };
-    database.state().health.update_verification(index, |verification| verification.scrubbed = found);
+    database.state().health.update_verification(index, |verification| verification.scrubbed = result);
 }

@@ -60,8 +60,8 @@ impl Database {
         // Take the stamp first, so that it can't hide a write during the verification.
         let stamp = self.storage.stamp()?;
         scrub::all(self).await?;
-        let ours = self.clone();
-        self.context.on_thread(move || ours.finish_proof(stamp)).await.map_err(DbError::from)
+        let shared = self.clone();
+        self.context.on_thread(move || shared.finish_proof(stamp)).await.map_err(DbError::from)
     }
 
     fn finish_proof(self: &Arc<Self>, stamp: Stamp) {

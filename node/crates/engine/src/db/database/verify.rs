@@ -18,9 +18,9 @@ impl Worker {
     pub(super) fn verify(&self, index: u64, files: bool, scrub: bool) {
         let needs_hash = {
             let State { applied, health, .. } = &mut *self.database.state();
-            let found =
+            let verification =
                 Verification::new(index, applied.last(), applied.hashes().checksum(), applied.pages());
-            health.begin_verification(found, files, scrub)
+            health.begin_verification(verification, files, scrub)
         };
         if needs_hash {
             self.begin_hashing(index);
@@ -35,7 +35,7 @@ impl Worker {
     /// Checkpoints everything up to `index`, and hashes the database file in the background for the verification at
     /// that index. The worker continues once the hashing thread holds the checkpoint lock.
     fn begin_hashing(&self, index: u64) {
-        if let Err(error) = self.complete_file(index) {
+        if let Err(error) = self.checkpoint_for_verification(index) {
             return record_hash(&self.database, index, Err(error));
         }
         let (locked, is_locked) = sync_channel(1);
@@ -59,7 +59,7 @@ impl Worker {
     }
 
     /// Checkpoints everything up to `index`, the last entry.
-    fn complete_file(&self, index: u64) -> Result<(), DbError> {
+    fn checkpoint_for_verification(&self, index: u64) -> Result<(), DbError> {
         if let Some(why) = self.database.unreadable() {
             return Err(self.database.storage.error("hashing it", &format!("it {why}")));
         }

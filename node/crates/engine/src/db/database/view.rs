@@ -26,7 +26,7 @@ use tracing::{debug, warn};
 /// How long to wait for the worker to pause.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Makes SQLite take a snapshot while reading only the database header, so that it works with a corrupt schema.
-const READ: &str = "PRAGMA user_version";
+const SNAPSHOT_QUERY: &str = "PRAGMA user_version";
 
 /// A read transaction that has just taken its snapshot. The worker and checkpoints are paused until the caller has
 /// captured the matching in-memory state.
@@ -84,7 +84,7 @@ impl Database {
         // Take the checkpoint lock only after the pause, as the worker's current task may need it.
         let Some(checkpointing) = self.storage.try_lock_checkpoints() else { return Ok(None) };
         reader.execute_batch("BEGIN").map_err(&sql_error)?;
-        reader.query_row(READ, [], |_| Ok(())).map_err(&sql_error)?;
+        reader.query_row(SNAPSHOT_QUERY, [], |_| Ok(())).map_err(&sql_error)?;
         Ok(Some(PausedRead { reader, checkpointing, resume_worker }))
     }
 
@@ -101,7 +101,7 @@ impl Database {
         })?;
         // If all frames are in the file, SQLite only reads the file, and takes reader slot 0
         // (walTryBeginRead).
-        let filled = copied >= header.max_frame;
+        let is_backfilled = copied >= header.max_frame;
         let path = wal_path(self.path());
         let wal = File::open(&path).map_err(DbError::io(&path, "opening it"))?;
         self.storage.ensure_present()?;
@@ -125,7 +125,7 @@ impl Database {
                 .collect(),
             dirty: state.applied.dirty().iter().copied().collect(),
             wal,
-            frames: if filled {
+            frames: if is_backfilled {
                 FrameRange::default()
             } else {
                 FrameRange { copied, last: header.max_frame }

@@ -50,7 +50,7 @@ impl Registry {
     pub(crate) fn expect(&self, named: &[Described]) -> Result<(), DbError> {
         let ids: BTreeSet<_> = named.iter().map(|database| database.id).collect();
         let stale: Vec<_> = {
-            let mut slots = self.wait_arrived(|_| true);
+            let mut slots = self.wait_for_arriving_files(|_| true);
             let stale = slots.arriving().map(|(id, _)| id).filter(|id| !ids.contains(id)).collect::<Vec<_>>();
             let stale = stale.into_iter().filter_map(|id| slots.remove(id)).collect();
             for database in named.iter().cloned() {
@@ -74,7 +74,7 @@ impl Registry {
         let arrival = |files| Slot::Arriving(Arrival { database: described.clone(), files });
         {
             // A cancelled fetch may still be using the files.
-            let mut slots = self.wait_arrived(|arrival| arrival.database.name == *name);
+            let mut slots = self.wait_for_arriving_files(|arrival| arrival.database.name == *name);
             let refused = |why| Err(DbError::io(&path, "creating it")(io::Error::other(why)));
             match slots.get(id) {
                 Some(Slot::Arriving(Arrival { files: Files::Open(database), .. })) => {
@@ -84,7 +84,7 @@ impl Registry {
                     return refused("there is another database of that name");
                 }
                 Some(Slot::Arriving(_)) => {}
-                _ => return refused("the log has dropped or replaced it"),
+                _ => return refused("a log entry has dropped or replaced the database"),
             }
             slots.put(id, arrival(Files::Busy));
         }
@@ -92,7 +92,7 @@ impl Registry {
         let position = LogPosition { index: id.0, ..LogPosition::default() };
         let files = match has_files(&path, id, page_size) {
             Ok(false) => create_files(&path, position, page_size).map(drop),
-            there => there.map(drop),
+            result => result.map(drop),
         };
         let context = self.context.clone();
         let opened = files.and_then(|()| Database::open(context, &path, described));
@@ -111,7 +111,7 @@ impl Registry {
         if let Some(Slot::Arriving(Arrival { database, .. })) = slots.get(id) {
             let database = database.clone();
             drop(slots);
-            let why = "it could not be opened when a snapshot brought it";
+            let why = "it could not be opened while a snapshot was installed";
             self.insert_unopened(&database, why.to_owned());
         }
     }
@@ -128,7 +128,10 @@ impl Registry {
     pub fn arriving(&self) -> Vec<(String, Option<Progress>)> {
         let all: Vec<_> = {
             let slots = lock(&self.slots);
-            slots.arriving().map(|(_, it)| (it.database.name.clone(), it.files.clone())).collect()
+            slots
+                .arriving()
+                .map(|(_, arrival)| (arrival.database.name.clone(), arrival.files.clone()))
+                .collect()
         };
         let progress = |files| match files {
             Files::Open(database) => database.with_health(Health::transfer),
@@ -138,7 +141,10 @@ impl Registry {
     }
 
     /// Waits until no thread uses the files of an arriving database that matches `is_relevant`.
-    pub(super) fn wait_arrived(&self, is_relevant: impl Fn(&Arrival) -> bool) -> MutexGuard<'_, Slots> {
+    pub(super) fn wait_for_arriving_files(
+        &self,
+        is_relevant: impl Fn(&Arrival) -> bool,
+    ) -> MutexGuard<'_, Slots> {
         let mut slots = lock(&self.slots);
         while slots
             .arriving()
@@ -189,7 +195,7 @@ impl Slots {
 
     /// Takes the open files of the arriving database with this name, as a database created by the log needs their
     /// paths.
-    pub(super) fn take_arrived(&mut self, name: &str) -> Option<Arc<Database>> {
+    pub(super) fn take_arriving_files(&mut self, name: &str) -> Option<Arc<Database>> {
         let arrived = self.arriving().find_map(|(_, arrival)| match &arrival.files {
             Files::Open(database) if arrival.database.name == name => {
                 Some((arrival.database.clone(), database.clone()))

@@ -72,7 +72,7 @@ impl Closed {
             || has_wal
             || incoming_path(path).exists()
             || behind_path(path).exists()
-            || !durable.stamp.is_of(path)
+            || !durable.stamp.matches_file(path)
         {
             return Ok(None);
         }

@@ -65,7 +65,10 @@ impl Registry {
         let next = match self.replace(id, &name) {
             Ok(next) => next,
             Err(error) => {
-                warn!(database = name, "dropped, but its files are still there: {error}");
+                warn!(
+                    database = name,
+                    "dropped, but removing or replacing its files failed; retrying: {error}"
+                );
                 let registry = self.clone();
                 self.context.spawn(async move {
                     tokio::time::sleep(FILES_RETRY_DELAY).await;
@@ -216,8 +219,8 @@ mod tests {
         let other = PageSize::new(1024).unwrap();
         create(&registry, 1, PageSize::DEFAULT);
         begin_opening(&registry, 1);
-        let ours = registry.clone();
-        let dropped = tokio::task::spawn_blocking(move || ours.drop_database(DbId(1)).unwrap());
+        let shared = registry.clone();
+        let dropped = tokio::task::spawn_blocking(move || shared.drop_database(DbId(1)).unwrap());
         let dropped = timeout(Duration::from_secs(60), dropped).await.expect("it doesn't wait").unwrap();
         assert_eq!(dropped.as_deref(), Some("x"));
         assert_eq!((registry.id_of("x"), registry.contains(DbId(1))), (None, false));
@@ -230,14 +233,17 @@ mod tests {
         // The files are still the old database's, so the manifest names it and doesn't advance.
         assert_eq!((identity(&registry), named(&registry)), (Some(1), vec![(1, true)]));
         // The opening thread finishes.
-        let ours = registry.clone();
-        tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
+        let shared = registry.clone();
+        tokio::task::spawn_blocking(move || shared.finish_close(DbId(1))).await.unwrap();
         let opened = timeout(Duration::from_secs(60), opening).await.unwrap().unwrap().unwrap().unwrap();
         assert_eq!((opened.id, opened.page_size), (DbId(5), other));
         assert_eq!(identity(&registry), Some(5));
         registry.wait_dropped();
         assert_eq!(named(&registry).iter().map(|(id, _)| *id).collect::<Vec<_>>(), [5]);
-        assert_eq!(lock(&registry.tombstones).iter().map(|it| it.id).collect::<Vec<_>>(), [DbId(1)]);
+        assert_eq!(
+            lock(&registry.tombstones).iter().map(|tombstone| tombstone.id).collect::<Vec<_>>(),
+            [DbId(1)]
+        );
     }
 
     /// Successors with the same name are dropped, too, before the first database's files are removed.
@@ -252,8 +258,8 @@ mod tests {
             create(&registry, id + 2, PageSize::DEFAULT);
         }
         assert_eq!(named(&registry), [(1, true)]);
-        let ours = registry.clone();
-        tokio::task::spawn_blocking(move || ours.finish_close(DbId(1))).await.unwrap();
+        let shared = registry.clone();
+        tokio::task::spawn_blocking(move || shared.finish_close(DbId(1))).await.unwrap();
         registry.wait_dropped();
         assert_eq!((identity(&registry), named(&registry)), (Some(7), vec![(7, false)]));
         // The last database can be dropped normally.

@@ -21,14 +21,13 @@ impl Registry {
         let now = clock::now();
         let mut open: Vec<_> = {
             let slots = lock(&self.slots);
-            let of = |open: &Open| (open.used, open.database.id, Arc::strong_count(&open.database) == 1);
-            slots.open().map(of).collect()
+            let usage = |open: &Open| (open.used, open.database.id, Arc::strong_count(&open.database) == 1);
+            slots.open().map(usage).collect()
         };
         open.sort_by_key(|(used, ..)| std::cmp::Reverse(*used));
-        let idle = open
-            .into_iter()
-            .skip(self.limits.min_open())
-            .filter(|(used, _, is_free)| *is_free && now.duration_since(*used) >= self.limits.idle_timeout);
+        let idle = open.into_iter().skip(self.limits.min_open()).filter(|(used, _, is_unreferenced)| {
+            *is_unreferenced && now.duration_since(*used) >= self.limits.idle_timeout
+        });
         for (_, id, _) in idle {
             self.close(id, Some(now));
         }
@@ -54,8 +53,8 @@ impl Registry {
         }
     }
 
-    /// Closes a database unless it is in use, or was used after the instant `unused`. Blocks.
-    pub(super) fn close(self: &Arc<Self>, id: DbId, unused: Option<Instant>) {
+    /// Closes a database unless it is in use, or was used after the instant `unused_since`. Blocks.
+    pub(super) fn close(self: &Arc<Self>, id: DbId, unused_since: Option<Instant>) {
         let Some(database) = self.get(id) else { return };
         // Use a short timeout, as the change feed may be waiting for the database whose opening caused this eviction. A
         // later attempt may succeed.
@@ -68,7 +67,7 @@ impl Registry {
             let mut slots = lock(&self.slots);
             let Some(Slot::Open(open)) = slots.get(id) else { return };
             // The registry and this function each hold one reference.
-            let is_used = Arc::strong_count(&database) > 2 || unused.is_some_and(|at| open.used > at);
+            let is_used = Arc::strong_count(&database) > 2 || unused_since.is_some_and(|at| open.used > at);
             if is_used || !Arc::ptr_eq(&open.database, &database) || !database.is_at_rest() {
                 return;
             }

@@ -25,11 +25,17 @@ impl Registry {
     /// All databases that can be scrubbed now. Opens none.
     pub(crate) fn scrubbable(&self) -> Vec<Scrubbable> {
         let closed = |slot: &Slot| match slot {
-            Slot::Closed(it) => Some(Scrubbable { id: it.database.id, is_closed: true, mark: it.scrub }),
+            Slot::Closed(closed) => {
+                Some(Scrubbable { id: closed.database.id, is_closed: true, mark: closed.scrub })
+            }
             _ => None,
         };
-        self.all(closed, |it| {
-            Some(Scrubbable { id: it.id, is_closed: false, mark: it.with_health(Health::scrub_mark) })
+        self.all(closed, |database| {
+            Some(Scrubbable {
+                id: database.id,
+                is_closed: false,
+                mark: database.with_health(Health::scrub_mark),
+            })
         })
     }
 
@@ -117,7 +123,7 @@ mod tests {
     }
 
     fn mark(registry: &Registry, id: u64) -> Scrubbable {
-        registry.scrubbable().into_iter().find(|it| it.id == DbId(id)).unwrap()
+        registry.scrubbable().into_iter().find(|scrubbable| scrubbable.id == DbId(id)).unwrap()
     }
 
     /// During a scrub of all databases, as after a start, the most recently used databases stay open, and at most one

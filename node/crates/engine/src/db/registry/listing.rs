@@ -156,8 +156,8 @@ impl Registry {
     pub(crate) fn verifications(&self, index: u64) -> Vec<(String, DbId, Option<Verification>)> {
         let unopened = |slot: &Slot| {
             let Closed { database, verifications, .. } = slot.unopened()?;
-            let found = verifications.iter().find(|found| found.index == index).cloned();
-            Some((database.name.clone(), database.id, found))
+            let verification = verifications.iter().find(|verification| verification.index == index).cloned();
+            Some((database.name.clone(), database.id, verification))
         };
         let mut all = self.all(unopened, |db| {
             Some((db.name.clone(), db.id, db.with_health(|health| health.verification(index))))
@@ -186,7 +186,8 @@ impl Registry {
 
     /// The last entry of each replica.
     pub(crate) fn last_entries(&self) -> Vec<(DbId, u64)> {
-        let unopened = |slot: &Slot| slot.unopened().map(|it| (it.database.id, it.durable.position.index));
+        let unopened =
+            |slot: &Slot| slot.unopened().map(|closed| (closed.database.id, closed.durable.position.index));
         self.all(unopened, |database| Some((database.id, database.with_applied(Applied::last))))
     }
 

@@ -69,8 +69,8 @@ impl OpenLimits {
     /// Lowers `max_open` so that open databases use at most a quarter of `descriptors` file descriptors.
     pub fn within(self, descriptors: u64) -> OpenLimits {
         const DESCRIPTORS_PER_DATABASE: u64 = 6;
-        let most = usize::try_from(descriptors / 4 / DESCRIPTORS_PER_DATABASE).unwrap_or(usize::MAX);
-        OpenLimits { max_open: self.max_open.min(most).max(1), ..self }
+        let limit = usize::try_from(descriptors / 4 / DESCRIPTORS_PER_DATABASE).unwrap_or(usize::MAX);
+        OpenLimits { max_open: self.max_open.min(limit).max(1), ..self }
     }
 
     /// The number of databases that stay open however long they are idle.
@@ -211,7 +211,7 @@ impl Registry {
             let mut heads = self.context.heads();
             (decide(&mut heads), heads.current(id))
         };
-        if let Some(last) = entry.changes_at().filter(|_| slots.has(id)) {
+        if let Some(last) = entry.replay_index().filter(|_| slots.has(id)) {
             let before = before.filter(|_| slots.is_durable(id));
             slots.retention.record(id, before, last);
         }
@@ -318,7 +318,8 @@ impl Registry {
         let Waiting { entries, has_discarded, .. } = moving.waiting;
         entries.into_iter().for_each(|entry| database.dispatch(entry, None));
         if has_discarded {
-            database.fence_now("it could not be opened for so long that not all entries were kept for it");
+            database
+                .fence_now("too many entries arrived while it could not be opened, and they were discarded");
         } else if database.fenced().is_some() {
             database.storage.request_repair();
         }
@@ -429,7 +430,7 @@ impl Registry {
 
     fn register(&self, position: LogPosition, name: &str, page_size: PageSize) -> Result<bool, DbError> {
         let id = DbId(position.index);
-        let mut slots = self.wait_arrived(|arrival| arrival.database.name == name);
+        let mut slots = self.wait_for_arriving_files(|arrival| arrival.database.name == name);
         slots.admit(id);
         if slots.has(id) {
             return Ok(true);
@@ -441,7 +442,7 @@ impl Registry {
         let database = Described { id, name: name.to_owned(), page_size };
         let closed = Closed::before_creation(position, database.clone());
         slots.put(id, Slot::Moving(Moving::new(closed, step)));
-        let other = slots.take_arrived(name);
+        let other = slots.take_arriving_files(name);
         drop(slots);
         other.iter().try_for_each(|other| self.discard(other))?;
         if step == Step::Creating {
@@ -465,7 +466,7 @@ mod tests {
     #[test]
     fn the_descriptor_limit_bounds_idle_databases() {
         let limits = OpenLimits { max_open: 256, idle_timeout: Duration::from_secs(300) };
-        let most = |descriptors| limits.within(descriptors).max_open;
-        assert_eq!((most(65_536), most(6144), most(1024), most(10)), (256, 256, 42, 1));
+        let limit = |descriptors| limits.within(descriptors).max_open;
+        assert_eq!((limit(65_536), limit(6144), limit(1024), limit(10)), (256, 256, 42, 1));
     }
 }

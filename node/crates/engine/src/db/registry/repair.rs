@@ -6,7 +6,7 @@ use super::{FILES_RETRY_DELAY, Registry};
 use crate::db::DbError;
 use crate::db::database::Database;
 use crate::db::registry::closed::Closed;
-use crate::db::repair::on_open::{is_of_side_file, rebuild_side_file, repair_files};
+use crate::db::repair::on_open::{is_side_file_error, rebuild_side_file, repair_files};
 use crate::db::storage::database_path;
 use crate::db::storage::side_file::SideFile;
 use crate::runtime::blocking;
@@ -28,7 +28,7 @@ impl Registry {
         let open = || Database::open(self.context.clone(), &path, described);
         let mut missing = repair_files(&path, page_size)?;
         let mut database = match open() {
-            Err(error) if is_of_side_file(&path, &error) => {
+            Err(error) if is_side_file_error(&path, &error) => {
                 missing = rebuild_side_file(&path, id, page_size, &error)?.or(missing);
                 open()?
             }
@@ -90,7 +90,7 @@ impl Registry {
                 Err(error) => {
                     let error = error.to_string();
                     if last_error != error {
-                        warn!(database = database.name, "no new files yet: {error}");
+                        warn!(database = database.name, "can't rebuild the database's files yet: {error}");
                         last_error = error;
                     }
                 }
@@ -135,7 +135,7 @@ impl Registry {
     /// Opens closed databases whose files were changed, or that failed to open earlier. Checks at most
     /// `MAX_CHECKED_PER_PASS` databases per call. Blocks.
     pub(crate) fn check_closed(self: &Arc<Self>) {
-        let some: Vec<_> = {
+        let batch: Vec<_> = {
             let mut slots = lock(&self.slots);
             let all: Vec<_> = slots
                 .iter()
@@ -148,17 +148,17 @@ impl Registry {
                 slots.last_checked.filter(|last| all.last().is_some_and(|closed| closed.database.id > *last));
             let closed =
                 all.into_iter().filter(|closed| after.is_none_or(|after| closed.database.id > after));
-            let stamp = |it: &Closed| it.failure.is_none().then_some(it.durable.stamp);
-            let some: Vec<_> = closed
+            let stamp = |closed: &Closed| closed.failure.is_none().then_some(closed.durable.stamp);
+            let batch: Vec<_> = closed
                 .take(MAX_CHECKED_PER_PASS)
-                .map(|it| (it.database.id, it.database.name.clone(), stamp(it)))
+                .map(|closed| (closed.database.id, closed.database.name.clone(), stamp(closed)))
                 .collect();
-            slots.last_checked = some.last().map(|(id, ..)| *id);
-            some
+            slots.last_checked = batch.last().map(|(id, ..)| *id);
+            batch
         };
-        for (id, name, stamp) in some {
+        for (id, name, stamp) in batch {
             let path = database_path(&self.directory, &name);
-            if stamp.is_none_or(|stamp| !stamp.is_of(&path) || beside(&path, "-journal").exists()) {
+            if stamp.is_none_or(|stamp| !stamp.matches_file(&path) || beside(&path, "-journal").exists()) {
                 let mut slots = lock(&self.slots);
                 self.request_open(&mut slots, id);
             }

@@ -83,7 +83,7 @@ pub(super) fn sweep(directory: &Path, named: &BTreeSet<DbId>) -> Result<(), DbEr
 impl Tombstone {
     /// Removes the tombstone, once no restart needs it.
     pub(super) fn remove(&self) {
-        debug!(path = %self.path.display(), "no manifest names it any more");
+        debug!(path = %self.path.display(), "removing a tombstone that no manifest needs");
         // If the removal fails, the next start retries it.
         if let Err(error) = std::fs::remove_file(&self.path) {
             warn!("{}: {error}", self.path.display());

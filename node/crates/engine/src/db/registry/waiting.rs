@@ -56,8 +56,8 @@ impl Slots {
             if moving.waiting.bytes > MAX_BYTES_PER_DATABASE { moving.waiting.discard_all() } else { 0 };
         self.waiting = self.waiting + added - lost;
         while self.waiting > MAX_TOTAL_BYTES {
-            let most = self.all_moving().max_by_key(|(_, moving)| moving.waiting.bytes);
-            let Some((_, moving)) = most else { return };
+            let largest = self.all_moving().max_by_key(|(_, moving)| moving.waiting.bytes);
+            let Some((_, moving)) = largest else { return };
             self.waiting -= moving.waiting.discard_all();
         }
     }
@@ -92,7 +92,7 @@ mod tests {
         slots
     }
 
-    fn of(slots: &mut Slots, id: u64) -> &Waiting {
+    fn waiting_for(slots: &mut Slots, id: u64) -> &Waiting {
         &slots.moving(DbId(id)).unwrap().waiting
     }
 
@@ -108,13 +108,13 @@ mod tests {
         for _ in 0..3 {
             slots.buffer(DbId(1), part(&body));
         }
-        assert_eq!((lost(&mut slots), of(&mut slots, 1).entries.len()), (vec![], 3));
+        assert_eq!((lost(&mut slots), waiting_for(&mut slots, 1).entries.len()), (vec![], 3));
         for _ in 0..3 {
             slots.buffer(DbId(1), part(&body));
         }
         slots.buffer(DbId(2), part(&body));
-        assert_eq!((lost(&mut slots), of(&mut slots, 1).entries.len()), (vec![1], 0));
-        let left = of(&mut slots, 2).bytes;
+        assert_eq!((lost(&mut slots), waiting_for(&mut slots, 1).entries.len()), (vec![1], 0));
+        let left = waiting_for(&mut slots, 2).bytes;
         assert_eq!(slots.waiting, left);
         assert!(slots.take_moving(DbId(1)).unwrap().waiting.has_discarded, "the loss is recorded");
         let Waiting { entries, has_discarded, .. } = slots.take_moving(DbId(2)).unwrap().waiting;
@@ -137,6 +137,6 @@ mod tests {
             }
         }
         assert!(!lost(&mut slots).is_empty() && lost(&mut slots).iter().all(|id| *id <= 10));
-        assert_eq!(of(&mut slots, ALL).entries.len(), 7);
+        assert_eq!(waiting_for(&mut slots, ALL).entries.len(), 7);
     }
 }

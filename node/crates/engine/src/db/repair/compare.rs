@@ -11,7 +11,7 @@ use rusqlite::ErrorCode::{DatabaseCorrupt, NotADatabase};
 pub(crate) fn has_stamp(holder: &Holder, size: PageSize, stamp: &Stamp) -> Result<bool, DbError> {
     let mut page = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut page)?;
-    Ok(stamp.is_of(holder.path()) && Stamp::of(holder.path(), &page)?.counter == stamp.counter)
+    Ok(stamp.matches_file(holder.path()) && Stamp::of(holder.path(), &page)?.counter == stamp.counter)
 }
 
 /// Whether SQLite reports the file as corrupt.
@@ -24,10 +24,10 @@ pub(crate) fn is_corruption(error: &rusqlite::Error) -> bool {
 pub(crate) fn first_difference(holder: &Holder, hashes: &PageHashes) -> Result<Option<String>, DbError> {
     let size = hashes.page_size();
     let expected = u64::from(hashes.len()) * u64::from(size.get());
-    let found = holder.file_size()?;
-    if found < expected {
+    let actual = holder.file_size()?;
+    if actual < expected {
         return Ok(Some(format!(
-            "the file has {found} bytes, not {expected}: it was changed while the node was down"
+            "the file has {actual} bytes, not {expected}: it was changed while the node was down"
         )));
     }
     let mut page = vec![0; size.bytes()];
@@ -37,7 +37,7 @@ pub(crate) fn first_difference(holder: &Holder, hashes: &PageHashes) -> Result<O
             return Ok(Some(format!("page {number} of the file was changed while the node was down")));
         }
     }
-    if found > expected {
+    if actual > expected {
         holder.truncate_and_sync(hashes.len(), size)?;
     }
     Ok(None)

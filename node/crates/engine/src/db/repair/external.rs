@@ -20,13 +20,13 @@ pub(crate) struct ExternalWrites {
 impl ExternalWrites {
     /// Requests a scan if the file no longer matches the last checkpoint's stamp. No checkpoint may be running.
     pub(crate) fn check_stamp(&self, stamp: Stamp, path: &Path) {
-        if stamp.is_clean() && !stamp.is_of(path) {
+        if stamp.is_clean() && !stamp.matches_file(path) {
             self.request_scan();
         }
     }
 
     /// The stamp to store in the side file: blank while an external write is unresolved.
-    pub(crate) fn lasting_stamp(&self, stamp: Stamp) -> Stamp {
+    pub(crate) fn stamp_to_store(&self, stamp: Stamp) -> Stamp {
         let is_in_doubt = self.needs_scan() || self.is_scanning.load(Ordering::SeqCst);
         if is_in_doubt && stamp.mark.is_none() { stamp.blank() } else { stamp }
     }

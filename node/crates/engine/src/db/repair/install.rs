@@ -15,10 +15,10 @@ use tracing::warn;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InstallError {
     /// Entries were applied since the state was requested, so it has to be requested again.
-    #[error("the database has moved on to entry {0} meanwhile")]
+    #[error("the database has advanced to entry {0} during the transfer")]
     Moved(u64),
     /// The database has skipped entries that the state doesn't contain.
-    #[error("it ends before entry {0}")]
+    #[error("the received state is stale: it ends before entry {0}")]
     Behind(u64),
     /// The database was fenced after the request, so the hashes that selected the state's pages are unreliable.
     #[error("the database was fenced meanwhile")]

@@ -70,7 +70,7 @@ impl Health {
 
     /// The result of the verification at an entry.
     pub(crate) fn verification(&self, index: u64) -> Option<Verification> {
-        self.verifications.iter().find(|found| found.index == index).cloned()
+        self.verifications.iter().find(|verification| verification.index == index).cloned()
     }
 
     /// Index and id of the transactions published on this node before the restart, which the database file may lack.
@@ -112,23 +112,28 @@ impl Health {
 
     /// Records the first results of a verification. Returns whether the file has to be hashed, which is never the case
     /// for a fenced replica.
-    pub(super) fn begin_verification(&mut self, mut found: Verification, files: bool, scrub: bool) -> bool {
+    pub(super) fn begin_verification(
+        &mut self,
+        mut verification: Verification,
+        files: bool,
+        scrub: bool,
+    ) -> bool {
         if scrub {
-            found.scrubbed = Scrubbed::InProgress;
+            verification.scrubbed = Scrubbed::InProgress;
         }
         match &self.fence {
-            Some(fence) => found.file = Hashed::Failed(format!("fenced: {}", fence.why())),
-            None if files => found.file = Hashed::InProgress,
+            Some(fence) => verification.file = Hashed::Failed(format!("fenced: {}", fence.why())),
+            None if files => verification.file = Hashed::InProgress,
             None => {}
         }
-        let needs_hash = found.file == Hashed::InProgress;
-        remember(&mut self.verifications, found);
+        let needs_hash = verification.file == Hashed::InProgress;
+        remember(&mut self.verifications, verification);
         needs_hash
     }
 
     /// Records a later result of the verification at `index`.
     pub(super) fn update_verification(&mut self, index: u64, update: impl FnOnce(&mut Verification)) {
-        self.verifications.iter_mut().find(|found| found.index == index).map(update);
+        self.verifications.iter_mut().find(|verification| verification.index == index).map(update);
     }
 
     pub(super) fn verifications(&self) -> &VecDeque<Verification> {

@@ -78,12 +78,12 @@ fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
     match used {
         // The apps' wal-index is gone, but they still use this database file.
         (true, _) => {
-            warn!("{}-shm was taken away from apps that have the database open", database.display());
+            warn!("{}-shm was removed or replaced while apps have the database open", database.display());
             rebuild::copy(database)
         }
         // The apps' database file is gone, but they still use this wal-index.
         (false, _) => {
-            warn!("{} was taken away from apps that have it open", database.display());
+            warn!("{} was removed or replaced while apps have it open", database.display());
             let index = File::options().write(true).open(beside(database, "-shm"));
             let ended = index.and_then(|file| file.write_all_at(&wal_index::retired_file(), 0));
             ended.map_err(io("retiring its wal-index"))
@@ -102,7 +102,7 @@ pub(crate) fn remove_journal(database: &Path) -> Result<(), DbError> {
 }
 
 /// Whether an error means that the side file is missing or corrupt.
-pub(crate) fn is_of_side_file(database: &Path, error: &DbError) -> bool {
+pub(crate) fn is_side_file_error(database: &Path, error: &DbError) -> bool {
     match error {
         DbError::Format { path, .. } => *path == side_path(database),
         DbError::Io { path, error, .. } => {

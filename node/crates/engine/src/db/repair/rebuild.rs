@@ -139,13 +139,13 @@ impl Rebuild<'_> {
         let (mut missing, mut image) = (Vec::new(), vec![0; self.storage.page_size().bytes()]);
         for page in (1..=hashes.len()).map(PageNo) {
             let is_valid = |image: &[u8]| hashes.get(page) == Some(page_hash(page, image));
-            let of_wal = frames.get(&page).into_iter().flatten().rev().any(|frame| {
+            let is_in_wal = frames.get(&page).into_iter().flatten().rev().any(|frame| {
                 let at = frame_offset(*frame, self.storage.page_size()) + FRAME_HEADER_SIZE as u64;
                 files.wal_file().read_exact_at(&mut image, at).is_ok() && is_valid(&image)
             });
-            if !of_wal {
-                match unpublished_pages.get(&page).filter(|unpublished_pages| is_valid(unpublished_pages)) {
-                    Some(unpublished_pages) => image.copy_from_slice(unpublished_pages),
+            if !is_in_wal {
+                match unpublished_pages.get(&page).filter(|data| is_valid(data)) {
+                    Some(data) => image.copy_from_slice(data),
                     None => self.storage.holder().read_page(page, self.storage.page_size(), &mut image)?,
                 }
             }

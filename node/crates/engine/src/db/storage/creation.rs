@@ -87,7 +87,7 @@ pub fn import_file(
     let (file, first, hashes) = hash().map_err(DbError::io(restored, "reading it"))?;
     // Remove the files of an interrupted restore.
     if SideFile::read_summary(path, database.id, size)
-        .is_ok_and(|(found, ..)| found.position.term == 0 && found.stamp.is_of(path))
+        .is_ok_and(|(found, ..)| found.position.term == 0 && found.stamp.matches_file(path))
     {
         for file in [path.clone(), side_path(path)] {
             remove_if_there(&file).map_err(DbError::io(&file, "removing it"))?;
@@ -96,9 +96,9 @@ pub fn import_file(
     put_aside(path, &empty_database(size))?;
     let rename = || {
         // Use the group and mode that a new file in this directory gets.
-        let like = File::create(path)?.metadata()?;
-        fchown(&file, None, Some(like.gid()))?;
-        file.set_permissions(like.permissions())?;
+        let reference = File::create(path)?.metadata()?;
+        fchown(&file, None, Some(reference.gid()))?;
+        file.set_permissions(reference.permissions())?;
         file.sync_all()?;
         std::fs::rename(restored, path)
     };
@@ -119,24 +119,24 @@ const GUARD_ENTRY: &str = "not-created-yet";
 /// open the directory (`pagerOpenWalIfPresent`). The node removes the guard when it creates the database; nodes of
 /// earlier versions move it aside.
 pub fn guard(database: &Path) -> io::Result<()> {
-    let (guard, like) =
+    let (guard, reference) =
         (crate::db::storage::wal::wal_path(database), database.with_file_name(".").metadata()?);
     // A SQLite connection that failed on the guard leaves an empty database file.
     if database.metadata().is_ok_and(|found| found.len() == 0) && guard.is_dir() {
         remove_if_there(database)?;
     }
-    let made = std::fs::create_dir(&guard).and_then(|()| {
+    let created = std::fs::create_dir(&guard).and_then(|()| {
         // The node may run as another user. Only root can change the owner; other users rely on the group.
-        let _ = chown(&guard, Some(like.uid()), None);
-        std::fs::set_permissions(&guard, like.permissions())?;
+        let _ = chown(&guard, Some(reference.uid()), None);
+        std::fs::set_permissions(&guard, reference.permissions())?;
         symlink(".", guard.join(GUARD_ENTRY))
     });
-    match made {
+    match created {
         // Another process has created the guard, or the node is creating the database.
         Err(error) if matches!(error.kind(), io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound) => {
             Ok(())
         }
-        made => made,
+        created => created,
     }
 }
 

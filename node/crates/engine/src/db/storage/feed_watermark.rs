@@ -39,7 +39,7 @@ impl FeedWatermark {
 
     /// Whether the database with this name has a feed.
     pub fn has(&self, name: &str) -> bool {
-        lock(&self.names).iter().any(|known| known == name || known == ALL)
+        lock(&self.names).iter().any(|configured| configured == name || configured == ALL)
     }
 
     /// The names of the databases that have a feed; `*` stands for all.

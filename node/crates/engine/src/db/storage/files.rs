@@ -90,8 +90,8 @@ impl LockedFiles<'_> {
     }
 
     /// Whether this header of the wal-index can come from the node or its apps.
-    pub(crate) fn is_ours(&self, header: &IndexHeader) -> bool {
-        self.files.wal.is_ours(header)
+    pub(crate) fn is_known_header(&self, header: &IndexHeader) -> bool {
+        self.files.wal.is_known_header(header)
     }
 
     pub(crate) fn is_wal_hidden(&self) -> bool {

@@ -28,7 +28,7 @@ pub(crate) enum CheckpointKind {
 
 /// The checkpoint policy of one database, with the state that rate-limits its checkpoints and warnings.
 #[derive(Debug)]
-pub(crate) struct Growth {
+pub(crate) struct WalGrowth {
     page_size: PageSize,
     checkpoint_bytes: u64,
     idle_timeout: Option<Duration>,
@@ -44,9 +44,13 @@ pub(crate) struct Growth {
     idle: Option<(u64, Instant)>,
 }
 
-impl Growth {
-    pub(crate) fn new(page_size: PageSize, checkpoint_bytes: u64, idle_timeout: Option<Duration>) -> Growth {
-        Growth {
+impl WalGrowth {
+    pub(crate) fn new(
+        page_size: PageSize,
+        checkpoint_bytes: u64,
+        idle_timeout: Option<Duration>,
+    ) -> WalGrowth {
+        WalGrowth {
             page_size,
             checkpoint_bytes,
             idle_timeout,

@@ -107,8 +107,8 @@ fn encode_header(id: DbId, page_size: PageSize, seal: u64) -> [u8; HEADER_SIZE] 
 fn decode_header(bytes: &[u8], id: DbId, page_size: PageSize) -> Option<u64> {
     let bytes = bytes.get(..HEADER_SIZE)?;
     let seal = u64_at(bytes, 24);
-    let may_be = seal == 0 || seal >= RECORDS_OFFSET;
-    (may_be && bytes == encode_header(id, page_size, seal)).then_some(seal)
+    let is_plausible = seal == 0 || seal >= RECORDS_OFFSET;
+    (is_plausible && bytes == encode_header(id, page_size, seal)).then_some(seal)
 }
 
 impl Staging {
@@ -290,7 +290,7 @@ impl Incoming {
         if body.len() != numbers_end + 8 * count
             || seal_at != RECORDS_OFFSET + records as u64 * record_size(page_size)
         {
-            return Err(err(48, "its counts don't fit its size"));
+            return Err(err(48, "its page and record counts don't match its size"));
         }
         let hashes = body[numbers_end..].chunks_exact(8).map(|chunk| u64_at(chunk, 0)).collect();
         let mut pages = BTreeMap::new();

@@ -113,7 +113,7 @@ impl Storage {
         let malformed = |error: FormatError| DbError::Format { path: self.path().to_owned(), error };
         let txn = Transaction::decode(body).map_err(malformed)?;
         if txn.page_size() != self.page_size {
-            let reason = format!("its pages are not of {} bytes", self.page_size);
+            let reason = format!("its page size is not {} bytes", self.page_size);
             return Err(malformed(FormatError { what: "transaction", offset: 4, reason }));
         }
         Ok(txn)
@@ -178,7 +178,7 @@ impl Storage {
                 return false;
             }
         }
-        if !self.has_empty_wal() {
+        if !self.is_wal_backfilled() {
             self.holder.admit_readers();
             return false;
         }
@@ -193,7 +193,7 @@ impl Storage {
     }
 
     /// Whether all frames of the WAL are in the file.
-    fn has_empty_wal(&self) -> bool {
+    fn is_wal_backfilled(&self) -> bool {
         let Ok(region0) = self.holder.region(0) else { return false };
         wal_index::read_header(region0)
             .is_some_and(|header| wal_index::backfilled(region0) >= header.max_frame)

@@ -175,8 +175,8 @@ fn encode_header(id: DbId, page_size: PageSize) -> [u8; HEADER_SIZE] {
 
 /// Refuses a version that this build doesn't read.
 fn check_version(path: &Path, bytes: &[u8]) -> Result<(), DbError> {
-    let reads = if u32_at(bytes, 8) == VERSION_2 { VERSION_2 } else { VERSION };
-    VersionError::check("side file", bytes, MAGIC, reads).map_err(DbError::version(path))
+    let supported = if u32_at(bytes, 8) == VERSION_2 { VERSION_2 } else { VERSION };
+    VersionError::check("side file", bytes, MAGIC, supported).map_err(DbError::version(path))
 }
 
 fn decode_header(bytes: &[u8]) -> Result<(DbId, PageSize), FormatError> {
@@ -381,7 +381,8 @@ impl SideFile {
         file.take(HASHES_OFFSET).read_to_end(&mut bytes).map_err(DbError::io(&path, "reading it"))?;
         check_version(&path, &bytes)?;
         let fixed = decode_fixed(&bytes, id, page_size);
-        let Fixed { durable, records, scrub, .. } = fixed.map_err(|error| DbError::Format { path, error })?;
+        let FixedPart { durable, records, scrub, .. } =
+            fixed.map_err(|error| DbError::Format { path, error })?;
         Ok((durable, records.last().map_or(0, |(_, record)| record.publication.index), scrub))
     }
 
@@ -454,7 +455,7 @@ impl SideFile {
 }
 
 /// The fixed-size part of a side file: everything before the page hashes.
-struct Fixed {
+struct FixedPart {
     slot_sequence: u64,
     durable: Durable,
     /// Oldest first, each with its sequence.
@@ -462,7 +463,7 @@ struct Fixed {
     scrub: ScrubMark,
 }
 
-fn decode_fixed(bytes: &[u8], id: DbId, page_size: PageSize) -> Result<Fixed, FormatError> {
+fn decode_fixed(bytes: &[u8], id: DbId, page_size: PageSize) -> Result<FixedPart, FormatError> {
     let err = |offset: u64, reason: String| FormatError { what: "side file", offset, reason };
     let (found_id, found_size) = decode_header(bytes)?;
     if (found_id, found_size) != (id, page_size) {
@@ -478,7 +479,7 @@ fn decode_fixed(bytes: &[u8], id: DbId, page_size: PageSize) -> Result<Fixed, Fo
         .collect();
     records.sort_by_key(|(sequence, _)| *sequence);
     let scrub = decode_scrub(bytes.get(SCRUB_OFFSET as usize..).unwrap_or_default());
-    Ok(Fixed { slot_sequence, durable, records, scrub })
+    Ok(FixedPart { slot_sequence, durable, records, scrub })
 }
 
 /// Decodes an entire side file. Returns the sequences of the durable slot and of the newest record, and the contents.
@@ -488,7 +489,7 @@ pub(crate) fn decode(
     page_size: PageSize,
 ) -> Result<(u64, u64, Contents), FormatError> {
     let err = |offset: u64, reason: String| FormatError { what: "side file", offset, reason };
-    let Fixed { slot_sequence, durable, records, scrub } = decode_fixed(bytes, id, page_size)?;
+    let FixedPart { slot_sequence, durable, records, scrub } = decode_fixed(bytes, id, page_size)?;
     let ring_sequence = records.last().map_or(0, |(sequence, _)| *sequence);
     let end = (HASHES_OFFSET + 8 * u64::from(durable.pages)) as usize;
     let array = bytes.get(HASHES_OFFSET as usize..end);

@@ -22,7 +22,7 @@ use std::time::UNIX_EPOCH;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp {
     pub(crate) size: u64,
-    /// The ctime if [`OF_INODE`] is set, otherwise the mtime. Programs can't set the ctime back.
+    /// The ctime if [`IS_CTIME`] is set, otherwise the mtime. Programs can't set the ctime back.
     pub(crate) changed: u64,
     /// SQLite's change counter in the file's header.
     pub(crate) counter: u32,
@@ -62,7 +62,7 @@ pub(crate) enum FileHistory {
 }
 
 /// A flag in [`Stamp::changed`]. Only the first release wrote stamps without it.
-pub(crate) const OF_INODE: u64 = 1 << 63;
+pub(crate) const IS_CTIME: u64 = 1 << 63;
 
 impl Stamp {
     /// The stamp of a file whose first bytes are `head`. Doesn't open the file.
@@ -103,10 +103,10 @@ impl Stamp {
     }
 
     /// Whether the stamp is clean, and still matches the file. Doesn't open the file.
-    pub(crate) fn is_of(&self, path: &Path) -> bool {
+    pub(crate) fn matches_file(&self, path: &Path) -> bool {
         self.is_clean()
             && std::fs::metadata(path).is_ok_and(|metadata| {
-                let changed = if self.changed & OF_INODE == 0 { mtime(&metadata) } else { ctime(&metadata) };
+                let changed = if self.changed & IS_CTIME == 0 { mtime(&metadata) } else { ctime(&metadata) };
                 (metadata.len(), changed) == (self.size, self.changed)
             })
     }
@@ -117,7 +117,7 @@ impl Stamp {
             return Ok(if self.is_corrupt() { FileHistory::Unwritten } else { FileHistory::Unknown });
         }
         let metadata = std::fs::metadata(path).map_err(DbError::io(path, "reading its metadata"))?;
-        let taken = self.changed & !OF_INODE;
+        let taken = self.changed & !IS_CTIME;
         // A version 2 stamp has only one timestamp. A write sets both mtime and ctime, so either will do.
         let modified = if self.modified == 0 { taken } else { self.modified };
         if (metadata.len(), mtime(&metadata)) == (self.size, modified) {
@@ -145,7 +145,7 @@ fn mtime(metadata: &Metadata) -> u64 {
 }
 
 fn ctime(metadata: &Metadata) -> u64 {
-    OF_INODE | nanoseconds(metadata.ctime(), metadata.ctime_nsec())
+    IS_CTIME | nanoseconds(metadata.ctime(), metadata.ctime_nsec())
 }
 
 /// Saturates, as a program can set a file's mtime to any value.
@@ -209,15 +209,21 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("a.db");
             let (time, stamps) = stamped(&path);
-            assert!(stamps.iter().all(|stamp| stamp.is_of(&path) && !stamp.corrupt().is_of(&path)));
+            assert!(
+                stamps.iter().all(|stamp| stamp.matches_file(&path) && !stamp.corrupt().matches_file(&path))
+            );
             change(&path, time);
             let has_birth_time = std::fs::metadata(&path).unwrap().created().is_ok();
             for stamp in stamps {
                 let is_provable = expected != Written || has_birth_time || stamp.inode != 0;
                 let expected = if is_provable { expected } else { Unknown };
                 assert_eq!(stamp.history(&path).unwrap(), expected, "{name}: {stamp:?}");
-                let goes_by_mtime = stamp.changed & OF_INODE == 0;
-                assert_eq!(stamp.is_of(&path), goes_by_mtime && expected == Unwritten, "{name}: {stamp:?}");
+                let goes_by_mtime = stamp.changed & IS_CTIME == 0;
+                assert_eq!(
+                    stamp.matches_file(&path),
+                    goes_by_mtime && expected == Unwritten,
+                    "{name}: {stamp:?}"
+                );
             }
             assert_eq!(Stamp::default().history(&path).unwrap(), Unknown, "{name}");
         }

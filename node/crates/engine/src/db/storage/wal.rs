@@ -28,7 +28,7 @@ pub(crate) struct Wal {
     batch: Vec<u8>,
     pace: Pace,
     /// The wal-index header that was last published; `None` if none has been since the WAL was opened.
-    shown: Option<IndexHeader>,
+    published: Option<IndexHeader>,
     /// The file's header while it is hidden ([`Wal::hide`]).
     hidden: Option<[u8; HEADER_SIZE]>,
 }
@@ -51,7 +51,15 @@ impl Wal {
         let path = wal_path(database);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(DbError::io(&path, "opening it"))?;
-        Ok(Wal { path, file, page_size, batch: Vec::new(), pace: Pace::default(), shown: None, hidden: None })
+        Ok(Wal {
+            path,
+            file,
+            page_size,
+            batch: Vec::new(),
+            pace: Pace::default(),
+            published: None,
+            hidden: None,
+        })
     }
 
     pub(crate) fn file(&self) -> &File {
@@ -95,7 +103,7 @@ impl Wal {
         let header = IndexHeader { pages: db_size, change, ..IndexHeader::empty() };
         wal_index::publish(region0, &header);
         wal_index::reset_checkpoint_info(region0, FrameNo(0));
-        self.shown = Some(header);
+        self.published = Some(header);
         Ok(())
     }
 
@@ -129,16 +137,17 @@ impl Wal {
 
     /// Notes the header that an app has published.
     pub(crate) fn record_header(&mut self, header: IndexHeader) {
-        self.shown = Some(header);
+        self.published = Some(header);
     }
 
     /// Whether this wal-index header can come from the applier or an app that uses the gate. A writer may have
     /// restarted the WAL without appending to it.
-    pub(crate) fn is_ours(&self, header: &IndexHeader) -> bool {
-        self.shown.is_none_or(|shown| match header.max_frame.0 {
-            0 => shown.max_frame.0 == 0 || header.salts != shown.salts,
+    pub(crate) fn is_known_header(&self, header: &IndexHeader) -> bool {
+        self.published.is_none_or(|published| match header.max_frame.0 {
+            0 => published.max_frame.0 == 0 || header.salts != published.salts,
             _ => {
-                (header.salts, header.max_frame, header.pages) == (shown.salts, shown.max_frame, shown.pages)
+                (header.salts, header.max_frame, header.pages)
+                    == (published.salts, published.max_frame, published.pages)
             }
         })
     }
@@ -178,17 +187,22 @@ impl Wal {
         let header = wal_index::recover_header(region0);
         let is_expected =
             |header: &IndexHeader| expected.is_some_and(|expected| self.ends_with(header, expected));
-        let header = match (header.filter(|header| is_expected(header) || self.is_ours(header)), self.shown) {
+        let header = match (
+            header.filter(|header| is_expected(header) || self.is_known_header(header)),
+            self.published,
+        ) {
             (Some(header), _) => header,
             (None, None) => return Err(index("the wal-index has no valid header".into())),
-            (None, Some(shown)) => {
-                wal_index::publish(region0, &shown);
-                wal_index::finish_restart(region0, shown);
-                let found = header
-                    .map_or("has no valid header".into(), |it| format!("ends at frame {}", it.max_frame.0));
-                let should = shown.max_frame.0;
+            (None, Some(published)) => {
+                wal_index::publish(region0, &published);
+                wal_index::finish_restart(region0, published);
+                let found = header.map_or("has no valid header".into(), |header| {
+                    format!("ends at frame {}", header.max_frame.0)
+                });
+                let expected_frame = published.max_frame.0;
                 return Err(index(format!(
-                    "a process that bypassed the gate has changed the wal-index: it {found}, and should end at frame {should}"
+                    "a process that bypassed the gate has changed the wal-index: it {found}, and should end at \
+                     frame {expected_frame}"
                 )));
             }
         };
@@ -245,7 +259,7 @@ impl Wal {
     ) -> Result<IndexHeader, DbError> {
         let header = self.repair_index(holder, None)?;
         let header = self.restart(holder, header)?;
-        let fresh = if header.salts == Salts::default() {
+        let new_salts = if header.salts == Salts::default() {
             let mut salts = Salts::default();
             salts.0[..4].copy_from_slice(&random().to_be_bytes());
             salts.0[4..].copy_from_slice(&random().to_be_bytes());
@@ -253,19 +267,20 @@ impl Wal {
         } else {
             header.salts
         };
-        let (mut appender, wal_header) = Appender::new(header, self.page_size, fresh, self.next_seq(header));
+        let (mut appender, wal_header) =
+            Appender::new(header, self.page_size, new_salts, self.next_seq(header));
         if let Some(bytes) = wal_header {
             match &mut self.hidden {
                 Some(hidden) => *hidden = bytes,
                 None => self.write_header(&bytes)?,
             }
         }
-        let mut left = numbers.len();
+        let mut remaining = numbers.len();
         self.batch.clear();
         self.pace = Pace::default();
         feed(&mut |page, data| {
-            left = left.saturating_sub(1);
-            self.add_frame(&mut appender, page, data, if left == 0 { db_size } else { 0 })
+            remaining = remaining.saturating_sub(1);
+            self.add_frame(&mut appender, page, data, if remaining == 0 { db_size } else { 0 })
         })?;
         fault::point("apply.framed");
 
@@ -306,7 +321,7 @@ impl Wal {
     /// Makes prepared frames visible.
     pub(crate) fn publish(&mut self, holder: &Holder, prepared: IndexHeader) -> Result<(), DbError> {
         wal_index::publish(holder.region(0)?, &prepared);
-        self.shown = Some(prepared);
+        self.published = Some(prepared);
         fault::point("apply.published");
         Ok(())
     }

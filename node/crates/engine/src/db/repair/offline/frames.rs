@@ -124,7 +124,7 @@ impl WalCommits {
     }
 
     /// Whether the WAL's last transaction ends at or before this publication.
-    pub(super) fn ends_by(&self, publication: &Publication) -> bool {
+    pub(super) fn ends_at_or_before(&self, publication: &Publication) -> bool {
         publication.salts == self.header.salts && publication.frame >= self.last
     }
 
@@ -139,7 +139,7 @@ impl WalCommits {
     }
 
     /// Applies these transactions to the page hashes.
-    pub(super) fn on_top_of(&self, hashes: &PageHashes) -> PageHashes {
+    pub(super) fn apply_to_hashes(&self, hashes: &PageHashes) -> PageHashes {
         let newest = self.written.range(..=PageNo(self.pages));
         let newest = newest.filter_map(|(page, all)| Some((*page, *all.last()?))).collect();
         let mut hashes = hashes.clone();
@@ -149,7 +149,7 @@ impl WalCommits {
 
     /// Copies the transactions into the database file, as SQLite would.
     pub(super) fn copy(&self, holder: &Holder, size: PageSize) -> Result<(), DbError> {
-        info!(database = %holder.path().display(), frames = self.last.0, "copying what a program has left in its WAL");
+        info!(database = %holder.path().display(), frames = self.last.0, "copying foreign commits from the WAL");
         self.for_each_frame(size, |page, image| Ok(holder.write_page(page, size, image)?))?;
         Ok(holder.truncate_and_sync(self.pages, size)?)
     }

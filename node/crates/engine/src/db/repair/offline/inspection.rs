@@ -22,13 +22,14 @@ use std::io;
 use std::path::Path;
 use tracing::warn;
 
-const STILL_MARKED: &str = "its file was found to differ from the log, and has not been repaired since";
+const STILL_MARKED_CORRUPT: &str =
+    "its file was found to differ from the log, and has not been repaired since";
 
 /// The condition of a database file when it is opened.
 #[derive(Debug)]
 pub(crate) enum FileCondition {
     /// Unchanged, or without a relevant change.
-    AsLeft,
+    Unchanged,
     /// Another program has changed the file.
     Changed(OfflineChange),
     /// The file needs a repair, for this reason.
@@ -64,14 +65,14 @@ impl Inspection<'_> {
         let publications = publications(records);
         let is_unchanged = has_stamp(self.holder, size, &stamp)?;
         if is_unchanged && ends_on_record(path, size, publications.clone())? {
-            return Ok(FileCondition::AsLeft);
+            return Ok(FileCondition::Unchanged);
         }
         let boot = self.boot;
         let may_have_changed = |path: &Path| boot.is_none_or(|boot| boot.may_have_changed(path));
         let wal = WalCommits::of(path, size)?;
-        let own = wal.as_ref().filter(|wal| publications.clone().any(|p| wal.ends_by(&p)));
+        let own_wal = wal.as_ref().filter(|wal| publications.clone().any(|p| wal.ends_at_or_before(&p)));
         // After a power cut, both the WAL and the publication records may have lost any unsynced writes.
-        let foreign = wal.as_ref().filter(|_| own.is_none() && may_have_changed(&wal_path(path)));
+        let foreign_wal = wal.as_ref().filter(|_| own_wal.is_none() && may_have_changed(&wal_path(path)));
         let newest = publications.clone().map(|p| p.index).max().unwrap_or(0);
         // If a checkpoint was interrupted, pages that the log will rewrite may have any content.
         let is_settled = target == position.index;
@@ -87,11 +88,11 @@ impl Inspection<'_> {
             };
         let corrupt = match is_settled && !is_changed && !is_unchanged {
             true => first_difference(self.holder, self.hashes)?,
-            false => stamp.is_corrupt().then(|| STILL_MARKED.to_owned()),
+            false => stamp.is_corrupt().then(|| STILL_MARKED_CORRUPT.to_owned()),
         };
-        if !is_changed && foreign.is_none() {
+        if !is_changed && foreign_wal.is_none() {
             return match corrupt {
-                _ if is_unchanged => Ok(FileCondition::AsLeft),
+                _ if is_unchanged => Ok(FileCondition::Unchanged),
                 None if !is_settled => self.defer(),
                 corrupt => self.conclude(corrupt),
             };
@@ -104,13 +105,13 @@ impl Inspection<'_> {
             _ if corrupt.is_some() || history == FileHistory::Unknown => (None, None),
             Some(FileMark::Changed { base, proposed }) => (base, proposed),
             // The writer bypassed SQLite, so it didn't see the commits in the WAL.
-            _ if own.is_some() && newest > position.index => (None, None),
+            _ if own_wal.is_some() && newest > position.index => (None, None),
             _ => {
                 // A commit in the WAL is part of the change's base if it was marked as seen, there has been no reboot
                 // since, and the writer has either checkpointed that WAL or appended to it.
                 let seen = publications.filter(|p| p.seen && boot.is_some_and(Boot::is_same));
-                let had = seen.filter(|p| is_changed || foreign.is_some_and(|wal| wal.continues(p)));
-                (had.map(|p| p.index).chain([position.index]).max(), None)
+                let included = seen.filter(|p| is_changed || foreign_wal.is_some_and(|wal| wal.continues(p)));
+                (included.map(|p| p.index).chain([position.index]).max(), None)
             }
         };
         warn!(database = %path.display(), "its file was changed while the node was down; comparing it with the log");
@@ -120,19 +121,21 @@ impl Inspection<'_> {
         }
         let mut compare = || {
             self.record(Stamp { mark: Some(FileMark::Changed { base, proposed }), ..stamp })?;
-            if let Some(wal) = foreign {
+            if let Some(wal) = foreign_wal {
                 wal.copy(self.holder, size)?;
             }
             if let Some(why) = check_length(self.holder, size)? {
                 return self.conclude(Some(why));
             }
-            let hashes = match foreign {
-                Some(wal) if is_settled && !is_changed && corrupt.is_none() => wal.on_top_of(self.hashes),
+            let hashes = match foreign_wal {
+                Some(wal) if is_settled && !is_changed && corrupt.is_none() => {
+                    wal.apply_to_hashes(self.hashes)
+                }
                 _ => hash_file(self.holder, size)?,
             };
-            let found =
+            let offline_change =
                 OfflineChange { hashes, checkpointed: self.hashes.clone(), base, proposed, is_known: false };
-            let differing: Vec<_> = found.differing(self.hashes).collect();
+            let differing: Vec<_> = offline_change.differing(self.hashes).collect();
             if differing.is_empty() && proposed.is_none() {
                 // Bytes after the last page don't belong to any page.
                 self.holder.truncate_and_sync(self.hashes.len(), size)?;
@@ -141,13 +144,14 @@ impl Inspection<'_> {
             // The differences may come from an incomplete checkpoint of the node's WAL: either another program's, or
             // the node's own in a copied directory.
             let is_copy = !is_settled && history == FileHistory::Unknown;
-            let is_in = |wal: &WalCommits, page| wal.has(page, found.hashes.get(page).filter(|_| !is_copy));
-            let is_complete = found.hashes.len() >= self.hashes.len() || is_copy;
-            if is_complete && own.is_some_and(|wal| differing.iter().all(|page| is_in(wal, *page))) {
+            let is_in_wal =
+                |wal: &WalCommits, page| wal.has(page, offline_change.hashes.get(page).filter(|_| !is_copy));
+            let is_complete = offline_change.hashes.len() >= self.hashes.len() || is_copy;
+            if is_complete && own_wal.is_some_and(|wal| differing.iter().all(|page| is_in_wal(wal, *page))) {
                 self.durable.target = target.max(newest);
                 return self.conclude(None);
             }
-            Ok(FileCondition::Changed(found))
+            Ok(FileCondition::Changed(offline_change))
         };
         let condition = compare();
         self.holder.admit_readers();
@@ -178,7 +182,7 @@ impl Inspection<'_> {
 
         let is_unchanged = stamp.mark.is_none() && has_stamp(self.holder, size, &stamp)?;
         if is_unchanged {
-            return if is_index_in_doubt { self.defer() } else { Ok(FileCondition::AsLeft) };
+            return if is_index_in_doubt { self.defer() } else { Ok(FileCondition::Unchanged) };
         }
         // Raise the target only on proof of a write, as a target beyond the change feed's position causes a feed gap.
         let is_written = self.history()? == FileHistory::Written
@@ -193,7 +197,7 @@ impl Inspection<'_> {
         warn!(database = %path.display(), "its file was changed while the node was down; verifying all pages");
         let mut why = match target <= position.index {
             true => first_difference(self.holder, self.hashes)?,
-            false => Some(STILL_MARKED.to_owned()),
+            false => Some(STILL_MARKED_CORRUPT.to_owned()),
         };
         if let Some(why) = &mut why
             && self.history()? != FileHistory::Unwritten
@@ -273,7 +277,7 @@ impl Inspection<'_> {
     fn conclude(&mut self, corrupt: Option<String>) -> Result<FileCondition, DbError> {
         let stamp = stamp_of(self.holder, self.hashes.page_size())?;
         self.record(if corrupt.is_some() { stamp.corrupt() } else { stamp })?;
-        Ok(corrupt.map_or(FileCondition::AsLeft, FileCondition::Corrupt))
+        Ok(corrupt.map_or(FileCondition::Unchanged, FileCondition::Corrupt))
     }
 
     fn record(&mut self, stamp: Stamp) -> Result<(), DbError> {
@@ -310,8 +314,10 @@ fn check_identity(holder: &Holder, size: PageSize) -> Result<Option<String>, DbE
             "the file was overwritten while the node was down: it is not a SQLite database".into(),
         ));
     }
-    let has = PageSize::from_u16(u16::from_be_bytes([head[16], head[17]]));
-    let Some(other) = has.filter(|has| *has != size) else { return Ok(None) };
+    let header_page_size = PageSize::from_u16(u16::from_be_bytes([head[16], head[17]]));
+    let Some(other) = header_page_size.filter(|actual| *actual != size) else {
+        return Ok(None);
+    };
     let what = format!(
         "a file with pages of {other} bytes, not of {size}, was put in its place while the node was down"
     );
@@ -323,9 +329,10 @@ fn check_identity(holder: &Holder, size: PageSize) -> Result<Option<String>, DbE
 
 /// Describes the truncation, if the file has fewer pages than its header declares.
 fn check_length(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
-    let (present, named) = count_pages(holder, size)?;
-    let why = || format!("the file was truncated while the node was down: it has {present} of {named} pages");
-    Ok((named > present).then(why))
+    let (present, declared) = count_pages(holder, size)?;
+    let why =
+        || format!("the file was truncated while the node was down: it has {present} of {declared} pages");
+    Ok((declared > present).then(why))
 }
 
 /// Syncs and hashes the file, up to the size in its header. Sets WAL mode in the header, which replicated databases
@@ -338,8 +345,8 @@ fn hash_file(holder: &Holder, size: PageSize) -> Result<PageHashes, DbError> {
         holder.write_page(PageNo(1), size, &image)?;
     }
     holder.sync()?;
-    let (present, named) = count_pages(holder, size)?;
-    let pages = if named == 0 { present } else { named.min(present) };
+    let (present, declared) = count_pages(holder, size)?;
+    let pages = if declared == 0 { present } else { declared.min(present) };
     let mut hashes = Vec::with_capacity(pages as usize);
     for page in (1..=pages).map(PageNo) {
         holder.read_page(page, size, &mut image)?;
