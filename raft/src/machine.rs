@@ -181,7 +181,7 @@ impl Machine {
         let proposers: Vec<_> = proposers.collect();
         log.advance_committed(upto);
         match self.apply_batch(entries.into_iter().map(to_committed).collect()) {
-            Ok(()) => proposers.iter().for_each(|(proposer, at)| proposer.notify(*at)),
+            Ok(()) => proposers.iter().for_each(|(proposer, at)| proposer.notify_applied(*at)),
             // openraft learns of the error when it applies these entries, and the node stops.
             Err(error) => self.inner().failed = Some(error),
         }

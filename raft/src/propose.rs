@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::errors::{ClientWriteError, ForwardReason};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::log::LogStore;
 use crate::types::{Applied, C, Command, Proposer, position};
@@ -23,6 +23,16 @@ impl Raft {
     /// Every error but [`ProposeError::Unknown`] means that it was not and will not be appended. Dropping the future
     /// doesn't cancel the proposal.
     pub async fn propose(&self, command: Bytes) -> Result<LogPosition, ProposeError> {
+        self.propose_observed(command, None).await
+    }
+
+    /// As [`Raft::propose`]. `appended` gets the entry's position once it is in this node's log, and so before any later
+    /// proposal. The entry is neither durable nor committed by then.
+    pub async fn propose_observed(
+        &self,
+        command: Bytes,
+        appended: Option<oneshot::Sender<LogPosition>>,
+    ) -> Result<LogPosition, ProposeError> {
         let inner = &self.inner;
         let (size, limit) = (command.len(), inner.config.limits.command_bytes);
         if size > limit {
@@ -50,17 +60,18 @@ impl Raft {
             }
             tokio::time::sleep(LEASE_POLL_INTERVAL).await;
         }
+        // Shared by all attempts, of which at most one is appended.
+        let (proposer, mut applied) = Proposer::new(appended);
         loop {
             let (responder, response) = openraft::impls::ProgressResponder::<C, WriteResult>::complete_only();
-            let (proposer, applied) = Proposer::new();
-            let command = Command { bytes: command.clone(), proposer: Some(proposer) };
+            let command = Command { bytes: command.clone(), proposer: Some(proposer.clone()) };
             let sent = inner.core.write(command).responder(responder).await;
             sent.map_err(|e| ProposeError::Stopped(e.to_string()))?;
             let mut pending = Pending { response: Some(response), capacity: reservation.take() };
             let result = tokio::time::timeout(timeout.saturating_sub(start.elapsed()), pending.response());
             let result = tokio::select! {
                 biased;
-                Ok(at) = applied => {
+                Ok(at) = &mut applied => {
                     pending.response = None;
                     return Ok(at);
                 }

@@ -17,20 +17,33 @@ pub(crate) struct Command {
     pub(crate) proposer: Option<Arc<Proposer>>,
 }
 
-/// Receives a proposal's position as soon as the entry is applied.
-pub(crate) struct Proposer(Mutex<Option<oneshot::Sender<LogPosition>>>);
+/// Reports a proposal's position to its caller: when the entry is appended, if wanted, and when it is applied.
+pub(crate) struct Proposer {
+    appended: Mutex<Option<oneshot::Sender<LogPosition>>>,
+    applied: Mutex<Option<oneshot::Sender<LogPosition>>>,
+}
 
 impl Proposer {
-    pub(crate) fn new() -> (Arc<Proposer>, oneshot::Receiver<LogPosition>) {
+    pub(crate) fn new(
+        appended: Option<oneshot::Sender<LogPosition>>,
+    ) -> (Arc<Proposer>, oneshot::Receiver<LogPosition>) {
         let (sender, receiver) = oneshot::channel();
-        (Arc::new(Proposer(Mutex::new(Some(sender)))), receiver)
+        (Arc::new(Proposer { appended: Mutex::new(appended), applied: Mutex::new(Some(sender)) }), receiver)
     }
 
-    pub(crate) fn notify(&self, at: LogPosition) {
-        let sender = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // The caller may have given up.
-        let _ = sender.map(|sender| sender.send(at));
+    pub(crate) fn notify_appended(&self, at: LogPosition) {
+        notify(&self.appended, at);
     }
+
+    pub(crate) fn notify_applied(&self, at: LogPosition) {
+        notify(&self.applied, at);
+    }
+}
+
+fn notify(sender: &Mutex<Option<oneshot::Sender<LogPosition>>>, at: LogPosition) {
+    let sender = sender.lock().unwrap_or_else(PoisonError::into_inner).take();
+    // The caller may have given up.
+    let _ = sender.map(|sender| sender.send(at));
 }
 
 impl From<Bytes> for Command {

@@ -18,7 +18,7 @@ use super::Shared;
 use super::record::{self, Kind};
 use super::state::{Location, Segment, entry_bytes};
 use super::writer::Op;
-use crate::types::{C, Entry, LogId, Vote, log_id, position};
+use crate::types::{C, Command, Entry, LogId, Vote, log_id, position};
 use crate::{Latencies, LogPosition, encode};
 
 /// A handle to the log. Clones share it.
@@ -458,6 +458,11 @@ impl RaftLogStorage<C> for LogStore {
                 self.queue.send(Op::Base(first, None)).map_err(|_| io::Error::other("the log is closed"))?;
             }
             entries.iter().for_each(|e| s.append(e));
+        }
+        for entry in &entries {
+            if let EntryPayload::Normal(Command { proposer: Some(proposer), .. }) = &entry.payload {
+                proposer.notify_appended(position(&entry.log_id));
+            }
         }
         self.submit(Op::Append(entries, callback))
     }
