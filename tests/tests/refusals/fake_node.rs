@@ -48,6 +48,7 @@ fn welcome() -> Vec<u8> {
         max_transaction: 1 << 30,
         wal_limit: 1 << 30,
         part_bytes: 1 << 20,
+        pipelining: Default::default(),
     });
     welcome.encode()
 }

@@ -74,6 +74,7 @@ fn hello(directory: &Path, name: &str) -> Hello {
         page_size: None,
         directory,
         name: name.into(),
+        can_pipeline: false,
     }
 }
 

@@ -166,6 +166,11 @@ impl HashDelta {
         self.new_len
     }
 
+    /// The pages that the transaction writes, ascending, with their new hashes.
+    pub fn hashes(&self) -> &[(PageNo, u64)] {
+        &self.pages
+    }
+
     /// The pages that the transaction writes, ascending.
     pub fn pages(&self) -> impl ExactSizeIterator<Item = PageNo> + '_ {
         self.pages.iter().map(|&(page, _)| page)

@@ -108,7 +108,8 @@ impl IndexHeader {
         }
     }
 
-    fn to_words(self) -> [u32; HEADER_WORDS] {
+    /// The header as it is stored, with its checksum.
+    pub fn to_words(self) -> [u32; HEADER_WORDS] {
         let mut words = [0; HEADER_WORDS];
         words[0] = VERSION;
         words[2] = self.change;
@@ -128,7 +129,8 @@ impl IndexHeader {
         words
     }
 
-    fn from_words(words: &[u32; HEADER_WORDS]) -> Option<IndexHeader> {
+    /// Decodes a stored header; `None` if it is invalid.
+    pub fn from_words(words: &[u32; HEADER_WORDS]) -> Option<IndexHeader> {
         let [is_init, big, s0, s1] = words[3].to_ne_bytes();
         if is_init == 0 || header_checksum(words) != Checksum(words[10], words[11]) || words[0] != VERSION {
             return None;
@@ -254,9 +256,19 @@ pub fn backfilled(region0: &Region) -> FrameNo {
     FrameNo(region0[BACKFILL].load(Ordering::Acquire))
 }
 
+/// Records that the database file has the frames up to this one.
+pub fn set_backfilled(region0: &Region, frame: FrameNo) {
+    region0[BACKFILL].store(frame.0, Ordering::Release);
+}
+
 /// The last frame that the readers in a slot may read. `slot` must be below [`READ_MARK_COUNT`].
 pub fn read_mark(region0: &Region, slot: usize) -> u32 {
     region0[READ_MARKS + slot].load(Ordering::Acquire)
+}
+
+/// Sets the mark of a slot, whose lock the caller holds exclusively.
+pub fn set_read_mark(region0: &Region, slot: usize, frame: FrameNo) {
+    region0[READ_MARKS + slot].store(frame.0, Ordering::Release);
 }
 
 /// The frame up to which the running checkpoint, or else the last one, tries to copy (`nBackfillAttempted`).
@@ -392,17 +404,39 @@ pub fn append<I: WalIndex>(index: &I, frame: FrameNo, page: PageNo) -> Result<()
     Ok(())
 }
 
+/// The page that a frame holds. Frames count from 1.
+pub fn page_of<I: WalIndex>(index: &I, frame: FrameNo) -> Result<PageNo, IndexError<I::Error>> {
+    let (n, position) = locate(frame);
+    let region = index.region(n).map_err(IndexError::Region)?;
+    Ok(PageNo(region[page_word(n, position)].load(Ordering::Relaxed)))
+}
+
+/// The number of regions that index the frames up to `max_frame`.
+pub fn regions_for(max_frame: FrameNo) -> u32 {
+    locate(max_frame.max(FrameNo(1))).0 + 1
+}
+
 /// The newest frame of `page` that is not beyond `max_frame` (SQLite's `sqlite3WalFindFrame`).
 pub fn find<I: WalIndex>(
     index: &I,
     page: PageNo,
     max_frame: FrameNo,
 ) -> Result<Option<FrameNo>, IndexError<I::Error>> {
-    if max_frame.0 == 0 {
+    find_after(index, page, FrameNo(0), max_frame)
+}
+
+/// As [`find`], but ignores the frames up to `backfilled`, which the database file has.
+pub fn find_after<I: WalIndex>(
+    index: &I,
+    page: PageNo,
+    backfilled: FrameNo,
+    max_frame: FrameNo,
+) -> Result<Option<FrameNo>, IndexError<I::Error>> {
+    if max_frame <= backfilled {
         return Ok(None);
     }
     let (last_region, last_position) = locate(max_frame);
-    for n in (0..=last_region).rev() {
+    for n in (locate(FrameNo(backfilled.0 + 1)).0..=last_region).rev() {
         let region = index.region(n).map_err(IndexError::Region)?;
         let limit = if n == last_region { last_position + 1 } else { pages_in(n) };
         let base = if n == 0 { 0 } else { PAGES_IN_FIRST + (n - 1) * PAGES_PER_REGION };
@@ -419,7 +453,7 @@ pub fn find<I: WalIndex>(
             key = (key + 1) & (SLOTS - 1);
         }
         if found.is_some() {
-            return Ok(found);
+            return Ok(found.filter(|frame| *frame > backfilled));
         }
     }
     Ok(None)
@@ -441,7 +475,7 @@ impl HeapIndex {
     }
 }
 
-/// The region is beyond the end of a [`HeapIndex`].
+/// The region is beyond the end of the index, or of its mapped part.
 #[derive(Debug, thiserror::Error)]
 #[error("no such region")]
 pub struct NoSuchRegion;

@@ -4,13 +4,16 @@
 //! connection that broke, timed out or was inherited through `fork(2)` is dropped; the next request reconnects. If a
 //! connection breaks during a commit, the client queries the outcome over a new one.
 
+mod pipeline;
+
 use super::address::SocketPath;
 use super::fork::Private;
 use super::lock::{GateLock, HELD};
 use super::proto::{
-    self, Hello, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, Request, Response, WalTarget,
+    self, Decided, Hello, NodeStatus, Outcome, Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response,
+    WalTarget,
 };
-use super::{DatabaseInfo, Gate, Grant, MARKER};
+use super::{DatabaseInfo, Gate, Grant, MARKER, PipelineGate};
 use crate::fault;
 use crate::format::transaction::TxnId;
 use nix::errno::Errno;
@@ -33,6 +36,8 @@ const NODE_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The environment variable that holds the number of the app's claim.
 pub const CLAIM_VARIABLE: &str = "QUIRE_CLAIM";
+/// The buffer for a response, until its length is known.
+const RECEIVE_BYTES: usize = proto::MAX_RESPONSE;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Why talking to a node failed.
@@ -164,8 +169,8 @@ impl Wire {
     /// Receives a message, and strips its length prefix.
     fn recv(&self, deadline: Instant) -> io::Result<Vec<u8>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-        let mut message = vec![0; 4 + self.max];
-        let mut filled = 0;
+        let mut message = vec![0; 4 + self.max.min(RECEIVE_BYTES)];
+        let (mut filled, mut must_wait) = (0, true);
         let end = loop {
             if let Some(prefix) = message[..filled].first_chunk::<4>() {
                 let len = proto::message_length(*prefix, self.max).map_err(|e| invalid(e.to_string()))?;
@@ -175,16 +180,19 @@ impl Wire {
                 if filled == 4 + len {
                     break 4 + len;
                 }
+                message.resize(message.len().max(4 + len), 0);
             }
-            // Poll first: the response is never ready immediately.
-            self.wait(PollFlags::POLLIN, deadline)?;
+            // The response is never ready immediately, but the rest of one usually is.
+            if must_wait {
+                self.wait(PollFlags::POLLIN, deadline)?;
+            }
             match recv(self.fd.as_fd().as_raw_fd(), &mut message[filled..], MsgFlags::empty()) {
                 Ok(0) => {
                     let why = "the node closed the connection";
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, why));
                 }
-                Ok(n) => filled += n,
-                Err(Errno::EINTR | Errno::EAGAIN) => {}
+                Ok(n) => (filled, must_wait) = (filled + n, false),
+                Err(Errno::EINTR | Errno::EAGAIN) => must_wait = true,
                 Err(errno) => return Err(errno.into()),
             }
         };
@@ -210,6 +218,7 @@ pub struct SocketGate {
     identity: Option<(u64, u64)>,
     /// The node is too old for reservations.
     lacks_reservations: bool,
+    pipelining: Pipelining,
 }
 
 impl SocketGate {
@@ -221,13 +230,25 @@ impl SocketGate {
         hello: Hello,
         claim: Option<u64>,
     ) -> Result<SocketGate, ClientError> {
-        let (wire, info) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
+        let (wire, info, pipelining) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
         let pid = std::process::id();
         // Taken after the node has responded and before SQLite opens the file; see `wire`.
         let identity = identity(&database);
         let hello = Hello { create: false, ..hello };
         let (wire, lock, lacks_reservations) = (Some(wire), None, false);
-        Ok(SocketGate { socket, database, hello, claim, info, wire, lock, pid, identity, lacks_reservations })
+        Ok(SocketGate {
+            socket,
+            database,
+            hello,
+            claim,
+            info,
+            wire,
+            lock,
+            pid,
+            identity,
+            lacks_reservations,
+            pipelining,
+        })
     }
 
     /// Like [`SocketGate::open`], but retries while the node restarts. All opens in the process share one deadline, so
@@ -275,7 +296,7 @@ impl SocketGate {
         match &mut self.wire {
             Some(wire) => Ok(wire),
             empty => {
-                let (wire, info) = handshake(&self.socket, &self.hello, self.claim, deadline)?;
+                let (wire, info, pipelining) = handshake(&self.socket, &self.hello, self.claim, deadline)?;
                 // If another file has the database's name by now, the database was dropped and recreated. SQLite still
                 // has the old file, whose pages must not get into the new one.
                 if self.identity != identity(&self.database) {
@@ -285,7 +306,7 @@ impl SocketGate {
                     );
                     return Err(Refusal::new(RefusalCode::NotFound, why).into());
                 }
-                self.info = info;
+                (self.info, self.pipelining) = (info, pipelining);
                 Ok(empty.insert(wire))
             }
         }
@@ -375,17 +396,17 @@ impl SocketGate {
     }
 
     /// Queries the outcome of a commit whose connection broke. Retries until the node responds or the deadline passes.
-    fn resolve(&mut self, message: &[u8], why: ClientError, deadline: Instant) -> Outcome {
+    fn resolve(&mut self, message: &[u8], why: ClientError, deadline: Instant) -> Decided {
         let mut why = why;
         loop {
             sleep(RETRY_DELAY.min(deadline.saturating_duration_since(Instant::now())));
             if Instant::now() >= deadline {
-                return Outcome::Unknown(why.to_string());
+                return Outcome::Unknown(why.to_string()).into();
             }
-            match self.call(message, deadline) {
-                Ok(Response::Outcome(outcome)) => return outcome,
-                Ok(Response::Refused(refusal)) => why = refusal.into(),
-                Ok(other) => why = self.protocol_error(format!("{other:?} in response to Resolve")),
+            match self.call(message, deadline).map(Decided::try_from) {
+                Ok(Ok(decided)) => return decided,
+                Ok(Err(Response::Refused(refusal))) => why = refusal.into(),
+                Ok(Err(other)) => why = self.protocol_error(format!("{other:?} in response to Resolve")),
                 Err(error) => why = error,
             }
         }
@@ -413,7 +434,7 @@ pub(super) fn exchange(
     let protocol = |reason: String| ClientError::Protocol { path: socket.to_owned(), reason };
     wire.send(message, deadline).map_err(io)?;
     match message[4] {
-        3 => fault::point("commit.sent"),
+        3 | 16 => fault::point("commit.sent"),
         6 => fault::point("part.sent"),
         _ => {}
     }
@@ -435,8 +456,8 @@ fn handshake(
     hello: &Hello,
     claim: Option<u64>,
     deadline: Instant,
-) -> Result<(Wire, DatabaseInfo), ClientError> {
-    let wire = Wire::connect(socket, proto::MAX_RESPONSE, deadline)
+) -> Result<(Wire, DatabaseInfo, Pipelining), ClientError> {
+    let wire = Wire::connect(socket, proto::MAX_TURN, deadline)
         .map_err(|error| ClientError::Connect { path: socket.to_owned(), error })?;
     let response = exchange(&wire, socket, &Request::Hello(hello.clone()).encode(), deadline)?;
     match response {
@@ -447,7 +468,7 @@ fn handshake(
                 let sent = wire.send(&message, deadline);
                 sent.map_err(|error| ClientError::Io { path: socket.to_owned(), error })?;
             }
-            Ok((wire, info))
+            Ok((wire, info, welcome.pipelining))
         }
         Response::Refused(refusal) => Err(refusal.into()),
         other => {
@@ -512,21 +533,15 @@ impl Gate for SocketGate {
     }
 
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome {
-        let deadline = Instant::now() + self.info.commit_deadline;
         if let Err(refusal) = self.check_connected() {
             return Outcome::Refused(refusal.message);
         }
         let message = proto::finish_commit(message, grant.token, &target);
-        // The node reports "unknown" at its own deadline, so wait a little longer than that.
-        let error = match self.call(&message, deadline + RESPONSE_GRACE_PERIOD) {
-            Ok(Response::Outcome(outcome)) => return outcome,
-            Ok(Response::Refused(refusal)) => return Outcome::Refused(refusal.message),
-            Ok(other) => self.protocol_error(format!("{other:?} in response to Commit")),
-            Err(error) => error,
-        };
-        drop(message);
-        let request = Request::Resolve { base: grant.base, target, id }.encode();
-        self.resolve(&request, error, deadline)
+        self.await_outcome(message, &Request::Resolve { base: grant.base, target, id }).outcome
+    }
+
+    fn pipeline(&mut self) -> Option<&mut dyn PipelineGate> {
+        Some(self)
     }
 
     fn is_replaced(&self) -> bool {
@@ -558,6 +573,7 @@ impl Gate for SocketGate {
             self.wire = None; // The node treats a closed connection as a release.
         }
     }
+
     fn read(&mut self, goal: ReadGoal, wait: Duration) -> Result<(u64, Duration), Refusal> {
         let wait_ms = wait.as_millis().try_into().unwrap_or(u32::MAX);
         let response =

@@ -18,7 +18,10 @@ pub mod proto;
 
 use crate::format::PageSize;
 use crate::format::transaction::TxnId;
-use proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, WalTarget, Welcome};
+use proto::{
+    Decided, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal, Refusal, RefusalCode, Turn, WalTarget,
+    Welcome,
+};
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
@@ -96,6 +99,11 @@ pub trait Gate: Send {
     /// Releases the grant. `linger` means that the writer is about to acquire it again.
     fn release(&mut self, grant: Grant, linger: bool);
 
+    /// The requests for pipelined commits, if this gate has them.
+    fn pipeline(&mut self) -> Option<&mut dyn PipelineGate> {
+        None
+    }
+
     /// Whether the opened database has been replaced by another with the same name.
     fn is_replaced(&self) -> bool {
         false
@@ -123,4 +131,20 @@ pub trait Gate: Send {
     fn is_checkpointer(&self) -> bool {
         false
     }
+}
+
+/// The requests of a connection that pipelines its commits. [`Gate::part`] and [`Gate::release`] work on a turn, too.
+pub trait PipelineGate {
+    /// What the node offered when the connection was made.
+    fn pipelining(&self) -> Pipelining;
+
+    /// Requests a turn, and waits up to `wait`. With `reserves`, it has to be requested again before a write.
+    fn begin(&mut self, wait: Duration, reserves: bool, overlap: Overlap) -> Result<Turn, Refusal>;
+
+    /// Proposes a transaction, encoded as for [`Gate::commit`], and waits until it is published. The next turn begins
+    /// at once, unless the transaction `drains` the pipeline.
+    fn submit(&mut self, grant: &Grant, id: TxnId, drains: bool, message: Vec<u8>) -> Decided;
+
+    /// Waits for the outcome of the transaction that a turn with this `base` has named as its tip.
+    fn await_transaction(&mut self, base: u64, id: TxnId) -> Outcome;
 }

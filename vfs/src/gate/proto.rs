@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! app → node
-//!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only), u16 version, u32 pid, u32 page size or 0,
+//!   1 Hello    u8 kind, u8 flags (1 create, 2 read-only, 4 can pipeline), u16 version, u32 pid, u32 page size or 0,
 //!              u64 device and u64 inode of the database's directory, string name
 //!   2 Acquire  u8 kind, 3 × 0, u32 wait in ms
 //!   3 Commit   u8 kind, 7 × 0, u64 token, [u8;8] salts, u32 frame, 20 × 0, transaction
@@ -19,9 +19,13 @@
 //!  12 Page     u8 kind, 3 × 0, u32 number
 //!  13 Reserve  u8 kind, 3 × 0, u32 wait in ms
 //!  14 Report   u8 kind, 3 × 0, u32 size, JSON
+//!  15 Begin    u8 kind, u8 flags (1 reserve), u8 overlap (0 by the setting, 1 always, 2 never), 0, u32 wait in ms
+//!  16 Submit   u8 kind, u8 flags (1 drains), 6 × 0, u64 token, 32 × 0, transaction
+//!  17 Await    u8 kind, 7 × 0, u64 base, [u8;16] transaction id
 //! node → app
-//!   1 Welcome  u8 kind, 0, u16 version, u32 page size, u64 node id, u32 commit deadline in ms, u64 max
-//!              transaction in bytes, u64 WAL limit in bytes, u32 bytes of pages in one message
+//!   1 Welcome  u8 kind, u8 pipelining (0 unsupported, 1 off, 2 on), u16 version, u32 page size, u64 node id,
+//!              u32 commit deadline in ms, u64 max transaction in bytes, u64 WAL limit in bytes, u32 bytes of pages
+//!              in one message
 //!   2 Refused  u8 kind, u8 code, string message
 //!   3 Granted  u8 kind, 3 × 0, u32 pages, u64 token, u64 base
 //!   4 Outcome  u8 kind, u8 (0 committed, 1 refused, 2 unknown), 6 × 0, u64 index, string message
@@ -32,7 +36,12 @@
 //!   9 Historical u8 kind, 3 × 0, u32 page size, u32 pages, u64 index, u64 time in ms since 1970
 //!  10 Page     u8 kind, 3 × 0, u32 size, the page
 //!  11 Summary  u8 kind, 3 × 0, u32 size, JSON
+//!  12 Turn     u8 kind, u8 flags (1 published), 2 × 0, u32 pages, u64 token, u64 base, [u8;16] tip or zeros, header,
+//!              u32 count, u32 size of all images, count × u32 page number, the images
+//!  13 Published u8 kind, 7 × 0, u64 index, header or zeros
 //! ```
+//!
+//! A header is that of the wal-index, as 12 × `u32`.
 //!
 //! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Historical and
 //! Report.
@@ -54,7 +63,12 @@
 //! blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A node that
 //! doesn't know Reserve closes the connection.
 //!
-//! To read a past state (`at=`), an app sends Historical instead of Hello; the node answers Historical or Refused. Then
+//! A connection with pipelined commits sends Begin instead of Acquire and Reserve, answered by
+//! Turn or Refused, and Submit instead of Commit. Await waits for any submitted transaction, also after a reconnect.
+//! Both are answered by Published, or by an Outcome that is not "committed". Part and Release name the turn's token. A
+//! node offers pipelining only if Hello has flag 4, which earlier nodes ignore.
+//!
+//! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node answers Historical or Refused. Then
 //! the app sends Page for each page that it needs; the node answers Page or Refused.
 //!
 //! A transaction with more pages than one message may have is sent as Parts, each of which is in the log before it is
@@ -66,9 +80,13 @@
 //! header, so that the node can overwrite it in place.
 
 mod codec;
+mod pipeline;
+
+pub use pipeline::{Decided, MAX_TURN, MAX_UNDECIDED_BYTES, Overlap, Pipelining, Turn, UndecidedPages};
 
 use crate::format::transaction::{LAST_HEADER_SIZE, Transaction, TxnId};
 use crate::format::wal::Salts;
+use crate::format::wal_index::IndexHeader;
 use crate::format::{FormatError, FrameNo, PageNo, PageSize, le32};
 
 /// The version that this build speaks.
@@ -79,11 +97,11 @@ pub const COMMIT_PREFIX: usize = 48;
 pub const PART_BYTES: u32 = 4 << 20;
 /// The longest message that is neither a Commit nor a Part, in bytes.
 pub const MAX_SMALL: usize = 4096;
-/// The longest message that a node sends, except for a Summary or a page of a past state.
+/// The longest message that a node sends, except for a Summary or a page of a historical state.
 pub const MAX_RESPONSE: usize = MAX_SMALL;
 /// The longest Summary, and the longest Report after the first one.
 pub const MAX_REPORT: usize = 32 << 10;
-/// The longest message with a page of a past state.
+/// The longest message with a page of a historical state.
 pub const MAX_PAGE: usize = 8 + 65_536;
 
 /// In a [`RefusalCode::Busy`] message, separates the blocking writer from the time since which it has held the lease.
@@ -175,6 +193,8 @@ pub struct Hello {
     pub create: bool,
     /// The connection will only read.
     pub read_only: bool,
+    /// The connection can use pipelined commits.
+    pub can_pipeline: bool,
     /// The app's process id, for log lines.
     pub pid: u32,
     /// Page size for a database that has to be created.
@@ -276,6 +296,29 @@ pub enum Request {
     },
     /// The state of a `quire run`, as JSON.
     Report(String),
+    /// Requests a turn in the node's pipeline.
+    Begin {
+        /// How long the app waits, in milliseconds.
+        wait_ms: u32,
+        /// The transaction reads first. Its turn expires unless the app soon sends Begin without this flag.
+        reserves: bool,
+        /// Whether the transaction may begin on undecided ones.
+        overlap: Overlap,
+    },
+    /// Commits a pipelined transaction, which begins at [`COMMIT_PREFIX`], and ends the turn.
+    Submit {
+        /// The token of the turn.
+        token: u64,
+        /// No transaction may begin before this one is published.
+        drains: bool,
+    },
+    /// Waits until a pipelined transaction is published or refused.
+    Await {
+        /// The base of the turn in which it was written or named.
+        base: u64,
+        /// The transaction's id.
+        id: TxnId,
+    },
 }
 
 /// The state of a [`Request::Claim`].
@@ -309,6 +352,8 @@ pub struct Welcome {
     pub wal_limit: u64,
     /// Maximum bytes of pages in one message.
     pub part_bytes: u32,
+    /// Whether commits can be pipelined, and are by default.
+    pub pipelining: Pipelining,
 }
 
 /// A message from a node.
@@ -351,9 +396,18 @@ pub enum Response {
     Page(Vec<u8>),
     /// The state of the node for `quire run`, as JSON.
     Summary(String),
+    /// The app has a turn in the pipeline.
+    Turn(Turn),
+    /// A pipelined transaction is committed, and visible on this node.
+    Published {
+        /// Its log index.
+        index: u64,
+        /// The wal-index header, if it shows this transaction and no later one.
+        header: Option<IndexHeader>,
+    },
 }
 
-/// A past state of a database.
+/// A database at a point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HistoricalState {
     /// The page size.
@@ -406,6 +460,13 @@ pub fn finish_commit(mut buffer: Vec<u8>, token: u64, target: &WalTarget) -> Vec
 /// Completes a buffer from [`commit_buffer`] to which a part was appended.
 pub fn finish_part(mut buffer: Vec<u8>, token: u64) -> Vec<u8> {
     buffer[4] = 6;
+    buffer[12..20].copy_from_slice(&token.to_le_bytes());
+    frame(buffer)
+}
+
+/// Completes a buffer from [`commit_buffer`] to which a pipelined transaction was appended.
+pub fn finish_submit(mut buffer: Vec<u8>, token: u64, drains: bool) -> Vec<u8> {
+    (buffer[4], buffer[5]) = (16, drains.into());
     buffer[12..20].copy_from_slice(&token.to_le_bytes());
     frame(buffer)
 }

@@ -14,6 +14,13 @@ pub struct BusyHandler {
     argument: *mut c_void,
 }
 
+/// Where SQLite keeps the `sqlite3*` that is using a file, as `SQLITE_FCNTL_PDB` passes it.
+#[derive(Clone, Copy, Debug)]
+pub struct HandleSlot(pub *const *mut c_void);
+
+// SAFETY: only read by the thread that SQLite calls the file's methods on, during such a call.
+unsafe impl Send for HandleSlot {}
+
 /// The SQLite connection that is currently calling the VFS.
 #[derive(Clone, Copy)]
 pub struct Caller<'a> {
@@ -27,10 +34,13 @@ pub struct Caller<'a> {
 
 impl Caller<'_> {
     /// # Safety
-    /// `handle` must be null, or a `sqlite3*` of the library behind `api` that is calling the VFS on this thread for as
-    /// long as this value lives. `busy` must be null, or point to that connection's busy handler.
-    pub unsafe fn new(handle: *mut c_void, busy: *const BusyHandler, api: &Api) -> Self {
-        Caller { handle, busy, functions: api.statements, call: PhantomData }
+    /// `slot` must belong to a file of the library behind `api` that is calling the VFS on this thread for as long as
+    /// this value lives. `busy` must be null, or point to that connection's busy handler.
+    pub unsafe fn new(slot: Option<HandleSlot>, busy: *const BusyHandler, api: &Api) -> Self {
+        // SAFETY: the slot is in the b-tree object, which outlives its file, and is locked by its user during the call
+        // (`btree.c`).
+        let handle = slot.map_or(null_mut(), |slot| unsafe { *slot.0 });
+        Caller { handle, busy, functions: api.statements.filter(|_| !handle.is_null()), call: PhantomData }
     }
 
     /// The connection's address; 0 if the host doesn't provide it.
@@ -51,21 +61,63 @@ impl Caller<'_> {
     /// The fingerprint of the running statement, if it is read-only and inside an explicit transaction. Called at a
     /// transaction's first read.
     pub(super) fn first_read_fingerprint(&self) -> Option<Fingerprint> {
-        let Statements { get_autocommit, next_stmt, sql, stmt_busy, stmt_readonly } = self.functions?;
-        // SAFETY: the connection is valid, as `new` requires, and locked by this thread (`sqlite3_step`). Its
-        // statements and their SQL texts stay valid while it is locked.
+        // SAFETY: the connection is valid, as `new` requires.
+        if unsafe { (self.functions?.get_autocommit)(self.handle) } != 0 {
+            return None;
+        }
+        self.running(usize::MAX).next().filter(Running::is_read_only)?.fingerprint()
+    }
+
+    /// The fingerprint of a running statement that writes, among the `limit` newest statements.
+    pub(super) fn write_fingerprint(&self, limit: usize) -> Option<Fingerprint> {
+        self.running(limit).find(|statement| !statement.is_read_only())?.fingerprint()
+    }
+
+    /// Whether statements other than the one that ends a transaction may be running.
+    pub(super) fn has_open_cursors(&self) -> bool {
+        self.functions.is_none() || self.running(usize::MAX).nth(1).is_some()
+    }
+
+    /// Makes all running statements fail at their next step.
+    pub(super) fn interrupt(&self) {
+        if let Some(Statements { interrupt, .. }) = self.functions {
+            // SAFETY: the connection is valid, as `new` requires; the function only sets a flag.
+            unsafe { interrupt(self.handle) };
+        }
+    }
+
+    /// The running statements among the `limit` newest ones.
+    fn running(&self, limit: usize) -> impl Iterator<Item = Running<'_>> {
+        let mut statement = null_mut();
+        let all = std::iter::from_fn(move || {
+            let functions = self.functions.as_ref()?;
+            // SAFETY: the connection is valid, as `new` requires, and locked by this thread (`sqlite3_step`). Its
+            // statements stay valid while it is locked.
+            statement = unsafe { (functions.next_stmt)(self.handle, statement) };
+            (!statement.is_null()).then_some(Running { statement, functions })
+        });
+        // SAFETY: as above.
+        all.take(limit).filter(|it| unsafe { (it.functions.stmt_busy)(it.statement) } != 0)
+    }
+}
+
+/// A statement of the calling connection.
+struct Running<'a> {
+    statement: *mut c_void,
+    functions: &'a Statements,
+}
+
+impl Running<'_> {
+    fn is_read_only(&self) -> bool {
+        // SAFETY: the statement is valid for as long as its `Caller`.
+        unsafe { (self.functions.stmt_readonly)(self.statement) != 0 }
+    }
+
+    /// `None` for SQLite's internal statements, which have no text.
+    fn fingerprint(&self) -> Option<Fingerprint> {
+        // SAFETY: the statement and its text are valid for as long as its `Caller`.
         unsafe {
-            if self.handle.is_null() || get_autocommit(self.handle) != 0 {
-                return None;
-            }
-            let mut statement = next_stmt(self.handle, null_mut());
-            while !statement.is_null() && stmt_busy(statement) == 0 {
-                statement = next_stmt(self.handle, statement);
-            }
-            if statement.is_null() || stmt_readonly(statement) == 0 {
-                return None;
-            }
-            let text = sql(statement);
+            let text = (self.functions.sql)(self.statement);
             (!text.is_null()).then(|| Fingerprint::of(CStr::from_ptr(text).to_bytes()))
         }
     }

@@ -1,8 +1,10 @@
 //! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
 //! transaction commits. Safe code; the trampolines in [`super::file`] only translate.
 
+mod pipelined;
+
 use super::busy_timeout::{Attempt, BusyTimeout};
-use super::caller::Caller;
+use super::caller::{Caller, HandleSlot};
 use super::ffi::*;
 use super::host::HostFile;
 use super::pages::{Failure, Pages};
@@ -18,6 +20,7 @@ use crate::gate::proto::{NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, Wa
 use crate::gate::{Gate, Grant};
 use crate::guard::{self, Guarded};
 use crate::pace::Pace;
+use pipelined::{Options, Pipelined};
 use std::cell::RefCell;
 use std::ffi::{CString, c_int};
 use std::os::fd::BorrowedFd;
@@ -84,6 +87,11 @@ pub struct Connection {
     error: RefCell<String>,
     /// Paces the writes of the node's checkpointer.
     pace: Pace,
+    /// Where SQLite keeps the handle that is calling.
+    handle_slot: Option<HandleSlot>,
+    options: Options,
+    /// Set if commits are pipelined. SQLite then sees neither the real WAL nor its index.
+    pipelined: Option<Pipelined>,
 }
 
 /// A wait for the node to checkpoint the WAL: when it began, and the WAL's length then.
@@ -96,6 +104,8 @@ struct Backpressure {
 /// A transaction that is waiting for a reservation before its first read.
 struct PendingReservation {
     fingerprint: Fingerprint,
+    /// False for a pipelined statement that writes at once.
+    reads_first: bool,
     began: Instant,
     /// The busy handler has given up.
     is_cancelled: bool,
@@ -145,7 +155,20 @@ impl Connection {
             last_logged: String::new(),
             error: RefCell::default(),
             pace: Pace::default(),
+            handle_slot: None,
+            options: Options::default(),
+            pipelined: None,
         }
+    }
+
+    /// Records that a handle has opened the database. With a shared cache, several do.
+    pub(super) fn attach_handle(&mut self, slot: HandleSlot) {
+        self.handle_slot = Some(slot);
+        self.options.handles = self.options.handles.saturating_add(1);
+    }
+
+    pub(super) fn handle_slot(&self) -> Option<HandleSlot> {
+        self.handle_slot
     }
 
     /// Writes a line to the host's error log (`sqlite3_log`).
@@ -197,14 +220,18 @@ impl Connection {
     /// Forgets the regions before SQLite unmaps them.
     pub fn detach_index(&mut self) {
         self.abandon();
-        self.region0 = None;
+        (self.region0, self.pipelined) = (None, None);
         self.regions.clear();
     }
 
     /// Whether the wal-index was truncated, so that reads may return the wrong pages.
     pub fn has_lost_index(&self) -> bool {
         let is_cleared = self.read_locks != 0 && self.region0.is_some_and(wal_index::is_cleared);
-        is_cleared || (guard::any_lost() && self.regions.iter().any(Guarded::is_lost))
+        let is_lost = || {
+            self.regions.iter().any(Guarded::is_lost)
+                || self.pipelined.as_ref().is_some_and(|it| it.shared.is_lost())
+        };
+        is_cleared || (guard::any_lost() && is_lost())
     }
 
     /// Whether the files that this connection has open are still the database's.
@@ -291,6 +318,20 @@ impl Connection {
         Verdict::Forward
     }
 
+    /// `xShmLock` of a SQLite in this process.
+    pub(super) fn local_shm_lock(
+        &mut self,
+        offset: c_int,
+        n: c_int,
+        flags: c_int,
+        caller: &Caller<'_>,
+    ) -> Verdict {
+        match self.pipelined {
+            Some(_) => Verdict::Return(self.pipelined_lock(offset, flags, caller).err().unwrap_or(SQLITE_OK)),
+            None => self.shm_lock(offset, n, flags, caller.address()),
+        }
+    }
+
     /// Records the host's result for a forwarded lock call.
     pub fn record_shm_lock(&mut self, offset: c_int, flags: c_int, code: c_int) {
         if flags & SQLITE_SHM_SHARED == 0 || offset < WAL_READ_LOCK0 {
@@ -339,17 +380,27 @@ impl Connection {
         }
         let header = |region0: Option<&Region>| region0.map(wal_index::raw_header);
         let before = waited.or_else(|| header(self.region0));
+        if let Err(code) = self.confirm_freshness() {
+            return Verdict::Return(code);
+        }
+        self.is_read_confirmed = header(self.region0) != before;
+        Verdict::Forward
+    }
+
+    /// Waits until the local replica is fresh enough for the connection's read level.
+    fn confirm_freshness(&mut self) -> Result<(), c_int> {
+        if self.reads.level() == ReadLevel::Local {
+            return Ok(());
+        }
         let deadline = Instant::now() + self.gate.info().commit_deadline;
         for goal in self.reads.goals(Instant::now()) {
             if let Err(refusal) = self.wait_for_goal(goal, deadline) {
                 let (name, level) = (&self.gate.info().name, self.reads.level());
-                let text = format!("can't read {name} with reads={level}: {refusal}");
-                self.log(SQLITE_IOERR_SHMLOCK, &text);
-                return Verdict::Return(SQLITE_IOERR_SHMLOCK);
+                self.log(SQLITE_IOERR_SHMLOCK, &format!("can't read {name} with reads={level}: {refusal}"));
+                return Err(SQLITE_IOERR_SHMLOCK);
             }
         }
-        self.is_read_confirmed = header(self.region0) != before;
-        Verdict::Forward
+        Ok(())
     }
 
     /// Called before SQLite takes a read lock. A transaction that is predicted to write first gets a reservation. It
@@ -357,6 +408,9 @@ impl Connection {
     /// this returns true, the caller must call the busy handler, pass the result to
     /// [`Connection::record_busy_handler_result`], and call this again.
     pub fn poll_reservation(&mut self, caller: &Caller<'_>) -> bool {
+        if self.pipelined.is_some() {
+            return self.poll_turn(caller);
+        }
         if self.writer.is_some() || self.is_read_confirmed || self.read_locks != 0 {
             return false;
         }
@@ -369,7 +423,13 @@ impl Connection {
                 .filter(|fingerprint| !is_ready && predictor().predicts_write(*fingerprint))?;
             let reserving = Reserving::begin(caller.address(), &self.gate.info().name)?;
             self.header_before_reservation = self.region0.map(wal_index::raw_header);
-            Some(PendingReservation { fingerprint, began: Instant::now(), is_cancelled: false, reserving })
+            Some(PendingReservation {
+                fingerprint,
+                reads_first: true,
+                began: Instant::now(),
+                is_cancelled: false,
+                reserving,
+            })
         });
         self.pending = pending.and_then(|pending| self.reserve(pending));
         self.pending.is_some()
@@ -559,24 +619,13 @@ impl Connection {
             return SQLITE_READONLY; // The code below writes to the mapping, which is read-only.
         }
         if let Some(fingerprint) = self.fingerprint.filter(|_| self.is_stale()) {
-            let reservation = self.reservation.take();
-            if let Some(Reservation { grant, .. }) = reservation {
-                self.gate.release(grant, false);
-            }
-            return self.fail_stale_snapshot(fingerprint, reservation);
+            let reserved = self.reservation.take().map(|reservation| reservation.grant);
+            reserved.into_iter().for_each(|grant| self.gate.release(grant, false));
+            return self.fail_stale_snapshot(fingerprint, reserved.is_some());
         }
-        let name = &self.gate.info().name;
-        let writing = match Writing::begin(handle, name) {
+        let writing = match self.register_writer(handle) {
             Ok(writing) => writing,
-            Err(conflict) => {
-                let text = format!(
-                    "can't write to {name}: {conflict}, and can't write to two replicated \
-                     databases; BEGIN IMMEDIATE writes to all that are attached: attach those that are only read with \
-                     mode=ro, or use BEGIN"
-                );
-                self.log(SQLITE_READONLY, &text);
-                return SQLITE_READONLY;
-            }
+            Err(code) => return code,
         };
         // SQLite calls no busy handler for a transaction that has read, so there are no sleeps to account for.
         let attempt = match self.fingerprint {
@@ -586,32 +635,14 @@ impl Connection {
                 None => return SQLITE_BUSY,
             },
         };
-        let reservation = self.reservation.take();
+        let reserved = self.reservation.take().map(|reservation| reservation.grant);
         let grant = match self.gate.acquire(attempt.wait) {
-            Ok(grant) => {
-                self.last_logged.clear();
-                self.error.take();
-                grant
-            }
+            Ok(grant) => grant,
             Err(refusal) => {
-                let code = match refusal.code {
-                    RefusalCode::Full => SQLITE_FULL,
-                    RefusalCode::Busy
-                    | RefusalCode::NotLeader
-                    | RefusalCode::Unavailable
-                    | RefusalCode::Fenced => SQLITE_BUSY,
-                    RefusalCode::Invalid | RefusalCode::NotFound => SQLITE_IOERR_WRITE,
-                };
-                let text = format!("can't write to {}: {refusal}", self.gate.info().name);
-                if !refusal.is_ordinary() && self.last_logged != refusal.message {
-                    self.log(code, &text);
-                    self.last_logged = refusal.message;
-                } else {
-                    self.error.replace(text);
-                }
+                let code = self.report_refusal(refusal);
                 match self.fingerprint {
                     Some(fingerprint) if code == SQLITE_BUSY && self.is_stale() => {
-                        return self.fail_stale_snapshot(fingerprint, reservation);
+                        return self.fail_stale_snapshot(fingerprint, reserved.is_some());
                     }
                     None if code == SQLITE_BUSY => {
                         std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
@@ -626,28 +657,62 @@ impl Connection {
             std::thread::sleep(self.busy_timeout.record_failure(attempt, Instant::now()));
             return SQLITE_BUSY;
         };
-        self.busy_timeout.record_grant();
+        self.record_grant();
         // The node repairs this when a writer dies, but it may have been down then.
         let header = wal_index::finish_restart(region0, header);
         let page_size = self.gate.info().page_size;
         let capture = Capture::new(page_size, header.max_frame, header.salts);
         let stale = wal_index::raw_header(region0) != self.snapshot;
-        if let Some(fingerprint) = self.fingerprint {
-            if stale {
-                self.gate.release(grant, false);
-                return self.fail_stale_snapshot(fingerprint, reservation);
-            }
-            match reservation {
-                Some(Reservation { grant: Grant { token, .. }, .. }) if token == grant.token => {
-                    predictor().record_write(fingerprint);
-                }
-                Some(_) => predictor().record_expired_reservation(fingerprint),
-                None => {}
-            }
+        if let Some(fingerprint) = self.fingerprint.filter(|_| stale) {
+            self.gate.release(grant, false);
+            return self.fail_stale_snapshot(fingerprint, reserved.is_some());
         }
+        self.record_reservation_use(reserved, grant.token);
         self.frames_before_write = Some(u64::from(wal_index::raw_max_frame(&self.snapshot).0));
         self.writer = Some(Writer { grant, _writing: writing, capture, stale, pace: Pace::default() });
         SQLITE_OK
+    }
+
+    /// Keeps the calling handle from writing to another replicated database. Fails if it does so already.
+    fn register_writer(&self, handle: usize) -> Result<Option<Writing>, c_int> {
+        let name = &self.gate.info().name;
+        Writing::begin(handle, name).map_err(|conflict| {
+            let text = format!(
+                "can't write to {name}: {conflict}, and can't write to two replicated \
+                 databases; BEGIN IMMEDIATE writes to all that are attached: attach those that are only read with \
+                 mode=ro, or use BEGIN"
+            );
+            self.log(SQLITE_READONLY, &text);
+            SQLITE_READONLY
+        })
+    }
+
+    fn record_grant(&mut self) {
+        self.busy_timeout.record_grant();
+        self.last_logged.clear();
+        self.error.take();
+    }
+
+    /// Records why the node has refused the right to write, and returns SQLite's result code.
+    fn report_refusal(&mut self, refusal: Refusal) -> c_int {
+        let code = result_code(refusal.code);
+        let text = format!("can't write to {}: {refusal}", self.gate.info().name);
+        if !refusal.is_ordinary() && self.last_logged != refusal.message {
+            self.log(code, &text);
+            self.last_logged = refusal.message;
+        } else {
+            self.error.replace(text);
+        }
+        code
+    }
+
+    /// Updates the predictor for a transaction that may write under this token, and had this reservation.
+    fn record_reservation_use(&self, reserved: Option<Grant>, token: u64) {
+        match self.fingerprint.zip(reserved) {
+            Some((fingerprint, reserved)) if reserved.token == token => predictor().record_write(fingerprint),
+            Some((fingerprint, _)) => predictor().record_expired_reservation(fingerprint),
+            None => {}
+        }
     }
 
     /// Whether another transaction has committed since the open one began to read.
@@ -656,11 +721,10 @@ impl Connection {
     }
 
     /// Fails a transaction that read first and now wants to write on a stale snapshot, and updates the predictor.
-    /// `reservation` is the reservation that the transaction had, if any.
-    fn fail_stale_snapshot(&self, fingerprint: Fingerprint, reservation: Option<Reservation>) -> c_int {
-        match reservation {
-            Some(_) => predictor().record_expired_reservation(fingerprint),
-            None => predictor().record_conflict(fingerprint),
+    fn fail_stale_snapshot(&self, fingerprint: Fingerprint, had_reservation: bool) -> c_int {
+        match had_reservation {
+            true => predictor().record_expired_reservation(fingerprint),
+            false => predictor().record_conflict(fingerprint),
         }
         let name = &self.gate.info().name;
         self.error.replace(format!(
@@ -687,10 +751,20 @@ impl Connection {
         if let Some(writer) = self.writer.take() {
             self.gate.release(writer.grant, false);
         }
+        self.end_pipelined_read();
     }
 
     /// `xWrite` on the WAL. The second half of a commit frame blocks until the outcome is known.
-    pub fn wal_write(&mut self, wal: HostFile, data: &[u8], offset: u64) -> c_int {
+    pub(super) fn wal_write(
+        &mut self,
+        wal: HostFile,
+        data: &[u8],
+        offset: u64,
+        caller: &Caller<'_>,
+    ) -> c_int {
+        if self.pipelined.is_some() {
+            return self.write_private_wal(data, offset, caller).err().unwrap_or(SQLITE_OK);
+        }
         match self.capture_write(offset, data.len(), data) {
             Ok(action) => self.perform_wal_write(wal, action, data, offset),
             Err(code) => code,
@@ -743,15 +817,18 @@ impl Connection {
             Action::Hold => SQLITE_OK,
             // The page is written first, so that a full disk is noticed before anything is proposed.
             Action::Commit(commit) => match wal.write(data, offset) {
-                SQLITE_OK => self.commit(wal, &commit),
+                SQLITE_OK => self.commit(wal, &commit).err().unwrap_or(SQLITE_OK),
                 code => code,
             },
-            Action::HoldAndCommit(commit) => self.commit(wal, &commit),
+            Action::HoldAndCommit(commit) => self.commit(wal, &commit).err().unwrap_or(SQLITE_OK),
         }
     }
 
     /// `xTruncate` on the WAL: SQLite truncates it to `journal_size_limit` after a commit that has restarted it.
     pub fn wal_truncate(&self) -> Verdict {
+        if self.pipelined.is_some() {
+            return Verdict::Return(SQLITE_OK); // SQLite means the private WAL.
+        }
         if self.writer.is_some() || self.is_checkpointer() {
             return Verdict::Forward;
         }
@@ -776,70 +853,85 @@ impl Connection {
         Verdict::Return(SQLITE_IOERR_WRITE)
     }
 
-    fn log_not_proposed(&self, name: &str, (code, why): &Failure) -> c_int {
-        self.log(*code, &format!("commit to {name} not proposed: {why}"));
-        *code
+    fn commit(&mut self, wal: HostFile, commit: &Commit) -> Result<(), c_int> {
+        let grant = self.writer.as_ref().ok_or(SQLITE_IOERR_WRITE)?.grant;
+        let (id, message) = self.send_parts(grant, commit, |_, out, offset| wal.read(out, offset))?;
+        let target = WalTarget { salts: commit.salts, frame: commit.frame };
+        let outcome = self.gate.commit(&grant, id, target, message);
+        self.check_outcome(grant, id, outcome)?;
+        let held = self.writer.as_mut().and_then(|writer| writer.capture.take_held());
+        let code = held.map_or(SQLITE_IOERR_WRITE, |(offset, header)| wal.write(&header, offset));
+        fault::point("commit.framed");
+        if code == SQLITE_OK { Ok(()) } else { Err(code) }
     }
 
-    fn commit(&mut self, wal: HostFile, commit: &Commit) -> c_int {
-        let Some(writer) = &mut self.writer else { return SQLITE_IOERR_WRITE };
+    /// Encodes a transaction, whose pages `read` finds at offsets of the WAL. If it doesn't fit into one message, sends
+    /// all parts but the last. Returns its new id, and the message that commits it.
+    fn send_parts(
+        &mut self,
+        grant: Grant,
+        commit: &Commit,
+        read: impl Fn(&Connection, &mut [u8], u64) -> c_int,
+    ) -> Result<(TxnId, Vec<u8>), c_int> {
         fault::point("commit.begin");
-        let info = self.gate.info();
-        let name = info.name.clone();
         let mut id = TxnId::default();
         let pages = getrandom::fill(&mut id.0)
             .map_err(|error| (SQLITE_IOERR, format!("can't generate a transaction id: {error}")))
-            .and_then(|()| Pages::gather(id, info, writer.grant.pages, commit));
-        let pages = match pages {
-            Ok(pages) => pages,
-            Err(failure) => return self.log_not_proposed(&name, &failure),
+            .and_then(|()| Pages::gather(id, self.gate.info(), grant.pages, commit))
+            .map_err(|failure| self.log_not_proposed(&failure))?;
+        let encode = |connection: &Connection, n| {
+            let message = pages.encode(n, |out, offset| read(connection, out, offset));
+            message.map_err(|failure| connection.log_not_proposed(&failure))
         };
-        // A transaction that doesn't fit into one message is sent in parts before the commit.
         let parts = pages.parts();
         for n in 0..parts {
-            let message = match pages.encode(n, |out, offset| wal.read(out, offset)) {
-                Ok(message) => message,
-                Err(failure) => return self.log_not_proposed(&name, &failure),
-            };
-            if let Err(why) = self.gate.part(&writer.grant, message) {
+            let message = encode(self, n)?;
+            if let Err(why) = self.gate.part(&grant, message) {
+                let name = &self.gate.info().name;
                 self.log(
                     SQLITE_IOERR_WRITE,
                     &format!("transaction {id} on {name} refused at part {n} of {parts}: {why}"),
                 );
-                return SQLITE_IOERR_WRITE;
+                return Err(SQLITE_IOERR_WRITE);
             }
             fault::point("part.taken");
         }
-        let message = match pages.encode(parts, |out, offset| wal.read(out, offset)) {
-            Ok(message) => message,
-            Err(failure) => return self.log_not_proposed(&name, &failure),
-        };
-        let target = WalTarget { salts: commit.salts, frame: commit.frame };
-        match self.gate.commit(&writer.grant, id, target, message) {
+        Ok((id, encode(self, parts)?))
+    }
+
+    fn log_not_proposed(&self, (code, why): &Failure) -> c_int {
+        self.log(*code, &format!("commit to {} not proposed: {why}", self.gate.info().name));
+        *code
+    }
+
+    /// Records a commit, or logs why there was none.
+    fn check_outcome(&mut self, Grant { base, .. }: Grant, id: TxnId, outcome: Outcome) -> Result<(), c_int> {
+        let name = &self.gate.info().name;
+        let text = match outcome {
             Outcome::Committed(index) => {
                 fault::point("commit.decided");
                 self.reads.record_commit(index);
-                let code = match writer.capture.take_held() {
-                    Some((offset, header)) => wal.write(&header, offset),
-                    None => SQLITE_IOERR_WRITE,
-                };
-                fault::point("commit.framed");
-                code
+                return Ok(());
             }
-            Outcome::Refused(why) => {
-                self.log(SQLITE_IOERR_WRITE, &format!("transaction {id} on {name} refused: {why}"));
-                SQLITE_IOERR_WRITE
-            }
-            Outcome::Unknown(why) => {
-                let base = writer.grant.base;
-                let text = format!(
-                    "outcome of transaction {id} on {name} unknown: {why}; `quire tx {id} --db {name} --base {base}` \
-                     shows whether it committed"
-                );
-                self.log(SQLITE_IOERR_WRITE, &text);
-                SQLITE_IOERR_WRITE
-            }
+            Outcome::Refused(why) => format!("transaction {id} on {name} refused: {why}"),
+            Outcome::Unknown(why) => format!(
+                "outcome of transaction {id} on {name} unknown: {why}; `quire tx {id} --db {name} --base {base}` \
+                 shows whether it committed"
+            ),
+        };
+        self.log(SQLITE_IOERR_WRITE, &text);
+        Err(SQLITE_IOERR_WRITE)
+    }
+}
+
+/// SQLite's result code for a refusal of the right to write.
+fn result_code(refusal: RefusalCode) -> c_int {
+    match refusal {
+        RefusalCode::Full => SQLITE_FULL,
+        RefusalCode::Busy | RefusalCode::NotLeader | RefusalCode::Unavailable | RefusalCode::Fenced => {
+            SQLITE_BUSY
         }
+        RefusalCode::Invalid | RefusalCode::NotFound => SQLITE_IOERR_WRITE,
     }
 }
 

@@ -18,9 +18,11 @@ pub const SQLITE_IOERR: c_int = 10;
 pub const SQLITE_NOTFOUND: c_int = 12;
 pub const SQLITE_FULL: c_int = 13;
 pub const SQLITE_CANTOPEN: c_int = 14;
+pub const SQLITE_PROTOCOL: c_int = 15;
 pub const SQLITE_WARNING: c_int = 28;
 pub const SQLITE_OK_LOAD_PERMANENTLY: c_int = 256;
 pub const SQLITE_BUSY_SNAPSHOT: c_int = SQLITE_BUSY | (2 << 8);
+pub const SQLITE_IOERR_READ: c_int = SQLITE_IOERR | (1 << 8);
 pub const SQLITE_IOERR_SHORT_READ: c_int = SQLITE_IOERR | (2 << 8);
 pub const SQLITE_IOERR_WRITE: c_int = SQLITE_IOERR | (3 << 8);
 pub const SQLITE_IOERR_TRUNCATE: c_int = SQLITE_IOERR | (6 << 8);
@@ -51,6 +53,7 @@ pub const SQLITE_FCNTL_SIZE_HINT: c_int = 5;
 pub const SQLITE_FCNTL_VFSNAME: c_int = 12;
 pub const SQLITE_FCNTL_PRAGMA: c_int = 14;
 pub const SQLITE_FCNTL_BUSYHANDLER: c_int = 15;
+pub const SQLITE_FCNTL_COMMIT_PHASETWO: c_int = 22;
 pub const SQLITE_FCNTL_PDB: c_int = 30;
 
 pub const SQLITE_SHM_UNLOCK: c_int = 1;
@@ -154,6 +157,7 @@ pub struct Statements {
     pub sql: unsafe extern "C" fn(*mut c_void) -> *const c_char,
     pub stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
     pub stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
+    pub interrupt: unsafe extern "C" fn(*mut c_void),
 }
 
 /// The oldest host whose interface has all of [`Api`] (the version that added `sqlite3_filename_database`).
@@ -165,7 +169,7 @@ pub const MIN_SQLITE: c_int = 3_031_000;
 pub struct ApiRoutines([*const c_void; 247]);
 
 /// The index of each function in [`ApiRoutines`].
-pub const ROUTINES: [(&str, usize); 14] = [
+pub const ROUTINES: [(&str, usize); 15] = [
     ("libversion_number", 67),
     ("mprintf", 69),
     ("vfs_find", 141),
@@ -180,6 +184,7 @@ pub const ROUTINES: [(&str, usize); 14] = [
     ("sql", 153),
     ("stmt_busy", 184),
     ("stmt_readonly", 185),
+    ("interruptx", 64),
 ];
 
 /// `void(*)(sqlite3_context*, int, sqlite3_value**)`
@@ -287,6 +292,9 @@ impl Api {
                         *const c_void,
                         unsafe extern "C" fn(*mut c_void) -> c_int,
                     >(routine(13)),
+                    interrupt: std::mem::transmute::<*const c_void, unsafe extern "C" fn(*mut c_void)>(
+                        routine(14),
+                    ),
                 }),
             })
         }

@@ -13,7 +13,7 @@
 //! No panic may cross into SQLite: every trampoline that runs our code goes through [`guard`]; the others only call the
 //! host.
 
-use super::caller::{BusyHandler, Caller};
+use super::caller::{BusyHandler, Caller, HandleSlot};
 use super::connection::{Connection, Verdict};
 use super::ffi::*;
 use super::host::HostFile;
@@ -32,8 +32,6 @@ pub struct QuireFile {
     connection: *const Mutex<Connection>,
     vfs: *const super::vfs::QuireVfs,
     name: *const c_char,
-    /// Points to the file's current `sqlite3*`; null until `SQLITE_FCNTL_PDB`.
-    handle: *const *mut c_void,
     /// Points to its busy handler; null until `SQLITE_FCNTL_BUSYHANDLER`.
     busy: *const BusyHandler,
 }
@@ -79,7 +77,6 @@ pub unsafe fn install(
         connection: Arc::into_raw(connection),
         vfs,
         name,
-        handle: std::ptr::null(),
         busy: std::ptr::null(),
     };
     // SAFETY: the allocation begins with space for a QuireFile.
@@ -108,6 +105,18 @@ unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut Connection) ->
     // SAFETY: `install` left a pointer from Arc::into_raw there, which lives until `x_close`.
     let connection = unsafe { &*(*file.cast::<QuireFile>()).connection };
     body(&mut connection.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// The connection that is calling a method of this file.
+///
+/// # Safety
+/// `file` must be one of ours and open, and the result must not outlive the call.
+unsafe fn caller<'a>(file: *mut sqlite3_file, connection: &Connection) -> Caller<'a> {
+    // SAFETY: the slot and the handler are those that SQLite has passed for this connection.
+    unsafe {
+        let ours = &*file.cast::<QuireFile>();
+        Caller::new(connection.handle_slot(), ours.busy, (*ours.vfs).api())
+    }
 }
 
 static MAIN: sqlite3_io_methods = sqlite3_io_methods {
@@ -161,6 +170,8 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
             if std::ptr::eq(ours.base.methods, &raw const MAIN) {
                 with(file, Connection::abandon);
                 (*ours.vfs).forget(ours.name);
+            } else {
+                with(file, |c| c.attach_wal(None));
             }
             drop(Arc::from_raw(ours.connection));
             let code = host(file).close();
@@ -201,13 +212,19 @@ forward! {
 /// SQLite looks the page up in the wal-index by itself, so a read must fail if the index was truncated.
 unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_int, offset: i64) -> c_int {
     guard(SQLITE_IOERR, || {
-        // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes, which is forwarded unchanged.
+        // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes, which is only written.
         unsafe {
-            let host = host(file).as_ptr();
-            match (*(*host).methods).read {
-                Some(read) if !with(file, |c| c.has_lost_index()) => read(host, data, len, offset),
-                _ => SQLITE_IOERR,
-            }
+            let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
+            let is_main = std::ptr::eq((*file).methods, &raw const MAIN);
+            let served = with(file, |c| {
+                let served = if is_main {
+                    c.read_snapshot(out, offset as u64)
+                } else {
+                    c.read_private_wal(out, offset as u64)
+                };
+                if c.has_lost_index() { Some(SQLITE_IOERR) } else { served }
+            });
+            served.unwrap_or_else(|| host(file).read(out, offset as u64))
         }
     })
 }
@@ -289,12 +306,22 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         }
         // The argument is a `sqlite3**`, inside the b-tree object to which the file belongs.
         SQLITE_FCNTL_PDB => {
-            // SAFETY: SQLite passes an open file of ours; it uses each file on one thread at a time.
-            unsafe { (*file.cast::<QuireFile>()).handle = arg.cast() };
+            guard(SQLITE_OK, || {
+                // SAFETY: SQLite passes an open file of ours.
+                unsafe { with(file, |c| c.attach_handle(HandleSlot(arg.cast()))) };
+                SQLITE_OK
+            });
+        }
+        // The only way to fail a COMMIT that has written nothing.
+        SQLITE_FCNTL_COMMIT_PHASETWO => {
+            // SAFETY: SQLite passes an open file of ours.
+            if guard(1, || c_int::from(unsafe { with(file, Connection::has_void_snapshot) })) != 0 {
+                return SQLITE_IOERR_WRITE;
+            }
         }
         // The argument is a `void*[2]` in the pager object to which the file belongs: a function, and its argument.
         SQLITE_FCNTL_BUSYHANDLER => {
-            // SAFETY: as above.
+            // SAFETY: SQLite passes an open file of ours; it uses each file on one thread at a time.
             unsafe { (*file.cast::<QuireFile>()).busy = arg.cast() };
         }
         // Ignored: only the node's checkpointer may grow the database file.
@@ -342,6 +369,11 @@ unsafe extern "C" fn main_shm_map(
         // SAFETY: SQLite passes an open file of ours and a valid out-pointer. A mapped region stays where it is until
         // xShmUnmap, which takes it from the connection first.
         unsafe {
+            let private = || with(file, |c| Some(std::ptr::from_ref(c.private_region(region as usize)?)));
+            if let Some(private) = private() {
+                *out = private.cast_mut().cast();
+                return SQLITE_OK;
+            }
             let (code, mapped) = host(file).shm_map_any(region, size, extend);
             // For a read-only file, SQLite expects both the pointer and the code (`walIndexPage`).
             let is_read_only = code == SQLITE_READONLY;
@@ -350,9 +382,10 @@ unsafe extern "C" fn main_shm_map(
                 with(file, |c| c.guard(mapped));
                 if region == 0 {
                     with(file, |c| c.attach_index(mapped.as_ref(), is_read_only));
+                    with(file, |c| c.choose_mode(host(file)));
                 }
             }
-            *out = mapped;
+            *out = private().map_or(mapped, |private| private.cast_mut().cast());
             code
         }
     })
@@ -362,10 +395,7 @@ unsafe extern "C" fn main_shm_lock(file: *mut sqlite3_file, offset: c_int, n: c_
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
-            // The b-tree object outlives its file, and is locked by its user during the call (`btree.c`).
-            let ours = &*file.cast::<QuireFile>();
-            let handle = if ours.handle.is_null() { std::ptr::null_mut() } else { *ours.handle };
-            let caller = Caller::new(handle, ours.busy, (*ours.vfs).api());
+            let caller = with(file, |c| caller(file, c));
             if flags == SQLITE_SHM_LOCK | SQLITE_SHM_SHARED && offset >= WAL_READ_LOCK0 {
                 // The handler may call this VFS again, so the connection must not be locked.
                 while with(file, |c| c.poll_reservation(&caller)) {
@@ -373,7 +403,7 @@ unsafe extern "C" fn main_shm_lock(file: *mut sqlite3_file, offset: c_int, n: c_
                     with(file, |c| c.record_busy_handler_result(keep_waiting));
                 }
             }
-            match with(file, |c| c.shm_lock(offset, n, flags, caller.address())) {
+            match with(file, |c| c.local_shm_lock(offset, n, flags, &caller)) {
                 Verdict::Return(code) => code,
                 Verdict::Forward => {
                     let code = host(file).shm_lock(offset, n, flags);
@@ -418,8 +448,9 @@ unsafe extern "C" fn main_fetch(
     unsafe {
         let host = host(file);
         *out = std::ptr::null_mut();
+        let is_allowed = guard(0, || c_int::from(with(file, |c| c.allows_fetch(offset as u64)))) != 0;
         match (*(*host.as_ptr()).methods).fetch {
-            Some(fetch) if host.version() >= 3 => fetch(host.as_ptr(), offset, len, out),
+            Some(fetch) if host.version() >= 3 && is_allowed => fetch(host.as_ptr(), offset, len, out),
             _ => SQLITE_OK,
         }
     }
@@ -449,7 +480,10 @@ unsafe extern "C" fn wal_write(
         unsafe {
             let data = std::slice::from_raw_parts(data.cast::<u8>(), len.max(0) as usize);
             let host = host(file);
-            with(file, |c| c.wal_write(host, data, offset as u64))
+            with(file, |c| {
+                let caller = caller(file, c);
+                c.wal_write(host, data, offset as u64, &caller)
+            })
         }
     })
 }

@@ -12,8 +12,9 @@
 //! | `historical` | the read-only file of a point in time |
 //! | `busy_timeout` | how long a writer waits at the gate, by its busy timeout |
 //! | `caller` | the calling SQLite connection, and the statement that it runs |
-//! | `write_intent` | predicts which transactions write after reading |
+//! | `write_intent` | predicts which transactions will write |
 //! | `pages` | a transaction's pages, read back from the WAL piece by piece |
+//! | `private_wal`, `snapshot` | what SQLite writes to on a pipelined connection; how that connection reads the real files |
 //! | `writers` | keeps a handle from writing to two replicated databases at once |
 //! | [`report`] | error messages, for apps whose driver hides SQLite's error log |
 //! | [`host`] | safe access to a file of the host's VFS |
@@ -31,8 +32,10 @@ pub mod host;
 mod pages;
 pub mod plain;
 pub mod pragma;
+mod private_wal;
 pub mod reads;
 pub mod report;
+mod snapshot;
 pub mod vfs;
 mod write_intent;
 mod writers;

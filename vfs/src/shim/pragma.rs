@@ -6,11 +6,11 @@
 //! cache the statement.
 
 use super::connection::Connection;
-use super::reads::{ParseError, ReadLevel, parse_token};
+use super::reads::{ParseError, ReadLevel, parse_switch, parse_token};
 use crate::gate::proto::Refusal;
 
 const PRAGMA_NAMES: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
-                    quire_reads[=LEVEL], quire_session[=TOKEN]";
+                    quire_reads[=LEVEL], quire_session[=TOKEN], quire_pipeline[=on|off]";
 
 /// What to do with a pragma.
 #[derive(Debug, PartialEq, Eq)]
@@ -38,6 +38,11 @@ pub enum PragmaError {
     /// This read-only pragma was given a value.
     #[error("{0} takes no value")]
     UnexpectedValue(String),
+    /// The connection has read already, without pipelining.
+    #[error(
+        "quire_pipeline must be turned on before the connection's first read; or use the URI parameter pipeline=on"
+    )]
+    TooLate,
     /// No pragma has this name.
     #[error("{0} is not a Quire pragma; use one of {PRAGMA_NAMES}")]
     Unknown(String),
@@ -75,6 +80,13 @@ fn run_quire_pragma(
         ("quire_session", Some(token)) => {
             connection.reads().join_session(parse_token(token)?);
             Ok(connection.reads().token().to_string())
+        }
+        ("quire_pipeline", value) => {
+            if value.map(parse_switch).transpose()?.is_some_and(|is_on| !connection.request_pipelining(is_on))
+            {
+                return Err(PragmaError::TooLate);
+            }
+            Ok(if connection.is_pipelining() { "on" } else { "off" }.to_owned())
         }
         ("quire_status", None) => Ok(connection.status()?.json),
         ("quire_checksum", None) => Ok(connection.status()?.checksum),

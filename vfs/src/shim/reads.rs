@@ -41,6 +41,9 @@ pub enum ParseError {
     /// The text is not a session token.
     #[error("{0:?} is not a valid session token: use the number that PRAGMA quire_index returned")]
     Token(String),
+    /// The text is not a boolean.
+    #[error("{0:?} is not valid: use on or off")]
+    Switch(String),
 }
 
 impl FromStr for ReadLevel {
@@ -80,6 +83,15 @@ impl fmt::Display for ReadLevel {
 /// Parses a session token, as returned by `PRAGMA quire_index`.
 pub fn parse_token(text: &str) -> Result<u64, ParseError> {
     text.trim().parse().map_err(|_| ParseError::Token(text.to_owned()))
+}
+
+/// Parses a boolean, in the spellings that SQLite accepts.
+pub fn parse_switch(text: &str) -> Result<bool, ParseError> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "on" | "1" | "true" | "yes" => Ok(true),
+        "off" | "0" | "false" | "no" => Ok(false),
+        _ => Err(ParseError::Switch(text.to_owned())),
+    }
 }
 
 /// How fresh one connection's reads must be, and what the node has confirmed.

@@ -4,7 +4,7 @@ use super::connection::{self, Connection};
 use super::ffi::*;
 use super::file::{self, Kind};
 use super::host::HostFile;
-use super::reads::{ParseError, ReadLevel, Reads, parse_token};
+use super::reads::{ParseError, ReadLevel, Reads, parse_switch, parse_token};
 use super::{busy_timeout, historical, report};
 use crate::format::PageSize;
 use crate::gate::Gate;
@@ -47,6 +47,8 @@ pub struct OpenRequest {
     pub session: u64,
     /// URI parameter `at`: the point in time to read.
     pub at: Option<String>,
+    /// URI parameter `pipeline`.
+    pub pipeline: Option<bool>,
 }
 
 /// Creates the gate for a database that is being opened.
@@ -247,6 +249,7 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
         page_size: request.page_size,
         directory: (metadata.dev(), metadata.ino()),
         name,
+        can_pipeline: !request.read_only,
     };
     let gate = SocketGate::open_with_retry(socket, request.path.clone(), hello, claim).map_err(|error| {
         match directory_hint(&request.path, &directory).filter(|_| error.is_unconnected()) {
@@ -338,7 +341,7 @@ impl QuireVfs {
     /// `name` must be a file name that SQLite passed to `xOpen`.
     unsafe fn request(&self, name: *const c_char, flags: c_int) -> Result<Option<OpenRequest>, UriError> {
         // SAFETY: as the caller vouches; parameters are C strings, or null if absent.
-        let (path, node, page_size, reads, session, at, forbidden) = unsafe {
+        let (path, node, page_size, reads, session, at, pipeline, forbidden) = unsafe {
             let parameter = |key: &CStr| {
                 let value = (self.api.uri_parameter)(name, key.as_ptr());
                 (!value.is_null()).then(|| CStr::from_ptr(value))
@@ -350,7 +353,16 @@ impl QuireVfs {
             });
             let text = |key| parameter(key).map(CStr::to_string_lossy);
             let at = text(c"at").map(|at| at.into_owned());
-            (path, node, parameter(c"page_size"), text(c"reads"), text(c"session"), at, forbidden)
+            (
+                path,
+                node,
+                parameter(c"page_size"),
+                text(c"reads"),
+                text(c"session"),
+                at,
+                text(c"pipeline"),
+                forbidden,
+            )
         };
         if self.is_default && !is_replicated(&path) {
             // If the link were still there, SQLite would have resolved it to the database's real path.
@@ -374,9 +386,11 @@ impl QuireVfs {
         let reads = reads.map_err(|error| invalid("reads", error))?;
         let session = session.map_or(Ok(0), |text| parse_token(&text));
         let session = session.map_err(|error| invalid("session", error))?;
+        let pipeline = pipeline.map(|text| parse_switch(&text)).transpose();
+        let pipeline = pipeline.map_err(|error| invalid("pipeline", error))?;
         let create = flags & SQLITE_OPEN_CREATE != 0;
         let read_only = flags & SQLITE_OPEN_READONLY != 0;
-        Ok(Some(OpenRequest { path, node, page_size, create, read_only, reads, session, at }))
+        Ok(Some(OpenRequest { path, node, page_size, create, read_only, reads, session, at, pipeline }))
     }
 
     /// Logs that the default VFS ignores a file that may be meant to be a replicated database.
@@ -437,6 +451,9 @@ impl QuireVfs {
                 host.close();
                 connection::log(&self.api, SQLITE_CANTOPEN, "the host's VFS has no shared memory here");
                 return SQLITE_CANTOPEN;
+            }
+            if kind == Kind::Wal {
+                connection.lock().unwrap_or_else(PoisonError::into_inner).attach_wal(Some(host));
             }
             file::install(file, kind, connection, self, name);
             SQLITE_OK
@@ -532,7 +549,11 @@ unsafe extern "C" fn x_open(
                 Err(why) => return failed(why),
             };
             let reads = Reads::new(request.reads, request.session);
-            let connection = Arc::new(Mutex::new(Connection::new(vfs.api, gate, reads)));
+            let mut connection = Connection::new(vfs.api, gate, reads);
+            if let Some(directory) = request.path.parent() {
+                connection.allow_pipelining(directory.to_owned(), request.pipeline);
+            }
+            let connection = Arc::new(Mutex::new(connection));
             // The node has created the file; SQLite must not.
             let flags = flags & !SQLITE_OPEN_CREATE;
             let code = vfs.open_ours(Kind::Main, connection.clone(), name, file, flags, out);

@@ -5,9 +5,13 @@
 //! object-relational mappers don't do. So after such a failure, transactions that begin with the same statement reserve
 //! the right to write before they read. This stops if too many of them write nothing.
 //!
+//! A pipelined connection also needs to know which statements write to a database at all. `sqlite3_stmt_readonly`
+//! doesn't say which database, so that is learned, too.
+//!
 //! Sans-io: the caller reports each transaction's outcome to [`WriteIntentPredictor`].
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The score after a conflict. Transactions get a reservation while the score is positive.
@@ -40,6 +44,42 @@ impl Fingerprint {
         let hash = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
         Fingerprint(sql.iter().filter(|byte| is_significant(byte)).fold(0xcbf2_9ce4_8422_2325, hash))
     }
+}
+
+/// The statements that have written, combined with their databases. A collision replaces the older one.
+static WRITERS: [AtomicU64; MAX_FINGERPRINTS] = [const { AtomicU64::new(0) }; MAX_FINGERPRINTS];
+/// Whether there are any, so that a process that only reads examines no statement.
+static HAS_WRITERS: AtomicBool = AtomicBool::new(false);
+
+impl Fingerprint {
+    fn on(self, database: &str) -> Fingerprint {
+        Fingerprint(xxhash_rust::xxh3::xxh3_64_with_seed(database.as_bytes(), self.0))
+    }
+
+    fn writer_slot(self) -> &'static AtomicU64 {
+        &WRITERS[self.0 as usize % MAX_FINGERPRINTS]
+    }
+}
+
+/// Records that a statement writes to this database.
+pub(super) fn learn_writer(database: &str, statement: Fingerprint) {
+    let key = statement.on(database);
+    key.writer_slot().store(key.0, Ordering::Relaxed);
+    HAS_WRITERS.store(true, Ordering::Relaxed);
+}
+
+/// The key of the running `statement`, if it is known to write to this database.
+pub(super) fn known_writer(
+    database: &str,
+    statement: impl FnOnce() -> Option<Fingerprint>,
+) -> Option<Fingerprint> {
+    let key = HAS_WRITERS.load(Ordering::Relaxed).then(statement)??.on(database);
+    (key.writer_slot().load(Ordering::Relaxed) == key.0).then_some(key)
+}
+
+/// Records that a statement with this key has not written after all.
+pub(super) fn forget_writer(key: Fingerprint) {
+    key.writer_slot().store(0, Ordering::Relaxed);
 }
 
 /// A score per fingerprint. Positive: transactions get a reservation. Negative: the number of conflicts still to

@@ -61,6 +61,10 @@ pub(crate) fn api() -> Api {
                 stmt_readonly: std::mem::transmute::<TheirInt<ffi::sqlite3_stmt>, OurInt>(
                     ffi::sqlite3_stmt_readonly,
                 ),
+                interrupt: std::mem::transmute::<
+                    unsafe extern "C" fn(*mut ffi::sqlite3),
+                    unsafe extern "C" fn(*mut c_void),
+                >(ffi::sqlite3_interrupt),
             }
         }),
     }

@@ -67,7 +67,15 @@ fn golden_gate_messages() {
     let target = WalTarget { salts: Salts([7; 8]), frame: FrameNo(12) };
     let hello = |create, page_size| {
         let name = "app".into();
-        Request::Hello(Hello { create, read_only: !create, pid: 77, page_size, directory: (3, 4), name })
+        Request::Hello(Hello {
+            create,
+            read_only: !create,
+            pid: 77,
+            page_size,
+            directory: (3, 4),
+            name,
+            can_pipeline: false,
+        })
     };
     let requests = [
         hello(true, Some(small())),
@@ -109,6 +117,7 @@ fn golden_gate_messages() {
             max_transaction: u64::MAX,
             wal_limit: 1 << 24,
             part_bytes: 4 << 20,
+            pipelining: Default::default(),
         }),
         Response::Granted { token: 9, base: 8, pages: 7 },
         Response::Outcome(Outcome::Committed(6)),

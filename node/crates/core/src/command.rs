@@ -31,6 +31,9 @@
 //! 48 in the gate's message, so that no page is copied between socket and log. [`crate::run`] decides which parts
 //! count.
 //!
+//! A **chained transaction** has kind 9, and otherwise the layout of a transaction. Its base was in the leader's log,
+//! but undecided, when it was proposed ([`crate::rule`]).
+//!
 //! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions write 0
 //! there, and don't read it.
 
@@ -46,6 +49,11 @@ const VERSION: u8 = 1;
 pub(crate) const TRANSACTION_PREFIX: usize = COMMIT_PREFIX;
 const _: () = assert!(TRANSACTION_PREFIX == 48);
 
+/// The kinds of a transaction on a committed base, and on an undecided one.
+const TRANSACTION: u8 = 1;
+const CHAINED: u8 = 9;
+/// Offset of a transaction's base.
+const BASE: std::ops::Range<usize> = 16..24;
 /// Offset of a transaction's time.
 const TIME: std::ops::Range<usize> = 2..8;
 
@@ -83,6 +91,8 @@ pub struct TransactionHead {
     pub checksum: DbChecksum,
     /// The node whose app has written it.
     pub origin: u64,
+    /// Whether the base was undecided when it was proposed. Never set for a part.
+    pub is_chained: bool,
 }
 
 /// The content of a log entry.
@@ -143,11 +153,11 @@ impl TransactionHead {
     /// Makes a gate's Commit or Part message into an entry, in place.
     pub fn write_over(&self, message: &mut BytesMut) {
         // A flag in the transaction's own header marks a part.
-        let kind = if message.get(TRANSACTION_PREFIX + 1) == Some(&1) { 5 } else { 1 };
-        self.write_as(kind, message);
-    }
-
-    fn write_as(&self, kind: u8, message: &mut BytesMut) {
+        let kind = match message.get(TRANSACTION_PREFIX + 1) {
+            Some(1) => 5,
+            _ if self.is_chained => CHAINED,
+            _ => TRANSACTION,
+        };
         message[..8].copy_from_slice(&[kind, VERSION, 0, 0, 0, 0, 0, 0]);
         let words = [self.database.0, self.base, self.lease_term, self.checksum.0, self.origin];
         for (chunk, word) in message[8..TRANSACTION_PREFIX].chunks_exact_mut(8).zip(words) {
@@ -213,7 +223,7 @@ impl Command {
             chunk.map(|b| u64::from_le_bytes(*b)).ok_or_else(|| short(at + 8))
         };
         match kind {
-            1 | 5 => {
+            TRANSACTION | CHAINED | 5 => {
                 if bytes.len() < TRANSACTION_PREFIX {
                     return Err(short(TRANSACTION_PREFIX));
                 }
@@ -228,9 +238,10 @@ impl Command {
                     lease_term: word(24)?,
                     checksum: DbChecksum(word(32)?),
                     origin: word(40)?,
+                    is_chained: kind == CHAINED,
                 };
                 match kind {
-                    1 => Ok(Command::Transaction { head, body }),
+                    TRANSACTION | CHAINED => Ok(Command::Transaction { head, body }),
                     _ if head.checksum.0 != 0 => Err(err(32, "reserved bytes are not zero".into())),
                     _ => Ok(Command::Part { head, body }),
                 }
@@ -284,11 +295,24 @@ impl Command {
 /// Adds the time to a transaction's entry before it is proposed. This copies the pages only if there is
 /// another reference to the bytes.
 pub fn date(command: Bytes, millis: u64) -> Bytes {
-    if command.len() < TRANSACTION_PREFIX || command[0] != 1 {
+    edit_transaction(command, |head| head[TIME].copy_from_slice(&millis.to_le_bytes()[..TIME.len()]))
+}
+
+/// Sets the base of a pipelined transaction, which only the leader knows. Copies like [`date`].
+pub fn set_base(command: Bytes, base: u64, is_chained: bool) -> Bytes {
+    edit_transaction(command, |head| {
+        head[0] = if is_chained { CHAINED } else { TRANSACTION };
+        head[BASE].copy_from_slice(&base.to_le_bytes());
+    })
+}
+
+/// Changes the fixed part of a transaction's entry. Other commands stay as they are.
+fn edit_transaction(command: Bytes, edit: impl FnOnce(&mut [u8])) -> Bytes {
+    if command.len() < TRANSACTION_PREFIX || !matches!(command[0], TRANSACTION | CHAINED) {
         return command;
     }
     let mut command = command.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-    command[TIME].copy_from_slice(&millis.to_le_bytes()[..TIME.len()]);
+    edit(&mut command[..TRANSACTION_PREFIX]);
     command.freeze()
 }
 
@@ -298,7 +322,7 @@ pub fn date_of(command: &[u8]) -> Option<u64> {
     let (&kind, time) = (command.first()?, command.get(TIME)?);
     let mut millis = [0; 8];
     millis[..TIME.len()].copy_from_slice(time);
-    Some(u64::from_le_bytes(millis)).filter(|&millis| kind == 1 && millis > 0)
+    Some(u64::from_le_bytes(millis)).filter(|&millis| matches!(kind, TRANSACTION | CHAINED) && millis > 0)
 }
 
 /// Describes a command by its first bytes, for people who inspect a log.
@@ -311,7 +335,7 @@ pub fn describe(head: &[u8]) -> Option<String> {
     // The transaction's own layout begins after the fixed part.
     const AT: usize = TRANSACTION_PREFIX;
     match *head.first()? {
-        kind @ (1 | 5) => {
+        kind @ (TRANSACTION | CHAINED | 5) => {
             let (database, base, pages) = (word(8)?, word(16)?, half(AT + 12)?);
             let (flag, count, id) = (*head.get(AT + 1)?, half(AT + 20)?, id(AT + 24)?);
             let what = match (kind, flag) {
@@ -319,6 +343,7 @@ pub fn describe(head: &[u8]) -> Option<String> {
                 (_, 2) => {
                     format!("last part of transaction {id}, after {count} parts of {} pages", half(AT + 40)?)
                 }
+                (CHAINED, _) => format!("chained transaction {id}"),
                 _ => format!("transaction {id}"),
             };
             Some(format!("{what}: {pages} pages, database {database} on {base}"))
@@ -352,14 +377,28 @@ mod tests {
         prop_oneof![
             any::<(u64, u64, u64, u64, u64, bool)>().prop_map(|(db, base, lease_term, sum, origin, last)| {
                 let checksum = DbChecksum(sum);
-                let head = TransactionHead { database: DbId(db), base, lease_term, checksum, origin };
+                let head = TransactionHead {
+                    database: DbId(db),
+                    base,
+                    lease_term,
+                    checksum,
+                    origin,
+                    is_chained: false,
+                };
                 let before = Before { parts: 1, pages: 3, fills: 2 };
                 let body = body(if last { Piece::Last(before) } else { Piece::Complete });
                 Command::Transaction { head, body }
             }),
             any::<(u64, u64, u64, u64, u32)>().prop_map(|(db, base, lease_term, origin, sequence)| {
                 let checksum = DbChecksum(0);
-                let head = TransactionHead { database: DbId(db), base, lease_term, checksum, origin };
+                let head = TransactionHead {
+                    database: DbId(db),
+                    base,
+                    lease_term,
+                    checksum,
+                    origin,
+                    is_chained: false,
+                };
                 Command::Part { head, body: body(Piece::Part { sequence }) }
             }),
             any::<(u64, [u8; 16])>()
@@ -397,7 +436,14 @@ mod tests {
     #[test]
     fn a_transaction_has_its_time_beside_what_earlier_versions_read() {
         let checksum = DbChecksum(5);
-        let head = TransactionHead { database: DbId(4), base: 9, lease_term: 1, checksum, origin: 1 };
+        let head = TransactionHead {
+            database: DbId(4),
+            base: 9,
+            lease_term: 1,
+            checksum,
+            origin: 1,
+            is_chained: false,
+        };
         let command = Command::Transaction { head, body: body(Piece::Complete) };
         let (bytes, time) = (command.encode(), 1_777_630_830_123);
         assert_eq!(date_of(&bytes), None);
@@ -413,7 +459,14 @@ mod tests {
     #[test]
     fn commands_are_described_from_their_first_bytes() {
         let checksum = DbChecksum(0);
-        let head = TransactionHead { database: DbId(4), base: 9, lease_term: 1, checksum, origin: 1 };
+        let head = TransactionHead {
+            database: DbId(4),
+            base: 9,
+            lease_term: 1,
+            checksum,
+            origin: 1,
+            is_chained: false,
+        };
         let part = Command::Part { head, body: body(Piece::Part { sequence: 3 }) }.encode();
         let id = TxnId([7; 16]);
         let description = describe(&part[..128]).unwrap();
@@ -428,7 +481,14 @@ mod tests {
         for (piece, wrong) in [(Piece::Complete, 5), (Piece::Part { sequence: 0 }, 1)] {
             let mut bytes = BytesMut::zeroed(TRANSACTION_PREFIX);
             let checksum = DbChecksum(0);
-            let head = TransactionHead { database: DbId(1), base: 2, lease_term: 3, checksum, origin: 5 };
+            let head = TransactionHead {
+                database: DbId(1),
+                base: 2,
+                lease_term: 3,
+                checksum,
+                origin: 5,
+                is_chained: false,
+            };
             head.write_as(wrong, &mut bytes);
             bytes.extend_from_slice(&body(piece));
             assert!(Command::decode(&bytes.freeze()).is_err(), "{piece:?} as kind {wrong}");

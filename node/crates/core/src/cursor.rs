@@ -115,8 +115,14 @@ mod tests {
             cursor.part(decision, at, &txn);
             return Effect::Nothing;
         }
-        let head =
-            TransactionHead { database: DbId(1), base, lease_term: 1, checksum: DbChecksum(0), origin: 1 };
+        let head = TransactionHead {
+            database: DbId(1),
+            base,
+            lease_term: 1,
+            checksum: DbChecksum(0),
+            origin: 1,
+            is_chained: false,
+        };
         cursor.transaction(decision, at, &head, &txn)
     }
 

@@ -173,7 +173,7 @@ mod tests {
     const SUM: DbChecksum = DbChecksum(7);
 
     fn entry(index: u64, base: u64) -> Candidate {
-        Candidate { index, term: 1, base, lease_term: 1 }
+        Candidate { index, term: 1, base, lease_term: 1, is_chained: false }
     }
 
     fn orphan() -> LastPart {

@@ -5,6 +5,9 @@
 //!
 //! The term makes outcomes definite: once an entry of a later term has committed before it, a transaction can't take
 //! effect any more, even if a node still sends it.
+//!
+//! A pipelined transaction may be *chained*: its base was appended, but not yet decided, when it was proposed. If that
+//! base is rejected, so is the transaction. Every other base is known to be committed.
 
 use super::command::TransactionHead;
 use quire_raft::LogPosition;
@@ -20,11 +23,14 @@ pub struct Candidate {
     pub base: u64,
     /// The term of the lease that it names.
     pub lease_term: u64,
+    /// Whether its base was undecided when it was proposed.
+    pub is_chained: bool,
 }
 
 impl Candidate {
     pub(crate) fn new(at: LogPosition, head: &TransactionHead) -> Candidate {
-        Candidate { index: at.index, term: at.term, base: head.base, lease_term: head.lease_term }
+        let TransactionHead { base, lease_term, is_chained, .. } = *head;
+        Candidate { index: at.index, term: at.term, base, lease_term, is_chained }
     }
 }
 
@@ -35,7 +41,7 @@ pub(crate) enum Verdict {
     Apply,
     /// It was written on another state of the database.
     Conflict,
-    /// It was written on a later entry. A base is always committed, so `last` is stale.
+    /// It was written on a later entry that is committed, so `last` is stale.
     Missing,
     /// It was appended by the leader of another term than its lease's.
     LateTerm,
@@ -50,7 +56,7 @@ pub(crate) fn validate(last: u64, entry: &Candidate) -> Verdict {
         Verdict::Known
     } else if entry.term != entry.lease_term && enabled().term {
         Verdict::LateTerm
-    } else if entry.base > last && enabled().base {
+    } else if entry.base > last && !entry.is_chained && enabled().base {
         Verdict::Missing
     } else if entry.base != last && enabled().base {
         Verdict::Conflict
@@ -98,7 +104,7 @@ mod tests {
         ) {
             let log: Vec<_> = entries.iter().enumerate().map(|(i, &(back, term, lease_term))| {
                 let index = i as u64 + 1;
-                Candidate { index, term, base: index.saturating_sub(1 + back % 3), lease_term }
+                Candidate { index, term, base: index.saturating_sub(1 + back % 3), lease_term, is_chained: false }
             }).collect();
             let run = |mut last: u64, log: &[Candidate]| {
                 let mut states = vec![last];
@@ -118,10 +124,17 @@ mod tests {
 
     #[test]
     fn the_rule_case_by_case() {
-        let entry = Candidate { index: 9, term: 3, base: 7, lease_term: 3 };
+        let entry = Candidate { index: 9, term: 3, base: 7, lease_term: 3, is_chained: false };
         assert_eq!(validate(7, &entry), Verdict::Apply);
         assert_eq!(validate(7, &Candidate { base: 6, ..entry }), Verdict::Conflict);
         assert_eq!(validate(7, &Candidate { base: 8, ..entry }), Verdict::Missing);
+        let chained = Candidate { is_chained: true, ..entry };
+        assert_eq!(validate(7, &chained), Verdict::Apply);
+        assert_eq!(
+            validate(7, &Candidate { base: 8, ..chained }),
+            Verdict::Conflict,
+            "its base was rejected"
+        );
         assert_eq!(validate(7, &Candidate { term: 4, ..entry }), Verdict::LateTerm);
         assert_eq!(validate(7, &Candidate { index: 7, ..entry }), Verdict::Known);
     }

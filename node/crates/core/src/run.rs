@@ -191,13 +191,15 @@ mod tests {
             }
             match entry {
                 Entry::Part { part, base, lease_term } => {
-                    let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
+                    let candidate =
+                        Candidate { index, term, base: *base, lease_term: *lease_term, is_chained: false };
                     if validate(self.last, &candidate) == Verdict::Apply {
                         self.runs.part(&candidate, part);
                     }
                 }
                 Entry::Last { last, base, lease_term } => {
-                    let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
+                    let candidate =
+                        Candidate { index, term, base: *base, lease_term: *lease_term, is_chained: false };
                     if validate(self.last, &candidate) == Verdict::Apply
                         && self.runs.is_complete(&candidate, last)
                     {
@@ -207,7 +209,8 @@ mod tests {
                     }
                 }
                 Entry::Single { base, lease_term } => {
-                    let candidate = Candidate { index, term, base: *base, lease_term: *lease_term };
+                    let candidate =
+                        Candidate { index, term, base: *base, lease_term: *lease_term, is_chained: false };
                     if validate(self.last, &candidate) == Verdict::Apply {
                         self.last = index;
                         self.runs.moved_to(index);
@@ -335,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_run_case_by_case() {
-        let entry = Candidate { index: 12, term: 3, base: 7, lease_term: 3 };
+        let entry = Candidate { index: 12, term: 3, base: 7, lease_term: 3, is_chained: false };
         let mut runs = Runs::default();
         assert!(!runs.part(&entry, &part(id(1), 1, 5)));
         assert!(runs.part(&entry, &part(id(1), 0, 5)));

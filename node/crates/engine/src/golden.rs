@@ -49,6 +49,7 @@ fn golden_entries() {
         lease_term: 3,
         checksum: DbChecksum(0x0123_4567),
         origin: 1,
+        is_chained: false,
     };
     let part = TransactionHead { checksum: DbChecksum(0), ..head };
     for (name, command) in [

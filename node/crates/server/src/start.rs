@@ -40,7 +40,7 @@ use quire_node_engine::gate::server::{self, SocketError};
 use quire_node_engine::gate::takeover;
 use quire_node_engine::maintenance::checkpointer::{self, checkpoint};
 use quire_node_engine::maintenance::disk;
-use quire_node_engine::maintenance::{members, repair};
+use quire_node_engine::maintenance::{leadership, members, repair};
 use quire_node_engine::node::access::{Access, AccessError};
 use quire_node_engine::node::identity::Identity;
 use quire_node_engine::node::machine::{Machine, MachineError};
@@ -312,6 +312,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     tokio::spawn(checkpointer::run(node.clone(), requests.checkpoints));
     tokio::spawn(close_idle(node.clone()));
     tokio::spawn(disk::watch(node.clone()));
+    tokio::spawn(leadership::balance(node.clone()));
     tokio::spawn(members::sample_log(node.clone()));
     tokio::spawn(members::remove_dead(node.clone()));
     tokio::spawn(clocks::run(Arc::downgrade(&node)));

@@ -112,6 +112,7 @@ impl Databases {
             reads,
             session: 0,
             at: None,
+            pipeline: None,
         };
         let gate = open_gate(&request, std::process::id(), self.claim)?;
         let uri = format!("file:{}?reads={reads}", quire_node_util::files::uri_path(database));
@@ -160,6 +161,7 @@ impl Databases {
             page_size: None,
             directory: (directory.dev(), directory.ino()),
             name: database.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
+            can_pipeline: false,
         };
         SocketGate::open_with_retry(socket, database.to_owned(), hello, self.claim)
     }

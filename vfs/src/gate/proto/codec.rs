@@ -1,11 +1,13 @@
 //! Encodes and decodes each message; the tables are in the header of [`super`].
 
 use super::{
-    COMMIT_PREFIX, ClaimState, Hello, HistoricalState, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode,
-    Request, Response, VERSION, WalTarget, Welcome, commit_buffer, finish_commit, finish_part, frame,
+    COMMIT_PREFIX, ClaimState, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal,
+    Refusal, RefusalCode, Request, Response, Turn, UndecidedPages, VERSION, WalTarget, Welcome,
+    commit_buffer, finish_commit, finish_part, finish_submit, frame,
 };
 use crate::format::transaction::TxnId;
 use crate::format::wal::Salts;
+use crate::format::wal_index::IndexHeader;
 use crate::format::{FormatError, FrameNo, PageNo, PageSize};
 
 /// Reads the fields of a message in order.
@@ -69,6 +71,36 @@ impl<'a> Reader<'a> {
         Ok(WalTarget { salts: Salts(self.array()?), frame: FrameNo(self.u32()?) })
     }
 
+    /// A wal-index header; `None` if it is all zeros.
+    fn header(&mut self) -> Result<Option<IndexHeader>, FormatError> {
+        let mut words = [0; 12];
+        for word in &mut words {
+            *word = self.u32()?;
+        }
+        match IndexHeader::from_words(&words) {
+            Some(header) if header.to_words() == words => Ok(Some(header)),
+            None if words == [0; 12] => Ok(None),
+            _ => Err(self.err("invalid wal-index header".into())),
+        }
+    }
+
+    /// The rest of a Turn.
+    fn turn(&mut self) -> Result<Turn, FormatError> {
+        let is_published = self.u8()? & 1 != 0;
+        self.zeros(2)?;
+        let (pages, token, base) = (self.u32()?, self.u64()?, self.u64()?);
+        let tip = Some(TxnId(self.array()?)).filter(|id| *id != TxnId::default());
+        let header = self.header()?.ok_or_else(|| self.err("a turn without a wal-index header".into()))?;
+        let (count, size) = (self.u32()? as usize, self.u32()? as usize);
+        let (numbers, _) = self.take(count.saturating_mul(4))?.as_chunks();
+        let numbers: Vec<_> = numbers.iter().map(|bytes| PageNo(u32::from_le_bytes(*bytes))).collect();
+        if size.checked_rem(count).unwrap_or(size) != 0 || !numbers.is_sorted_by(|a, b| a < b) {
+            return Err(self.err("the undecided pages are not ascending, or differ in size".into()));
+        }
+        let undecided = UndecidedPages { numbers, images: self.take(size)?.to_vec() };
+        Ok(Turn { token, base, pages, tip, is_published, header, undecided })
+    }
+
     fn end(&self) -> Result<(), FormatError> {
         if self.at != self.bytes.len() {
             return Err(self.err(format!("{} bytes too many", self.bytes.len() - self.at)));
@@ -101,13 +133,34 @@ fn put_target(out: &mut Vec<u8>, target: &WalTarget) {
     out.extend_from_slice(&target.frame.0.to_le_bytes());
 }
 
+fn put_header(out: &mut Vec<u8>, header: Option<IndexHeader>) {
+    out.extend(header.map_or([0; 12], IndexHeader::to_words).into_iter().flat_map(u32::to_le_bytes));
+}
+
+fn put_turn(out: &mut Vec<u8>, turn: &Turn) {
+    let UndecidedPages { numbers, images } = &turn.undecided;
+    out.reserve(128 + 4 * numbers.len() + images.len());
+    out.extend_from_slice(&[12, turn.is_published.into(), 0, 0]);
+    out.extend_from_slice(&turn.pages.to_le_bytes());
+    out.extend_from_slice(&turn.token.to_le_bytes());
+    out.extend_from_slice(&turn.base.to_le_bytes());
+    out.extend_from_slice(&turn.tip.unwrap_or_default().0);
+    put_header(out, Some(turn.header));
+    out.extend_from_slice(&(numbers.len() as u32).to_le_bytes());
+    out.extend_from_slice(&(images.len() as u32).to_le_bytes());
+    out.extend(numbers.iter().flat_map(|page| page.0.to_le_bytes()));
+    out.extend_from_slice(images);
+}
+
 impl Request {
     /// The message with its length, ready to send. A Commit is built by [`finish_commit`], a Part by [`finish_part`].
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         match self {
             Request::Hello(hello) => {
-                let flags = u8::from(hello.create) | u8::from(hello.read_only) << 1;
+                let flags = u8::from(hello.create)
+                    | u8::from(hello.read_only) << 1
+                    | u8::from(hello.can_pipeline) << 2;
                 out.extend_from_slice(&[1, flags]);
                 out.extend_from_slice(&VERSION.to_le_bytes());
                 out.extend_from_slice(&hello.pid.to_le_bytes());
@@ -165,6 +218,16 @@ impl Request {
                 out.extend_from_slice(&page.0.to_le_bytes());
             }
             Request::Report(json) => put_json(&mut out, 14, json),
+            Request::Begin { wait_ms, reserves, overlap } => {
+                out.extend_from_slice(&[15, u8::from(*reserves), *overlap as u8, 0]);
+                out.extend_from_slice(&wait_ms.to_le_bytes());
+            }
+            Request::Submit { token, drains } => return finish_submit(commit_buffer(0), *token, *drains),
+            Request::Await { base, id } => {
+                out.extend_from_slice(&[17, 0, 0, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&base.to_le_bytes());
+                out.extend_from_slice(&id.0);
+            }
             Request::Reserve { wait_ms } => {
                 out.extend_from_slice(&[13, 0, 0, 0]);
                 out.extend_from_slice(&wait_ms.to_le_bytes());
@@ -196,8 +259,8 @@ impl Request {
                 };
                 let directory = (r.u64()?, r.u64()?);
                 let name = r.string()?;
-                let (create, read_only) = (flags & 1 != 0, flags & 2 != 0);
-                Request::Hello(Hello { create, read_only, pid, page_size, directory, name })
+                let (create, read_only, can_pipeline) = (flags & 1 != 0, flags & 2 != 0, flags & 4 != 0);
+                Request::Hello(Hello { create, read_only, can_pipeline, pid, page_size, directory, name })
             }
             2 => {
                 r.zeros(3)?;
@@ -256,6 +319,28 @@ impl Request {
                 Request::Reserve { wait_ms: r.u32()? }
             }
             14 => Request::Report(r.json()?),
+            15 => {
+                let reserves = r.u8()? & 1 != 0;
+                let overlap = match r.u8()? {
+                    0 => Overlap::BySetting,
+                    1 => Overlap::Always,
+                    2 => Overlap::Never,
+                    n => return Err(r.err(format!("unknown overlap {n}"))),
+                };
+                r.zeros(1)?;
+                Request::Begin { wait_ms: r.u32()?, reserves, overlap }
+            }
+            16 => {
+                let drains = r.u8()? & 1 != 0;
+                r.zeros(6)?;
+                let token = r.u64()?;
+                r.zeros(COMMIT_PREFIX - 16)?;
+                return Ok(Request::Submit { token, drains });
+            }
+            17 => {
+                r.zeros(7)?;
+                Request::Await { base: r.u64()?, id: TxnId(r.array()?) }
+            }
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;
@@ -269,7 +354,7 @@ impl Response {
         let mut out = vec![0; 4];
         match self {
             Response::Welcome(welcome) => {
-                out.extend_from_slice(&[1, 0]);
+                out.extend_from_slice(&[1, welcome.pipelining as u8]);
                 out.extend_from_slice(&VERSION.to_le_bytes());
                 out.extend_from_slice(&welcome.page_size.get().to_le_bytes());
                 out.extend_from_slice(&welcome.node_id.to_le_bytes());
@@ -339,6 +424,12 @@ impl Response {
                 out.extend_from_slice(image);
             }
             Response::Summary(json) => put_json(&mut out, 11, json),
+            Response::Turn(turn) => put_turn(&mut out, turn),
+            Response::Published { index, header } => {
+                out.extend_from_slice(&[13, 0, 0, 0, 0, 0, 0, 0]);
+                out.extend_from_slice(&index.to_le_bytes());
+                put_header(&mut out, *header);
+            }
         }
         frame(out)
     }
@@ -348,7 +439,12 @@ impl Response {
         let mut r = Reader { what: "gate response", bytes, at: 0 };
         let response = match r.u8()? {
             1 => {
-                r.zeros(1)?;
+                let pipelining = match r.u8()? {
+                    0 => Pipelining::Unsupported,
+                    1 => Pipelining::Off,
+                    2 => Pipelining::On,
+                    n => return Err(r.err(format!("unknown pipelining mode {n}"))),
+                };
                 let version = r.u16()?;
                 if version != VERSION {
                     return Err(r.err(format!(
@@ -367,6 +463,7 @@ impl Response {
                     max_transaction: r.u64()?,
                     wal_limit: r.u64()?,
                     part_bytes: r.u32()?,
+                    pipelining,
                 })
             }
             2 => {
@@ -437,6 +534,11 @@ impl Response {
                 Response::Page(r.take(size)?.to_vec())
             }
             11 => Response::Summary(r.json()?),
+            12 => Response::Turn(r.turn()?),
+            13 => {
+                r.zeros(7)?;
+                Response::Published { index: r.u64()?, header: r.header()? }
+            }
             kind => return Err(r.err(format!("unknown kind {kind}"))),
         };
         r.end()?;

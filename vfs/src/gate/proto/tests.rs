@@ -18,7 +18,15 @@ fn request() -> impl Strategy<Value = Request> {
     prop_oneof![
         (any::<bool>(), any::<bool>(), any::<u32>(), size, any::<(u64, u64)>(), ".{0,80}").prop_map(
             |(create, read_only, pid, page_size, directory, name)| {
-                Request::Hello(Hello { create, read_only, pid, page_size, directory, name })
+                Request::Hello(Hello {
+                    create,
+                    read_only,
+                    pid,
+                    page_size,
+                    directory,
+                    name,
+                    can_pipeline: false,
+                })
             }
         ),
         any::<u32>().prop_map(|wait_ms| Request::Acquire { wait_ms }),
@@ -57,6 +65,7 @@ fn response() -> impl Strategy<Value = Response> {
                     max_transaction,
                     wal_limit,
                     part_bytes,
+                    pipelining: Default::default(),
                 })
             }
         ),
@@ -125,6 +134,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         page_size: None,
         directory: (1, 2),
         name: "app".into(),
+        can_pipeline: false,
     };
     let welcome = Response::Welcome(Welcome {
         page_size: PageSize::DEFAULT,
@@ -133,6 +143,7 @@ fn another_version_is_refused_by_both_sides_and_says_what_to_do() {
         max_transaction: 1,
         wal_limit: 1,
         part_bytes: 1,
+        pipelining: Default::default(),
     });
     let (mut hello, mut welcome) = (Request::Hello(hello).encode(), welcome.encode());
     for message in [&mut hello, &mut welcome] {

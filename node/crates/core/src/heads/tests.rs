@@ -46,8 +46,14 @@ impl Written {
         let mut body = Vec::new();
         encode_piece(&mut body, piece, id, PageSize::new(512).unwrap(), 100, &[PageNo(page)], 0);
         body.extend([0; 512]);
-        let head =
-            TransactionHead { database: DB, base, lease_term, checksum: DbChecksum(at.index), origin: 1 };
+        let head = TransactionHead {
+            database: DB,
+            base,
+            lease_term,
+            checksum: DbChecksum(at.index),
+            origin: 1,
+            is_chained: false,
+        };
         heads.decide(at, &head, &Transaction::decode(&body).unwrap())
     }
 }

@@ -18,21 +18,22 @@
 //! request leases of each commit at once (`Raft::notify_eagerly`).
 
 pub(crate) mod message;
+mod proposal;
 
 use crate::cluster::claims;
 use crate::cluster::serve::nonce;
 use crate::db::context::Leases;
 use crate::db::database::Database;
 use crate::db::registry::OpenFailed;
-use crate::db::write::{LocalRequest, ProposalHeader, Route, prefetch};
+use crate::db::write::LocalRequest;
 use crate::node::Node;
 use crate::runtime::clock;
-use crate::runtime::consensus::replaced;
 use bytes::Bytes;
 pub use message::is_lease_request;
-use message::{LeaseRequest, LeaseResponse};
-use quire_node_core::command::{Command, DbId, date};
-use quire_node_core::lease::{Lease, ProbeReply, SessionId, Who};
+use message::{LeaseRequest, LeaseResponse, SHARED_LEASES};
+pub(crate) use proposal::{follow_up, propose, propose_link};
+use quire_node_core::command::{Command, DbId};
+use quire_node_core::lease::{ProbeReply, SessionId, Who};
 use quire_raft::{Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
@@ -45,10 +46,6 @@ use tracing::{debug, warn};
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// How much longer than that the response may take. A lease that comes then is returned.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
-/// Timeout for the response to a proposal; longer than Raft's own.
-const PROPOSE_TIMEOUT: Duration = Duration::from_secs(40);
-/// The remaining timeout once another node leads, as the old leader may still respond.
-const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the leader to open a database's files.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request that needs no wait.
@@ -128,32 +125,11 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
         }
         LeaseRequest::Propose { token, ahead, command, .. } => {
             node.consensus().notify_eagerly(from);
-            let accepted = ProposalHeader::decode(&command, database.id).and_then(|header| {
-                database.write_path(|path| path.accept_proposal(from, token, header)).map(|()| header.id)
-            });
-            match accepted {
-                Err(error) => LeaseResponse::refused(error.to_string()),
-                Ok(id) => {
-                    // In a task of its own, as it must not be cancelled halfway.
-                    let (ours, known) = (node.clone(), database.clone());
-                    let proposing =
-                        node.clone().spawn(async move { propose_here(&ours, &known, id, command).await });
-                    match proposing.await {
-                        Ok(ProposalFate::Decided) => {
-                            let ahead = ahead.filter(|_| node.disk_full().is_none());
-                            let lease = ahead.and_then(|(session, ticket)| {
-                                database.write_path(|path| {
-                                    path.grant_prefetch(Who { node: from, session }, ticket)
-                                })
-                            });
-                            lease.map_or(LeaseResponse::Done(0), LeaseResponse::Leased)
-                        }
-                        Ok(ProposalFate::NotProposed(why)) => LeaseResponse::refused(why),
-                        Ok(ProposalFate::Unknown(why)) => LeaseResponse::Unknown(why),
-                        Err(error) => LeaseResponse::Unknown(error.to_string()),
-                    }
-                }
-            }
+            proposal::serve(node, &database, (from, token), ahead, command).await
+        }
+        LeaseRequest::ProposeLink { token, after, command, .. } => {
+            node.consensus().notify_eagerly(from);
+            proposal::serve_link(node, &database, (from, token), after, command).await
         }
         LeaseRequest::Release { token, linger, .. } => {
             database.write_path(|path| path.release_remote(from, token, linger));
@@ -169,62 +145,6 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
     }
 }
 
-/// What is known of a proposal when its request ends.
-#[derive(Debug)]
-pub(crate) enum ProposalFate {
-    /// It is in the log, which also shows its outcome.
-    Decided,
-    /// It is not in the log and never will be.
-    NotProposed(String),
-    /// It may be in the log, now or later.
-    Unknown(String),
-}
-
-/// Proposes an entry that the lessor, this node, has let through.
-async fn propose_here(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, command: Bytes) -> ProposalFate {
-    let proposal = database.write_path(|path| path.proposal_of(id));
-    // The leader's clock dates it for all nodes, and for the archive.
-    match node.consensus().propose(date(command, node.machine().commit_clock().now())).await {
-        Ok(_) => {
-            // The entry has ended the proposal, unless it waits for the database's new files.
-            if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
-                database.write_path(|path| path.end_proposal(proposal));
-            }
-            ProposalFate::Decided
-        }
-        Err(ProposeError::Unknown { reason, .. }) => {
-            if let Some(proposal) = proposal {
-                database.write_path(|path| path.mark_sent(proposal));
-                // No lease is granted until its fate is certain.
-                node.spawn(await_end(node.clone(), database.clone(), proposal));
-            }
-            ProposalFate::Unknown(reason)
-        }
-        Err(error) => {
-            proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
-            ProposalFate::NotProposed(error.to_string())
-        }
-    }
-}
-
-/// Ends the lessor's wait for a proposal that Raft has, once it is in the log or never will be. It leaves the
-/// lease unchanged, as the writer may have sent a later part of the transaction by then.
-async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
-    // A later term ends the wait as well.
-    while database.write_path(|path| path.is_in_flight(proposal)) {
-        match barrier(&node).await {
-            LeaseResponse::Done(index) => {
-                node.wait_dispatched(index).await;
-                return database.write_path(|path| path.end_proposal(proposal));
-            }
-            response => {
-                debug!(database = database.name, "a proposal's outcome is still unknown: {response:?}")
-            }
-        }
-        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
-    }
-}
-
 /// Appends an entry after everything that Raft has.
 async fn barrier(node: &Node) -> LeaseResponse {
     match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()))
@@ -235,89 +155,6 @@ async fn barrier(node: &Node) -> LeaseResponse {
         Ok(Err(error)) => LeaseResponse::refused(error.to_string()),
         Err(_) => LeaseResponse::refused("no quorum responded in time"),
     }
-}
-
-/// Proposes an entry for an app of this node, through its lessor. `writer` is the session, and how long after
-/// its last commit it requested the lease. If it writes one transaction after the other, a lessor on another
-/// node sends the next lease with its response.
-pub(crate) async fn propose(
-    node: &Arc<Node>,
-    database: &Arc<Database>,
-    route: Route,
-    id: TxnId,
-    command: Bytes,
-    writer: Option<(SessionId, Duration)>,
-) -> ProposalFate {
-    if route.lessor == node.id() {
-        return propose_here(node, database, id, command).await;
-    }
-    let ttl = prefetch::ttl(node.is_far(|id| id == route.lessor));
-    let writer = writer.filter(|(_, idle_time)| *idle_time < ttl);
-    let ahead =
-        writer.map(|(session, _)| (session, database.write_path(|path| path.begin_prefetch(session, ttl))));
-    let (fate, lease) = propose_there(node, database, route, ahead, command).await;
-    if let Some((_, ticket)) = ahead {
-        database.write_path(|path| path.finish_prefetch(ticket, lease, route.lessor));
-    }
-    fate
-}
-
-/// Sends a proposal to its lessor, another node.
-async fn propose_there(
-    node: &Arc<Node>,
-    database: &Arc<Database>,
-    route: Route,
-    ahead: Option<(SessionId, u64)>,
-    command: Bytes,
-) -> (ProposalFate, Option<Lease>) {
-    let send = async |ahead| {
-        let request = LeaseRequest::Propose {
-            database: database.id,
-            token: route.lease.token,
-            ahead,
-            command: Bytes::new(),
-        };
-        let message = Message { since: request.since(), body: vec![request.encode(), command.clone()] };
-        node.consensus().request(route.lessor, message, PROPOSE_TIMEOUT).await
-    };
-    let sent = async {
-        match send(ahead).await {
-            // An older node doesn't grant leases ahead.
-            Err(RequestError::Older) => send(None).await,
-            response => response,
-        }
-    };
-    let status = node.consensus().watch();
-    let term = status.borrow().term;
-    let replaced = async {
-        let _ = replaced(status, term, route.lessor).await;
-        tokio::time::sleep(OLD_LEADER_TIMEOUT).await;
-    };
-    let response = tokio::select! {
-        biased;
-        response = sent => response,
-        // The lessor may be dead; the log shows the fate.
-        () = replaced => return (ProposalFate::Unknown(format!("node {} no longer leads", route.lessor)), None),
-    };
-    let fate = match response {
-        Ok(bytes) => match LeaseResponse::decode(&bytes) {
-            Some(LeaseResponse::Done(_)) => ProposalFate::Decided,
-            Some(LeaseResponse::Leased(lease)) if ahead.is_some() => {
-                return (ProposalFate::Decided, Some(lease));
-            }
-            Some(LeaseResponse::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
-            Some(LeaseResponse::NotLeader) => {
-                ProposalFate::NotProposed("the leader has changed since it began".into())
-            }
-            Some(LeaseResponse::Unknown(why)) => ProposalFate::Unknown(why),
-            response => ProposalFate::Unknown(format!("malformed response from the leader: {response:?}")),
-        },
-        Err(error @ (RequestError::TooLarge { .. } | RequestError::Unreachable(_) | RequestError::Older)) => {
-            ProposalFate::NotProposed(format!("the leader (node {}): {error}", route.lessor))
-        }
-        Err(error) => ProposalFate::Unknown(format!("the leader (node {}): {error}", route.lessor)),
-    };
-    (fate, None)
 }
 
 impl Leases for Node {
@@ -350,6 +187,10 @@ impl Leases for Node {
             let reply = probe(&self, database.id, who, token).await;
             database.write_path(|path| path.record_probe(token, reply));
         });
+    }
+
+    fn new_session(&self) -> SessionId {
+        Node::new_session(self)
     }
 }
 
@@ -404,7 +245,8 @@ async fn acquire(
         };
         let wait = deadline.saturating_duration_since(clock::now());
         let wait_ms = wait.as_millis().min(u32::MAX.into()) as u32;
-        let claim = node.claims.of(session);
+        let shared = database.write_path(|path| path.pipeline_claim(session));
+        let claim = shared.unwrap_or_else(|| node.claims.of(session));
         let request = LeaseRequest::Acquire {
             database: database.id,
             session,
@@ -415,7 +257,16 @@ async fn acquire(
             claim,
         };
         database.write_path(|path| path.record_request(session, ticket));
-        let pending = node.consensus().request(leader, request.message(), wait + RESPONSE_MARGIN);
+        let pending = async {
+            let send = |message| node.consensus().request(leader, message, wait + RESPONSE_MARGIN);
+            if shared.is_none() {
+                return send(request.message()).await;
+            }
+            let response = send(Message { since: SHARED_LEASES, ..request.message() }).await;
+            let is_old = matches!(response, Err(RequestError::Older));
+            database.write_path(|path| path.set_old_lessor(is_old.then_some(leader)));
+            if is_old { send(request.message()).await } else { response }
+        };
         let deposed = async { status.wait_for(|status| status.term > now.term).await.map(drop) };
         let why = tokio::select! {
             biased;

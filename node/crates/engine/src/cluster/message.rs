@@ -132,6 +132,8 @@ pub enum PeerRequest {
     RotateKey(RotationStep),
     /// Checks whether the disks have free space and aren't stalled. For any node; returns an index without meaning.
     HasRoom,
+    /// Announces a leadership transfer. For any node; returns an index without meaning if it is fit to lead.
+    ExpectTransfer,
     /// Waits until the archive has everything up to this entry. For the leader; returns the entry.
     AwaitArchive {
         /// A log index.
@@ -244,6 +246,7 @@ impl PeerRequest {
             | PeerRequest::RotateKey(_)
             | PeerRequest::Configure(_)
             | PeerRequest::KnowsSettings
+            | PeerRequest::ExpectTransfer
             | PeerRequest::ReadsArchive { .. } => 4,
             PeerRequest::LendVote { .. } | PeerRequest::AwaitArchive { .. } | PeerRequest::Archive => 3,
             PeerRequest::MayJoin { .. }

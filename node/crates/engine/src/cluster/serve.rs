@@ -42,6 +42,15 @@ pub(super) async fn serve(node: &Arc<Node>, request: PeerRequest) -> PeerRespons
     try_serve(node, request).await.unwrap_or_else(|refusal| refusal)
 }
 
+/// Why this node would have to pass the leadership on again, if so.
+fn unfit_to_lead(node: &Node) -> Option<String> {
+    if !node.is_ready() || node.is_stopping() {
+        return Some("it is starting or stopping".into());
+    }
+    node.disk_fault()
+        .or_else(|| node.registry().open_databases().iter().find_map(|database| database.unreadable()))
+}
+
 async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerResponse, PeerResponse> {
     let command = match request {
         PeerRequest::Hello => {
@@ -87,6 +96,11 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::KnowsSettings => return Ok(PeerResponse::Index(0)),
         PeerRequest::KeyGeneration => return Ok(PeerResponse::Index(node.latest_key_generation())),
         PeerRequest::RotateKey(step) => return Ok(rotation::serve(node, step).await),
+        PeerRequest::ExpectTransfer => {
+            node.leadership().expect_transfer();
+            return unfit_to_lead(node)
+                .map_or(Ok(PeerResponse::Index(0)), |why| Err(PeerResponse::Unavailable(why)));
+        }
         PeerRequest::HasRoom => {
             return node
                 .disk_fault()

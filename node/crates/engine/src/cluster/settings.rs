@@ -2,7 +2,7 @@
 //!
 //! A node of an earlier version stops at such an entry. So the first one is proposed only when every member has
 //! confirmed that it can read them, and from then on no earlier version may join. Until then, each node goes by its
-//! own flags.
+//! own flags, and the leader writes no chained entries, which an earlier version can't read either.
 
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
 use super::message::{PeerRequest, PeerResponse};
@@ -16,6 +16,7 @@ use quire_node_core::settings::SettingChange;
 use quire_node_util::text::hex;
 use quire_raft::{Peer, RaftError, RequestError};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -117,6 +118,7 @@ pub async fn follow(node: Arc<Node>) {
         cluster.mark_unchanged();
         node.settings().refresh();
         node.context().set_lease_timeout(node.settings().get(|shared| shared.lease_timeout));
+        node.context().may_chain.store(cluster.borrow().index > 0, Ordering::Relaxed);
         let ignored = node.settings().ignored();
         ignored.iter().filter(|line| !reported.contains(*line)).for_each(|line| warn!("{line}"));
         reported = ignored;
@@ -128,7 +130,8 @@ pub async fn follow(node: Arc<Node>) {
 
 /// Proposes this node's flags, and an epoch when one is due, for as long as the node runs.
 pub async fn propose_own(node: Arc<Node>) {
-    let mut cluster = node.settings().cluster();
+    let (mut cluster, mut wanted) =
+        (node.settings().cluster(), node.settings().wants_chained_entries.subscribe());
     loop {
         cluster.mark_unchanged();
         let ours = node.clone();
@@ -136,8 +139,9 @@ pub async fn propose_own(node: Arc<Node>) {
             warn!("the flags can't be stored, so the next start doesn't notice if they change: {error}");
         }
         if next_change(&node).is_none() {
-            if cluster.changed().await.is_err() {
-                return;
+            tokio::select! {
+                changed = cluster.changed() => if changed.is_err() { return },
+                _ = wanted.changed() => {}
             }
         } else if let Err(why) = propose_next(&node).await {
             debug!("the flags are not the cluster's settings yet: {why}");

@@ -80,6 +80,17 @@ pub struct NodeArgs {
     /// How long a COMMIT may wait for its outcome [default: 10000].
     #[arg(long, env = "QUIRE_COMMIT_TIMEOUT_MS", value_name = "MS")]
     pub commit_timeout_ms: Option<u64>,
+    /// Let the next writer begin while earlier commits wait for their quorum. A transaction that fails or rolls back
+    /// may then have read rows that never commit [default: off].
+    #[arg(long, env = "QUIRE_PIPELINE", value_name = "on|off")]
+    pub pipeline: Option<String>,
+    /// Which node should lead: auto (the one that makes nearly all commits), manual (never transfer), node ids such as
+    /// 1,2, or all but some, as in not:3 [default: auto].
+    #[arg(long, env = "QUIRE_LEADER", value_name = "NODES")]
+    pub leader: Option<String>,
+    /// For how long one follower must make nearly all commits before it leads [default: 30000]. For tests.
+    #[arg(long, env = "QUIRE_LEADER_WINDOW_MS", value_name = "MS", hide = true)]
+    pub leader_window_ms: Option<u64>,
     /// How long a transaction may stay open while others wait to write. After that, its COMMIT is refused
     /// [default: as long as its app runs].
     #[arg(long, env = "QUIRE_LEASE_TIMEOUT_MS", value_name = "MS")]
@@ -208,7 +219,8 @@ impl NodeArgs {
             part_kib heartbeat_ms election_timeout_ms log_segment_mib checkpoint_mib queue_mib
             max_open_databases idle_timeout_ms log_retain_mib scrub_rate_mib scrub_pause_s http_threads auth
             http_cert http_key archive archive_interval archive_keep_days archive_log_mib archive_stop_s
-            restore_from changes_mib catch_up_ms node_name remove_dead_after_s checkpoint_idle_s
+            restore_from changes_mib catch_up_ms node_name remove_dead_after_s checkpoint_idle_s pipeline leader
+            leader_window_ms
         }
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod args;
 pub mod invitation;
+pub(crate) mod leader;
 pub mod shared;
 
 use crate::config::args::NodeArgs;
@@ -48,6 +49,8 @@ pub struct Config {
     pub non_voter: bool,
     /// How long one attempt to join waits for the new node to catch up.
     pub catch_up: Duration,
+    /// The shortest period from which the leader concludes where the writes are.
+    pub(crate) leader_window: Duration,
     /// The file with the cluster's key, if it isn't the default one.
     pub cluster_key: Option<PathBuf>,
     /// The group whose members may open databases, too.
@@ -240,6 +243,7 @@ impl Config {
             invited: None,
             bootstrap_expect: args.bootstrap_expect,
             non_voter: args.non_voter,
+            leader_window: Duration::from_millis(args.leader_window_ms.unwrap_or(30_000)),
             catch_up: Duration::from_millis(args.catch_up_ms.unwrap_or(60_000)),
             cluster_key: args.cluster_key,
             socket_group: args.socket_group,
@@ -298,8 +302,10 @@ fn shared_flags(args: &NodeArgs) -> SettingValues {
         args.archive_interval.map(|seconds| seconds.to_string()),
         args.archive_keep_days.map(|days| days.to_string()),
         (!args.changes.is_empty()).then(|| args.changes.join(",")),
+        args.leader.clone(),
         args.lease_timeout_ms.map(|ms| ms.to_string()),
         args.max_transaction_mib.map(|mib| mib.to_string()),
+        args.pipeline.clone(),
         args.remove_dead_after_s.map(|seconds| seconds.to_string()),
     ];
     KEYS.into_iter().zip(values).filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()

@@ -1,6 +1,7 @@
 //! The settings that all nodes of a cluster share: their keys, and what their values mean. The log has them as
 //! text ([`quire_node_core::settings`]), and each has a flag of the same name.
 
+use super::leader::LeaderPolicy;
 use super::{ConfigError, bad, within};
 use object_store::ObjectStoreScheme;
 use quire_node_archive::url::{URL_HELP, url_problem};
@@ -9,13 +10,15 @@ use std::time::Duration;
 use url::Url;
 
 /// The keys.
-pub const KEYS: [&str; 7] = [
+pub const KEYS: [&str; 9] = [
     "archive",
     "archive-interval",
     "archive-keep-days",
     "changes",
+    "leader",
     "lease-timeout-ms",
     "max-transaction-mib",
+    "pipeline",
     "remove-dead-after-s",
 ];
 
@@ -33,7 +36,10 @@ pub struct SharedSettings {
     pub archive_keep: Option<Duration>,
     /// The databases with a change feed.
     pub changes: Vec<String>,
+    pub(crate) leader: LeaderPolicy,
     pub(crate) lease_timeout: Option<Duration>,
+    /// Whether connections pipeline their commits unless they opt out.
+    pub(crate) pipeline: bool,
     /// The largest transaction, in bytes of pages.
     pub(crate) max_transaction: Option<u64>,
     /// How long a member may be silent before the leader removes it; by default, forever.
@@ -71,6 +77,14 @@ impl SharedSettings {
                         .map_err(|why| bad("--changes", format!("{name:?}: {why}")))?;
                 }
                 self.changes = value.split(',').map(str::to_owned).collect();
+            }
+            "leader" => self.leader = LeaderPolicy::parse(value)?,
+            "pipeline" => {
+                self.pipeline = match value {
+                    "on" => true,
+                    "off" => false,
+                    _ => return Err(bad("--pipeline", format!("{value:?} is not valid: give on or off"))),
+                };
             }
             "lease-timeout-ms" => {
                 self.lease_timeout =
@@ -113,7 +127,7 @@ mod tests {
 
     #[test]
     fn every_key_has_an_effect_and_refuses_bad_values() {
-        let values = ["file:///a", "5", "30", "app,*", "100", "1", "3600"];
+        let values = ["file:///a", "5", "30", "app,*", "not:3", "100", "1", "on", "3600"];
         for (key, value) in KEYS.into_iter().zip(values) {
             let mut settings = SharedSettings::default();
             let why = settings.set(key, "no value").unwrap_err().to_string();

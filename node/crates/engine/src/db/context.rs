@@ -16,6 +16,7 @@ use quire_raft::{Commands, NodeId};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::Refusal;
 use std::fmt::Debug;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -35,6 +36,8 @@ pub(crate) trait Leases: Debug + Send + Sync {
     fn release(self: Arc<Self>, lessor: NodeId, database: DbId, token: u64, linger: bool);
     /// Sends a liveness probe to the node of a lease's holder, and passes the reply to the write path.
     fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64);
+    /// A session number that this node has never used.
+    fn new_session(&self) -> SessionId;
 }
 
 /// What all databases of a node share.
@@ -56,6 +59,8 @@ pub struct Context {
     pub(crate) settings: Settings,
     /// The timeouts from `settings`, unless a cluster setting has overridden them.
     pub(crate) lease_timeouts: Mutex<LeaseTimeouts>,
+    /// Whether all members can read chained entries.
+    pub(crate) may_chain: AtomicBool,
     /// Counts the fences and repairs of each database.
     pub repair_stats: Repairs,
     /// Entries that wait for workers.
@@ -135,6 +140,7 @@ impl Context {
             changed,
             settings,
             lease_timeouts: Mutex::new(settings.lease_timeout),
+            may_chain: AtomicBool::new(false),
             backlog: Backlog::default(),
             commands: OnceLock::new(),
             boot: OnceLock::new(),
@@ -248,6 +254,23 @@ impl ClusterView for Context {
 
     fn lease_timeouts(&self) -> LeaseTimeouts {
         *lock(&self.lease_timeouts)
+    }
+
+    fn may_chain(&self) -> bool {
+        self.may_chain.load(Ordering::Relaxed)
+    }
+
+    fn expects_transfer(&self) -> bool {
+        self.leadership.expects_transfer()
+    }
+
+    fn has_paused_grants(&self) -> bool {
+        self.leadership.has_paused_grants()
+    }
+
+    fn new_session(&self) -> SessionId {
+        // Without a running node, no request leaves this database.
+        self.leases().map_or(SessionId::MAX, |leases| leases.new_session())
     }
 
     fn commit_index(&self, database: DbId, id: TxnId) -> Option<u64> {

@@ -5,6 +5,7 @@
 //! | [`server`] | the socket: who may connect, and how many |
 //! | [`own`] | the node's own writers, which need no socket |
 //! | `parts` | large transactions in a session |
+//! | `pipeline` | pipelined commits in a session |
 //! | [`historical`] | read-only connections to a database as of an earlier time |
 //! | `reads` | reads that wait for commits made through other nodes |
 //! | `report` | what `quire run` reports of its app |
@@ -15,6 +16,7 @@
 pub mod historical;
 pub mod own;
 mod parts;
+mod pipeline;
 pub(crate) mod reads;
 mod report;
 pub mod server;

@@ -50,14 +50,21 @@ impl Session {
             return Err(SessionError::Order("a Part without a part of a transaction"));
         }
         let max_transaction = self.node.max_transaction();
+        let refused = |why| Ok(Response::Outcome(Outcome::Refused(why)));
+        let (holder, token) = match self.pipelined.turn {
+            None => (self.id, token),
+            Some(_) => match self.drain(database, token).await {
+                Ok(lease) => lease,
+                Err(error) => return refused(error.to_string()),
+            },
+        };
         let (id, sequence, begun) = {
             let txn = proto::commit_transaction(&message)?;
             let Piece::Part { sequence } = txn.piece() else {
                 return Err(SessionError::Order("a Part with something else than a part"));
             };
-            (txn.id(), sequence, database.begin_part(self.id, token, &txn, max_transaction))
+            (txn.id(), sequence, database.begin_part(holder, token, &txn, max_transaction))
         };
-        let refused = |why| Ok(Response::Outcome(Outcome::Refused(why)));
         let begun = match begun {
             Ok(begun) => begun,
             Err(error) => return refused(error.to_string()),

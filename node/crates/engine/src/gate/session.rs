@@ -3,10 +3,11 @@
 
 use super::historical::ViewSource;
 use super::parts::{Unfinished, leave_out};
+use super::pipeline::Pipelined;
 use super::reads;
 use crate::cluster::catalog::{self, OpenError};
 use crate::cluster::claims::{self, Claim};
-use crate::cluster::leases::{self, ProposalFate};
+use crate::cluster::leases;
 use crate::db::database::Database;
 use crate::db::storage::growth;
 use crate::db::write::AppProcess;
@@ -19,8 +20,8 @@ use quire_node_util::process;
 use quire_vfs::format::FormatError;
 use quire_vfs::format::transaction::{self, HEADER_SIZE, Piece, TxnId};
 use quire_vfs::gate::proto::{
-    self, COMMIT_PREFIX, Hello, MAX_SMALL, Outcome, Refusal, RefusalCode, Request, Response, WalTarget,
-    Welcome,
+    self, COMMIT_PREFIX, Hello, MAX_SMALL, Outcome, Pipelining, Refusal, RefusalCode, Request, Response,
+    WalTarget, Welcome,
 };
 use std::io;
 use std::sync::Arc;
@@ -28,16 +29,19 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, SimplexStream};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
-use tracing::{debug, trace, warn};
+use tracing::{debug, trace};
 
 /// The first message must come within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A message that has begun must be complete within this time.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A session that requests the lease again within this time is retrying the same transaction.
-const RETRY_WINDOW: Duration = Duration::from_secs(1);
+pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(1);
 /// How often a session whose wait has timed out checks for a late response of the leader.
 const RESPONSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a writer waits for a new leader to learn of its app's claim.
+const CLAIM_TIMEOUT: Duration = Duration::from_millis(500);
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Bytes that are allocated for the next message; enough for most transactions.
 const BUFFER_CAPACITY: usize = 9 << 10;
 /// The longest wait in the queue.
@@ -110,6 +114,7 @@ pub(super) struct Session {
     /// Whether it has reserved its turn before it read. Then `idle_time` ends at that request.
     has_reserved: bool,
     pub(super) unfinished: Option<Unfinished>,
+    pub(super) pipelined: Pipelined,
 }
 
 impl Session {
@@ -132,6 +137,7 @@ impl Session {
             idle_time: None,
             has_reserved: false,
             unfinished: None,
+            pipelined: Pipelined::default(),
         }
     }
 
@@ -144,7 +150,10 @@ impl Session {
     pub(super) fn release(&mut self, database: &Arc<Database>, token: u64, linger: bool) {
         self.inbox.max = MAX_SMALL;
         self.has_reserved = false;
-        database.release(self.id, token, linger);
+        match self.pipelined.turn {
+            Some(_) => self.end_turn(database),
+            None => database.release(self.id, token, linger),
+        }
         self.forget_unfinished(database);
     }
 
@@ -165,6 +174,7 @@ impl Session {
             max_transaction: self.node.max_transaction(),
             wal_limit: growth::wal_limit(database.context.settings.checkpoint_bytes),
             part_bytes: self.node.part_bytes(),
+            pipelining: Pipelining::Unsupported,
         }
     }
 }
@@ -217,7 +227,7 @@ pub(crate) async fn run(
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
     let app = AppProcess { visible: pid.map(|peer| process::behind(peer, hello.pid)), reported: hello.pid };
     database.write_path(|path| path.connect(id, app));
-    let result = session.serve(&database).await;
+    let result = session.serve(&database, hello.can_pipeline).await;
     session.end(&database);
     result
 }
@@ -269,9 +279,12 @@ impl Session {
         })
     }
 
-    async fn serve(&mut self, database: &Arc<Database>) -> Result<(), SessionError> {
-        let welcome = self.welcome(database);
-        let part_bytes = welcome.part_bytes;
+    async fn serve(&mut self, database: &Arc<Database>, can_pipeline: bool) -> Result<(), SessionError> {
+        let mut welcome = self.welcome(database);
+        if can_pipeline {
+            welcome.pipelining = self.pipelining();
+        }
+        let max_message = proto::max_message(welcome.part_bytes, database.page_size);
         self.send(&Response::Welcome(welcome)).await?;
         while let Some(message) = self.inbox.next().await? {
             let response = match Request::decode(&message)? {
@@ -292,7 +305,7 @@ impl Session {
                     trace!(target: "quire_commit", "turn granted");
                     // Only the holder of a lease may send long messages, and each database has one holder.
                     if matches!(response, Response::Granted { .. }) {
-                        self.inbox.max = proto::max_message(part_bytes, database.page_size);
+                        self.inbox.max = max_message;
                     }
                     response
                 }
@@ -306,6 +319,17 @@ impl Session {
                     trace!(target: "quire_commit", "app told");
                     continue;
                 }
+                Request::Begin { wait_ms, reserves, overlap } => {
+                    let wait = Duration::from_millis(wait_ms.into());
+                    let response = self.begin_turn(database, wait, reserves, overlap).await?;
+                    self.inbox.max = if self.pipelined.turn.is_some() { max_message } else { MAX_SMALL };
+                    response
+                }
+                Request::Submit { token, drains } => {
+                    self.inbox.max = MAX_SMALL;
+                    self.submit(database, token, drains, message).await?.into()
+                }
+                Request::Await { base, id } => self.await_transaction(database, base, id).await.into(),
                 Request::Part { token } => self.part(database, token, message).await?,
                 Request::Release { token, linger } => {
                     self.release(database, token, linger);
@@ -331,32 +355,90 @@ impl Session {
         wait: Duration,
         reserves: bool,
     ) -> Result<Response, SessionError> {
-        if let Some(why) = self.node.disk_full() {
-            return Ok(Response::Refused(Refusal::new(RefusalCode::Full, why)));
-        }
-        // Its commit would hold the lease until it times out, while writers on healthy nodes wait.
-        if let Some(why) = self.node.disk_stalled() {
-            let why = format!("the disk of node {} is stalled: {why}", self.node.id());
-            return Ok(Response::Refused(Refusal::new(RefusalCode::Unavailable, why)));
-        }
+        let claim = match self.check_writer() {
+            Ok(claim) => claim,
+            Err(refusal) => return Ok(Response::Refused(refusal)),
+        };
         let wait = wait.min(MAX_WAIT);
-        let claim = self.node.claims.of(self.id);
-        if claim.is_some_and(|claim| !self.node.claims.is_held(claim)) {
-            let why = "this app is to run on another node, or nowhere, by now (quire run --single); it can't write here";
-            return Ok(Response::Refused(Refusal::new(RefusalCode::Invalid, why)));
-        }
         // An app under a claim gets no prefetched lease, as the claim is checked for each.
         let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
         // A writer that gets BUSY, or finds its snapshot old, tries again after a delay. After a longer one
         // it counts as new.
         let before = if self.attempts.1.elapsed() < RETRY_WINDOW { self.attempts.0 } else { 0 };
-        let mut response = database
+        let reply = database
             .write_path(|path| path.acquire(self.id, wait, if reserves { 0 } else { before }, reserves));
+        let granted = self.await_grant(database, wait, reply).await?;
+        if !reserves {
+            self.attempts = (before.saturating_add(1), Instant::now());
+        }
+        if !std::mem::replace(&mut self.has_reserved, reserves && granted.is_ok()) {
+            self.idle_time = match (&granted, last) {
+                (Ok(grant), Some((index, idle_time))) if grant.base == index => Some(idle_time),
+                _ => None,
+            };
+        }
+        Ok(match granted {
+            Ok(grant) if self.is_claim_refused(claim).await => {
+                database.release(self.id, grant.token, false);
+                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NOT_HERE))
+            }
+            Ok(grant) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
+            Err(refusal) => Response::Refused(refusal),
+        })
+    }
+
+    /// Checks that this node admits a writer of this app now. Returns the app's claim.
+    pub(super) fn check_writer(&self) -> Result<Option<u64>, Refusal> {
+        if let Some(why) = self.node.disk_full() {
+            return Err(Refusal::new(RefusalCode::Full, why));
+        }
+        // Its commit would hold the lease until it times out, while writers on healthy nodes wait.
+        if let Some(why) = self.node.disk_stalled() {
+            let why = format!("the disk of node {} is stalled: {why}", self.node.id());
+            return Err(Refusal::new(RefusalCode::Unavailable, why));
+        }
+        let claim = self.node.claims.of(self.id);
+        if claim.is_some_and(|claim| !self.node.claims.is_held(claim)) {
+            let why = "this app is to run on another node, or nowhere, by now (quire run --single); it can't write here";
+            return Err(Refusal::new(RefusalCode::Invalid, why));
+        }
+        Ok(claim)
+    }
+
+    /// Whether this node leads, and doesn't know the claim of an app that has a grant. A new leader learns of it with the
+    /// next renewal. If another node leads, that one has checked it (`leases::serve`).
+    pub(super) async fn is_claim_refused(&self, claim: Option<u64>) -> bool {
+        let is_refused = || {
+            claim.is_some() && self.node.leadership().leading().is_ok() && !claims::allows(&self.node, claim)
+        };
+        if !is_refused() {
+            return false;
+        }
+        let deadline = Instant::now() + CLAIM_TIMEOUT;
+        while !claims::allows(&self.node, claim) {
+            if Instant::now() >= deadline {
+                return true;
+            }
+            tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
+        }
+        false
+    }
+
+    /// Waits for the write path's reply to a request with this timeout.
+    pub(super) async fn await_grant<T>(
+        &mut self,
+        database: &Arc<Database>,
+        wait: Duration,
+        mut reply: oneshot::Receiver<Result<T, Refusal>>,
+    ) -> Result<Result<T, Refusal>, SessionError> {
         let mut deadline = Instant::now() + wait;
-        let granted = loop {
+        loop {
             tokio::select! {
                 biased;
-                granted = &mut response => break granted,
+                granted = &mut reply => {
+                    let replaced = |_| Err(Refusal::new(RefusalCode::Busy, "another app is writing; try again"));
+                    return Ok(granted.unwrap_or_else(replaced));
+                }
                 () = tokio::time::sleep_until(deadline) => {
                     database.poll_writers();
                     // If the session still waits after this, the leader's response is on its way.
@@ -371,28 +453,24 @@ impl Session {
                     };
                 }
             }
-        };
-        if !reserves {
-            self.attempts = (before.saturating_add(1), Instant::now());
         }
-        if !std::mem::replace(&mut self.has_reserved, reserves && matches!(granted, Ok(Ok(_)))) {
-            self.idle_time = match (&granted, last) {
-                (Ok(Ok(grant)), Some((index, idle_time))) if grant.base == index => Some(idle_time),
-                _ => None,
-            };
+    }
+
+    /// Checks that a message has a transaction, or the last part of one, and returns its id. A last part is corrected
+    /// for the pages that were left out of the earlier ones.
+    pub(super) fn check_commit(&self, message: &mut BytesMut) -> Result<TxnId, SessionError> {
+        if message.len() < COMMIT_PREFIX + HEADER_SIZE {
+            return Err(SessionError::Order("a Commit without a transaction"));
         }
-        Ok(match granted {
-            // If another node leads, that one has checked the claim (`leases::serve`).
-            Ok(Ok(grant))
-                if self.node.leadership().leading().is_ok() && !claims::allows(&self.node, claim) =>
-            {
-                database.release(self.id, grant.token, false);
-                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NOT_HERE))
-            }
-            Ok(Ok(grant)) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
-            Ok(Err(refusal)) => Response::Refused(refusal),
-            Err(_) => Response::Refused(Refusal::new(RefusalCode::Busy, "another app is writing; try again")),
-        })
+        let txn = proto::commit_transaction(message)?;
+        if matches!(txn.piece(), Piece::Part { .. }) {
+            return Err(SessionError::Order("a Commit with a part that isn't the last"));
+        }
+        let id = txn.id();
+        if let Some(large) = self.unfinished.filter(|large| large.id == id) {
+            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.left_out);
+        }
+        Ok(id)
     }
 
     pub(super) async fn commit(
@@ -402,22 +480,9 @@ impl Session {
         target: WalTarget,
         mut message: BytesMut,
     ) -> Result<Outcome, SessionError> {
-        if message.len() < COMMIT_PREFIX + HEADER_SIZE {
-            return Err(SessionError::Order("a Commit without a transaction"));
-        }
-        if let Some(large) = self.unfinished
-            && proto::commit_transaction(&message)?.id() == large.id
+        let id = self.check_commit(&mut message)?;
+        let begun = match database.begin_commit(self.id, token, target, &proto::commit_transaction(&message)?)
         {
-            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.left_out);
-        }
-        let begun = {
-            let txn = proto::commit_transaction(&message)?;
-            if matches!(txn.piece(), Piece::Part { .. }) {
-                return Err(SessionError::Order("a Commit with a part that isn't the last"));
-            }
-            database.begin_commit(self.id, token, target, &txn).map(|begun| (txn.id(), begun))
-        };
-        let (id, begun) = match begun {
             Ok(begun) => begun,
             Err(error) => return Ok(Outcome::Refused(error.to_string())),
         };
@@ -447,17 +512,8 @@ impl Session {
         head.write_over(&mut message);
         let (ours, node, command) = (database.clone(), self.node.clone(), message.freeze());
         let proposal = async move {
-            match leases::propose(&node, &ours, route, id, command, writer).await {
-                ProposalFate::Decided => {}
-                ProposalFate::Unknown(reason) => {
-                    warn!(database = ours.name, transaction = %id, "fate of a proposal unknown: {reason}");
-                    leases::conclude(&node, &ours, id, Some(route.lease.token)).await;
-                }
-                ProposalFate::NotProposed(why) => {
-                    debug!(database = ours.name, transaction = %id, "not proposed: {why}");
-                    ours.write_path(|path| path.abort(id, &why));
-                }
-            }
+            let fate = leases::propose(&node, &ours, route, id, command, writer).await;
+            leases::follow_up(&node, &ours, route, id, fate).await;
         };
         self.outcome(database, id, outcome, proposal).await
     }

@@ -551,7 +551,14 @@ mod tests {
         let mut body = Vec::new();
         encode_head(&mut body, TxnId([version; 16]), size, 1, &[PageNo(1)], 0);
         body.extend_from_slice(&page);
-        let head = TransactionHead { database: DbId(id), base, lease_term: 1, checksum, origin: 1 };
+        let head = TransactionHead {
+            database: DbId(id),
+            base,
+            lease_term: 1,
+            checksum,
+            origin: 1,
+            is_chained: false,
+        };
         Command::Transaction { head, body: body.into() }
     }
 

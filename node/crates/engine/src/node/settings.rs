@@ -29,6 +29,8 @@ pub struct NodeSettings {
     /// Read while a node joins, and written while the first entry with settings is proposed. So no node of an
     /// earlier version, which can't read such entries, joins between the check of the members and that entry.
     pub(crate) first_entry: RwLock<()>,
+    /// Whether an app here pipelines its commits by its own choice.
+    pub(crate) wants_chained_entries: watch::Sender<bool>,
 }
 
 fn read(path: &Path) -> Option<SettingValues> {
@@ -46,9 +48,16 @@ impl NodeSettings {
         let before = read(&path).unwrap_or_else(|| flags.clone());
         let mut changed = flags.clone();
         changed.retain(|key, value| before.get(key) != Some(value));
-        let (effective, first_entry) = Default::default();
-        let settings =
-            NodeSettings { path, flags, changed: Mutex::new(changed), cluster, effective, first_entry };
+        let (effective, first_entry, wants_chained_entries) = Default::default();
+        let settings = NodeSettings {
+            path,
+            flags,
+            changed: Mutex::new(changed),
+            cluster,
+            effective,
+            first_entry,
+            wants_chained_entries,
+        };
         settings.refresh();
         settings
     }
@@ -87,14 +96,22 @@ impl NodeSettings {
         self.effective.send_if_modified(|effective| std::mem::replace(effective, now.clone()) != now);
     }
 
+    /// Requests an entry with settings, if the log has none. It proves that all members can read chained entries, too.
+    pub(crate) fn request_chained_entries(&self) {
+        self.wants_chained_entries.send_if_modified(|wants| !std::mem::replace(wants, true));
+    }
+
     /// The next flag that must be proposed to the log.
     pub(crate) fn next_change(&self) -> Option<SettingChange> {
         if let Some((key, value)) = lock(&self.changed).first_key_value() {
             return Some(SettingChange::Set { key: key.clone(), value: Some(value.clone()) });
         }
         let cluster = self.cluster.borrow();
-        let (key, value) = self.flags.iter().find(|(key, _)| !cluster.values.contains_key(*key))?;
-        Some(SettingChange::Default { key: key.clone(), value: value.clone() })
+        if let Some((key, value)) = self.flags.iter().find(|(key, _)| !cluster.values.contains_key(*key)) {
+            return Some(SettingChange::Default { key: key.clone(), value: value.clone() });
+        }
+        let is_due = cluster.index == 0 && *self.wants_chained_entries.borrow();
+        is_due.then(|| SettingChange::Default { key: "pipeline".into(), value: "off".into() })
     }
 
     /// Records that this node has applied one of those changes.

@@ -8,7 +8,7 @@ use quire_raft::{
 };
 use std::fmt::Debug;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 /// A stream of frames between two nodes: the functions are those of [`Bulk`].
 pub trait Frames: Send {
@@ -50,7 +50,15 @@ pub trait Consensus: Debug + Send + Sync + 'static {
     /// Subscribes to changes of the status.
     fn watch(&self) -> watch::Receiver<RaftStatus>;
     /// Proposes a command. Resolves when it is committed and was passed to this node's state machine.
-    fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>>;
+    fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
+        self.propose_observed(command, None)
+    }
+    /// The same; `appended` gets the entry's position once it is in the leader's log.
+    fn propose_observed(
+        &self,
+        command: Bytes,
+        appended: Option<oneshot::Sender<LogPosition>>,
+    ) -> BoxFuture<'static, Result<LogPosition, ProposeError>>;
     /// Sends a request to a member, and returns its response.
     fn request(
         &self,
@@ -81,9 +89,13 @@ impl Consensus for Raft {
         Raft::watch(self)
     }
 
-    fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
+    fn propose_observed(
+        &self,
+        command: Bytes,
+        appended: Option<oneshot::Sender<LogPosition>>,
+    ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         let raft = self.clone();
-        Box::pin(async move { raft.propose(command).await })
+        Box::pin(async move { raft.propose_observed(command, appended).await })
     }
 
     fn request(

@@ -3,15 +3,19 @@
 
 use crate::runtime::clock;
 use quire_node_util::lock::lock;
-use quire_raft::{RaftStatus, ServerState};
+use quire_raft::{NodeId, RaftStatus, ServerState};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
 /// The reason that a leader without a quorum gives.
 pub const NO_QUORUM: &str = "the leader does not hear from a quorum";
+
+/// How long after its announcement a leadership transfer is expected.
+const TRANSFER_PERIOD: Duration = Duration::from_secs(2);
 
 /// This node's view of who leads.
 #[derive(Debug, Default)]
@@ -21,6 +25,11 @@ pub struct Leadership {
     applied_term: AtomicU64,
     /// Why this node is out of service, if its cluster has removed it.
     removed: Mutex<Option<String>>,
+    /// The commits of each node's apps since they were last counted.
+    commits: Mutex<BTreeMap<NodeId, u64>>,
+    /// When the leader last announced a transfer.
+    transfer_announced: Mutex<Option<Instant>>,
+    has_paused_grants: AtomicBool,
 }
 
 impl Leadership {
@@ -37,6 +46,34 @@ impl Leadership {
     /// Why this node is out of service, if its cluster has removed it.
     pub fn removed(&self) -> Option<String> {
         lock(&self.removed).clone()
+    }
+
+    /// Counts a commit of an app on this node.
+    pub(crate) fn record_commit(&self, origin: NodeId) {
+        *lock(&self.commits).entry(origin).or_default() += 1;
+    }
+
+    /// The commits of each node's apps since the last call.
+    pub(crate) fn take_commits(&self) -> BTreeMap<NodeId, u64> {
+        std::mem::take(&mut lock(&self.commits))
+    }
+
+    /// Records that the leader is about to transfer its leadership.
+    pub(crate) fn expect_transfer(&self) {
+        *lock(&self.transfer_announced) = Some(clock::now());
+    }
+
+    pub(crate) fn expects_transfer(&self) -> bool {
+        lock(&self.transfer_announced).is_some_and(|at| clock::since(at) < TRANSFER_PERIOD)
+    }
+
+    /// Stops or resumes granting leases, for all databases.
+    pub(crate) fn pause_grants(&self, is_paused: bool) {
+        self.has_paused_grants.store(is_paused, Ordering::SeqCst);
+    }
+
+    pub(crate) fn has_paused_grants(&self) -> bool {
+        self.has_paused_grants.load(Ordering::SeqCst)
     }
 
     /// Records that the state machine has received an entry of this term. True if it is the first of its term.

@@ -1,6 +1,8 @@
 //! Simulated apps. Each performs the steps of SQLite and the VFS in their real order, on the node's real files and with
 //! the gate's real messages. At each step an app may die or stall. Apps write a [ledger].
 
+mod pipelined;
+
 use super::Visit;
 use super::checker::Attempt;
 use super::files::Files;
@@ -13,7 +15,9 @@ use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_piece};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo};
-use quire_vfs::gate::proto::{self, Hello, MAX_RESPONSE, Outcome, RefusalCode, Request, Response, WalTarget};
+use quire_vfs::gate::proto::{
+    self, Decided, Hello, MAX_TURN, Outcome, RefusalCode, Request, Response, WalTarget,
+};
 use quire_vfs::holder::IndexLock;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::Arc;
@@ -48,13 +52,18 @@ pub(crate) struct App {
     pub(crate) name: &'static str,
 }
 
-/// A transaction, as SQLite has it ready.
-struct Ready {
+/// The pages that a transaction has changed.
+struct Written {
     id: TxnId,
     /// Whether it adds itself to the ledger.
     is_listed: bool,
     pages: Vec<(PageNo, Vec<u8>)>,
     db_size: u32,
+}
+
+/// A transaction, as SQLite has it ready.
+struct Ready {
+    written: Written,
     frames: Vec<(u64, Vec<u8>)>,
     first: FrameNo,
     header: IndexHeader,
@@ -102,6 +111,7 @@ impl App {
                 }
             }
             let done = match &mut stream {
+                Some(open) if self.is_pipelined() => self.transact_pipelined(open, &files).await,
                 Some(open) => self.transact(open, &files).await,
                 None => Err(End::Cut),
             };
@@ -114,8 +124,12 @@ impl App {
                 Err(End::Died) => return Err(End::Died),
             }
             let (busy, backoff) = (attempts > 0, attempts.min(10) * 4);
-            sleep(self.world.rng(|rng| if busy { rng.millis(1, 2 + backoff) } else { rng.millis(5, 400) }))
-                .await;
+            // Pipelined apps write in bursts, so that their transactions overlap.
+            let longest = if self.is_pipelined() && self.world.rng(|rng| rng.chance(850)) { 6 } else { 400 };
+            sleep(
+                self.world.rng(|rng| if busy { rng.millis(1, 2 + backoff) } else { rng.millis(5, longest) }),
+            )
+            .await;
         }
         Ok(())
     }
@@ -138,6 +152,10 @@ impl App {
         Ok(())
     }
 
+    fn is_pipelined(&self) -> bool {
+        super::PIPELINED_SLOTS.contains(&self.slot)
+    }
+
     /// The app's simulated process id.
     fn pid(&self) -> u32 {
         (self.node * 1000 + self.slot * 2) as u32 + u32::from(self.name == super::OTHER)
@@ -156,6 +174,7 @@ impl App {
             page_size: None,
             directory: (directory.dev(), directory.ino()),
             name: self.name.into(),
+            can_pipeline: self.is_pipelined(),
         };
         match self.request(&mut stream, &Request::Hello(hello).encode(), OPEN_TIMEOUT, "open").await? {
             Response::Welcome(_) => Ok(Some(stream)),
@@ -190,7 +209,7 @@ impl App {
         let read = async {
             let mut prefix = [0; 4];
             stream.read_exact(&mut prefix).await?;
-            let len = proto::message_length(prefix, MAX_RESPONSE).map_err(std::io::Error::other)?;
+            let len = proto::message_length(prefix, MAX_TURN).map_err(std::io::Error::other)?;
             let mut body = vec![0; len];
             stream.read_exact(&mut body).await?;
             std::io::Result::Ok(body)
@@ -275,18 +294,18 @@ impl App {
         }
         self.step().await?;
         let attempt = Attempt {
-            id: ready.id,
-            is_listed: ready.is_listed,
-            token,
+            id: ready.written.id,
+            is_listed: ready.written.is_listed,
+            token: Some(token),
             base,
             name: self.name,
             app: (self.node, self.slot),
             began: clock::now(),
         };
         self.world.checker.begin(attempt);
-        let outcome = self.commit(stream, files, &ready, token, base, target).await?;
-        note!(self.world, "app {}.{}: {} {outcome:?}", self.node, self.slot, ready.id);
-        self.world.checker.end(&self.world, ready.id, &outcome, (self.node, self.slot, self.name));
+        let outcome = self.commit(stream, files, &ready.written, token, base, target).await?;
+        note!(self.world, "app {}.{}: {} {outcome:?}", self.node, self.slot, ready.written.id);
+        self.world.checker.end(&self.world, ready.written.id, &outcome, (self.node, self.slot, self.name));
         if matches!(&outcome, Outcome::Refused(why) if why.contains("lease has expired")) {
             self.world.saw(Visit::GaveWay);
         }
@@ -296,7 +315,7 @@ impl App {
             files.wal.write_all_at(&last.1, last.0).unwrap();
             self.step().await?;
             wal_index::sweep(&files.holder, FrameNo(ready.first.0 - 1)).unwrap();
-            for (frame, (page, _)) in (ready.first.0..).zip(&ready.pages) {
+            for (frame, (page, _)) in (ready.first.0..).zip(&ready.written.pages) {
                 wal_index::append(&files.holder, FrameNo(frame), *page).unwrap();
             }
             self.step().await?;
@@ -312,37 +331,56 @@ impl App {
         &self,
         stream: &mut DuplexStream,
         files: &Files,
-        ready: &Ready,
+        written: &Written,
         token: u64,
         base: u64,
         target: WalTarget,
     ) -> Result<Outcome, End> {
+        let message = match self.send_parts(stream, files, written, token, COMMIT_DEADLINE).await? {
+            Ok(last) => proto::finish_commit(last, token, &target),
+            Err(refused) => return Ok(refused),
+        };
+        self.exchange(stream, files, &message, &Request::Resolve { base, target, id: written.id }.encode())
+            .await
+    }
+
+    /// Sends the parts of a transaction, if it is large. Returns its last piece, or its refusal.
+    async fn send_parts(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        written: &Written,
+        token: u64,
+        part_timeout: Duration,
+    ) -> Result<Result<Vec<u8>, Outcome>, End> {
         let encode = |piece, pages: &[(PageNo, Vec<u8>)]| {
             let mut message = proto::commit_buffer(4096);
             let numbers: Vec<_> = pages.iter().map(|(page, _)| *page).collect();
-            encode_piece(&mut message, piece, ready.id, files.size, ready.db_size, &numbers, 0);
+            encode_piece(&mut message, piece, written.id, files.size, written.db_size, &numbers, 0);
             pages.iter().for_each(|(_, image)| message.extend_from_slice(image));
             message
         };
         // A large transaction is one in several parts; here they have a page or two.
         let is_large = self.world.rng(|rng| rng.chance(self.world.profile.large));
         let per_part = if is_large { 1 + self.world.rng(|rng| rng.index(2)) } else { usize::MAX };
-        let (mut rest, mut before) = (&ready.pages[..], Before::default());
+        let (mut rest, mut before) = (&written.pages[..], Before::default());
         while rest.len() > per_part {
             let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
             match self
                 .request(
                     stream,
                     &proto::finish_part(part, token),
-                    COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD,
+                    part_timeout + RESPONSE_GRACE_PERIOD,
                     "Part",
                 )
                 .await
             {
                 Ok(Response::PartAccepted { .. }) => {}
-                Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(refused),
+                Ok(Response::Outcome(refused @ Outcome::Refused(_))) => return Ok(Err(refused)),
                 Ok(other) => return self.unexpected("Part", &other),
-                Err(End::Cut) => return Ok(Outcome::Refused("its node ended before the last part".into())),
+                Err(End::Cut) => {
+                    return Ok(Err(Outcome::Refused("its node ended before the last part".into())));
+                }
                 Err(end) => return Err(end),
             }
             (before.parts, before.pages) = (before.parts + 1, before.pages + per_part as u32);
@@ -352,20 +390,33 @@ impl App {
             self.step().await?;
         }
         let piece = if before.parts == 0 { Piece::Complete } else { Piece::Last(before) };
-        let message = proto::finish_commit(encode(piece, rest), token, &target);
+        Ok(Ok(encode(piece, rest)))
+    }
+
+    /// Sends a message whose response is an outcome. If the connection breaks, sends `query` over a new one.
+    async fn exchange(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        message: &[u8],
+        query: &[u8],
+    ) -> Result<Outcome, End> {
         let _committing = self.world.enter(self.node, self.name, State::Committing);
         let deadline = clock::now() + COMMIT_DEADLINE;
-        if stream.write_all(&message).await.is_ok() {
+        if stream.write_all(message).await.is_ok() {
             self.step().await?;
-            match self.receive(stream, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Commit").await {
-                Ok(Response::Outcome(outcome)) => return Ok(outcome),
-                Ok(other) => return self.unexpected("Commit", &other),
+            match self
+                .receive(stream, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Commit")
+                .await
+                .map(Decided::try_from)
+            {
+                Ok(Ok(decided)) => return Ok(decided.outcome),
+                Ok(Err(other)) => return self.unexpected("Commit", &other),
                 Err(End::Cut) => {}
                 Err(end) => return Err(end),
             }
         }
-        note!(self.world, "app {}.{}: {} has lost its node", self.node, self.slot, ready.id);
-        let resolve = Request::Resolve { base, target, id: ready.id }.encode();
+        note!(self.world, "app {}.{} has lost its node", self.node, self.slot);
         loop {
             sleep(Duration::from_millis(50)).await;
             self.step().await?;
@@ -377,31 +428,41 @@ impl App {
                 return Ok(Outcome::Unknown("the database was replaced".into()));
             }
             *stream = open;
-            match self.request(stream, &resolve, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Resolve").await {
-                Ok(Response::Outcome(outcome)) => return Ok(outcome),
-                Ok(Response::Refused(_)) | Err(End::Cut) => {}
-                Ok(other) => return self.unexpected("Resolve", &other),
+            match self
+                .request(stream, query, COMMIT_DEADLINE + RESPONSE_GRACE_PERIOD, "Resolve")
+                .await
+                .map(Decided::try_from)
+            {
+                Ok(Ok(decided)) => return Ok(decided.outcome),
+                Ok(Err(Response::Refused(_))) | Err(End::Cut) => {}
+                Ok(Err(other)) => return self.unexpected("Resolve", &other),
                 Err(end) => return Err(end),
             }
         }
+    }
+
+    /// The next transaction on a database of this size, whose ledger has `count` entries.
+    fn write(&self, read: impl Fn(PageNo) -> Vec<u8>, size: u32, count: u64) -> Written {
+        let (word, noise) = self.world.rng(|rng| (rng.number() | 1, rng.number()));
+        let mut id = TxnId::default();
+        id.0[..8].copy_from_slice(&word.to_le_bytes());
+        id.0[8..].copy_from_slice(&count.to_le_bytes());
+        let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.profile.flags));
+        let pages =
+            if is_listed { ledger::append(read, size, count, word, noise) } else { ledger::toggle(read) };
+        let pages: Vec<_> = pages.into_iter().collect();
+        let db_size = size.max(pages.last().map_or(0, |(page, _)| page.0));
+        Written { id, is_listed, pages, db_size }
     }
 
     /// The next entry of the ledger, as pages and as frames of the WAL.
     fn prepare(&self, files: &Files, header: IndexHeader, pages: u32) -> Ready {
         let read = |page| files.read(page, header.max_frame);
         let known = ledger::read(read, pages);
-        let count = known.len() as u64;
-        let (word, noise) = self.world.rng(|rng| (rng.number() | 1, rng.number()));
-        let mut id = TxnId::default();
-        id.0[..8].copy_from_slice(&word.to_le_bytes());
-        id.0[8..].copy_from_slice(&count.to_le_bytes());
         self.world.checker.saw(self.name, &known, &self.world);
-
-        let is_listed = count == 0 || !self.world.rng(|rng| rng.chance(self.world.profile.flags));
-        let pages =
-            if is_listed { ledger::append(read, pages, count, word, noise) } else { ledger::toggle(read) };
-        let pages: Vec<_> = pages.into_iter().collect();
-        let db_size = header.pages.max(pages.last().map_or(0, |(page, _)| page.0));
+        let written = self.write(read, pages, known.len() as u64);
+        let Written { pages, db_size, .. } = &written;
+        let db_size = *db_size;
 
         let mut header = self.restart(files, header);
         let mut fresh = header.salts;
@@ -420,7 +481,7 @@ impl App {
         });
         let frames = frames.collect();
         header = appender.finish(db_size);
-        Ready { id, is_listed, pages, db_size, frames, first, header }
+        Ready { written, frames, first, header }
     }
 
     /// Restarts the WAL if it is fully checkpointed and has no readers (`walRestartLog`).

@@ -24,7 +24,8 @@ pub(crate) struct Attempt {
     pub(crate) id: TxnId,
     /// Whether it adds itself to the ledger.
     pub(crate) is_listed: bool,
-    pub(crate) token: u64,
+    /// The token of its lease. A pipelined app doesn't know it.
+    pub(crate) token: Option<u64>,
     pub(crate) base: u64,
     pub(crate) name: &'static str,
     pub(crate) app: (u64, u64),
@@ -181,13 +182,13 @@ impl Checker {
         for (txn, at) in history.transactions() {
             // The others are offline changes that a node has adopted.
             let Some(attempt) = records.attempts.get(&txn.0) else { continue };
-            if let Some((last, token)) = before
+            if let Some(((last, earlier), token)) = before.zip(attempt.token)
                 && (last.term, last.leader) == (at.term, at.leader)
-                && token >= attempt.token
+                && earlier >= token
             {
-                world.fail(format!("{at} was written under token {}, {last} under {token}", attempt.token));
+                world.fail(format!("{at} was written under token {token}, {last} under {earlier}"));
             }
-            before = Some((at, attempt.token));
+            before = attempt.token.map(|token| (at, token)).or(before);
             if let Some(reported) = records.outcomes.get(&txn.0)
                 && matches!(reported.outcome, Outcome::Committed(_))
                 && latest_start.is_some_and(|start| start > reported.at)

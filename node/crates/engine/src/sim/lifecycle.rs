@@ -32,7 +32,7 @@ use quire_raft::StateMachine;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::{DuplexStream, duplex};
@@ -79,6 +79,8 @@ impl World {
         config.databases.checkpoint_idle = None;
         let (mut context, requests) = Context::new(config.node_id, config.databases);
         context.sim = Hooks::of(self.this(), id);
+        // Node 3 leads as if a member were of an earlier version.
+        context.may_chain = AtomicBool::new(id != 3);
         if self.profile.has_feeds {
             let _ = context.fed.set(FeedWatermark::new(vec!["*".into()]));
         }
@@ -158,7 +160,6 @@ impl World {
             context.spawn(uploader::run(self.this(), node.clone()));
         }
         Ok(Live {
-            sessions: AtomicU64::new(node.incarnation),
             is_receiving: AtomicBool::new(false),
             node,
             machine,
@@ -338,7 +339,7 @@ impl World {
     pub(crate) fn connect(&self, id: u64, pid: u32) -> Option<DuplexStream> {
         let live = self.live(id)?;
         let (ours, theirs) = duplex(1 << 20);
-        let session = live.sessions.fetch_add(1, Ordering::Relaxed);
+        let session = live.node.new_session();
         let node = live.node.clone();
         live.context.spawn(async move {
             session::run(tokio::io::split(theirs), (session, Some(pid)), node, Arc::new(NoHistory)).await

@@ -92,6 +92,8 @@ pub(crate) use world::note;
 const MAIN: &str = "main";
 /// The database that is dropped and created again.
 const OTHER: &str = "other";
+/// The slots of the apps that pipeline their commits. The last of them writes to [`OTHER`].
+const PIPELINED_SLOTS: std::ops::Range<u64> = 4..8;
 
 /// The simulation's hooks in a node's context.
 #[derive(Debug, Default)]
@@ -205,10 +207,12 @@ pub(crate) enum Rule {
     Abandoned,
     /// An offline change is adopted only if it was made on the last entry.
     Proof,
+    /// An entry on an undecided base is marked as chained.
+    Chained,
 }
 
 impl Rule {
-    const ALL: [Rule; 13] = [
+    const ALL: [Rule; 14] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -222,6 +226,7 @@ impl Rule {
         Rule::Head,
         Rule::Abandoned,
         Rule::Proof,
+        Rule::Chained,
     ];
 
     /// Those that are named.
@@ -280,10 +285,14 @@ pub(crate) enum Visit {
     LateSnapshot,
     /// All nodes were restarted, and lack the last entries alike until they have a leader.
     LackingAlike,
+    /// A transaction that began on an undecided one has committed.
+    CommittedOnTip,
+    /// Such a transaction was refused.
+    RefusedOnTip,
 }
 
 impl Visit {
-    const ALL: [Visit; 11] = [
+    const ALL: [Visit; 13] = [
         Visit::Begun,
         Visit::Published,
         Visit::Sealed,
@@ -295,6 +304,8 @@ impl Visit {
         Visit::Archived,
         Visit::LateSnapshot,
         Visit::LackingAlike,
+        Visit::CommittedOnTip,
+        Visit::RefusedOnTip,
     ];
 }
 
@@ -408,6 +419,8 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     let profile = Profile {
         has_feeds,
         has_archive: options.broken.is_empty() && rng.chance(500),
+        has_pipelines: options.broken.is_empty() && seed.is_multiple_of(3)
+            || options.broken.contains(&Rule::Chained),
         is_limited,
         large: rng.pick(&[0, 100, 400, 900]),
         flags: rng.pick(&[0, 0, 300, 700]),
@@ -477,6 +490,11 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
             if ids.len() == 3 || slot > 0 {
                 apps.push(App { world: world.clone(), node: *node, slot: slot as u64, name });
             }
+        }
+        // On two nodes, so that their shared leases compete.
+        for slot in PIPELINED_SLOTS.filter(|_| world.profile.has_pipelines && *node <= 2) {
+            let name = if slot + 1 == PIPELINED_SLOTS.end { OTHER } else { MAIN };
+            apps.push(App { world: world.clone(), node: *node, slot, name });
         }
     }
     let names: Vec<_> = apps.iter().map(|app| (app.node, app.slot, app.name)).collect();

@@ -339,7 +339,11 @@ impl Consensus for RaftHandle {
         Box::pin(std::future::ready(to.ok_or(quire_raft::RaftError::Refused("no voter can lead".into()))))
     }
 
-    fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
+    fn propose_observed(
+        &self,
+        command: Bytes,
+        appended: Option<oneshot::Sender<LogPosition>>,
+    ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         let (world, id, incarnation) = (self.world.clone(), self.id, self.incarnation);
         Box::pin(async move {
             // Raft's core may be busy, and be in another term when it gets to it.
@@ -359,6 +363,9 @@ impl Consensus for RaftHandle {
                 let Some((index, outputs)) = proposed else {
                     return Err(ProposeError::NotLeader { leader: None });
                 };
+                if let Some(appended) = appended {
+                    let _ = appended.send(LogPosition { term, leader: id, index });
+                }
                 let (response, receiver) = oneshot::channel();
                 member.pending.insert(index, (term, response));
                 (receiver, outputs)

@@ -50,7 +50,6 @@ pub(crate) struct Live {
     pub(super) context: Arc<Context>,
     pub(super) status: watch::Sender<RaftStatus>,
     pub(super) flushed: watch::Sender<u64>,
-    pub(super) sessions: AtomicU64,
     pub(super) is_receiving: AtomicBool,
     pub(super) incarnation: u64,
 }
@@ -136,6 +135,8 @@ pub(crate) struct Profile {
     pub(crate) has_feeds: bool,
     /// The leader uploads to an archive.
     pub(crate) has_archive: bool,
+    /// Further apps pipeline their commits.
+    pub(crate) has_pipelines: bool,
     /// Of a thousand transactions, so many are sent in parts.
     pub(crate) large: u64,
     /// Of a thousand transactions, so many only set or clear a flag.

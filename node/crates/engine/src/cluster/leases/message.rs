@@ -13,6 +13,8 @@
 //!   5 Acquire under a claim: as 1, and 48 u64 claim     6 Probed   code 1: it is alive · 8 u64 process, or 0
 //!   6 Propose, with the next lease: 16 u64 token · 24 u64 session · 32 u64 ticket · 40 an entry
 //!   7 Probe, from the leader: 16 u64 token · 24 u64 session
+//!   8 Propose under a shared lease: 16 u64 token        7 Linked   code 1: other writers wait
+//!              24 [u8;16] the lease's previous transaction, or zeros · 40 an entry
 //! ```
 //!
 //! A *session* is one app's connection; its number is unique on its node, across restarts. A *ticket* numbers the session's
@@ -22,6 +24,7 @@
 //! |---|---|
 //! | Acquire | Leased, Refused, NotLeader |
 //! | Propose | Done: the entry is in the log. Refused: it isn't and never will be. Unknown |
+//! | Propose under a shared lease | the same, with Linked instead of Done |
 //! | Release | Done |
 //! | Settle | Done: the transaction is in the log before this index, or never will be. Refused: not now. NotLeader |
 //! | Probe | Probed. Refused: the session has no lease with this token |
@@ -39,6 +42,8 @@ use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 
 const VERSION: u8 = 1;
+/// The version of the protocol between nodes that introduced shared leases.
+pub(super) const SHARED_LEASES: u8 = 4;
 /// Length of the header that all kinds of request share.
 const HEADER_LEN: usize = 16;
 
@@ -59,6 +64,14 @@ pub(crate) enum LeaseRequest {
         token: u64,
         /// The session that wants the next lease with the response, and the ticket of that attempt.
         ahead: Option<(SessionId, u64)>,
+        command: Bytes,
+    },
+    /// Proposes a pipelined transaction. The lease outlasts it, and the leader sets its base.
+    ProposeLink {
+        database: DbId,
+        token: u64,
+        /// The previous transaction under this lease.
+        after: Option<TxnId>,
         command: Bytes,
     },
     Release {
@@ -88,6 +101,7 @@ pub(crate) enum LeaseResponse {
     Unknown(String),
     NotLeader,
     Probed(ProbeReply),
+    Linked { is_contended: bool },
 }
 
 fn word(bytes: &[u8], at: usize) -> Option<u64> {
@@ -98,6 +112,7 @@ impl LeaseRequest {
     /// The version of the protocol between nodes that introduced this request.
     pub(super) fn since(&self) -> u8 {
         match self {
+            LeaseRequest::ProposeLink { .. } => SHARED_LEASES,
             LeaseRequest::Probe { .. } => 3,
             LeaseRequest::Acquire { claim: Some(_), .. } | LeaseRequest::Propose { ahead: Some(_), .. } => 2,
             _ => 1,
@@ -122,6 +137,7 @@ impl LeaseRequest {
             LeaseRequest::Propose { database, token, ahead: Some((session, ticket)), .. } => {
                 (6, 0, database, vec![*token, *session, *ticket])
             }
+            LeaseRequest::ProposeLink { database, token, .. } => (8, 0, database, vec![*token]),
             LeaseRequest::Release { database, token, linger } => {
                 (3, u8::from(*linger), database, vec![*token])
             }
@@ -134,8 +150,10 @@ impl LeaseRequest {
         out.put_slice(&[kind, VERSION, flags, 0, 0, 0, 0, 0]);
         out.put_u64_le(database.0);
         words.into_iter().for_each(|word| out.put_u64_le(word));
-        if let LeaseRequest::Settle { id, .. } = self {
-            out.put_slice(&id.0);
+        match self {
+            LeaseRequest::Settle { id, .. } => out.put_slice(&id.0),
+            LeaseRequest::ProposeLink { after, .. } => out.put_slice(&after.unwrap_or_default().0),
+            _ => {}
         }
         out.freeze()
     }
@@ -176,6 +194,12 @@ impl LeaseRequest {
                 (LeaseRequest::Settle { database, token: word(0)?, incarnation: word(1)?, id }, 48)
             }
             7 => (LeaseRequest::Probe { database, token: word(0)?, session: word(1)? }, 32),
+            8 => {
+                let after =
+                    Some(TxnId(*bytes.get(24..)?.first_chunk()?)).filter(|id| *id != TxnId::default());
+                let (token, command) = (word(0)?, bytes.slice(40..));
+                (LeaseRequest::ProposeLink { database, token, after, command }, bytes.len())
+            }
             _ => return None,
         };
         (bytes.len() == len && (flags == 0 || kind == 3)).then_some(request)
@@ -185,6 +209,7 @@ impl LeaseRequest {
         match self {
             LeaseRequest::Acquire { database, .. }
             | LeaseRequest::Propose { database, .. }
+            | LeaseRequest::ProposeLink { database, .. }
             | LeaseRequest::Release { database, .. }
             | LeaseRequest::Settle { database, .. }
             | LeaseRequest::Probe { database, .. } => *database,
@@ -218,6 +243,7 @@ impl LeaseResponse {
                 out.put_slice(why.as_bytes());
             }
             LeaseResponse::NotLeader => head(5, 0),
+            LeaseResponse::Linked { is_contended } => head(7, u8::from(*is_contended)),
             LeaseResponse::Probed(ProbeReply { pid, is_alive }) => {
                 head(6, u8::from(*is_alive));
                 out.put_u64_le((*pid).into());
@@ -239,6 +265,7 @@ impl LeaseResponse {
             3 => LeaseResponse::Done(word(bytes, 8)?),
             4 => LeaseResponse::Unknown(text()),
             5 => LeaseResponse::NotLeader,
+            7 => LeaseResponse::Linked { is_contended: code == 1 },
             6 => LeaseResponse::Probed(ProbeReply {
                 pid: word(bytes, 8)?.try_into().ok()?,
                 is_alive: code == 1,

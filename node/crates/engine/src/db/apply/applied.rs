@@ -186,6 +186,11 @@ impl Applied {
         (self.last() < self.consistent_from).then_some(self.consistent_from)
     }
 
+    /// The last entry that readers see.
+    pub(crate) fn published(&self) -> u64 {
+        self.published
+    }
+
     /// Whether readers see an entry.
     pub(crate) fn is_published(&self, index: u64) -> bool {
         index <= self.published

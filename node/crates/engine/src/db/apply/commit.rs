@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quire_node_core::recovery::Publication;
 use quire_vfs::fault;
 use quire_vfs::format::checksum::HashDelta;
-use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
+use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::WalTarget;
 use std::sync::Arc;
 
@@ -21,6 +21,8 @@ pub(crate) struct Commit {
     logged: Logged,
     /// The parts before the last one; `None` if this replica lacks some.
     before: Option<Vec<Arc<PartPages>>>,
+    /// Whether it may be published together with others, without a record of its own.
+    pub(crate) is_mergeable: bool,
 }
 
 /// A transaction that is in the database's state, but not in its files yet.
@@ -42,8 +44,8 @@ pub(crate) struct Unpublished {
 pub(crate) type Advanced = Result<Option<Unpublished>, DbError>;
 
 impl Commit {
-    pub(crate) fn new(logged: Logged, before: Option<Vec<Arc<PartPages>>>) -> Commit {
-        Commit { logged, before }
+    pub(crate) fn new(logged: Logged, before: Option<Vec<Arc<PartPages>>>, is_mergeable: bool) -> Commit {
+        Commit { logged, before, is_mergeable }
     }
 
     pub(crate) fn index(&self) -> u64 {
@@ -53,12 +55,6 @@ impl Commit {
     /// Bytes that it keeps in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.logged.body.len() + self.before.iter().flatten().map(|part| part.bytes()).sum::<usize>()
-    }
-
-    /// Whether it is a transaction of another node than this one, and has no parts.
-    pub(crate) fn is_mergeable(&self, node: u64) -> bool {
-        self.logged.head.origin != node
-            && Transaction::decode(&self.logged.body).is_ok_and(|txn| txn.piece() == Piece::Complete)
     }
 
     /// Verifies it against the applied state, and advances that. `known_delta` may have the hashes of its pages.

@@ -169,13 +169,13 @@ impl ApplyState {
     }
 
     /// Whether the next work is a transaction that this node may publish together with others.
-    pub(crate) fn is_next_mergeable(&self, node: u64) -> bool {
-        matches!(self.queue.iter().next(), Some(Work::Commit(next)) if next.is_mergeable(node))
+    pub(crate) fn is_next_mergeable(&self) -> bool {
+        matches!(self.queue.iter().next(), Some(Work::Commit(next)) if next.is_mergeable)
     }
 
     /// Dequeues the next work if it is such a transaction.
-    pub(crate) fn pop_mergeable(&mut self, node: u64) -> Option<Commit> {
-        match self.is_next_mergeable(node).then(|| self.queue.pop(false))? {
+    pub(crate) fn pop_mergeable(&mut self) -> Option<Commit> {
+        match self.is_next_mergeable().then(|| self.queue.pop(false))? {
             Some(Work::Commit(next)) => Some(next),
             _ => None,
         }

@@ -166,8 +166,14 @@ mod tests {
     #[test]
     fn pages_are_read_back_from_the_log_and_verified() {
         let at = |index| LogPosition { term: 1, leader: 1, index };
-        let head =
-            TransactionHead { database: DbId(1), base: 1, lease_term: 1, checksum: DbChecksum(0), origin: 1 };
+        let head = TransactionHead {
+            database: DbId(1),
+            base: 1,
+            lease_term: 1,
+            checksum: DbChecksum(0),
+            origin: 1,
+            is_chained: false,
+        };
         let entry = |n: u32| {
             let command = Command::Part { head, body: part(&[n, n + 50]) };
             Committed { position: at(n.into()), payload: Payload::Command(command.encode()) }

@@ -134,7 +134,10 @@ mod tests {
         encode_head(&mut body, TxnId([index as u8; 16]), SIZE, PAGES, &pages, 0);
         (1..=PAGES).for_each(|page| body.extend_from_slice(image(page)));
         let checksum = hashes.checksum();
-        (TransactionHead { database: id, base, lease_term: 1, checksum, origin: 1 }, body.into())
+        (
+            TransactionHead { database: id, base, lease_term: 1, checksum, origin: 1, is_chained: false },
+            body.into(),
+        )
     }
 
     /// A generous timeout, as other programs may keep the machine busy.

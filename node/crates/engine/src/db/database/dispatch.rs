@@ -66,15 +66,17 @@ impl Database {
 
     /// Dispatches the next committed transaction.
     fn dispatch_commit(self: &Arc<Self>, state: &mut State, logged: Logged) {
-        let base = logged.head.base;
+        let (index, base) = (logged.position.index, logged.head.base);
+        self.context.leadership.record_commit(logged.head.origin);
         let txn = match Transaction::decode(&logged.body) {
             Ok(txn) => txn,
             Err(error) => return self.fence(state, &DbError::Format { path: self.path().to_owned(), error }),
         };
         let (id, is_large) = (txn.id(), txn.piece() != Piece::Complete);
         let before = state.apply.end_run(&txn);
-        let commit = Commit::new(logged, before);
-        self.step(state, |path| path.on_commit(id, base));
+        let needs_record = logged.head.origin == self.context.node_id && !state.write.is_pipelined(id);
+        let commit = Commit::new(logged, before, !is_large && !needs_record);
+        self.step(state, |path| path.on_commit(index, id, base));
         // A large transaction takes too long for this thread, and a fenced database's entries may have to
         // wait for its repair.
         if state.apply.is_idle()

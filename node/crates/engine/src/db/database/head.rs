@@ -151,7 +151,14 @@ mod tests {
             (Vec::new(), included.iter().map(|(page, _)| *page).collect::<Vec<PageNo>>());
         encode_piece(&mut body, piece, ID, database.page_size, 2, &numbers, 0);
         included.iter().for_each(|(_, image)| body.extend_from_slice(image));
-        let head = TransactionHead { database: DbId(1), base: 1, lease_term: 1, checksum, origin: 1 };
+        let head = TransactionHead {
+            database: DbId(1),
+            base: 1,
+            lease_term: 1,
+            checksum,
+            origin: 1,
+            is_chained: false,
+        };
         Logged { position: at(index), head, body: body.into() }
     }
 

@@ -76,6 +76,8 @@ impl Worker {
         if as_of < processed {
             return Err(InstallError::Behind(processed));
         }
+        // No turn may combine undecided pages with the new state.
+        self.database.step(&mut state, |path| path.end_shared_lease());
         drop(state);
         self.lock_gate(None);
         let result = self.write_incoming(incoming, *read);

@@ -1,9 +1,9 @@
-//! Publishes transactions of other nodes that wait in the queue together, as one transaction of this node's WAL with the
+//! Publishes transactions that wait in the queue together, as one transaction of this node's WAL with the
 //! last image of each page. A follower gets commits in batches, whose transactions mostly write the same pages.
 //!
 //! Each transaction is verified by itself; readers skip the states in between. The side file records the last
-//! one only. So transactions of this node's apps are never merged: an app may need that record to resolve its
-//! transaction's outcome.
+//! one only. So a transaction that an app here could publish itself is never merged: the app may need that record to
+//! resolve its outcome.
 
 use super::worker::Worker;
 use crate::db::DbError;
@@ -18,8 +18,7 @@ impl Worker {
     pub(super) fn publish_merged(&self, first: &Commit) -> bool {
         let mut state = self.database.state();
         let is_usual = !state.health.is_fenced() && state.applied.offline_change().is_none();
-        let node = self.database.context.node_id;
-        let has_successor = first.is_mergeable(node) && state.apply.is_next_mergeable(node);
+        let has_successor = first.is_mergeable && state.apply.is_next_mergeable();
         if !(is_usual && has_successor && matches!(self.database.storage.try_lock_gate(), Ok(true))) {
             return false;
         }
@@ -30,7 +29,7 @@ impl Worker {
             let (_, Ok(Some(entry))) = advanced else { break Some(advanced) };
             bytes += entry.body().len();
             batch.push(entry);
-            let Some(next) = (bytes < MAX_BYTES).then(|| state.apply.pop_mergeable(node)).flatten() else {
+            let Some(next) = (bytes < MAX_BYTES).then(|| state.apply.pop_mergeable()).flatten() else {
                 break None;
             };
             advanced = (next.index(), state.advance_by(&self.database.storage, &next));
@@ -100,7 +99,14 @@ mod tests {
             if index == 2 || base > 1 {
                 all = after;
             }
-            let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin };
+            let head = TransactionHead {
+                database: DbId(1),
+                base,
+                lease_term: 1,
+                checksum,
+                origin,
+                is_chained: false,
+            };
             decide_and_dispatch(&database, Logged { position: at(index), head, body: body.into() });
         }
         drop(resume_worker);

@@ -3,8 +3,8 @@
 //! | who publishes | when |
 //! |---|---|
 //! | the app that wrote it | it waits for the outcome: it is notified, writes its own commit frame, and SQLite publishes |
-//! | the worker, through the applier | no app of this node waits for it, or the app died between the notification and publishing |
-//! | the worker, with others as one ([`super::merge`]) | several transactions of other nodes wait |
+//! | the worker, through the applier | it is pipelined, no app of this node waits for it, or the app died between the notification and publishing |
+//! | the worker, with others as one ([`super::merge`]) | several transactions wait that no app here would publish |
 //!
 //! Before that, the replica must have the transaction's base and parts, and reach the checksum that the log names. The gate lock
 //! keeps the two from publishing at the same time: an app has it until it has published, and the kernel releases it if
@@ -126,6 +126,9 @@ impl Database {
                 self.finish_entry(state, index);
             }
             Err(error) => self.fail(state, index, &error),
+        }
+        if state.write.has_chain() {
+            self.step(state, |path| path.poll());
         }
     }
 

@@ -152,7 +152,8 @@ fn dispatch_some(
     written: usize,
 ) {
     let checksum = hashes(pages).checksum();
-    let head = TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin: 1 };
+    let head =
+        TransactionHead { database: DbId(1), base, lease_term: 1, checksum, origin: 1, is_chained: false };
     let body = transaction(index, &pages[..written], pages.len()).into();
     database.dispatch(Entry::Transaction(Logged { position: at(index), head, body }), None);
 }

@@ -86,7 +86,7 @@ impl Worker {
     fn finish_drop(&self) {
         let mut state = self.database.state();
         self.database
-            .step(&mut state, |path| path.refuse_pending(&format!("{} was dropped", self.database.name)));
+            .step(&mut state, |path| path.refuse_undecided(&format!("{} was dropped", self.database.name)));
         state.health.lift_fence();
         self.database.step(&mut state, |path| path.poll());
     }

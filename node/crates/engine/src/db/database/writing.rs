@@ -5,17 +5,19 @@ use super::{Database, State};
 use crate::db::apply::parts;
 use crate::db::apply::queue::Work;
 use crate::db::write::{
-    ClusterView, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution, Transition,
-    WriteAction,
+    ClusterView, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution, Route,
+    Submitted, Transition, WriteAction,
 };
 use crate::runtime::clock;
+use quire_node_core::heads::Fate;
 use quire_node_core::lease::{Lease, ProbeReply, SessionId};
 use quire_node_core::rule::Candidate;
 use quire_node_core::run::LastPart;
 use quire_node_util::process;
-use quire_vfs::format::checksum::{DbChecksum, PageHashes};
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};
-use quire_vfs::gate::proto::WalTarget;
+use quire_vfs::gate::proto::{Decided, Outcome, Refusal, RefusalCode, Turn, WalTarget};
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -43,6 +45,7 @@ impl Database {
         let is_idle = state.apply.is_idle();
         let replica = ReplicaPosition {
             last: state.applied.last(),
+            published: state.applied.published(),
             pages: state.applied.pages(),
             head: state.apply.head(),
             queued: state.apply.queued(),
@@ -64,6 +67,15 @@ impl Database {
             WriteAction::SendGrant(reply, grant) => _ = reply.send(grant),
             WriteAction::SendLease(reply, lease) => _ = reply.send(lease),
             WriteAction::SendOutcome(reply, outcome) => _ = reply.send(outcome),
+            WriteAction::SendBase(reply, base) => _ = reply.send(base),
+            WriteAction::SendTurn(reply, turn) => {
+                _ = reply.send(turn.and_then(|turn| self.with_header(turn)))
+            }
+            WriteAction::SendDecided(reply, outcome) => {
+                let is_newest = outcome == Outcome::Committed(state.applied.last());
+                let header = self.storage.index_header().filter(|_| is_newest);
+                let _ = reply.send(Decided { outcome, header });
+            }
             WriteAction::RequestLease { session, ticket, attempts, deadline } => {
                 if let Some(leases) = self.context.leases() {
                     leases.acquire(self.clone(), session, (ticket, attempts), deadline);
@@ -106,20 +118,48 @@ impl Database {
         let delta = (txn.piece() == Piece::Complete).then(|| PageHashes::delta(txn.db_size(), txn.pages()));
         let state = &mut *self.state();
         let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
-        let Lease { head: base, term, .. } = route.lease;
-        let entry = Candidate { index: u64::MAX, term, base, lease_term: term };
-        let is_complete = |last| state.apply.head().is_some_and(|at| at.head.runs.is_complete(&entry, &last));
-        let before = state.apply.run().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
-        let before = before.ok_or(ProposalError::RunIncomplete)?;
-        // The VFS sends every page by which the database grew, all but the lock-byte page.
-        let pages = txn.before().pages as usize + txn.page_count();
-        if txn.db_size().saturating_sub(state.applied.pages()) as usize > pages + 1 {
-            return Err(ProposalError::MissingPages(txn.db_size()));
-        }
-        let preview = |delta: &_| (state.applied.hashes().checksum_after(delta), state.applied.known(delta));
-        let after = delta.as_ref().map_or_else(|| preview(&parts::delta(&before, txn)), preview);
-        let piece = PendingPiece::Commit { target, delta };
+        let delta = complete_delta(state, route, txn, delta)?;
+        let after = (state.applied.hashes().checksum_after(&delta), state.applied.known(&delta));
+        let piece = PendingPiece::Commit { target, delta: Some(delta) };
         self.step(state, |path| path.prepare(session, route, (txn.id(), piece), after))
+    }
+
+    /// The same for a pipelined transaction, which is written on the tip. Also returns the pages that need not be in
+    /// its entry.
+    pub(crate) fn submit(
+        self: &Arc<Self>,
+        session: SessionId,
+        token: u64,
+        txn: &Transaction<'_>,
+        drains: bool,
+    ) -> Result<(Submitted, Vec<PageNo>), ProposalError> {
+        let is_complete = txn.piece() == Piece::Complete;
+        let delta = is_complete.then(|| PageHashes::delta(txn.db_size(), txn.pages()));
+        let state = &mut *self.state();
+        let (_, route) = self.step(state, |path| path.check_turn(session, token, txn.page_size()))?;
+        let delta = complete_delta(state, route, txn, delta)?;
+        let checksum = state.applied.hashes().checksum_after(&state.write.delta_to_tip(&delta));
+        let known = if state.write.has_chain() { Vec::new() } else { state.applied.known(&delta) };
+        // The undecided pages can't express that a database has shrunk.
+        let drains = drains || !is_complete || txn.db_size() < tip_size(state);
+        Ok((self.step(state, |path| path.submit(route, txn, (delta, checksum), drains)), known))
+    }
+
+    /// Completes a turn with the wal-index header. The database's lock is held, so the header is at or after the last
+    /// transaction that has left the chain.
+    fn with_header(&self, turn: Turn) -> Result<Turn, Refusal> {
+        /// The worker may be between the header's two copies.
+        const ATTEMPTS: usize = 1000;
+        let header = (0..ATTEMPTS).find_map(|_| self.storage.index_header());
+        let torn = || Refusal::new(RefusalCode::Busy, "the wal-index is being changed; try again");
+        Ok(Turn { header: header.ok_or_else(torn)?, ..turn })
+    }
+
+    /// What this node knows about a transaction on `base` or later. It is absent only if all entries since are
+    /// remembered.
+    pub(crate) fn fate(&self, id: TxnId, base: u64) -> Option<Fate> {
+        let published = self.state().apply.recent().find(|r| r.txn == id).map(|r| r.publication.index);
+        published.map(Fate::Committed).or_else(|| self.context.proven_fate(self.id, id, base))
     }
 
     /// Prepares a part for proposal. Its outcome is "committed" once it is in the log and counts.
@@ -218,6 +258,32 @@ impl Database {
     }
 }
 
+/// The size in pages of the state that the next transaction is written on.
+fn tip_size(state: &State) -> u32 {
+    state.write.tip_size().unwrap_or(state.applied.pages())
+}
+
+/// Checks that a transaction has all its parts and pages, and returns their hashes. `delta` has those of a transaction
+/// without parts.
+fn complete_delta(
+    state: &State,
+    route: Route,
+    txn: &Transaction<'_>,
+    delta: Option<HashDelta>,
+) -> Result<HashDelta, ProposalError> {
+    let Lease { head: base, term, .. } = route.lease;
+    let entry = Candidate { index: u64::MAX, term, base, lease_term: term, is_chained: false };
+    let is_complete = |last| state.apply.head().is_some_and(|at| at.head.runs.is_complete(&entry, &last));
+    let before = state.apply.run().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
+    let before = before.ok_or(ProposalError::RunIncomplete)?;
+    // The VFS sends every page by which the database grew, all but the lock-byte page.
+    let pages = txn.before().pages as usize + txn.page_count();
+    if txn.db_size().saturating_sub(tip_size(state)) as usize > pages + 1 {
+        return Err(ProposalError::MissingPages(txn.db_size()));
+    }
+    Ok(delta.unwrap_or_else(|| parts::delta(&before, txn)))
+}
+
 /// Probes the holder of the lease until the write path ends the probing.
 async fn probe_holder(database: Weak<Database>) {
     loop {
@@ -260,6 +326,10 @@ mod tests {
         }
 
         fn probe(self: Arc<Self>, _: Arc<Database>, _: Who, _: u64) {}
+
+        fn new_session(&self) -> SessionId {
+            unreachable!("no session is pipelined")
+        }
     }
 
     /// The write path's own tests only record its actions.

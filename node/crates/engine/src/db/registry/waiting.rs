@@ -77,7 +77,14 @@ mod tests {
 
     fn part(body: &Bytes) -> Entry {
         let checksum = DbChecksum(0);
-        let head = TransactionHead { database: DbId(1), base: 0, lease_term: 1, checksum, origin: 1 };
+        let head = TransactionHead {
+            database: DbId(1),
+            base: 0,
+            lease_term: 1,
+            checksum,
+            origin: 1,
+            is_chained: false,
+        };
         Entry::Part(Logged { position: LogPosition::default(), head, body: body.clone() })
     }
 

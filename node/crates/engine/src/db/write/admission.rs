@@ -33,6 +33,8 @@ const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How much longer a session waits when it has the lease but this node still uses the files, for example for a
 /// checkpoint. A sole writer may have no busy timeout, as plain SQLite would never block it.
 pub(super) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+/// The least that a session waits while the leadership is being transferred, for the same reason.
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The apps of this node that have a database open.
 #[derive(Debug, Default)]
@@ -41,7 +43,7 @@ pub(super) struct Writers {
     /// Sessions that wait to be admitted.
     pub waiters: BTreeMap<SessionId, WaitingSession>,
     received: Option<ReceivedLease>,
-    admitted: Option<Admitted>,
+    pub admitted: Option<Admitted>,
     /// The next lease of a session that writes one transaction after the other.
     pub prefetch: Option<Prefetch>,
     pub processes: BTreeMap<SessionId, AppProcess>,
@@ -59,7 +61,7 @@ pub(super) struct WaitingSession {
     deadline: Instant,
     /// Whether a request is on its way to the leader, whose response then ends the wait.
     pub is_requested: bool,
-    pub reply: oneshot::Sender<Result<Grant, Refusal>>,
+    pub reply: Recipient,
     /// Why it still waits, unless another writer simply has the lease.
     refusal: Option<Refusal>,
     /// Whether it requests no lease yet, as an app here is stalled, or the replica lags.
@@ -67,6 +69,14 @@ pub(super) struct WaitingSession {
     /// Whether the session reads first. Then it only reserves its turn, without the right to write
     /// ([`super::prefetch`]).
     reserves: bool,
+}
+
+/// Who waits for a lease.
+#[derive(Debug)]
+pub(super) enum Recipient {
+    Session(oneshot::Sender<Result<Grant, Refusal>>),
+    /// The pipelined sessions together.
+    Pipeline,
 }
 
 /// A lease that was granted to a waiting session, until the replica is ready.
@@ -81,7 +91,7 @@ pub(super) struct ReceivedLease {
 #[derive(Debug)]
 pub(super) struct Admitted {
     pub session: SessionId,
-    route: Route,
+    pub route: Route,
     /// Whether its lease has ended before its transaction.
     is_revoked: bool,
     pub since: Instant,
@@ -154,14 +164,8 @@ impl Transition<'_> {
             self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
             return grant;
         }
-        // An app without a busy timeout would fail, though the other app has only read so far.
-        let min_timeout = if self.writers.is_reserved() { 10 * RESERVATION_TTL } else { Duration::ZERO };
-        let deadline = self.now + timeout.max(min_timeout);
-        let (ticket, is_requested, refusal, is_parked) = (0, false, None, false);
-        let waiter =
-            WaitingSession { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
-        self.writers.waiters.insert(session, waiter);
-        self.request_lease(session);
+        let deadline = self.lease_deadline(timeout, self.writers.is_reserved());
+        self.wait_for_lease(session, Recipient::Session(reply), deadline, attempts, reserves);
         self.poll();
         grant
     }
@@ -173,13 +177,7 @@ impl Transition<'_> {
         token: u64,
         page_size: PageSize,
     ) -> Result<Route, ProposalError> {
-        let expected = self.database.page_size;
-        if page_size != expected {
-            return Err(ProposalError::WrongPageSize { found: page_size, expected });
-        }
-        if let Some(refusal) = self.unwritable() {
-            return Err(ProposalError::Unavailable(refusal));
-        }
+        self.check_writable(page_size)?;
         let admitted = self.writers.admitted.as_ref();
         let admitted = admitted.filter(|it| it.route.lease.token == token && it.session == session);
         let admitted = admitted.ok_or_else(|| self.lease_expired())?;
@@ -200,10 +198,8 @@ impl Transition<'_> {
     pub(crate) fn release(&mut self, session: SessionId, token: u64, linger: bool) {
         // Only its holder returns a lease, even if another session knows the token.
         let is_holder = |it: &mut Admitted| it.session == session && it.route.lease.token == token;
-        if let Some(admitted) = self.writers.admitted.take_if(is_holder) {
-            self.end_turn(&admitted, linger);
-        }
         self.cancel_prefetch(|prefetch| prefetch.session == session && prefetch.has_token(token));
+        self.release_admitted(is_holder, linger);
     }
 
     /// Forgets a session whose connection has ended. True if it was admitted, and so may have died within a write.
@@ -214,14 +210,12 @@ impl Transition<'_> {
         let gone = Who { node: self.node, session };
         self.lessor.leases.forget(|who| who == gone);
         self.cancel_prefetch(|prefetch| prefetch.session == session);
-        let admitted = self.writers.admitted.take_if(|admitted| admitted.session == session);
-        if let Some(admitted) = &admitted {
-            self.end_turn(admitted, false);
-        }
+        self.leave_pipeline(session);
+        let was_admitted = self.release_admitted(|admitted| admitted.session == session, false);
         if let Some(pending) = self.pending.as_mut().filter(|pending| pending.session == session) {
             pending.waiter = None;
         }
-        admitted.is_some()
+        was_admitted
     }
 
     /// Requests the lease for sessions that had to wait for a stalled app or a lagging replica.
@@ -267,6 +261,7 @@ impl Transition<'_> {
         (waiter.refusal, waiter.is_requested) = (Some(refusal), false);
         if waiter.deadline <= self.now {
             self.refuse_waiter(session);
+            self.poll();
         }
     }
 
@@ -278,6 +273,42 @@ impl Transition<'_> {
 }
 
 impl Transition<'_> {
+    /// When a wait for the lease ends. It may outlast `timeout` where plain SQLite would not have made the app wait at
+    /// all: behind an app that has only read so far (`is_reserved`), and for a new leader.
+    pub(super) fn lease_deadline(&self, timeout: Duration, is_reserved: bool) -> Instant {
+        let least = match (self.cluster.expects_transfer(), is_reserved) {
+            (true, _) => TRANSFER_TIMEOUT,
+            (false, true) => 10 * RESERVATION_TTL,
+            (false, false) => Duration::ZERO,
+        };
+        self.now + timeout.max(least)
+    }
+
+    /// Registers a waiting session, and requests its lease.
+    pub(super) fn wait_for_lease(
+        &mut self,
+        session: SessionId,
+        reply: Recipient,
+        deadline: Instant,
+        attempts: u32,
+        reserves: bool,
+    ) {
+        let (ticket, is_requested, refusal, is_parked) = (0, false, None, false);
+        let waiter =
+            WaitingSession { ticket, attempts, deadline, is_requested, reply, refusal, is_parked, reserves };
+        self.writers.waiters.insert(session, waiter);
+        self.request_lease(session);
+    }
+
+    /// Checks that a transaction with this page size can be written on this node.
+    pub(super) fn check_writable(&self, page_size: PageSize) -> Result<(), ProposalError> {
+        let expected = self.database.page_size;
+        if page_size != expected {
+            return Err(ProposalError::WrongPageSize { found: page_size, expected });
+        }
+        self.unwritable().map_or(Ok(()), |refusal| Err(ProposalError::Unavailable(refusal)))
+    }
+
     /// Why this database can't be written on this node, if so.
     pub(super) fn unwritable(&self) -> Option<Refusal> {
         let name = &self.database.name;
@@ -411,7 +442,7 @@ impl Transition<'_> {
         if is_wanted && let Some(refusal) = self.unwritable() {
             self.writers.received = None;
             if let Some(waiter) = self.writers.waiters.remove(&session) {
-                self.actions.push(WriteAction::SendGrant(waiter.reply, Err(refusal)));
+                self.refuse(waiter.reply, refusal);
             }
         } else if !is_wanted || last > lease.head || self.stalled().is_some() {
             // The session is gone, others have written since, or an app here is stalled.
@@ -423,15 +454,20 @@ impl Transition<'_> {
             return true;
         } else {
             let is_busy = !self.replica.is_idle || self.pending.is_some() || self.writers.admitted.is_some();
-            if is_busy || last < lease.head || self.replica.is_unproven {
+            if is_busy || !self.pipeline.chain.is_empty() || last < lease.head || self.replica.is_unproven {
                 return false;
             }
             self.writers.received = None;
             trace!(database = self.database.name, session, token = lease.token, "admitted");
             // A session that ends after this check returns the lease when it disconnects.
-            if let Some(waiter) = self.writers.waiters.remove(&session).filter(|it| !it.reply.is_closed()) {
+            let is_open =
+                |it: &WaitingSession| !matches!(&it.reply, Recipient::Session(to) if to.is_closed());
+            if let Some(waiter) = self.writers.waiters.remove(&session).filter(is_open) {
                 let grant = Grant { token: lease.token, base: last, pages: self.replica.pages };
-                self.actions.push(WriteAction::SendGrant(waiter.reply, Ok(grant)));
+                match waiter.reply {
+                    Recipient::Session(reply) => self.actions.push(WriteAction::SendGrant(reply, Ok(grant))),
+                    Recipient::Pipeline => self.open_shared_lease(route),
+                }
                 if waiter.reserves {
                     self.reserve(received);
                 } else {
@@ -445,13 +481,24 @@ impl Transition<'_> {
         true
     }
 
-    /// Ends the turn of the admitted app. Sessions that only waited for that request the lease now.
-    fn end_turn(&mut self, admitted: &Admitted, linger: bool) {
-        // A committed transaction has already ended its lease.
-        if self.replica.publisher.is_none_or(|(publisher, _)| publisher != admitted.session) {
-            self.return_lease(admitted.route, linger);
+    /// Ends the turn of the admitted app, if it `matches`. Sessions that only waited for that request the lease now.
+    pub(super) fn release_admitted(
+        &mut self,
+        matches: impl FnOnce(&mut Admitted) -> bool,
+        linger: bool,
+    ) -> bool {
+        let Some(Admitted { session, route, is_revoked, .. }) = self.writers.admitted.take_if(matches) else {
+            return false;
+        };
+        if self.replica.publisher.is_some_and(|(publisher, _)| publisher == session) {
+            // Its commit has ended the lease.
+        } else if linger && !is_revoked && route.lessor != self.node {
+            self.keep_for_retry(session, route);
+        } else {
+            self.return_lease(route, linger);
         }
         self.unpark();
+        true
     }
 
     /// Refuses the sessions whose deadline has passed. True if there were any.
@@ -478,7 +525,14 @@ impl Transition<'_> {
     fn refuse_waiter(&mut self, session: SessionId) {
         if let Some(WaitingSession { reply, refusal, .. }) = self.writers.waiters.remove(&session) {
             let refusal = refusal.unwrap_or_else(|| self.busy());
-            self.actions.push(WriteAction::SendGrant(reply, Err(refusal)));
+            self.refuse(reply, refusal);
+        }
+    }
+
+    pub(super) fn refuse(&mut self, recipient: Recipient, refusal: Refusal) {
+        match recipient {
+            Recipient::Session(reply) => self.actions.push(WriteAction::SendGrant(reply, Err(refusal))),
+            Recipient::Pipeline => self.refuse_pipeline(refusal),
         }
     }
 

@@ -32,6 +32,13 @@ pub(crate) enum ProposalError {
         expiry_cause(.0)
     )]
     LeaseExpired(LeaseTimeouts),
+    #[error(
+        "its turn has ended: the leader has changed, a transaction before it has failed, or {} while others waited",
+        expiry_cause(.0)
+    )]
+    TurnRevoked(LeaseTimeouts),
+    #[error("the transaction that it was written on has not committed")]
+    PredecessorMissing,
     #[error("the leader has changed since the transaction began")]
     LeaderChanged,
     #[error("the lease is from term {lease}, but the leader's term is {leader}")]

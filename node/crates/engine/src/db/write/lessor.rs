@@ -2,13 +2,14 @@
 //! ([`quire_node_core::lease`]), and accepts the proposals of its holder for Raft.
 //!
 //! The lessor doesn't wait for this node's own replica: it grants leases by the log's last entry
-//! ([`quire_node_core::head`]). At most one proposal of a database is in *flight*: from when the lessor accepts
-//! it until its entry is dispatched, or will certainly never be. Meanwhile no lease is granted, as its
-//! writer would only collide.
+//! ([`quire_node_core::head`]). A proposal is in *flight* from when the lessor accepts it until its entry
+//! is dispatched, or will certainly never be. Meanwhile no lease is granted, as its writer would only collide. Only a
+//! shared lease has several in flight ([`super::sequencer`]).
 //!
-//! A lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
+//! Any other lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
 
 use super::liveness::ProbedHolder;
+use super::sequencer::{BaseReply, SharedProposal};
 use super::{ProposalError, Transition, WriteAction, WritePath};
 use crate::runtime::holds;
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use quire_node_core::head::UNVERIFIED;
 use quire_node_core::lease::{Action, GrantCondition, Lease, LeaseTable, LeaseTimeouts, Who};
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
 use tokio::sync::oneshot;
 use tracing::{trace, warn};
@@ -35,7 +36,12 @@ pub(super) struct Lessor {
     remote_waiters: HashMap<Who, oneshot::Sender<Result<Lease, Refusal>>>,
     /// When the timer for a lingering writer ends.
     linger_timer: Option<Instant>,
-    in_flight: Option<Proposal>,
+    /// In log order.
+    pub in_flight: VecDeque<Proposal>,
+    /// Proposals of a shared lease that wait for their predecessors.
+    pub unsequenced: Vec<(SharedProposal, BaseReply)>,
+    /// The last proposal that has committed, and its entry.
+    pub last_commit: Option<(TxnId, u64)>,
     last_proposal: u64,
     /// The token of the lease under which the last part was written.
     run_token: Option<u64>,
@@ -43,12 +49,16 @@ pub(super) struct Lessor {
 
 /// A proposal whose fate is not known yet.
 #[derive(Debug)]
-struct Proposal {
+pub(super) struct Proposal {
     /// Its number, as a transaction in parts has several proposals.
     number: u64,
-    id: TxnId,
+    pub id: TxnId,
     term: u64,
-    token: u64,
+    pub token: u64,
+    /// Whether its lease outlasts its commit.
+    is_shared: bool,
+    /// Where Raft has appended it; tracked only for a shared lease.
+    pub index: Option<u64>,
     /// Whether Raft has it, so that later proposals come after it.
     is_sent: bool,
     /// Dropped when Raft has it, or when it has ended.
@@ -59,7 +69,7 @@ struct Proposal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LoggedAs {
     Part,
-    Commit,
+    Commit(u64),
     Skipped,
 }
 
@@ -109,22 +119,27 @@ impl Lessor {
     /// Whether the lease is free and no writer waits for it.
     pub(crate) fn is_idle(&self) -> bool {
         self.remote_waiters.is_empty()
-            && self.in_flight.is_none()
+            && self.in_flight.is_empty()
+            && self.unsequenced.is_empty()
             && self.leases.holder().is_none()
             && self.leases.waiting() == 0
     }
 
     /// Handles the first entry of a term: older proposals that aren't in the log never will be.
     pub(crate) fn end_proposals_before(&mut self, term: u64) {
-        self.in_flight.take_if(|proposal| proposal.term < term);
+        self.in_flight.retain(|proposal| proposal.term >= term);
     }
 
-    /// Resolves once Raft has the proposal in flight. `None` if none that `matches` is on its way to Raft.
+    /// Resolves once Raft has the last proposal that `matches`. `None` if it isn't on its way to Raft.
     fn watch_unsent(&mut self, matches: impl Fn(&Proposal) -> bool) -> Option<oneshot::Receiver<()>> {
-        let proposal = self.in_flight.as_mut().filter(|proposal| matches(proposal) && !proposal.is_sent)?;
+        let proposal = self.in_flight.iter_mut().rfind(|it| matches(it)).filter(|it| !it.is_sent)?;
         let (watcher, sent) = oneshot::channel();
         proposal.watchers.push(watcher);
         Some(sent)
+    }
+
+    fn take_proposal(&mut self, matches: impl Fn(&Proposal) -> bool) -> Option<Proposal> {
+        self.in_flight.remove(self.in_flight.iter().position(matches)?)
     }
 
     /// Ends the leases and requests of a node's earlier processes, whose sessions are below its `incarnation`.
@@ -138,7 +153,7 @@ impl Lessor {
 impl WritePath {
     /// Whether an accepted proposal may still be on its way to Raft.
     pub(crate) fn has_unsent_proposal(&self) -> bool {
-        self.lessor.in_flight.as_ref().is_some_and(|proposal| !proposal.is_sent)
+        self.lessor.in_flight.iter().any(|proposal| !proposal.is_sent)
     }
 }
 
@@ -167,7 +182,7 @@ impl Transition<'_> {
 
     /// Grants a writer of another node, whose transaction is decided, its next lease, unless another writer waits.
     pub(crate) fn grant_prefetch(&mut self, who: Who, ticket: u64) -> Option<Lease> {
-        let condition = self.grant_condition().ok().filter(|_| self.lessor.in_flight.is_none())?;
+        let condition = self.grant_condition().ok().filter(|_| self.may_grant())?;
         self.lessor.leases.grant_ahead(who, ticket, condition, self.now)
     }
 
@@ -223,58 +238,101 @@ impl Transition<'_> {
         token: u64,
         header: ProposalHeader,
     ) -> Result<(), ProposalError> {
-        let ProposalHeader { id, base, term, origin } = header;
-        let condition = self.grant_condition().map_err(ProposalError::Unavailable)?;
-        if term != condition.term {
-            return Err(ProposalError::WrongTerm { lease: term, leader: condition.term });
-        }
+        let condition = self.check_term(header)?;
         if !holds!(Lease) {
             return Ok(());
         }
-        let holder =
-            self.lessor.leases.holder().filter(|(who, lease)| who.node == from && lease.token == token);
-        if holder.is_none() || origin != from {
-            return Err(self.lease_expired());
-        }
-        if self.lessor.leases.is_barred(id) {
-            return Err(ProposalError::Barred);
-        }
-        if self.lessor.in_flight.is_some() {
+        self.check_holder(from, token, header)?;
+        if !self.lessor.in_flight.is_empty() {
             return Err(ProposalError::InProgress);
         }
-        if base != condition.head {
+        if header.base != condition.head {
             return Err(ProposalError::Conflict);
         }
-        self.lessor.leases.progress(token, self.now);
-        trace!(database = self.database.name, from, transaction = %id, "proposal accepted");
-        self.lessor.last_proposal += 1;
-        let number = self.lessor.last_proposal;
-        self.lessor.in_flight =
-            Some(Proposal { number, id, term, token, is_sent: false, watchers: Vec::new() });
+        self.put_in_flight(token, header, false);
         Ok(())
+    }
+
+    /// Checks that this node leads in the term of a proposal's lease.
+    pub(super) fn check_term(&self, header: ProposalHeader) -> Result<GrantCondition, ProposalError> {
+        let condition = self.grant_condition().map_err(ProposalError::Unavailable)?;
+        if header.term != condition.term {
+            return Err(ProposalError::WrongTerm { lease: header.term, leader: condition.term });
+        }
+        Ok(condition)
+    }
+
+    /// Checks that a proposal comes from the holder of the lease, who may still send it.
+    pub(super) fn check_holder(
+        &self,
+        from: u64,
+        token: u64,
+        header: ProposalHeader,
+    ) -> Result<(), ProposalError> {
+        let holder =
+            self.lessor.leases.holder().filter(|(who, lease)| who.node == from && lease.token == token);
+        if holder.is_none() || header.origin != from {
+            return Err(self.lease_expired());
+        }
+        if self.lessor.leases.is_barred(header.id) {
+            return Err(ProposalError::Barred);
+        }
+        Ok(())
+    }
+
+    pub(super) fn put_in_flight(&mut self, token: u64, header: ProposalHeader, is_shared: bool) {
+        let ProposalHeader { id, term, origin, .. } = header;
+        self.lessor.leases.progress(token, self.now);
+        trace!(database = self.database.name, from = origin, transaction = %id, "proposal accepted");
+        self.lessor.last_proposal += 1;
+        let (number, index, is_sent, watchers) = (self.lessor.last_proposal, None, false, Vec::new());
+        self.lessor.in_flight.push_back(Proposal {
+            number,
+            id,
+            term,
+            token,
+            is_shared,
+            index,
+            is_sent,
+            watchers,
+        });
+    }
+
+    /// Whether other writers wait for the lease, or the leader wants it back.
+    pub(crate) fn is_lease_contended(&self) -> bool {
+        self.lessor.leases.waiting() > 0 || self.cluster.has_paused_grants()
+    }
+
+    /// Whether a writer has a lease of the current term, or a proposal is undecided.
+    pub(crate) fn is_lease_held(&self) -> bool {
+        let term = self.lessor.leases.holder().map(|(_, lease)| lease.term);
+        !self.lessor.in_flight.is_empty() || term.is_some_and(|term| term == self.cluster.applied_term())
     }
 
     /// The number of the proposal in flight, if that is of this transaction or of a part of it.
     pub(crate) fn proposal_of(&self, id: TxnId) -> Option<u64> {
-        self.lessor.in_flight.as_ref().filter(|proposal| proposal.id == id).map(|proposal| proposal.number)
+        self.lessor.in_flight.iter().find(|proposal| proposal.id == id).map(|proposal| proposal.number)
     }
 
     pub(crate) fn is_in_flight(&self, number: u64) -> bool {
-        self.lessor.in_flight.as_ref().is_some_and(|proposal| proposal.number == number)
+        self.lessor.in_flight.iter().any(|proposal| proposal.number == number)
     }
 
     /// Records that Raft has a proposal whose fate is open.
     pub(crate) fn mark_sent(&mut self, number: u64) {
-        if let Some(proposal) = self.lessor.in_flight.as_mut().filter(|proposal| proposal.number == number) {
+        if let Some(proposal) = self.lessor.in_flight.iter_mut().find(|proposal| proposal.number == number) {
             proposal.is_sent = true;
             proposal.watchers.clear();
         }
     }
 
-    /// Ends a proposal that was not appended, or whose entry would have been dispatched by now. The writer returns
-    /// the lease itself.
+    /// Ends a proposal that was not appended, or whose entry would have been dispatched by now. A shared lease
+    /// ends with it; any other is returned by its writer.
     pub(crate) fn end_proposal(&mut self, number: u64) {
-        if self.lessor.in_flight.take_if(|proposal| proposal.number == number).is_some() {
+        if let Some(proposal) = self.lessor.take_proposal(|proposal| proposal.number == number) {
+            if proposal.is_shared {
+                self.lessor.leases.release(proposal.token, false, self.now);
+            }
             self.poll();
         }
     }
@@ -289,34 +347,32 @@ impl Transition<'_> {
     /// Who writes the open run.
     pub(crate) fn run_writer(&self) -> RunWriter {
         match self.lessor.leases.holder().filter(|(_, lease)| Some(lease.token) == self.lessor.run_token) {
-            _ if self.lessor.in_flight.is_some() => RunWriter::Active,
+            _ if !self.lessor.in_flight.is_empty() => RunWriter::Active,
             None => RunWriter::Gone,
             Some((who, _)) if who.node == self.node => RunWriter::Active,
             Some((who, lease)) => RunWriter::Remote(who, lease.token),
         }
     }
 
-    /// Completes the proposal in flight whose entry was dispatched. A commit ends its lease.
+    /// Completes the proposal whose entry was dispatched. A commit ends an ordinary lease, and a rejection a shared one.
     pub(super) fn complete_proposal(&mut self, id: TxnId, logged: LoggedAs) {
-        let Some(Proposal { token, .. }) = self.lessor.in_flight.take_if(|proposal| proposal.id == id) else {
+        let Some(Proposal { token, is_shared, .. }) = self.lessor.take_proposal(|it| it.id == id) else {
             return;
         };
         trace!(database = self.database.name, transaction = %id, ?logged, "decided");
-        if logged == LoggedAs::Commit {
-            self.lessor.leases.release(token, false, self.now);
-            return;
-        }
-        if logged == LoggedAs::Part {
-            self.lessor.run_token = Some(token);
-        }
         self.lessor.leases.progress(token, self.now);
+        match logged {
+            LoggedAs::Commit(index) if is_shared => self.lessor.last_commit = Some((id, index)),
+            LoggedAs::Part => self.lessor.run_token = Some(token),
+            LoggedAs::Skipped if !is_shared => {}
+            LoggedAs::Commit(_) | LoggedAs::Skipped => _ = self.lessor.leases.release(token, false, self.now),
+        }
     }
 
     /// Puts an unsent proposal with the number 1 in flight, without a lease.
     #[cfg(test)]
     pub(crate) fn insert_proposal(&mut self, id: TxnId) {
-        let watchers = Vec::new();
-        self.lessor.in_flight = Some(Proposal { number: 1, id, term: 1, token: 1, is_sent: false, watchers });
+        self.put_in_flight(1, ProposalHeader { id, base: 1, term: 1, origin: self.node }, false);
     }
 }
 
@@ -340,6 +396,10 @@ impl Transition<'_> {
         Err(Refusal::new(RefusalCode::Unavailable, why))
     }
 
+    fn may_grant(&self) -> bool {
+        self.lessor.in_flight.is_empty() && !self.cluster.has_paused_grants()
+    }
+
     /// Queues a writer for the lease, if this node leads. Returns the lease if the writer has it already.
     pub(super) fn queue_request(
         &mut self,
@@ -359,7 +419,7 @@ impl Transition<'_> {
         }
         loop {
             let condition = match self.grant_condition() {
-                Ok(condition) => self.lessor.in_flight.is_none().then_some(condition),
+                Ok(condition) => self.may_grant().then_some(condition),
                 Err(refusal) => return self.step_down(&refusal),
             };
             let (node, cluster) = (self.node, self.cluster);

@@ -10,6 +10,8 @@
 //! | `admission`, `prefetch` | the sessions of this node | which of them may write now |
 //! | `lessor` | on the leader: the lease, and the proposal in flight | whose turn it is, on all nodes |
 //! | `pending` | the transaction that an app here has sent | its outcome |
+//! | `pipeline`, `chain` | pipelined sessions, and their unpublished transactions | whose turn it is under their shared lease; their outcomes |
+//! | `sequencer` | on the leader: proposals of a shared lease | their order and bases |
 //! | `liveness` | | whether the holder of the lease has to be probed, and how to name it |
 //!
 //! The caller begins a `Transition` with the current `ReplicaPosition`, applies events to it, and performs the
@@ -18,14 +20,18 @@
 //!
 //! At most one app is admitted, at most one transaction is *pending* (proposed, outcome unknown), and at most one is
 //! *publishing* (committed, its app is writing the commit frame). No app is admitted while a transaction is pending or
-//! publishing, or an entry waits to be applied.
+//! publishing, or an entry waits to be applied. The pipeline counts as one app, which is admitted only once the
+//! transactions of its last lease are published.
 
 mod admission;
+mod chain;
 mod error;
 mod lessor;
 mod liveness;
 mod pending;
+mod pipeline;
 pub(crate) mod prefetch;
+mod sequencer;
 #[cfg(test)]
 mod tests;
 
@@ -33,17 +39,20 @@ pub(crate) use admission::{LocalRequest, Route};
 pub(crate) use error::ProposalError;
 pub(crate) use lessor::{ProposalHeader, RunWriter};
 pub use liveness::{AppProcess, LongWriter};
-pub(crate) use pending::{PendingPiece, PreparedProposal, Resolution};
+pub(crate) use pending::{NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
+pub(crate) use pipeline::{LinkTo, Submitted, TurnRequest};
+pub(crate) use sequencer::{Base, SharedProposal};
 
 use admission::Writers;
 use lessor::Lessor;
 use pending::Pending;
+use pipeline::{Pipeline, TurnReply};
 use quire_node_core::command::{DbId, Described};
 use quire_node_core::heads::{Fate, HeadAt};
 use quire_node_core::lease::{Lease, LeaseTimeouts, SessionId};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::Grant;
-use quire_vfs::gate::proto::{Outcome, Refusal};
+use quire_vfs::gate::proto::{Decided, Outcome, Refusal, Turn};
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
@@ -56,6 +65,7 @@ pub(crate) struct WritePath {
     writers: Writers,
     lessor: Lessor,
     pending: Option<Pending>,
+    pipeline: Pipeline,
 }
 
 /// Where this node's replica stands. It is all that the write path knows of the files and of the apply queue.
@@ -63,6 +73,8 @@ pub(crate) struct WritePath {
 pub(crate) struct ReplicaPosition<'a> {
     /// The last applied entry: the base of the next transaction.
     pub last: u64,
+    /// The last entry that readers see.
+    pub published: u64,
     /// The database's size after that entry.
     pub pages: u32,
     /// The head after the last dispatched entry; `None` while a replay hasn't reached it.
@@ -95,6 +107,14 @@ pub(crate) trait ClusterView {
     /// Whether a node that was last active at this time is up, as far as this leader knows.
     fn is_reachable(&self, node: u64, since: Instant) -> bool;
     fn lease_timeouts(&self) -> LeaseTimeouts;
+    /// Whether all members can read chained entries.
+    fn may_chain(&self) -> bool;
+    /// Whether the leader has announced a transfer of its leadership.
+    fn expects_transfer(&self) -> bool;
+    /// Whether this leader grants no leases, as it is about to transfer its leadership.
+    fn has_paused_grants(&self) -> bool;
+    /// A session number that this node has never used.
+    fn new_session(&self) -> SessionId;
     /// The entry that has committed a transaction, if this node remembers one.
     fn commit_index(&self, database: DbId, id: TxnId) -> Option<u64>;
     /// What the log proves about a transaction on `base`. It is absent only if all entries since are remembered.
@@ -112,6 +132,12 @@ pub(crate) enum WriteAction {
     SendLease(oneshot::Sender<Result<Lease, Refusal>>, Result<Lease, Refusal>),
     /// Send an app the outcome of its transaction.
     SendOutcome(oneshot::Sender<Outcome>, Outcome),
+    /// Respond to a pipelined session. The caller fills in the turn's wal-index header.
+    SendTurn(TurnReply, Result<Turn, Refusal>),
+    /// Send the outcome of a pipelined transaction.
+    SendDecided(oneshot::Sender<Decided>, Outcome),
+    /// Accept or refuse a proposal of a shared lease.
+    SendBase(sequencer::BaseReply, Result<Base, ProposalError>),
     /// Request the lease from the leader until the deadline.
     RequestLease { session: SessionId, ticket: u64, attempts: u32, deadline: Instant },
     /// Return a lease to the node that granted it.
@@ -133,6 +159,7 @@ pub(crate) struct Transition<'a> {
     writers: &'a mut Writers,
     lessor: &'a mut Lessor,
     pending: &'a mut Option<Pending>,
+    pipeline: &'a mut Pipeline,
     replica: ReplicaPosition<'a>,
     cluster: &'a dyn ClusterView,
     now: Instant,
@@ -148,7 +175,7 @@ impl WritePath {
         timeouts: LeaseTimeouts,
     ) -> WritePath {
         let (writers, lessor) = (Writers::new(first_token), Lessor::new(first_token, timeouts));
-        WritePath { database, node, writers, lessor, pending: None }
+        WritePath { database, node, writers, lessor, pending: None, pipeline: Pipeline::default() }
     }
 
     /// Applies events, and returns their result and the actions that are due.
@@ -160,21 +187,21 @@ impl WritePath {
         now: Instant,
         events: impl FnOnce(&mut Transition<'_>) -> T,
     ) -> (T, Vec<WriteAction>) {
-        let WritePath { database, node, writers, lessor, pending } = self;
+        let WritePath { database, node, writers, lessor, pending, pipeline } = self;
         let (node, actions) = (*node, Vec::new());
         let mut transition =
-            Transition { database, node, writers, lessor, pending, replica, cluster, now, actions };
+            Transition { database, node, writers, lessor, pending, pipeline, replica, cluster, now, actions };
         (events(&mut transition), transition.actions)
     }
 
     /// Whether no app is writing or waiting to write, on any node that this one knows of.
     pub(crate) fn is_idle(&self) -> bool {
-        self.pending.is_none() && self.writers.is_idle() && self.lessor.is_idle()
+        self.pending.is_none() && self.writers.is_idle() && self.lessor.is_idle() && self.pipeline.is_idle()
     }
 
     /// The number of waiting writers: on the leader those of all nodes, otherwise those of this node.
     pub(crate) fn waiting(&self) -> usize {
-        self.lessor.leases.waiting().max(self.writers.waiters.len())
+        self.lessor.leases.waiting().max(self.writers.waiters.len()).max(self.pipeline.waiting())
     }
 }
 
@@ -186,12 +213,13 @@ impl Transition<'_> {
             && let Some(refusal) = self.unwritable()
         {
             for waiter in std::mem::take(&mut self.writers.waiters).into_values() {
-                self.actions.push(WriteAction::SendGrant(waiter.reply, Err(refusal.clone())));
+                self.refuse(waiter.reply, refusal.clone());
             }
         }
         loop {
+            self.poll_sequencer();
             self.grant_leases();
-            if !self.admit() && !self.expire_waiters() {
+            if !self.admit() && !self.poll_pipeline() && !self.expire_waiters() {
                 return;
             }
         }

@@ -19,7 +19,8 @@ use tokio::sync::oneshot;
 use tracing::debug;
 
 /// The reason for an unknown outcome that this node's log doesn't show.
-const NOT_REMEMBERED: &str = "this node lacks entries that tell its outcome; ask another one with `quire tx`";
+pub(crate) const NOT_REMEMBERED: &str =
+    "this node lacks entries that tell its outcome; ask another one with `quire tx`";
 
 /// A proposal whose outcome is unknown.
 #[derive(Debug)]
@@ -105,6 +106,9 @@ impl WritePath {
 
     /// Takes the page hashes that were computed when this transaction was proposed.
     pub(crate) fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
+        if let Some(delta) = self.pipeline.chain.take_delta(id) {
+            return Some(delta);
+        }
         match &mut self.pending.as_mut().filter(|pending| pending.id == id)?.piece {
             PendingPiece::Commit { delta, .. } => delta.take(),
             PendingPiece::Part(_) => None,
@@ -136,20 +140,30 @@ impl Transition<'_> {
         if route.lessor == origin {
             self.accept_proposal(origin, token, ProposalHeader { id, base, term, origin })?;
         }
-        let head = TransactionHead { database: self.database.id, base, lease_term: term, checksum, origin };
+        let head = TransactionHead {
+            database: self.database.id,
+            base,
+            lease_term: term,
+            checksum,
+            origin,
+            is_chained: false,
+        };
         let (waiter, outcome) = oneshot::channel();
         *self.pending = Some(Pending { id, piece, term: Some(term), base, session, waiter: Some(waiter) });
         Ok(PreparedProposal { head, route, outcome, known })
     }
 
-    /// Whether this transaction, or a part of it, is pending.
+    /// Whether this transaction, or a part of it, is pending, or undecided in the chain.
     pub(crate) fn is_pending(&self, id: TxnId) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.id == id)
+            || self.pipeline.chain.undecided(id).is_some()
     }
 
     /// Refuses this transaction, if it is pending, as it was definitely not proposed.
     pub(crate) fn abort(&mut self, id: TxnId, why: &str) {
-        if self.is_pending(id) {
+        if let Some(at) = self.pipeline.chain.undecided(id) {
+            self.fail_links(at, &Outcome::Refused(why.to_owned()));
+        } else if self.is_pending(id) {
             self.refuse_pending(why);
         }
         self.poll();
@@ -157,8 +171,11 @@ impl Transition<'_> {
 
     /// Ends this transaction, if it is pending, as every entry that could contain it has been processed.
     pub(crate) fn conclude(&mut self, id: TxnId) {
-        if self.is_pending(id) {
-            self.conclude_pending("it is not in the log");
+        let why = "it is not in the log";
+        if let Some(at) = self.pipeline.chain.undecided(id) {
+            self.conclude_links(at, why);
+        } else if self.is_pending(id) {
+            self.conclude_pending(why);
         }
         self.poll();
     }
@@ -206,8 +223,9 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// Handles the entry that commits a transaction on `base`. If that is the pending one, it stays pending until the
     /// replica has applied it ([`WritePath::take_committer`]).
-    pub(crate) fn on_commit(&mut self, id: TxnId, base: u64) {
-        self.complete_proposal(id, LoggedAs::Commit);
+    pub(crate) fn on_commit(&mut self, index: u64, id: TxnId, base: u64) {
+        self.complete_proposal(id, LoggedAs::Commit(index));
+        self.commit_link(index, id, base);
         if self.pending.as_ref().is_some_and(|pending| pending.id != id && pending.base == base) {
             self.refuse_pending(&Rejection::Conflict.to_string());
         }
@@ -234,17 +252,25 @@ impl Transition<'_> {
     pub(crate) fn on_skipped(&mut self, index: u64, id: TxnId, is_part: bool, decision: Decision) {
         self.complete_proposal(id, LoggedAs::Skipped);
         debug!(database = self.database.name, index, transaction = %id, is_part, ?decision, "skipped");
-        if self.pending.as_ref().is_some_and(|pending| pending.id == id && pending.is_commit() != is_part) {
-            match decision {
-                Decision::Rejected(why) => self.refuse_pending(&why.to_string()),
-                _ => self.report_unknown(NOT_REMEMBERED),
-            }
+        let outcome = match decision {
+            Decision::Rejected(why) => Outcome::Refused(why.to_string()),
+            _ => Outcome::Unknown(NOT_REMEMBERED.into()),
+        };
+        if let Some(at) = self.pipeline.chain.undecided(id).filter(|_| !is_part) {
+            self.fail_links(at, &outcome);
+        } else if self
+            .pending
+            .as_ref()
+            .is_some_and(|pending| pending.id == id && pending.is_commit() != is_part)
+        {
+            self.finish_pending(outcome);
         }
     }
 
     /// Handles the first entry of a term: older proposals that aren't in the log by now never will be.
     pub(crate) fn on_term(&mut self, term: u64) {
         self.lessor.end_proposals_before(term);
+        self.conclude_links_before(term);
         let pending = self.pending.as_ref().filter(|pending| pending.term.is_some_and(|it| it < term));
         // The worker reports the outcome of a transaction that has committed.
         if pending.is_some_and(|pending| self.commit_index(pending.id).is_none()) {
@@ -257,25 +283,42 @@ impl Transition<'_> {
     pub(crate) fn report_unpublishable(&mut self) {
         let pending = self.pending.as_ref().filter(|pending| pending.is_commit());
         if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
-            let name = &self.database.name;
-            self.report_unknown(&format!(
-                "it is committed at index {index}, but {name} is fenced on this node"
-            ));
+            self.finish_pending(self.unpublishable(index));
         }
+        self.complete_links();
     }
 
-    /// Ends the pending transaction, as this node won't learn its outcome.
+    /// Ends all unpublished transactions, as this node won't learn their outcomes.
     pub(crate) fn report_unknown(&mut self, why: &str) {
-        self.finish_pending(Outcome::Unknown(why.to_owned()));
+        let outcome = Outcome::Unknown(why.to_owned());
+        self.complete_links();
+        self.fail_links(0, &outcome);
+        self.finish_pending(outcome);
     }
 
-    /// Refuses the pending transaction, which has no effect.
-    pub(crate) fn refuse_pending(&mut self, why: &str) {
-        self.finish_pending(Outcome::Refused(why.to_owned()));
+    /// Refuses all undecided transactions, as the database was dropped.
+    pub(crate) fn refuse_undecided(&mut self, why: &str) {
+        if let Some(at) = self.pipeline.chain.first_undecided() {
+            self.fail_links(at, &Outcome::Refused(why.to_owned()));
+        }
+        self.refuse_pending(why);
     }
 }
 
 impl Transition<'_> {
+    /// Refuses the pending transaction, which has no effect.
+    fn refuse_pending(&mut self, why: &str) {
+        self.finish_pending(Outcome::Refused(why.to_owned()));
+    }
+
+    /// The outcome of a transaction that has committed, on a replica that is fenced.
+    pub(super) fn unpublishable(&self, index: u64) -> Outcome {
+        Outcome::Unknown(format!(
+            "it is committed at index {index}, but {} is fenced on this node",
+            self.database.name
+        ))
+    }
+
     fn finish_pending(&mut self, outcome: Outcome) {
         if let Some(waiter) = self.pending.take().and_then(|pending| pending.waiter) {
             self.actions.push(WriteAction::SendOutcome(waiter, outcome));
@@ -293,7 +336,7 @@ impl Transition<'_> {
     }
 
     /// The outcome of a transaction that no later entry can commit, for an app that can't publish it any more.
-    fn final_outcome(&self, id: TxnId, base: u64, why: &str) -> Outcome {
+    pub(super) fn final_outcome(&self, id: TxnId, base: u64, why: &str) -> Outcome {
         match self.cluster.proven_fate(self.database.id, id, base) {
             Some(Fate::Committed(index)) => committed_without_app(index),
             Some(Fate::Refused(_) | Fate::Absent(_)) => Outcome::Refused(why.to_owned()),
@@ -301,7 +344,7 @@ impl Transition<'_> {
         }
     }
 
-    fn commit_index(&self, id: TxnId) -> Option<u64> {
+    pub(super) fn commit_index(&self, id: TxnId) -> Option<u64> {
         self.cluster.commit_index(self.database.id, id)
     }
 }

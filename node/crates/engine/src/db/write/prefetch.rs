@@ -9,6 +9,9 @@
 //! commit makes its snapshot stale. As it may never write, it has no gate lock. Its lease is kept like a prefetched
 //! one, for [`RESERVATION_TTL`] at most, even if others want to write. When the app acquires it, it becomes an ordinary
 //! lease.
+//!
+//! An app whose snapshot is stale when its lease arrives has to begin again. Its node keeps that lease like a reserved
+//! one, so the retry costs no round trip.
 
 use super::admission::{ReceivedLease, Route, Writers};
 use super::{Transition, WriteAction};
@@ -24,6 +27,9 @@ pub(crate) fn ttl(is_leader_far: bool) -> Duration {
 /// How long a turn is reserved for an app that reads first. That is enough between the first read and the
 /// first write if the app only computes. If it waits for something else, others may write.
 pub(crate) const RESERVATION_TTL: Duration = Duration::from_millis(50);
+/// How long a lease is kept for an app that begins again. SQLite's own busy handler returns at once. For a slower one,
+/// the leader then keeps the app's position in the queue.
+const RETRY_TTL: Duration = Duration::from_millis(10);
 
 /// The next lease of a session.
 #[derive(Debug)]
@@ -36,8 +42,17 @@ pub(super) struct Prefetch {
     ttl: Duration,
     /// The lease, once it has arrived.
     pub route: Option<Route>,
-    /// Whether the session has its grant, and is reading.
-    is_reserved: bool,
+    purpose: Purpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// The session is expected to write again. Any other writer here has precedence.
+    NextTransaction,
+    /// The session has its grant, and is reading.
+    Reserved,
+    /// The session has found its snapshot stale.
+    Retry,
 }
 
 impl Prefetch {
@@ -49,7 +64,7 @@ impl Prefetch {
 impl Writers {
     /// Whether an app here has its turn reserved.
     pub(crate) fn is_reserved(&self) -> bool {
-        self.prefetch.as_ref().is_some_and(|prefetch| prefetch.is_reserved)
+        self.prefetch.as_ref().is_some_and(|prefetch| prefetch.purpose == Purpose::Reserved)
     }
 }
 
@@ -61,7 +76,7 @@ impl Transition<'_> {
         self.writers.last_ticket += 1;
         let ticket = self.writers.last_ticket;
         self.writers.prefetch =
-            Some(Prefetch { session, ticket, term, ttl, route: None, is_reserved: false });
+            Some(Prefetch { session, ticket, term, ttl, route: None, purpose: Purpose::NextTransaction });
         ticket
     }
 
@@ -95,14 +110,22 @@ impl Transition<'_> {
 
     /// Reserves the turn of a session that reads first.
     pub(super) fn reserve(&mut self, ReceivedLease { session, ticket, route }: ReceivedLease) {
-        let (term, route) = (self.cluster.applied_term(), Some(route));
+        let (term, route, ttl) = (self.cluster.applied_term(), Some(route), RESERVATION_TTL);
+        self.keep_prefetch(Prefetch { session, ticket, term, ttl, route, purpose: Purpose::Reserved });
+    }
+
+    /// Keeps the lease of a session whose snapshot was stale.
+    pub(super) fn keep_for_retry(&mut self, session: SessionId, route: Route) {
+        self.cancel_prefetch(|_| true);
+        self.writers.last_ticket += 1;
+        let (ticket, term, route) = (self.writers.last_ticket, route.lease.term, Some(route));
         self.keep_prefetch(Prefetch {
             session,
             ticket,
             term,
-            ttl: RESERVATION_TTL,
+            ttl: RETRY_TTL,
             route,
-            is_reserved: true,
+            purpose: Purpose::Retry,
         });
     }
 
@@ -111,7 +134,9 @@ impl Transition<'_> {
         let term = self.cluster.applied_term();
         let is_usable = |prefetch: &mut Prefetch| prefetch.session == session && prefetch.term == term;
         let Some(prefetch) = self.writers.prefetch.take_if(is_usable) else {
-            self.cancel_prefetch(|it| it.route.is_some() && (it.session == session || !it.is_reserved));
+            self.cancel_prefetch(|it| {
+                it.route.is_some() && (it.session == session || it.purpose == Purpose::NextTransaction)
+            });
             return false;
         };
         let Some(waiter) = self.writers.waiters.get_mut(&session) else { return false };
@@ -125,8 +150,10 @@ impl Transition<'_> {
 
     /// Returns the prefetched lease if it `matches`. One that hasn't arrived yet is returned on arrival.
     pub(super) fn cancel_prefetch(&mut self, matches: impl Fn(&Prefetch) -> bool) {
-        if let Some(route) = self.writers.prefetch.take_if(|it| matches(it)).and_then(|it| it.route) {
-            self.return_lease(route, false);
+        if let Some(Prefetch { route: Some(route), purpose, .. }) =
+            self.writers.prefetch.take_if(|it| matches(it))
+        {
+            self.return_lease(route, purpose == Purpose::Retry);
         }
     }
 }

@@ -21,6 +21,9 @@ type GrantReceiver = oneshot::Receiver<Result<Grant, Refusal>>;
 struct Cluster {
     is_leader: bool,
     fate: Option<Fate>,
+    has_old_member: bool,
+    is_transferring: bool,
+    sessions: std::cell::Cell<u64>,
 }
 
 impl ClusterView for Cluster {
@@ -44,6 +47,23 @@ impl ClusterView for Cluster {
         LeaseTimeouts::default()
     }
 
+    fn may_chain(&self) -> bool {
+        !self.has_old_member
+    }
+
+    fn expects_transfer(&self) -> bool {
+        self.is_transferring
+    }
+
+    fn has_paused_grants(&self) -> bool {
+        self.is_transferring && self.is_leader
+    }
+
+    fn new_session(&self) -> SessionId {
+        self.sessions.update(|count| count + 1);
+        1000 + self.sessions.get()
+    }
+
     fn commit_index(&self, _: DbId, _: TxnId) -> Option<u64> {
         if let Some(Fate::Committed(index)) = self.fate { Some(index) } else { None }
     }
@@ -62,6 +82,8 @@ struct Fixture {
     path: WritePath,
     cluster: Cluster,
     now: Instant,
+    /// The replica's last entry, which is the head, and the last one that is published.
+    position: (u64, u64),
     is_idle: bool,
     divergence: Option<String>,
     fenced: Option<String>,
@@ -75,8 +97,9 @@ impl Fixture {
         let database = Described { id: DbId(1), name: "app".into(), page_size: PageSize::DEFAULT };
         Fixture {
             path: WritePath::new(database, 1, 0, LeaseTimeouts::default()),
-            cluster: Cluster { is_leader, fate: None },
+            cluster: Cluster { is_leader, ..Cluster::default() },
             now: Instant::now(),
+            position: (1, 1),
             is_idle: true,
             divergence: None,
             fenced: None,
@@ -87,9 +110,11 @@ impl Fixture {
     }
 
     fn step<T>(&mut self, events: impl FnOnce(&mut Transition<'_>) -> T) -> T {
+        let (last, published) = self.position;
         let replica = ReplicaPosition {
-            last: 1,
-            head: Some(HeadAt { head: Head::created(1, DbChecksum(1)), index: 1 }),
+            last,
+            published,
+            head: Some(HeadAt { head: Head::created(last, DbChecksum(1)), index: last }),
             is_idle: self.is_idle,
             divergence: self.divergence.clone(),
             ..ReplicaPosition::default()
@@ -100,6 +125,9 @@ impl Fixture {
                 WriteAction::SendGrant(reply, grant) => _ = reply.send(grant),
                 WriteAction::SendLease(reply, lease) => _ = reply.send(lease),
                 WriteAction::SendOutcome(reply, outcome) => _ = reply.send(outcome),
+                WriteAction::SendTurn(reply, turn) => _ = reply.send(turn),
+                WriteAction::SendDecided(reply, outcome) => _ = reply.send(outcome.into()),
+                WriteAction::SendBase(reply, base) => _ = reply.send(base),
                 WriteAction::RequestLease { session, .. } => self.requested.push(session),
                 WriteAction::ReturnLease { token, .. } => self.returned.push(token),
                 WriteAction::ExpirePrefetch { ticket, after } => self.timers.push((self.now + after, ticket)),

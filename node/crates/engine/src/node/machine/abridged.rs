@@ -79,7 +79,14 @@ mod tests {
         encode_head(&mut body, TxnId([id as u8; 16]), size, numbers.len() as u32, &numbers, 0);
         body.extend_from_slice(&images);
         let checksum = hashes.checksum();
-        let head = TransactionHead { database: DbId(id), base, lease_term: 1, checksum, origin: 1 };
+        let head = TransactionHead {
+            database: DbId(id),
+            base,
+            lease_term: 1,
+            checksum,
+            origin: 1,
+            is_chained: false,
+        };
         Command::Transaction { head, body: body.into() }
     }
 

@@ -1,0 +1,318 @@
+//! Takes a transaction, or a part of one, from its node through the lessor to Raft.
+
+use super::message::{LeaseRequest, LeaseResponse};
+use super::{SETTLE_RETRY_DELAY, barrier, conclude};
+use crate::db::database::Database;
+use crate::db::write::{Base, LinkTo, ProposalHeader, Route, SharedProposal, prefetch};
+use crate::node::Node;
+use crate::runtime::consensus::replaced;
+use crate::runtime::{clock, holds};
+use bytes::Bytes;
+use quire_node_core::command::{date, set_base};
+use quire_node_core::lease::{SessionId, Who};
+use quire_raft::{LogPosition, Message, NodeId, ProposeError, RequestError};
+use quire_vfs::format::transaction::TxnId;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tracing::{debug, warn};
+
+/// How long a pipelined proposal waits for its predecessor.
+const SEQUENCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the response to a proposal; longer than Raft's own.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(40);
+/// The remaining timeout once another node leads, as the old leader may still respond.
+const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// What is known of a proposal when its request ends.
+#[derive(Debug)]
+pub(crate) enum ProposalFate {
+    /// It is in the log, which also shows its outcome.
+    Decided,
+    /// It is not in the log and never will be.
+    NotProposed(String),
+    /// It may be in the log, now or later.
+    Unknown(String),
+}
+
+/// On the leader: serves the proposal of another node's holder. `ahead` is a session that wants the next lease.
+pub(super) async fn serve(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    (from, token): (NodeId, u64),
+    ahead: Option<(SessionId, u64)>,
+    command: Bytes,
+) -> LeaseResponse {
+    let accepted = ProposalHeader::decode(&command, database.id).and_then(|header| {
+        database.write_path(|path| path.accept_proposal(from, token, header)).map(|()| header.id)
+    });
+    let id = match accepted {
+        Ok(id) => id,
+        Err(error) => return LeaseResponse::refused(error.to_string()),
+    };
+    let (ours, known) = (node.clone(), database.clone());
+    let proposal = async move { propose_here(&ours, &known, id, command, None).await };
+    respond(node, proposal, || {
+        let lease = ahead.filter(|_| node.disk_full().is_none()).and_then(|(session, ticket)| {
+            database.write_path(|path| path.grant_prefetch(Who { node: from, session }, ticket))
+        });
+        lease.map_or(LeaseResponse::Done(0), LeaseResponse::Leased)
+    })
+    .await
+}
+
+/// On the leader: serves a proposal under another node's shared lease.
+pub(super) async fn serve_link(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    holder: (NodeId, u64),
+    after: Option<TxnId>,
+    command: Bytes,
+) -> LeaseResponse {
+    let (ours, known) = (node.clone(), database.clone());
+    let proposal = async move { link_here(&ours, &known, holder, after, command).await };
+    respond(node, proposal, || {
+        // Only a new request for the lease is checked against the state of the disk.
+        let is_failing = node.disk_full().is_some() || node.disk_stalled().is_some();
+        LeaseResponse::Linked {
+            is_contended: is_failing || database.write_path(|path| path.is_lease_contended()),
+        }
+    })
+    .await
+}
+
+/// Runs a proposal in a task of its own, as it must not be cancelled halfway.
+async fn respond(
+    node: &Node,
+    proposal: impl Future<Output = ProposalFate> + Send + 'static,
+    decided: impl FnOnce() -> LeaseResponse,
+) -> LeaseResponse {
+    match node.spawn(proposal).await {
+        Ok(ProposalFate::Decided) => decided(),
+        Ok(ProposalFate::NotProposed(why)) => LeaseResponse::refused(why),
+        Ok(ProposalFate::Unknown(why)) => LeaseResponse::Unknown(why),
+        Err(error) => LeaseResponse::Unknown(error.to_string()),
+    }
+}
+
+/// Proposes a transaction of a shared lease that this node has granted, once its predecessor is in the log.
+async fn link_here(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    (from, token): (NodeId, u64),
+    after: Option<TxnId>,
+    command: Bytes,
+) -> ProposalFate {
+    let header = match ProposalHeader::decode(&command, database.id) {
+        Ok(header) => header,
+        Err(error) => return ProposalFate::NotProposed(error.to_string()),
+    };
+    let deadline = clock::now() + SEQUENCE_TIMEOUT;
+    let mut base =
+        database.write_path(|path| path.sequence(SharedProposal { from, token, header, after, deadline }));
+    let Base { index, is_chained } = loop {
+        match tokio::time::timeout_at(deadline.into(), &mut base).await {
+            Ok(Ok(Ok(base))) => break base,
+            Ok(Ok(Err(error))) => return ProposalFate::NotProposed(error.to_string()),
+            Ok(Err(_)) => return ProposalFate::NotProposed("the leader has closed the database".into()),
+            Err(_) => database.poll_writers(),
+        }
+    };
+    let command = set_base(command, index, is_chained && holds!(Chained));
+    let (appended, position) = oneshot::channel();
+    let mut proposal = std::pin::pin!(propose_here(node, database, header.id, command, Some(appended)));
+    tokio::select! {
+        biased;
+        fate = &mut proposal => return fate,
+        Ok(at) = position => database.write_path(|path| path.on_appended(header.id, at.index)),
+    }
+    proposal.await
+}
+
+/// Proposes an entry that the lessor, this node, has let through.
+async fn propose_here(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    id: TxnId,
+    command: Bytes,
+    appended: Option<oneshot::Sender<LogPosition>>,
+) -> ProposalFate {
+    let proposal = database.write_path(|path| path.proposal_of(id));
+    // The leader's clock dates it for all nodes, and for the archive.
+    match node
+        .consensus()
+        .propose_observed(date(command, node.machine().commit_clock().now()), appended)
+        .await
+    {
+        Ok(_) => {
+            // The entry has ended the proposal, unless it waits for the database's new files.
+            if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
+                database.write_path(|path| path.end_proposal(proposal));
+            }
+            ProposalFate::Decided
+        }
+        Err(ProposeError::Unknown { reason, .. }) => {
+            if let Some(proposal) = proposal {
+                database.write_path(|path| path.mark_sent(proposal));
+                // No lease is granted until its fate is certain.
+                node.spawn(await_end(node.clone(), database.clone(), proposal));
+            }
+            ProposalFate::Unknown(reason)
+        }
+        Err(error) => {
+            proposal.into_iter().for_each(|proposal| database.write_path(|path| path.end_proposal(proposal)));
+            ProposalFate::NotProposed(error.to_string())
+        }
+    }
+}
+
+/// Ends the lessor's wait for a proposal that Raft has, once it is in the log or never will be. It leaves the
+/// lease unchanged, as the writer may have sent a later part of the transaction by then.
+async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
+    // A later term ends the wait as well.
+    while database.write_path(|path| path.is_in_flight(proposal)) {
+        match barrier(&node).await {
+            LeaseResponse::Done(index) => {
+                node.wait_dispatched(index).await;
+                return database.write_path(|path| path.end_proposal(proposal));
+            }
+            response => {
+                debug!(database = database.name, "a proposal's outcome is still unknown: {response:?}")
+            }
+        }
+        tokio::time::sleep(SETTLE_RETRY_DELAY).await;
+    }
+}
+
+/// Proposes an entry for an app of this node, through its lessor. `writer` is the session, and how long after
+/// its last commit it requested the lease. If it writes one transaction after the other, a lessor on another
+/// node sends the next lease with its response.
+pub(crate) async fn propose(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    route: Route,
+    id: TxnId,
+    command: Bytes,
+    writer: Option<(SessionId, Duration)>,
+) -> ProposalFate {
+    if route.lessor == node.id() {
+        return propose_here(node, database, id, command, None).await;
+    }
+    let ttl = prefetch::ttl(node.is_far(|id| id == route.lessor));
+    let writer = writer.filter(|(_, idle_time)| *idle_time < ttl);
+    let ahead =
+        writer.map(|(session, _)| (session, database.write_path(|path| path.begin_prefetch(session, ttl))));
+    let request = |ahead| LeaseRequest::Propose {
+        database: database.id,
+        token: route.lease.token,
+        ahead,
+        command: Bytes::new(),
+    };
+    let response = match send(node, route, request(ahead), &command).await {
+        // An older node doesn't grant leases ahead.
+        Err(Failure::Request(RequestError::Older)) => send(node, route, request(None), &command).await,
+        response => response,
+    };
+    if let Some((_, ticket)) = ahead {
+        let lease = if let Ok(LeaseResponse::Leased(lease)) = response { Some(lease) } else { None };
+        database.write_path(|path| path.finish_prefetch(ticket, lease, route.lessor));
+    }
+    fate(route, response)
+}
+
+/// Proposes a pipelined transaction of this node, through its lessor.
+pub(crate) async fn propose_link(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    route: Route,
+    (id, link): (TxnId, LinkTo),
+    command: Bytes,
+) -> ProposalFate {
+    let LinkTo::Shared(after) = link else { return propose(node, database, route, id, command, None).await };
+    let token = route.lease.token;
+    if route.lessor == node.id() {
+        return link_here(node, database, (node.id(), token), after, command).await;
+    }
+    let request = LeaseRequest::ProposeLink { database: database.id, token, after, command: Bytes::new() };
+    let response = send(node, route, request, &command).await;
+    if let Ok(LeaseResponse::Linked { is_contended }) = response {
+        database.write_path(|path| path.record_contention(token, is_contended));
+    }
+    fate(route, response)
+}
+
+/// Gives a transaction its outcome if its entry won't: it was not proposed, or may not have been.
+pub(crate) async fn follow_up(
+    node: &Arc<Node>,
+    database: &Arc<Database>,
+    route: Route,
+    id: TxnId,
+    fate: ProposalFate,
+) {
+    match fate {
+        ProposalFate::Decided => {}
+        ProposalFate::Unknown(reason) => {
+            warn!(database = database.name, transaction = %id, "fate of a proposal unknown: {reason}");
+            // Settling it ends the lease.
+            database.write_path(|path| path.close_shared_lease(route.lease.token));
+            conclude(node, database, id, Some(route.lease.token)).await;
+        }
+        ProposalFate::NotProposed(why) => {
+            debug!(database = database.name, transaction = %id, "not proposed: {why}");
+            database.write_path(|path| path.abort(id, &why));
+        }
+    }
+}
+
+/// Why a proposal got no valid response.
+#[derive(Debug)]
+enum Failure {
+    Request(RequestError),
+    /// The lessor may be dead; the log shows the fate.
+    Replaced,
+    Malformed,
+}
+
+/// Sends a proposal to its lessor, another node.
+async fn send(
+    node: &Node,
+    route: Route,
+    request: LeaseRequest,
+    command: &Bytes,
+) -> Result<LeaseResponse, Failure> {
+    let message = Message { since: request.since(), body: vec![request.encode(), command.clone()] };
+    let status = node.consensus().watch();
+    let term = status.borrow().term;
+    let replaced = async {
+        let _ = replaced(status, term, route.lessor).await;
+        tokio::time::sleep(OLD_LEADER_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        response = node.consensus().request(route.lessor, message, PROPOSE_TIMEOUT) => {
+            LeaseResponse::decode(&response.map_err(Failure::Request)?).ok_or(Failure::Malformed)
+        }
+        () = replaced => Err(Failure::Replaced),
+    }
+}
+
+fn fate(Route { lessor, .. }: Route, response: Result<LeaseResponse, Failure>) -> ProposalFate {
+    match response {
+        Ok(LeaseResponse::Done(_) | LeaseResponse::Leased(_) | LeaseResponse::Linked { .. }) => {
+            ProposalFate::Decided
+        }
+        Ok(LeaseResponse::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
+        Ok(LeaseResponse::NotLeader) => {
+            ProposalFate::NotProposed("the leader has changed since it began".into())
+        }
+        Ok(LeaseResponse::Unknown(why)) => ProposalFate::Unknown(why),
+        Ok(LeaseResponse::Probed(_)) | Err(Failure::Malformed) => {
+            ProposalFate::Unknown("malformed response from the leader".into())
+        }
+        Err(Failure::Replaced) => ProposalFate::Unknown(format!("node {lessor} no longer leads")),
+        Err(Failure::Request(
+            error @ (RequestError::TooLarge { .. } | RequestError::Unreachable(_) | RequestError::Older),
+        )) => ProposalFate::NotProposed(format!("the leader (node {lessor}): {error}")),
+        Err(Failure::Request(error)) => ProposalFate::Unknown(format!("the leader (node {lessor}): {error}")),
+    }
+}

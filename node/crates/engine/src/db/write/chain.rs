@@ -1,0 +1,216 @@
+//! The pipelined transactions of this node, from their submission until they are published or have failed. Each was
+//! written on the one before it, so whatever happens to one happens to all after it, unless it commits.
+//!
+//! As in [`super::pending`], outcomes come from the log, and a refusal requires proof.
+
+use super::{Transition, WriteAction, WritePath};
+use quire_node_core::head::Rejection;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::HashDelta;
+use quire_vfs::format::transaction::{Transaction, TxnId};
+use quire_vfs::gate::proto::{Decided, MAX_UNDECIDED_BYTES, Outcome, UndecidedPages};
+use std::collections::{BTreeMap, VecDeque};
+use tokio::sync::oneshot;
+
+/// The most transactions in a chain. Each takes a stream to the leader.
+pub(super) const MAX_DEPTH: usize = 64;
+
+/// The unpublished transactions, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct Chain {
+    links: VecDeque<Link>,
+    /// The last image of each page that they have written.
+    pages: BTreeMap<PageNo, WrittenPage>,
+    /// The entry on which the first uncommitted one was written.
+    base: u64,
+    /// The last one that was published, and its entry.
+    published: Option<(TxnId, u64)>,
+}
+
+#[derive(Debug)]
+struct Link {
+    id: TxnId,
+    term: u64,
+    /// The last committed entry when it was submitted.
+    base: u64,
+    /// Its entry, once it has committed.
+    index: Option<u64>,
+    db_size: u32,
+    /// Whether the next transaction has to wait until this one is published.
+    drains: bool,
+    delta: Option<HashDelta>,
+    /// Its app, and those whose transactions depend on it.
+    watchers: Vec<oneshot::Sender<Decided>>,
+}
+
+#[derive(Debug)]
+struct WrittenPage {
+    writer: TxnId,
+    hash: u64,
+    image: Box<[u8]>,
+}
+
+impl Chain {
+    pub(super) fn is_empty(&self) -> bool {
+        self.links.is_empty()
+    }
+
+    /// Whether a transaction may begin on the last one.
+    pub(super) fn is_extensible(&self) -> bool {
+        self.links.len() < MAX_DEPTH && self.links.back().is_none_or(|link| !link.drains)
+    }
+
+    /// The last transaction in the tip, if it is one of this chain. The replica is at the entry `last`.
+    pub(super) fn tip(&self, last: u64) -> Option<TxnId> {
+        let published = self.published.filter(|(_, index)| *index == last);
+        self.links.back().map(|link| link.id).or(published.map(|(id, _)| id))
+    }
+
+    /// The size of the tip in pages, unless it is published.
+    pub(super) fn db_size(&self) -> Option<u32> {
+        self.links.back().map(|link| link.db_size)
+    }
+
+    pub(super) fn undecided_pages(&self) -> UndecidedPages {
+        let mut undecided = UndecidedPages::default();
+        self.pages.iter().for_each(|(number, page)| undecided.push(*number, &page.image));
+        undecided
+    }
+
+    /// Appends a transaction that was proposed in `term`, when `base` was the last committed entry.
+    pub(super) fn push(
+        &mut self,
+        txn: &Transaction<'_>,
+        delta: HashDelta,
+        (term, base): (u64, u64),
+        drains: bool,
+    ) -> oneshot::Receiver<Decided> {
+        if self.links.is_empty() {
+            self.base = base;
+        }
+        let id = txn.id();
+        let bytes = (self.pages.len() + txn.page_count()) * txn.page_size().bytes();
+        let drains = drains || bytes > MAX_UNDECIDED_BYTES;
+        if !drains {
+            for ((number, image), (_, hash)) in txn.pages().zip(delta.hashes()) {
+                self.pages.insert(number, WrittenPage { writer: id, hash: *hash, image: image.into() });
+            }
+        }
+        let (watcher, decided) = oneshot::channel();
+        let (db_size, delta, watchers) = (txn.db_size(), Some(delta), vec![watcher]);
+        self.links.push_back(Link { id, term, base, index: None, db_size, drains, delta, watchers });
+        decided
+    }
+
+    /// Resolves with a transaction's outcome. `None` if it isn't in the chain.
+    pub(super) fn watch(&mut self, id: TxnId) -> Option<oneshot::Receiver<Decided>> {
+        let link = self.links.iter_mut().find(|link| link.id == id)?;
+        let (watcher, decided) = oneshot::channel();
+        link.watchers.retain(|watcher| !watcher.is_closed());
+        link.watchers.push(watcher);
+        Some(decided)
+    }
+
+    pub(super) fn contains(&self, id: TxnId) -> bool {
+        self.links.iter().any(|link| link.id == id)
+    }
+
+    /// The position of a transaction that hasn't committed.
+    pub(super) fn undecided(&self, id: TxnId) -> Option<usize> {
+        self.links.iter().position(|link| link.id == id && link.index.is_none())
+    }
+
+    /// The position of the first transaction that hasn't committed.
+    pub(super) fn first_undecided(&self) -> Option<usize> {
+        self.links.iter().position(|link| link.index.is_none())
+    }
+
+    pub(super) fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
+        self.links.iter_mut().find(|link| link.id == id)?.delta.take()
+    }
+}
+
+impl WritePath {
+    /// Whether pipelined transactions wait to be published.
+    pub(crate) fn has_chain(&self) -> bool {
+        !self.pipeline.chain.is_empty()
+    }
+
+    /// Whether this transaction is one of them.
+    pub(crate) fn is_pipelined(&self, id: TxnId) -> bool {
+        self.pipeline.chain.contains(id)
+    }
+
+    /// The size of the database after them, in pages.
+    pub(crate) fn tip_size(&self) -> Option<u32> {
+        self.pipeline.chain.db_size()
+    }
+
+    /// Their changes together with those of a transaction on the tip. The replica may have applied some of them.
+    pub(crate) fn delta_to_tip(&self, delta: &HashDelta) -> HashDelta {
+        let undecided = self.pipeline.chain.pages.range(..=PageNo(delta.new_len()));
+        let undecided = undecided.map(|(number, page)| (*number, page.hash));
+        let mut hashes: BTreeMap<_, _> = undecided.collect();
+        hashes.extend(delta.hashes().iter().copied());
+        HashDelta::from_hashes(delta.new_len(), hashes.into_iter().collect())
+    }
+}
+
+impl Transition<'_> {
+    /// Handles the entry at `index`, which commits a transaction on `base`.
+    pub(super) fn commit_link(&mut self, index: u64, id: TxnId, base: u64) {
+        let chain = &mut self.pipeline.chain;
+        if let Some(at) = chain.undecided(id) {
+            (chain.links[at].index, chain.base) = (Some(index), index);
+            self.advance_shared_lease(index);
+        } else if let Some(at) = chain.first_undecided().filter(|_| chain.base == base) {
+            self.fail_links(at, &Outcome::Refused(Rejection::Conflict.to_string()));
+        }
+    }
+
+    /// Ends the transactions of earlier terms that aren't in the log.
+    pub(super) fn conclude_links_before(&mut self, term: u64) {
+        let is_lost =
+            |link: &Link| link.term < term && link.index.is_none() && self.commit_index(link.id).is_none();
+        if let Some(at) = self.pipeline.chain.links.iter().position(is_lost) {
+            self.conclude_links(at, "the leader changed before it committed");
+        }
+    }
+
+    /// Ends the transactions from `at` on, as no later entry can commit the first of them.
+    pub(super) fn conclude_links(&mut self, at: usize, why: &str) {
+        let Link { id, base, .. } = self.pipeline.chain.links[at];
+        self.fail_links(at, &self.final_outcome(id, base, why));
+    }
+
+    /// Ends the transactions from `at` on, which won't be published for their apps. The tip is then void, and the lease
+    /// ends with it.
+    pub(super) fn fail_links(&mut self, at: usize, outcome: &Outcome) {
+        self.end_shared_lease();
+        let chain = &mut self.pipeline.chain;
+        for watcher in chain.links.drain(at..).flat_map(|link| link.watchers) {
+            self.actions.push(WriteAction::SendDecided(watcher, outcome.clone()));
+        }
+        if chain.links.is_empty() {
+            chain.pages.clear();
+        }
+    }
+
+    /// Reports the committed transactions that readers see, and those that a fenced replica won't show.
+    pub(super) fn complete_links(&mut self) {
+        while let Some(&Link { id, index: Some(index), .. }) = self.pipeline.chain.links.front() {
+            let outcome = match self.replica.fenced {
+                _ if index <= self.replica.published => Outcome::Committed(index),
+                Some(_) => self.unpublishable(index),
+                None => return,
+            };
+            let chain = &mut self.pipeline.chain;
+            chain.published = Some((id, index));
+            for watcher in chain.links.pop_front().into_iter().flat_map(|link| link.watchers) {
+                self.actions.push(WriteAction::SendDecided(watcher, outcome.clone()));
+            }
+            let has_links = !chain.links.is_empty();
+            chain.pages.retain(|_, page| has_links && page.writer != id);
+        }
+    }
+}

@@ -1,0 +1,466 @@
+//! Passes turns among this node's pipelined writers.
+//!
+//! To the lessor they are one writer, with a session number of its own for each lease. That lease is *shared*: it
+//! outlasts its commits, and this node hands out turns under it without contacting the leader. A turn ends when its
+//! transaction is submitted to the [chain](super::chain), and the next writer begins on the result.
+//!
+//! ```text
+//! begin ──► queue ──► turn ──submit──► chain ──► proposed, committed, published ──► outcome
+//!                      ▲        │
+//!                      └─ next ─┘
+//! ```
+//!
+//! The lease is returned when it is idle, and after a bounded share while other writers wait for it. A turn holds no
+//! lock on this machine, so it can be revoked without its app's help. While a slow turn delays others here, the pipeline
+//! queues for its next lease, which makes the lessor probe that turn's app as any other holder.
+
+use super::admission::{ADMISSION_GRACE_PERIOD, Recipient};
+use super::chain::Chain;
+use super::prefetch::RESERVATION_TTL;
+use super::{ProposalError, Route, Transition, WriteAction};
+use quire_node_core::command::TransactionHead;
+use quire_node_core::lease::{Lease, SessionId};
+use quire_vfs::format::PageSize;
+use quire_vfs::format::checksum::{DbChecksum, HashDelta};
+use quire_vfs::format::transaction::{Transaction, TxnId};
+use quire_vfs::format::wal_index::IndexHeader;
+use quire_vfs::gate::proto::{Decided, Refusal, RefusalCode, Turn, UndecidedPages};
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// How many turns a shared lease covers while other writers wait for it.
+const MAX_CONTENDED_TURNS: u32 = 64;
+/// For how long it hands them out: half of the time that a writer without a busy timeout waits.
+pub(super) const MAX_CONTENDED_TIME: Duration = Duration::from_millis(50);
+
+pub(super) type TurnReply = oneshot::Sender<Result<Turn, Refusal>>;
+
+/// The pipelined writers of one database on this node.
+#[derive(Debug, Default)]
+pub(super) struct Pipeline {
+    /// Sorted by the time of their first attempts.
+    queue: VecDeque<Queued>,
+    /// The session number of the next lease. It stays over all attempts, and so does its position at the lessor.
+    next_session: Option<SessionId>,
+    /// The claim under which the next lease is being requested; `None` if there is no request.
+    request: Option<Option<u64>>,
+    /// Why the last request failed, until the next turn.
+    refusal: Option<Refusal>,
+    /// A leader whose version can't share a lease.
+    old_lessor: Option<u64>,
+    lease: Option<SharedLease>,
+    pub chain: Chain,
+    /// When the next poll is scheduled.
+    timer: Option<Instant>,
+}
+
+/// A session's request for a turn.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct TurnRequest {
+    pub session: SessionId,
+    /// When its transaction first tried to begin.
+    pub since: Instant,
+    pub timeout: Duration,
+    /// Whether the transaction reads first. Its turn then expires unless it requests it again, to write.
+    pub reserves: bool,
+    /// Whether it may begin on transactions that are undecided.
+    pub overlaps: bool,
+    /// The claim of its app, which the lease has to be granted under.
+    pub claim: Option<u64>,
+    /// How long a lease of another node is kept for the next request.
+    pub idle_ttl: Duration,
+}
+
+/// A pipelined transaction that is ready to be proposed.
+#[derive(Debug)]
+pub(crate) struct Submitted {
+    /// The fixed part of its entry. The lessor sets the base.
+    pub head: TransactionHead,
+    pub route: Route,
+    pub link: LinkTo,
+    pub decided: oneshot::Receiver<Decided>,
+}
+
+/// What a pipelined transaction was written on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LinkTo {
+    /// The head of a lease that covers only this transaction.
+    SingleLease,
+    /// This transaction of its shared lease, or else that lease's head.
+    Shared(Option<TxnId>),
+}
+
+#[derive(Debug)]
+struct Queued {
+    request: TurnRequest,
+    deadline: Instant,
+    reply: TurnReply,
+}
+
+/// The lease that the admitted writer holds for the pipeline.
+#[derive(Debug)]
+struct SharedLease {
+    session: SessionId,
+    claim: Option<u64>,
+    since: Instant,
+    /// Whether its lessor ends it with the first commit.
+    is_single: bool,
+    turn: Option<ActiveTurn>,
+    turns: u32,
+    last_submitted: Option<TxnId>,
+    /// When a lessor on another node last reported that no other writer waits; `None` once one does.
+    uncontended_at: Option<Instant>,
+    /// Whether it covers no further turn.
+    is_closing: bool,
+    idle_ttl: Duration,
+    idle_since: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct ActiveTurn {
+    session: SessionId,
+    token: u64,
+    since: Instant,
+    reservation: Option<Reservation>,
+}
+
+/// The state of a turn whose transaction has only read so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reservation {
+    Until(Instant),
+    /// Its app waits for the chain, so its time doesn't run.
+    Blocked,
+}
+
+impl Pipeline {
+    pub(super) fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.lease.is_none() && self.chain.is_empty()
+    }
+
+    pub(super) fn waiting(&self) -> usize {
+        self.queue.len()
+    }
+
+    fn turn_of(&mut self, session: SessionId) -> Option<&mut ActiveTurn> {
+        self.lease.as_mut()?.turn.as_mut().filter(|turn| turn.session == session)
+    }
+}
+
+/// Events of pipelined sessions.
+impl Transition<'_> {
+    /// Queues a session for a turn. The caller must [`poll`](Self::poll) once the timeout has passed.
+    pub(crate) fn begin_turn(&mut self, request: TurnRequest) -> oneshot::Receiver<Result<Turn, Refusal>> {
+        let (reply, turn) = oneshot::channel();
+        let reserved = self.pipeline.turn_of(request.session).filter(|turn| turn.reservation.is_some());
+        if let Some(reserved) = reserved.filter(|_| !request.reserves) {
+            reserved.reservation = None;
+            let token = reserved.token;
+            self.send_turn(reply, token, UndecidedPages::default());
+            return turn;
+        }
+        self.leave_pipeline(request.session);
+        let active = self.pipeline.lease.as_ref().and_then(|lease| lease.turn.as_ref());
+        let is_reserved = active.is_some_and(|turn| turn.reservation.is_some());
+        let deadline = self.lease_deadline(request.timeout, is_reserved);
+        let at = self.pipeline.queue.partition_point(|queued| queued.request.since <= request.since);
+        self.pipeline.queue.insert(at, Queued { request, deadline, reply });
+        self.poll();
+        turn
+    }
+
+    /// Ends a session's turn without a commit, and its wait for one. The caller polls.
+    pub(crate) fn leave_pipeline(&mut self, session: SessionId) {
+        self.pipeline.queue.retain(|queued| queued.request.session != session);
+        if let Some(lease) = &mut self.pipeline.lease {
+            lease.turn.take_if(|turn| turn.session == session);
+        }
+    }
+
+    /// Checks that a session may send its transaction now. Returns the lease's session and route.
+    pub(crate) fn check_turn(
+        &mut self,
+        session: SessionId,
+        token: u64,
+        page_size: PageSize,
+    ) -> Result<(SessionId, Route), ProposalError> {
+        self.check_writable(page_size)?;
+        let has_turn =
+            self.pipeline.turn_of(session).is_some_and(|it| it.token == token && it.reservation.is_none());
+        let holder = self.pipeline.lease.as_ref().filter(|_| has_turn).map(|lease| lease.session);
+        match holder.zip(self.shared_route()) {
+            Some(_) if self.pending.is_some() => Err(ProposalError::InProgress),
+            Some(lease) => Ok(lease),
+            None => Err(ProposalError::TurnRevoked(self.cluster.lease_timeouts())),
+        }
+    }
+
+    /// Appends a transaction to the chain, and passes the turn on. `route` is the result of
+    /// [`check_turn`](Self::check_turn), and the database will have this `checksum`.
+    pub(crate) fn submit(
+        &mut self,
+        route: Route,
+        txn: &Transaction<'_>,
+        (delta, checksum): (HashDelta, DbChecksum),
+        drains: bool,
+    ) -> Submitted {
+        let Lease { term, head: base, .. } = route.lease;
+        let link = match &mut self.pipeline.lease {
+            Some(lease) if !lease.is_single => LinkTo::Shared(lease.last_submitted.replace(txn.id())),
+            _ => LinkTo::SingleLease,
+        };
+        self.pipeline.lease.iter_mut().for_each(|lease| lease.turn = None);
+        let decided = self.pipeline.chain.push(txn, delta, (term, base), drains);
+        self.poll();
+        let (database, origin) = (self.database.id, self.node);
+        let head = TransactionHead { database, base, lease_term: term, checksum, origin, is_chained: false };
+        Submitted { head, route, link, decided }
+    }
+
+    /// Resolves with the outcome of a transaction in the chain, on which this session depends.
+    pub(crate) fn watch_link(&mut self, session: SessionId, id: TxnId) -> Option<oneshot::Receiver<Decided>> {
+        let decided = self.pipeline.chain.watch(id)?;
+        if let Some(reservation) = self.pipeline.turn_of(session).and_then(|turn| turn.reservation.as_mut()) {
+            *reservation = Reservation::Blocked;
+        }
+        Some(decided)
+    }
+
+    /// Resolves when the chain is published, or has failed. `None` if it is empty.
+    pub(crate) fn watch_tip(&mut self) -> Option<oneshot::Receiver<Decided>> {
+        let tip = self.pipeline.chain.tip(self.replica.last)?;
+        self.pipeline.chain.watch(tip)
+    }
+}
+
+/// Events of the shared lease.
+impl Transition<'_> {
+    /// The claim under which this session requests a lease for the pipeline; `None` for any other session.
+    pub(crate) fn pipeline_claim(&self, session: SessionId) -> Option<Option<u64>> {
+        self.pipeline.request.filter(|_| self.pipeline.next_session == Some(session))
+    }
+
+    /// Records whether the leader that responds to the pipeline's request is of a version without shared leases.
+    pub(crate) fn set_old_lessor(&mut self, lessor: Option<u64>) {
+        self.pipeline.old_lessor = lessor;
+    }
+
+    /// Records whether other writers wait for this lease, as its lessor has reported with an outcome.
+    pub(crate) fn record_contention(&mut self, token: u64, is_contended: bool) {
+        let is_current = self.shared_route().is_some_and(|route| route.lease.token == token);
+        if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| is_current) {
+            lease.uncontended_at = lease.uncontended_at.and(Some(self.now)).filter(|_| !is_contended);
+            if is_contended {
+                self.poll();
+            }
+        }
+    }
+
+    /// Hands out no further turn under this lease.
+    pub(crate) fn close_shared_lease(&mut self, token: u64) {
+        let is_current = self.shared_route().is_some_and(|route| route.lease.token == token);
+        if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| is_current) {
+            lease.is_closing = true;
+        }
+    }
+
+    /// Revokes the current turn, and returns the lease. The caller polls.
+    pub(crate) fn end_shared_lease(&mut self) {
+        if let Some(lease) = self.pipeline.lease.take() {
+            self.writers.processes.remove(&lease.session);
+            self.release_admitted(|admitted| admitted.session == lease.session, false);
+        }
+    }
+
+    /// Takes the lease that the pipeline's request was admitted with.
+    pub(super) fn open_shared_lease(&mut self, route: Route) {
+        let (Some(session), Some(claim)) = (self.pipeline.next_session.take(), self.pipeline.request.take())
+        else {
+            return;
+        };
+        self.pipeline.lease = Some(SharedLease {
+            session,
+            claim,
+            since: self.now,
+            is_single: self.pipeline.old_lessor == Some(route.lessor),
+            turn: None,
+            turns: 0,
+            last_submitted: None,
+            uncontended_at: Some(self.now),
+            is_closing: false,
+            idle_ttl: Duration::ZERO,
+            idle_since: None,
+        });
+    }
+
+    /// Handles the refusal of the pipeline's request: the sessions whose deadline has passed get it.
+    pub(super) fn refuse_pipeline(&mut self, refusal: Refusal) {
+        let now = self.now;
+        self.pipeline.request = None;
+        self.refuse_queued(&refusal, |queued| queued.deadline <= now);
+        self.pipeline.refusal = Some(refusal).filter(|_| !self.pipeline.queue.is_empty());
+    }
+
+    /// Moves the lease's head to a commit of the chain.
+    pub(super) fn advance_shared_lease(&mut self, index: u64) {
+        let session = self.pipeline.lease.as_ref().map(|lease| lease.session);
+        if let Some(admitted) = self.writers.admitted.as_mut().filter(|it| Some(it.session) == session) {
+            admitted.route.lease.head = index;
+        }
+    }
+
+    /// The route of the shared lease, as long as nothing shows that it has ended.
+    fn shared_route(&self) -> Option<Route> {
+        let session = self.pipeline.lease.as_ref()?.session;
+        let route = self.writing().filter(|admitted| admitted.session == session)?.route;
+        let last = self.replica.head.map_or(0, |at| at.head.last).max(self.replica.last);
+        (last <= route.lease.head && self.cluster.applied_term() <= route.lease.term).then_some(route)
+    }
+}
+
+impl Transition<'_> {
+    /// Reports outcomes, passes the turn on, and returns or requests the lease. True if the lessor has to be polled
+    /// again.
+    pub(super) fn poll_pipeline(&mut self) -> bool {
+        if self.pipeline.is_idle() {
+            return false;
+        }
+        self.complete_links();
+        let unwritable = self.unwritable();
+        if let Some(refusal) = &unwritable {
+            self.refuse_queued(refusal, |_| true);
+        }
+        if self.pipeline.lease.is_some() {
+            let route = self.shared_route().filter(|_| unwritable.is_none());
+            if !route.is_some_and(|route| self.use_shared_lease(route)) {
+                self.end_shared_lease();
+                return true;
+            }
+        }
+        self.expire_queued();
+        self.request_shared_lease()
+    }
+
+    /// Grants the next turn, if it is due. False if the lease is no longer needed.
+    fn use_shared_lease(&mut self, route: Route) -> bool {
+        let (now, is_contended) = (self.now, self.is_contended(route));
+        let is_drained = self.pipeline.chain.is_empty();
+        let Pipeline { lease: Some(lease), queue, chain, .. } = &mut *self.pipeline else { return false };
+        if let Some(turn) = &mut lease.turn {
+            if turn.reservation == Some(Reservation::Blocked) && is_drained {
+                turn.reservation = Some(Reservation::Until(now + RESERVATION_TTL));
+            }
+            match turn.reservation {
+                Some(Reservation::Until(until)) if until <= now => lease.turn = None,
+                Some(Reservation::Until(until)) => {
+                    self.poll_at(until);
+                    return true;
+                }
+                _ => return true,
+            }
+        }
+        let is_used_up = lease.turns >= MAX_CONTENDED_TURNS || now >= lease.since + MAX_CONTENDED_TIME;
+        lease.is_closing |= lease.turns > 0 && (lease.is_single || is_contended && is_used_up)
+            || queue.front().is_some_and(|next| next.request.claim != lease.claim);
+        let is_ready = |next: &mut Queued| is_drained || next.request.overlaps && chain.is_extensible();
+        if !lease.is_closing
+            && queue.front_mut().is_some_and(is_ready)
+            && let Some(next) = queue.pop_front()
+        {
+            self.grant_turn(next);
+            return true;
+        }
+        if !is_drained || lease.is_closing || is_contended || route.lessor == self.node {
+            return !is_drained;
+        }
+        let until = *lease.idle_since.get_or_insert(now) + lease.idle_ttl;
+        if until > now {
+            self.poll_at(until);
+        }
+        until > now
+    }
+
+    /// Whether other writers may be waiting for the shared lease. A lessor on another node reports that only with
+    /// outcomes, so its silence counts, too.
+    fn is_contended(&self, route: Route) -> bool {
+        if route.lessor == self.node {
+            return self.is_lease_contended();
+        }
+        let is_silent = |at| self.pipeline.chain.is_empty() && self.elapsed(at) > MAX_CONTENDED_TIME;
+        self.pipeline.lease.as_ref().is_some_and(|lease| lease.uncontended_at.is_none_or(is_silent))
+    }
+
+    fn grant_turn(&mut self, Queued { request, reply, .. }: Queued) {
+        let Some(lease) = &mut self.pipeline.lease else { return };
+        self.writers.last_ticket += 1;
+        let (session, token, until) = (request.session, self.writers.last_ticket, self.now + RESERVATION_TTL);
+        let reservation = request.reserves.then_some(Reservation::Until(until));
+        lease.turn = Some(ActiveTurn { session, token, since: self.now, reservation });
+        (lease.turns, lease.idle_ttl, lease.idle_since) =
+            (lease.turns.saturating_add(1), request.idle_ttl, None);
+        // Liveness probes of the lease are for this app now.
+        if let Some(&process) = self.writers.processes.get(&session) {
+            self.writers.processes.insert(lease.session, process);
+        }
+        self.pipeline.refusal = None;
+        if request.reserves {
+            self.poll_at(until);
+        }
+        self.send_turn(reply, token, self.pipeline.chain.undecided_pages());
+    }
+
+    fn send_turn(&mut self, reply: TurnReply, token: u64, undecided: UndecidedPages) {
+        let (chain, last) = (&self.pipeline.chain, self.replica.last);
+        let turn = Turn {
+            token,
+            base: last,
+            pages: chain.db_size().unwrap_or(self.replica.pages),
+            tip: chain.tip(last),
+            is_published: chain.is_empty(),
+            header: IndexHeader::empty(),
+            undecided,
+        };
+        self.actions.push(WriteAction::SendTurn(reply, Ok(turn)));
+    }
+
+    /// Requests the next lease if sessions wait that the current one won't serve soon. True if it did.
+    fn request_shared_lease(&mut self) -> bool {
+        let is_needed = self.pipeline.lease.as_ref().is_none_or(|lease| {
+            lease.turn.as_ref().is_some_and(|turn| self.elapsed(turn.since) >= MAX_CONTENDED_TIME)
+        });
+        let Pipeline { queue, request, next_session, .. } = &mut *self.pipeline;
+        let Some(first) = queue.front().filter(|_| is_needed && request.is_none()) else { return false };
+        let deadline = queue.iter().map(|queued| queued.deadline).fold(first.deadline, Instant::min);
+        *request = Some(first.request.claim);
+        let session = *next_session.get_or_insert_with(|| self.cluster.new_session());
+        self.wait_for_lease(session, Recipient::Pipeline, deadline, 0, false);
+        true
+    }
+
+    /// Refuses the sessions whose deadline has passed, unless the leader's response decides that.
+    fn expire_queued(&mut self) {
+        let grace_period =
+            if self.pipeline.lease.is_some() { Duration::ZERO } else { ADMISSION_GRACE_PERIOD };
+        let now = self.now;
+        let is_expired = |queued: &Queued| queued.deadline + grace_period <= now;
+        if self.pipeline.queue.iter().any(is_expired) {
+            let refusal = self.pipeline.refusal.clone().filter(|refusal| refusal.code == RefusalCode::Busy);
+            self.refuse_queued(&refusal.unwrap_or_else(|| self.busy()), is_expired);
+        }
+    }
+
+    fn refuse_queued(&mut self, refusal: &Refusal, is_refused: impl Fn(&Queued) -> bool) {
+        let refused: VecDeque<_>;
+        (refused, self.pipeline.queue) = self.pipeline.queue.drain(..).partition(is_refused);
+        let refuse = |queued: Queued| WriteAction::SendTurn(queued.reply, Err(refusal.clone()));
+        self.actions.extend(refused.into_iter().map(refuse));
+    }
+
+    /// Schedules a poll, unless an earlier one is scheduled, which then schedules the next.
+    fn poll_at(&mut self, at: Instant) {
+        if self.pipeline.timer.is_none_or(|timer| timer <= self.now || at < timer) {
+            self.pipeline.timer = Some(at);
+            self.actions.push(WriteAction::PollAt(at));
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! The requests of a session whose commits are pipelined. Its app writes no file: it gets the undecided pages with its
+//! turn, and the applier publishes its transaction.
+
+use super::parts::leave_out;
+use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
+use crate::cluster::{claims, leases};
+use crate::db::database::Database;
+use crate::db::write::{ProposalError, Submitted, TurnRequest, prefetch};
+use crate::runtime::clock;
+use bytes::BytesMut;
+use quire_node_core::heads::Fate;
+use quire_node_core::lease::SessionId;
+use quire_vfs::format::transaction::TxnId;
+use quire_vfs::gate::proto::{self, Decided, Outcome, Overlap, Pipelining, Refusal, RefusalCode, Response};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tracing::debug;
+
+/// Delay between attempts to settle a transaction.
+const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A session's state in the pipeline.
+#[derive(Debug, Default)]
+pub(super) struct Pipelined {
+    /// The token of its turn, as far as the app knows.
+    pub turn: Option<u64>,
+    /// When its first and its last attempt to get a turn failed, since it last had one.
+    refused: Option<(Instant, Instant)>,
+}
+
+impl Session {
+    /// Whether connections pipeline their commits by default.
+    pub(super) fn pipelining(&self) -> Pipelining {
+        if self.node.settings().get(|shared| shared.pipeline) { Pipelining::On } else { Pipelining::Off }
+    }
+
+    /// Waits for a turn.
+    pub(super) async fn begin_turn(
+        &mut self,
+        database: &Arc<Database>,
+        wait: Duration,
+        reserves: bool,
+        overlap: Overlap,
+    ) -> Result<Response, SessionError> {
+        self.pipelined.turn = None;
+        let began = clock::now();
+        let claim = match self.check_writer() {
+            Ok(claim) => claim,
+            Err(refusal) => {
+                self.end_turn(database);
+                return Ok(Response::Refused(refusal));
+            }
+        };
+        if overlap == Overlap::Always {
+            self.node.settings().request_chained_entries();
+        }
+        let retried = self.pipelined.refused.take().filter(|(_, last)| clock::since(*last) < RETRY_WINDOW);
+        let request = TurnRequest {
+            session: self.id,
+            since: retried.map_or(began, |(first, _)| first),
+            timeout: wait.min(MAX_WAIT),
+            reserves,
+            overlaps: overlap == Overlap::Always
+                || overlap == Overlap::BySetting && self.pipelining() == Pipelining::On,
+            claim,
+            idle_ttl: prefetch::ttl(self.node.is_far(|_| true)),
+        };
+        let reply = database.write_path(|path| path.begin_turn(request));
+        let turn = match self.await_grant(database, request.timeout, reply).await? {
+            Ok(_) if self.is_claim_refused(claim).await => {
+                Err(Refusal::new(RefusalCode::Unavailable, claims::NOT_HERE))
+            }
+            turn => turn,
+        };
+        Ok(match turn {
+            Ok(turn) => {
+                self.pipelined.turn = Some(turn.token);
+                Response::Turn(turn)
+            }
+            Err(refusal) => {
+                self.end_turn(database);
+                self.pipelined.refused = Some((request.since, clock::now()));
+                Response::Refused(refusal)
+            }
+        })
+    }
+
+    /// Ends the session's turn without a commit.
+    pub(super) fn end_turn(&mut self, database: &Arc<Database>) {
+        self.pipelined.turn = None;
+        database.write_path(|path| {
+            path.leave_pipeline(self.id);
+            path.poll();
+        });
+    }
+
+    /// Prepares a turn for the parts of a large transaction, which need a committed base. Returns the session and the
+    /// token of the shared lease, under which they are proposed.
+    pub(super) async fn drain(
+        &self,
+        database: &Arc<Database>,
+        token: u64,
+    ) -> Result<(SessionId, u64), ProposalError> {
+        let check = || database.write_path(|path| path.check_turn(self.id, token, database.page_size));
+        check()?;
+        if let Some(tip) = database.write_path(|path| path.watch_tip())
+            && !matches!(self.await_link(tip).await.outcome, Outcome::Committed(_))
+        {
+            return Err(ProposalError::PredecessorMissing);
+        }
+        let (session, route) = check()?;
+        // The lessor ends an abandoned large transaction with its lease.
+        database.write_path(|path| path.close_shared_lease(route.lease.token));
+        Ok((session, route.lease.token))
+    }
+
+    /// Proposes a transaction, passes the turn on, and waits until the transaction is published.
+    pub(super) async fn submit(
+        &mut self,
+        database: &Arc<Database>,
+        token: u64,
+        drains: bool,
+        mut message: BytesMut,
+    ) -> Result<Decided, SessionError> {
+        let id = self.check_commit(&mut message)?;
+        let submitted = database.submit(self.id, token, &proto::commit_transaction(&message)?, drains);
+        let (Submitted { head, route, link, decided }, known) = match submitted {
+            Ok(submitted) => submitted,
+            Err(error) => return Ok(Outcome::Refused(error.to_string()).into()),
+        };
+        self.pipelined.turn = None;
+        if let Err(error) = leave_out(&mut message, &known) {
+            database.write_path(|path| path.abort(id, &error.to_string()));
+            return Err(error.into());
+        }
+        head.write_over(&mut message);
+        let (node, ours, began) = (self.node.clone(), database.clone(), clock::now());
+        // In a task of its own: later transactions depend on it, even if this app ends.
+        self.node.spawn(async move {
+            let fate = leases::propose_link(&node, &ours, route, (id, link), message.freeze()).await;
+            leases::follow_up(&node, &ours, route, id, fate).await;
+        });
+        let decided = self.await_link(decided).await;
+        self.node.commit_latencies.record(clock::since(began));
+        if matches!(decided.outcome, Outcome::Committed(_)) {
+            self.unfinished = None;
+        }
+        Ok(decided)
+    }
+
+    /// Waits for the outcome of a transaction that was submitted to this node, or to an earlier process of it.
+    pub(super) async fn await_transaction(&self, database: &Arc<Database>, base: u64, id: TxnId) -> Decided {
+        if let Some(decided) = database.write_path(|path| path.watch_link(self.id, id)) {
+            return self.await_link(decided).await;
+        }
+        let outcome =
+            timeout(self.node.limits().commit_deadline, self.find_outcome(database, base, id)).await;
+        outcome.unwrap_or_else(|_| timed_out()).into()
+    }
+
+    async fn await_link(&self, decided: oneshot::Receiver<Decided>) -> Decided {
+        match timeout(self.node.limits().commit_deadline, decided).await {
+            Ok(Ok(decided)) => decided,
+            Ok(Err(_)) => Outcome::Unknown("this node has stopped waiting for it".into()).into(),
+            Err(_) => timed_out().into(),
+        }
+    }
+
+    /// Finds the outcome of a transaction that is not in the chain, from the log.
+    async fn find_outcome(&self, database: &Arc<Database>, base: u64, id: TxnId) -> Outcome {
+        let mut is_settled = false;
+        let index = loop {
+            match database.fate(id, base) {
+                Some(Fate::Committed(index)) => break index,
+                Some(_) if is_settled => {
+                    return Outcome::Refused("it is not in the log, or has no effect".into());
+                }
+                None if is_settled => return Outcome::Unknown(crate::db::write::NOT_REMEMBERED.into()),
+                _ => {}
+            }
+            match leases::settle(&self.node, database, None, id).await {
+                Ok(index) => {
+                    self.node.wait_dispatched(index).await;
+                    is_settled = true;
+                }
+                Err(why) => {
+                    debug!(database = database.name, transaction = %id, "can't be resolved yet: {why}");
+                    tokio::time::sleep(SETTLE_RETRY_DELAY).await;
+                }
+            }
+        };
+        // The sender lives as long as the database.
+        let _ = database.progress().wait_for(|processed| *processed >= index).await;
+        match database.unreadable() {
+            None => Outcome::Committed(index),
+            Some(why) => {
+                Outcome::Unknown(format!("it is committed at index {index}, but unreadable here: {why}"))
+            }
+        }
+    }
+}
+
+fn timed_out() -> Outcome {
+    Outcome::Unknown("the commit deadline passed".into())
+}

@@ -1,0 +1,118 @@
+//! The transactions of an app whose commits are pipelined. It writes no file.
+
+use super::{App, End, LEASE_WAIT_TIMEOUT, RESPONSE_GRACE_PERIOD, Written};
+use crate::runtime::clock;
+use crate::sim::Visit;
+use crate::sim::checker::Attempt;
+use crate::sim::files::Files;
+use crate::sim::ledger;
+use crate::sim::world::{COMMIT_DEADLINE, note};
+use quire_vfs::format::wal_index::{self, WalIndex};
+use quire_vfs::gate::proto::{self, Outcome, Overlap, Request, Response, Turn};
+use tokio::io::DuplexStream;
+
+impl App {
+    /// One transaction. True if it committed.
+    pub(super) async fn transact_pipelined(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+    ) -> Result<bool, End> {
+        let reads_first = self.world.rng(|rng| rng.chance(200));
+        let turn = self.begin(stream, reads_first).await?;
+        self.step().await?;
+        let snapshot = wal_index::read_header(files.holder.region(0).unwrap());
+        let Some(snapshot) = snapshot.filter(|header| turn.covers(&files.holder, header)) else {
+            return self.release(stream, files, turn.token, false).await.map(|()| false);
+        };
+        let read = |page| {
+            turn.undecided.get(page).map_or_else(|| files.read(page, snapshot.max_frame), <[u8]>::to_vec)
+        };
+        let seen = ledger::read(read, turn.pages);
+        let written = self.write(read, turn.pages, seen.len() as u64);
+        let dependency = turn.tip.filter(|_| !turn.is_published);
+
+        let rolls_back = self.world.rng(|rng| rng.chance(100));
+        if rolls_back {
+            self.release(stream, files, turn.token, false).await?;
+        }
+        let mut is_confirmed = dependency.is_none();
+        if let Some(id) = dependency.filter(|_| rolls_back || reads_first) {
+            let query = Request::Await { base: turn.base, id }.encode();
+            let outcome = self.exchange(stream, files, &query, &query).await?;
+            match outcome {
+                Outcome::Committed(index) => self.world.checker.record_query(id, self.node, Some(index)),
+                Outcome::Refused(_) => self.world.checker.record_query(id, self.node, None),
+                Outcome::Unknown(_) => {}
+            }
+            is_confirmed = matches!(outcome, Outcome::Committed(_));
+        }
+        if is_confirmed {
+            self.world.checker.saw(self.name, &seen, &self.world);
+        }
+        if rolls_back {
+            return Ok(false);
+        }
+        let mut token = turn.token;
+        if reads_first {
+            let confirmed = self.begin(stream, false).await?;
+            token = confirmed.token;
+            let is_current = turn.tip.is_some() && turn.tip == confirmed.tip
+                || turn.is_published && confirmed.is_published && confirmed.header == snapshot;
+            if !is_current {
+                return self.release(stream, files, token, false).await.map(|()| false);
+            }
+        }
+        self.step().await?;
+        let outcome = self.submit(stream, files, &written, (token, turn.base)).await?;
+        note!(self.world, "app {}.{}: {} on {dependency:?} {outcome:?}", self.node, self.slot, written.id);
+        self.world.checker.end(&self.world, written.id, &outcome, (self.node, self.slot, self.name));
+        match (&outcome, dependency) {
+            (Outcome::Committed(_), Some(_)) => self.world.saw(Visit::CommittedOnTip),
+            (Outcome::Refused(_), Some(_)) => self.world.saw(Visit::RefusedOnTip),
+            _ => {}
+        }
+        if !matches!(outcome, Outcome::Committed(_)) {
+            return self.release(stream, files, token, false).await.map(|()| false);
+        }
+        self.world.checker.saw(self.name, &seen, &self.world);
+        Ok(true)
+    }
+
+    async fn begin(&self, stream: &mut DuplexStream, reserves: bool) -> Result<Turn, End> {
+        let overlap = if self.world.rng(|rng| rng.chance(950)) { Overlap::Always } else { Overlap::Never };
+        let begin =
+            Request::Begin { wait_ms: LEASE_WAIT_TIMEOUT.as_millis() as u32, reserves, overlap }.encode();
+        match self.request(stream, &begin, LEASE_WAIT_TIMEOUT + RESPONSE_GRACE_PERIOD, "Begin").await? {
+            Response::Turn(turn) => Ok(turn),
+            Response::Refused(refusal) => Err(End::Refused(refusal.code)),
+            other => self.unexpected("Begin", &other),
+        }
+    }
+
+    async fn submit(
+        &self,
+        stream: &mut DuplexStream,
+        files: &Files,
+        written: &Written,
+        (token, base): (u64, u64),
+    ) -> Result<Outcome, End> {
+        let (id, is_listed, app) = (written.id, written.is_listed, (self.node, self.slot));
+        self.world.checker.begin(Attempt {
+            id,
+            is_listed,
+            token: None,
+            base,
+            name: self.name,
+            app,
+            began: clock::now(),
+        });
+        // A part waits for the chain first.
+        let last = match self.send_parts(stream, files, written, token, 2 * COMMIT_DEADLINE).await? {
+            Ok(last) => last,
+            Err(refused) => return Ok(refused),
+        };
+        let message = proto::finish_submit(last, token, self.world.rng(|rng| rng.chance(50)));
+        self.exchange(stream, files, &message, &Request::Await { base, id }.encode()).await
+    }
+}

@@ -1,0 +1,149 @@
+//! The content of the messages for pipelined commits.
+
+use super::{MAX_SMALL, Outcome, Response};
+use crate::format::transaction::TxnId;
+use crate::format::wal_index::{self, IndexHeader, WalIndex};
+use crate::format::{FrameNo, PageNo};
+use crate::gate::Grant;
+
+/// The most bytes of page images in a [`Turn`]. With more undecided pages than that, the next writer waits.
+pub const MAX_UNDECIDED_BYTES: usize = 1 << 20;
+/// The longest message with a [`Turn`]. The smallest pages have 512 bytes, and each has a number.
+pub const MAX_TURN: usize = MAX_SMALL + MAX_UNDECIDED_BYTES / 512 * (512 + 4);
+
+/// A node's support for pipelined commits.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Pipelining {
+    /// The node is of an earlier version, or the app didn't offer it.
+    #[default]
+    Unsupported,
+    /// Connections use it if they request it.
+    Off,
+    /// Connections use it unless they opt out.
+    On,
+}
+
+/// Whether a transaction may begin on undecided ones. If not, its turn comes when all are published.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Overlap {
+    /// While the cluster's setting `pipeline` is on.
+    BySetting,
+    /// The app has opted in.
+    Always,
+    /// The app has opted out.
+    Never,
+}
+
+/// The right to write one pipelined transaction, and the state to write it on: the *tip*, which includes the
+/// transactions that still wait for their quorum.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Turn {
+    /// Identifies the turn.
+    pub token: u64,
+    /// The last committed entry of the database.
+    pub base: u64,
+    /// The size of the tip, in pages.
+    pub pages: u32,
+    /// The last transaction in the tip, if it went through this pipeline.
+    pub tip: Option<TxnId>,
+    /// Whether `header` shows all of the tip.
+    pub is_published: bool,
+    /// The wal-index header when the turn was granted.
+    pub header: IndexHeader,
+    /// The pages in which the tip may differ from `header`. Omitted if the app has reserved this turn, and so has them.
+    pub undecided: UndecidedPages,
+}
+
+impl Turn {
+    /// The turn as a right to write.
+    pub fn grant(&self) -> Grant {
+        Grant { token: self.token, base: self.base, pages: self.pages }
+    }
+
+    /// Whether the undecided pages give exactly the tip on a later `snapshot`, which the caller has locked. They do if
+    /// they replace every page that was published in between, whichever transaction wrote it.
+    pub fn covers<I: WalIndex>(&self, index: &I, snapshot: &IndexHeader) -> bool {
+        let is_replaced = |frame| {
+            wal_index::page_of(index, FrameNo(frame)).is_ok_and(|page| self.undecided.get(page).is_some())
+        };
+        // A restart of the WAL may overwrite the index during the check, but changes the salts first.
+        let salts = || index.region(0).ok().and_then(wal_index::read_header).map(|header| header.salts);
+        let IndexHeader { salts: granted_salts, max_frame: granted, pages, .. } = self.header;
+        *snapshot == self.header
+            || (snapshot.salts == granted_salts && snapshot.max_frame > granted && snapshot.pages >= pages)
+                && (granted.0 + 1..=snapshot.max_frame.0).all(is_replaced)
+                && salts() == Some(granted_salts)
+    }
+}
+
+/// Page images, ascending by number.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct UndecidedPages {
+    pub(super) numbers: Vec<PageNo>,
+    pub(super) images: Vec<u8>,
+}
+
+impl UndecidedPages {
+    /// Adds a page. It must have a higher number than all before it, and the same size.
+    pub fn push(&mut self, page: PageNo, image: &[u8]) {
+        self.numbers.push(page);
+        self.images.extend_from_slice(image);
+    }
+
+    /// The image of a page, if it is one of these.
+    pub fn get(&self, page: PageNo) -> Option<&[u8]> {
+        let at = self.numbers.binary_search(&page).ok()?;
+        let size = self.images.len() / self.numbers.len();
+        self.images.get(at * size..(at + 1) * size)
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.numbers.is_empty()
+    }
+}
+
+impl std::fmt::Debug for UndecidedPages {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_list().entries(self.numbers.iter().map(|page| page.0)).finish()
+    }
+}
+
+/// The outcome of a pipelined transaction. "Committed" means that it is also visible on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Decided {
+    /// The outcome.
+    pub outcome: Outcome,
+    /// The wal-index header, if it shows this transaction and no later one.
+    pub header: Option<IndexHeader>,
+}
+
+impl From<Outcome> for Decided {
+    fn from(outcome: Outcome) -> Decided {
+        Decided { outcome, header: None }
+    }
+}
+
+impl TryFrom<Response> for Decided {
+    /// A response that is not an outcome.
+    type Error = Response;
+
+    fn try_from(response: Response) -> Result<Decided, Response> {
+        match response {
+            Response::Published { index, header } => {
+                Ok(Decided { outcome: Outcome::Committed(index), header })
+            }
+            Response::Outcome(outcome) => Ok(outcome.into()),
+            other => Err(other),
+        }
+    }
+}
+
+impl From<Decided> for Response {
+    fn from(Decided { outcome, header }: Decided) -> Response {
+        match outcome {
+            Outcome::Committed(index) => Response::Published { index, header },
+            other => Response::Outcome(other),
+        }
+    }
+}
