@@ -63,7 +63,7 @@ pub struct BenchAppArgs {
 pub enum BenchWhat {
     /// Measure one-row inserts or reads over HTTP, on any server with rqlite's API.
     Http(BenchHttpArgs),
-    /// Measure writers on a leader and on a follower, both in turn, and of several databases.
+    /// Measure writers on a leader and on a follower, both in turn, of several databases, or many of one.
     Writers(BenchWritersArgs),
     /// Measure an app's reads, of single rows and of many, from the write-ahead log and from the file.
     Reads(BenchReadsArgs),
@@ -158,7 +158,17 @@ pub struct BenchWritersArgs {
     /// Databases that are written at the same time.
     #[arg(long, default_value_t = 8, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub databases: u32,
-    /// Seconds per measurement, of which there are five in a turn.
+    /// Measure one writer and this many on one database instead, with pipelining off and on.
+    #[arg(long, value_name = "N", conflicts_with = "databases", value_parser = clap::value_parser!(u16).range(2..=256))]
+    pub workers: Option<u16>,
+    /// Add this delay to each round trip between two nodes, through a relay on loopback.
+    #[arg(long, default_value_t = 0, value_name = "MS", value_parser = clap::value_parser!(u64).range(..=1000))]
+    pub round_trip_ms: u64,
+    /// Also measure PostgreSQL with as many clients as --workers, by `pgbench`: postgres://USER@HOST/DATABASE.
+    /// --round-trip-ms doesn't apply to it.
+    #[arg(long, value_name = "URL", requires = "workers")]
+    pub beside: Option<String>,
+    /// Seconds per measurement, of which there are five in a turn, or twelve with --workers.
     #[arg(long, default_value_t = 2, value_name = "S", value_parser = clap::value_parser!(u64).range(1..))]
     pub seconds: u64,
     /// Number of turns.

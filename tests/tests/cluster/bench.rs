@@ -1,4 +1,5 @@
 //! `quire bench all` runs every measurement, including the comparison with another server.
+//! `quire bench writers --workers` reports each of its cases.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
 use quire_tests::cluster::TestCluster;
@@ -47,4 +48,35 @@ fn bench_measures_everything_in_one_run() {
     assert_eq!(dir.path().read_dir().unwrap().count(), 0);
     let tables = get(url, "/db/query?q=SELECT+name+FROM+sqlite_schema");
     assert!(tables.status == 200 && !tables.body.contains("values"), "{tables:?}");
+}
+
+#[test]
+fn bench_of_workers_reports_every_case_through_the_relay() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(&programs().quire);
+    command.args(["bench", "writers", "--workers", "3", "--round-trip-ms", "2"]);
+    command.args(["--turns", "1", "--seconds", "1", "--json"]);
+    let output = command.current_dir(dir.path()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+
+    assert!(report["workers"] == 3 && report["round_trip_ms"] == 2, "{report}");
+    assert_eq!(report["turns"].as_array().unwrap().len(), 1);
+    for (name, has_many_writers) in [
+        ("leader_one", false),
+        ("leader_many", true),
+        ("follower_one", false),
+        ("follower_many", true),
+        ("spread", true),
+        ("reader", false),
+    ] {
+        let case = &report["cases"][name];
+        assert!(case["on_to_off"].is_f64() && case["to_beside"].is_null(), "{name}: {case}");
+        for mode in ["off", "on"] {
+            let keys = ["per_second", "p50_ms", "p99_ms", "smallest_node_share"];
+            assert!(keys.iter().all(|key| case[mode][key].is_f64()), "{name}: {case}");
+            assert_eq!(case["many_to_one"][mode].is_f64(), has_many_writers, "{name}: {case}");
+        }
+    }
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }

@@ -18,7 +18,17 @@ pub(super) fn measure(args: &BenchAllArgs) -> anyhow::Result<Value> {
     let options = BenchArgs { what: None, nodes, seconds, follower, trace, calls, turns, beside, app: app() };
     let commits = commits::measure(&options)?;
     print_line_unless!(json, "\nWriters");
-    let writers = writers::measure(&BenchWritersArgs { nodes, databases: 8, seconds, turns, app: app() })?;
+    let options = BenchWritersArgs {
+        nodes,
+        databases: 8,
+        workers: None,
+        round_trip_ms: 0,
+        beside: None,
+        seconds,
+        turns,
+        app: app(),
+    };
+    let writers = writers::measure(&options)?;
     print_line_unless!(json, "\nLarge transactions");
     let large = large::measure(&BenchLargeArgs { nodes, megabytes: 10, turns, app: app() })?;
     print_line_unless!(json, "\nAn app's reads");

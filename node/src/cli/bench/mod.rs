@@ -12,14 +12,18 @@ mod postgres;
 mod processor;
 mod reads;
 mod recovery;
+mod relay;
 mod stream;
 mod trace;
+mod workers;
 mod writers;
 
 use super::local::{LocalCluster, find_extension};
 use super::{client, host, print_line};
 use crate::args::{BenchArgs, BenchWhat};
+use anyhow::anyhow;
 use nix::sys::signal::Signal;
+use relay::DelayRelay;
 use rusqlite::Connection;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -49,7 +53,10 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
         None if args.trace => (commits::trace(args)?, args.app.json),
         None => (commits::measure(args)?, args.app.json),
         Some(BenchWhat::Http(args)) => (http::measure(args, &[args.read.as_deref()])?, args.json),
-        Some(BenchWhat::Writers(args)) => (writers::measure(args)?, args.app.json),
+        Some(BenchWhat::Writers(args)) => match args.workers {
+            Some(count) => (workers::measure(args, count.into())?, args.app.json),
+            None => (writers::measure(args)?, args.app.json),
+        },
         Some(BenchWhat::Reads(args)) => (reads::measure(args)?, args.app.json),
         Some(BenchWhat::Large(args)) => (large::measure(args)?, args.app.json),
         Some(BenchWhat::Recovery(args)) => (recovery::measure(args)?, args.app.json),
@@ -66,6 +73,8 @@ struct Testbed {
     extension: Option<PathBuf>,
     cluster: LocalCluster,
     leader: u64,
+    /// Runs until the nodes have stopped.
+    _relay: Option<DelayRelay>,
     /// Dropped last.
     dir: TempDir,
 }
@@ -73,14 +82,31 @@ struct Testbed {
 impl Testbed {
     /// Starts this many nodes, with extra environment variables.
     fn start(extension: Option<&Path>, nodes: u32, env: &[(&str, &str)]) -> anyhow::Result<Testbed> {
+        Testbed::with_round_trip(extension, nodes, env, Duration::ZERO)
+    }
+
+    /// Like `start`, and adds `round_trip` to each round trip between two nodes.
+    fn with_round_trip(
+        extension: Option<&Path>,
+        nodes: u32,
+        env: &[(&str, &str)],
+        round_trip: Duration,
+    ) -> anyhow::Result<Testbed> {
         let dir = directory()?;
         let mut cluster = LocalCluster::new(&std::env::current_exe()?, dir.path(), nodes.into())?;
         for node in &mut cluster.nodes {
             node.env.extend(env.iter().map(|&(name, value)| (name.into(), value.into())));
+            // Otherwise a follower that is measured would become the leader.
+            node.flags.extend(["--leader", "manual"].map(String::from));
         }
-        cluster.start()?;
+        let relay = if round_trip.is_zero() {
+            cluster.start()?;
+            None
+        } else {
+            Some(DelayRelay::start_cluster(&mut cluster, round_trip)?)
+        };
         let leader = cluster.wait_leader()?;
-        Ok(Testbed { extension: extension.map(Path::to_owned), cluster, leader, dir })
+        Ok(Testbed { extension: extension.map(Path::to_owned), cluster, leader, _relay: relay, dir })
     }
 
     /// A node that doesn't lead, if there is one.
@@ -90,9 +116,14 @@ impl Testbed {
 
     /// Opens a database on a node, as an app does.
     fn open(&self, node: u64, name: &str) -> anyhow::Result<Connection> {
+        self.open_with(node, name, "")
+    }
+
+    /// Like `open`, with further URI parameters, each of which begins with `&`.
+    fn open_with(&self, node: u64, name: &str, parameters: &str) -> anyhow::Result<Connection> {
         let path = std::path::absolute(self.cluster.node(node)?.database(name))?;
         let extension = find_extension(self.extension.as_deref())?;
-        host::open(Some(&extension), &format!("file:{}?vfs=quire", path.display()))
+        host::open(Some(&extension), &format!("file:{}?vfs=quire{parameters}", path.display()))
     }
 }
 
@@ -166,6 +197,14 @@ fn commit(app: &Connection) -> anyhow::Result<()> {
 /// One-row commits of one app.
 fn commits(app: &Connection, length: Duration) -> anyhow::Result<Round> {
     Round::measure(length, || commit(app))
+}
+
+/// One-row commits of several apps at the same time, each in its own thread. Returns a round for each.
+fn concurrent_commits(apps: &mut [Connection], length: Duration) -> anyhow::Result<Vec<Round>> {
+    std::thread::scope(|scope| {
+        let running: Vec<_> = apps.iter_mut().map(|app| scope.spawn(move || commits(app, length))).collect();
+        running.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a writer has failed"))?).collect()
+    })
 }
 
 fn sorted(values: impl Iterator<Item = f64>) -> Vec<f64> {

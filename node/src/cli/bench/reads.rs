@@ -12,9 +12,11 @@ use std::time::Duration;
 const NO_CHECKPOINT: [(&str, &str); 1] = [("QUIRE_CHECKPOINT_MIB", "16384")];
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
+const BY_ID: &str = "SELECT body FROM t WHERE id BETWEEN ?1 AND ?2";
+
 /// The reads: a name, the statement, and how many rows after the first it returns.
 const KINDS: [(&str, &str, u32); 2] = [
-    ("a row by its id", "SELECT body FROM t WHERE id BETWEEN ?1 AND ?2", 0),
+    ("a row by its id", BY_ID, 0),
     ("1,000 rows in order", "SELECT sum(length(body)) FROM t WHERE id BETWEEN ?1 AND ?2", 999),
 ];
 
@@ -24,9 +26,7 @@ pub(super) fn measure(args: &BenchReadsArgs) -> anyhow::Result<Value> {
     plain.pragma_update(None, "wal_autocheckpoint", 0)?;
     for connection in [&plain, &quire] {
         connection.execute_batch(CREATE)?;
-        let fill = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
-                    SELECT i, printf('%0100d', i) FROM n";
-        connection.execute(fill, [args.rows])?;
+        fill(connection, args.rows)?;
     }
     let mut report = Vec::new();
     for place in ["log", "file"] {
@@ -56,6 +56,19 @@ pub(super) fn measure(args: &BenchReadsArgs) -> anyhow::Result<Value> {
         }
     }
     Ok(json!({ "nodes": args.nodes, "rows": args.rows, "runs": report }))
+}
+
+/// Inserts rows of 100 bytes, with ids from 1.
+pub(super) fn fill(connection: &Connection, rows: u32) -> anyhow::Result<()> {
+    let insert = "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?1) \
+                  SELECT i, printf('%0100d', i) FROM n";
+    connection.execute(insert, [rows])?;
+    Ok(())
+}
+
+/// Reads single rows by their ids, which range from 1 to `rows`.
+pub(super) fn point_reads(connection: &Connection, rows: u32, length: Duration) -> anyhow::Result<Round> {
+    reads(connection, BY_ID, rows, 0, length)
 }
 
 /// Reads rows from all over the table, the same ones each time.

@@ -6,11 +6,14 @@
 //! - both, one commit each in turn: the lease changes hands before every commit;
 //! - one database, then several at the same time, each with a writer of its own on the leader.
 //!
-//! Compare figures of one run only.
+//! Compare figures of one run only. With `--workers`, [`super::workers`] runs instead.
 
-use super::{CREATE, Round, Testbed, WARM_UP, commit, commits, median_of, millis, print_line_unless};
+use super::{
+    CREATE, Round, Testbed, WARM_UP, commit, commits, concurrent_commits, median_of, millis,
+    print_line_unless,
+};
 use crate::args::BenchWritersArgs;
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use rusqlite::Connection;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -29,7 +32,8 @@ struct Figures {
 }
 
 pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
-    let testbed = Testbed::start(args.app.extension.as_deref(), args.nodes, &[])?;
+    let round_trip = Duration::from_millis(args.round_trip_ms);
+    let testbed = Testbed::with_round_trip(args.app.extension.as_deref(), args.nodes, &[], round_trip)?;
     let (leader, follower) = (testbed.leader, testbed.follower().context("--nodes must be 2 at least")?);
     let on_leader = testbed.open(leader, "bench")?;
     let on_follower = testbed.open(follower, "bench")?;
@@ -86,7 +90,8 @@ pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
     );
     Ok(
         json!({ "nodes": args.nodes, "databases": args.databases, "turns": turns, "follower_to_leader": follower,
-        "hand_over_ms": hand_over, "hand_over_to_leader": relative, "many_to_one": parallel }),
+        "hand_over_ms": hand_over, "hand_over_to_leader": relative, "many_to_one": parallel,
+        "round_trip_ms": args.round_trip_ms }),
     )
 }
 
@@ -98,14 +103,6 @@ fn alternating(one: &Connection, other: &Connection, length: Duration) -> anyhow
 /// Commits per second of all together.
 fn concurrently(writers: &mut [Connection], length: Duration) -> anyhow::Result<f64> {
     let began = Instant::now();
-    let count = std::thread::scope(|scope| {
-        let running: Vec<_> =
-            writers.iter_mut().map(|writer| scope.spawn(move || commits(writer, length))).collect();
-        let counts = running.into_iter().map(|thread| {
-            let turn = thread.join().map_err(|_| anyhow!("a writer has failed"))??;
-            anyhow::Ok(turn.latencies.len())
-        });
-        counts.sum::<anyhow::Result<usize>>()
-    })?;
+    let count: usize = concurrent_commits(writers, length)?.iter().map(|round| round.latencies.len()).sum();
     Ok(count as f64 / began.elapsed().as_secs_f64())
 }
