@@ -12,7 +12,7 @@ from pathlib import Path
 LAYERS = {
     "server/src": "recover start api dispatch backup feed sql uploader",
     "engine/src": "tasks gate maintenance cluster node transfer config db runtime",
-    "engine/src/db": "registry database apply repair storage write",
+    "engine/src/db": "registry database apply repair storage",
 }
 # The directory's own root file.
 UNLAYERED = {"lib", "mod"}

@@ -41,7 +41,7 @@ def faults(page: Path, files: list[str]) -> list[str]:
             found.append(link)
     prose = LINK.sub("", text)
     for name in {one for path in SOURCE.findall(prose) for one in spelled_out(path)} - READERS:
-        # Pages may leave out the first folders, as in `db/write/admission.rs`.
+        # Pages may leave out the first folders, as in `db/apply/commit.rs`.
         if not any(fnmatch(f"/{file}", f"*/{name.removeprefix('./')}") for file in files):
             found.append(name)
     folders = {str(folder) for file in files for folder in PurePosixPath(file).parents}

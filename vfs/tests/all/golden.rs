@@ -7,11 +7,13 @@ use files::golden;
 use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::database::empty_database;
 use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_piece};
-use quire_vfs::format::wal::Salts;
+use quire_vfs::format::wal::{ByteOrder, Salts};
+use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{
-    ClaimState, Hello, HistoricalState, NodeStatus, Outcome, ReadGoal, Refusal, RefusalCode, Request,
-    Response, WalTarget, Welcome, commit_buffer, finish_commit, finish_part, message_length,
+    ClaimState, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal, Refusal,
+    RefusalCode, Request, Response, Turn, UndecidedPages, WalTarget, Welcome, commit_buffer, finish_commit,
+    finish_part, message_length,
 };
 
 const ID: TxnId = TxnId([0xa1; 16]);
@@ -193,4 +195,72 @@ fn golden_database_checksum() {
     let page: Vec<u8> = (0..4096u32).map(|n| (n % 251) as u8).collect();
     [1, 2, u32::MAX].iter().for_each(|&no| out.extend(page_hash(PageNo(no), &page).to_le_bytes()));
     golden("checksum-1", &out);
+}
+
+/// A wal-index header has the byte order of its machine.
+#[cfg(target_endian = "little")]
+#[test]
+fn golden_pipeline_messages() {
+    let (directory, name) = ((3, 4), "app".into());
+    let requests = [
+        Request::Hello(Hello {
+            create: true,
+            read_only: false,
+            can_pipeline: true,
+            pid: 77,
+            page_size: None,
+            directory,
+            name,
+        }),
+        Request::Begin { wait_ms: 100, reserves: true, overlap: Overlap::BySetting },
+        Request::Begin { wait_ms: 100, reserves: false, overlap: Overlap::Always },
+        Request::Begin { wait_ms: 100, reserves: false, overlap: Overlap::Never },
+        Request::Submit { token: 9, drains: true },
+        Request::Await { base: 8, id: ID },
+    ];
+    let bytes =
+        golden("gate-3-pipeline-requests", &requests.iter().flat_map(Request::encode).collect::<Vec<_>>());
+    let read: Vec<_> =
+        messages(&bytes).into_iter().map(|message| Request::decode(message).unwrap()).collect();
+    assert_eq!(read, requests);
+
+    let (order, page_size, salts) = (ByteOrder::Little, Some(small()), Salts([7; 8]));
+    let header = IndexHeader {
+        change: 5,
+        order,
+        page_size,
+        max_frame: FrameNo(12),
+        pages: 6,
+        salts,
+        ..IndexHeader::empty()
+    };
+    let mut undecided = UndecidedPages::default();
+    [2, 7].into_iter().for_each(|page| undecided.push(PageNo(page), &[page as u8; 512]));
+    let responses = [
+        Response::Welcome(Welcome {
+            page_size: small(),
+            node_id: 3,
+            commit_deadline_ms: 10_000,
+            max_transaction: u64::MAX,
+            wal_limit: 1 << 24,
+            part_bytes: 4 << 20,
+            pipelining: Pipelining::On,
+        }),
+        Response::Turn(Turn {
+            token: 9,
+            base: 8,
+            pages: 7,
+            tip: Some(ID),
+            is_published: false,
+            header,
+            undecided,
+        }),
+        Response::Published { index: 6, header: Some(header) },
+        Response::Published { index: 6, header: None },
+    ];
+    let bytes =
+        golden("gate-3-pipeline-responses", &responses.iter().flat_map(Response::encode).collect::<Vec<_>>());
+    let read: Vec<_> =
+        messages(&bytes).into_iter().map(|message| Response::decode(message).unwrap()).collect();
+    assert_eq!(read, responses);
 }

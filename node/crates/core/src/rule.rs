@@ -54,27 +54,31 @@ pub(crate) enum Verdict {
 pub(crate) fn validate(last: u64, entry: &Candidate) -> Verdict {
     if entry.index <= last {
         Verdict::Known
-    } else if entry.term != entry.lease_term && enabled().term {
+    } else if entry.term != entry.lease_term && checks().term {
         Verdict::LateTerm
-    } else if entry.base > last && !entry.is_chained && enabled().base {
+    } else if entry.base > last && !entry.is_chained && checks().base {
         Verdict::Missing
-    } else if entry.base != last && enabled().base {
+    } else if entry.base != last && checks().base {
         Verdict::Conflict
     } else {
         Verdict::Apply
     }
 }
 
-/// Which halves of the rule are checked. Only the simulation turns one off, to prove that it notices the consequences.
+/// Which checks of the rule, and of the lessor before it, are made. Only the simulation turns one off, to prove that it notices the consequences.
 #[derive(Clone, Copy, Debug)]
 pub struct RuleChecks {
     /// The entry's base must be the last entry.
     pub base: bool,
     /// The entry must be of its lease's term.
     pub term: bool,
+    /// Only the holder of the lease may propose.
+    pub lease: bool,
+    /// A transaction that was reported as absent may not be proposed.
+    pub bar: bool,
 }
 
-const ALL_CHECKS: RuleChecks = RuleChecks { base: true, term: true };
+const ALL_CHECKS: RuleChecks = RuleChecks { base: true, term: true, lease: true, bar: true };
 
 #[cfg(feature = "simulation")]
 thread_local! {
@@ -82,7 +86,8 @@ thread_local! {
     pub static SIMULATED_CHECKS: std::cell::Cell<RuleChecks> = const { std::cell::Cell::new(ALL_CHECKS) };
 }
 
-fn enabled() -> RuleChecks {
+/// The checks in effect: all, outside the simulation.
+pub fn checks() -> RuleChecks {
     #[cfg(feature = "simulation")]
     return SIMULATED_CHECKS.get();
     #[cfg(not(feature = "simulation"))]

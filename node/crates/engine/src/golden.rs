@@ -54,6 +54,13 @@ fn golden_entries() {
     let part = TransactionHead { checksum: DbChecksum(0), ..head };
     for (name, command) in [
         ("entry-1-transaction", Command::Transaction { head, body: body(Piece::Complete) }),
+        (
+            "entry-1-chained",
+            Command::Transaction {
+                head: TransactionHead { is_chained: true, ..head },
+                body: body(Piece::Complete),
+            },
+        ),
         ("entry-1-part", Command::Part { head: part, body: body(Piece::Part { sequence: 0 }) }),
         ("entry-1-void", Command::Void { database: DB, transaction: ID }),
         ("entry-1-create", Command::CreateDatabase { name: "app".into(), page_size: small() }),
@@ -225,8 +232,18 @@ fn golden_requests_of_writers() {
         acquire(Some(77)),
         writers::LeaseRequest::Propose { database: DB, token: 7, ahead: Some((5, 6)), command: Bytes::new() },
         writers::LeaseRequest::Probe { database: DB, token: 7, session: 5 },
+        writers::LeaseRequest::ProposeLink { database: DB, token: 7, after: Some(ID), command: Bytes::new() },
     ];
-    let names = ["acquire", "propose", "release", "settle", "acquire-claimed", "propose-ahead", "look"];
+    let names = [
+        "acquire",
+        "propose",
+        "release",
+        "settle",
+        "acquire-claimed",
+        "propose-ahead",
+        "probe",
+        "propose-link",
+    ];
     for (name, request) in names.iter().zip(requests) {
         let kept = golden(&format!("writers-1-{name}"), &request.encode());
         assert_eq!(writers::LeaseRequest::decode(&kept.into()), Some(request));
@@ -239,9 +256,10 @@ fn golden_requests_of_writers() {
         writers::LeaseResponse::Unknown("who knows".into()),
         writers::LeaseResponse::NotLeader,
         writers::LeaseResponse::Probed(ProbeReply { pid: 4711, is_alive: true }),
+        writers::LeaseResponse::Linked { is_contended: true },
     ];
     for (name, response) in
-        ["leased", "refused", "done", "unknown", "not-leader", "sign"].iter().zip(responses)
+        ["leased", "refused", "done", "unknown", "not-leader", "probed", "linked"].iter().zip(responses)
     {
         let kept = golden(&format!("writers-1-{name}"), &response.encode());
         assert_eq!(writers::LeaseResponse::decode(&kept), Some(response));

@@ -199,7 +199,7 @@ pub async fn start(config: Config, http: Http) -> Result<Arc<Node>, NodeError> {
 
 fn start_feeds(node: &Arc<Node>) -> Arc<Feeds> {
     let config = node.config();
-    if node.context().fed.get().is_none() {
+    if node.context().feed_watermark.get().is_none() {
         store::remove(&config.data_dir);
     }
     let feeds = Arc::new(Feeds::new(&config.data_dir, config.changes_bytes));
@@ -278,7 +278,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     // Before the replay, whose checkpoints must wait for the feed.
     let changes = settings.get(|shared| shared.changes.clone());
     if !changes.is_empty() {
-        let _ = context.fed.set(FeedWatermark::new(changes));
+        let _ = context.feed_watermark.set(FeedWatermark::new(changes));
     }
     let handler = Arc::new(PeerHandler::default());
     let raft = Raft::start(raft_config(&config, key.clone()), machine.clone(), handler.clone()).await?;

@@ -147,3 +147,41 @@ impl From<Decided> for Response {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::wal::Salts;
+    use crate::format::wal_index::HeapIndex;
+
+    /// A turn may be void by the time its app takes a snapshot, which then has commits of other nodes.
+    #[test]
+    fn a_turn_covers_only_snapshots_whose_new_pages_it_replaces() {
+        let index = HeapIndex::new(1);
+        for (frame, page) in (1..).zip([9, 2, 3, 4]) {
+            wal_index::append(&index, FrameNo(frame), PageNo(page)).unwrap();
+        }
+        let at = |frame| IndexHeader {
+            max_frame: FrameNo(frame),
+            pages: 9,
+            salts: Salts([1; 8]),
+            ..IndexHeader::empty()
+        };
+        let publish = |header| wal_index::publish(index.region(0).unwrap(), &header);
+        let mut undecided = UndecidedPages::default();
+        [2, 3].into_iter().for_each(|page| undecided.push(PageNo(page), &[0; 512]));
+        let turn =
+            Turn { token: 1, base: 1, pages: 9, tip: None, is_published: false, header: at(1), undecided };
+
+        publish(at(4));
+        assert_eq!(
+            [0, 1, 2, 3, 4].map(|frame| turn.covers(&index, &at(frame))),
+            [false, true, true, true, false]
+        );
+        assert!(!turn.covers(&index, &IndexHeader { pages: 8, ..at(2) }), "the database has shrunk");
+        let restarted = IndexHeader { salts: Salts([2; 8]), ..at(2) };
+        assert!(!turn.covers(&index, &restarted));
+        publish(restarted);
+        assert!(!turn.covers(&index, &at(2)), "the index is of the next generation");
+    }
+}

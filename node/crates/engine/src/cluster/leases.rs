@@ -1,5 +1,5 @@
 //! Requests to the leader for this node's writers, over Raft's request streams: leases, proposals, and the outcome of a
-//! proposal. The database's lessor responds (`db/write/`). `message.rs` defines the wire format.
+//! proposal. The database's lessor responds (`quire-node-writers`). `message.rs` defines the wire format.
 //!
 //! - **Acquire** gets its response when the lease is granted, or the wait is over. The node repeats it, over elections, for
 //!   as long as the session waits, and returns a lease that comes too late.
@@ -9,10 +9,10 @@
 //!   barrier: what isn't in the log before the barrier never will be.
 //! - **Release** may be lost: the lease then ends with the session's next attempt, or by time. After a commit there is
 //!   none, as the lessor sees the commit itself.
-//! - The next lease may come with the response to a Propose (`db/write/prefetch.rs`). If that response is lost, the
+//! - The next lease may come with the response to a Propose (`writers/src/prefetch.rs`). If that response is lost, the
 //!   lease ends as if its Release was.
 //! - **Probe** goes the other way: the leader checks with the node of a lease's holder whether the holder is alive
-//!   (`db/write/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
+//!   (`writers/src/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
 //!
 //! No response carries the outcome itself: this node learns it from its own log. So the leader notifies the members that
 //! request leases of each commit at once (`Raft::notify_eagerly`).
@@ -25,7 +25,6 @@ use crate::cluster::serve::nonce;
 use crate::db::context::Leases;
 use crate::db::database::Database;
 use crate::db::registry::OpenFailed;
-use crate::db::write::LocalRequest;
 use crate::node::Node;
 use crate::runtime::clock;
 use bytes::Bytes;
@@ -34,6 +33,7 @@ use message::{LeaseRequest, LeaseResponse, SHARED_LEASES};
 pub(crate) use proposal::{follow_up, propose, propose_link};
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::lease::{ProbeReply, SessionId, Who};
+use quire_node_writers::LocalRequest;
 use quire_raft::{Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{Refusal, RefusalCode};

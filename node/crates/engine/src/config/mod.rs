@@ -50,7 +50,7 @@ pub struct Config {
     /// How long one attempt to join waits for the new node to catch up.
     pub catch_up: Duration,
     /// The shortest period from which the leader concludes where the writes are.
-    pub(crate) leader_window: Duration,
+    pub leader_window: Duration,
     /// The file with the cluster's key, if it isn't the default one.
     pub cluster_key: Option<PathBuf>,
     /// The group whose members may open databases, too.

@@ -4,7 +4,6 @@ use crate::db::database::Database;
 use crate::db::database::backlog::Backlog;
 use crate::db::repair::stats::Repairs;
 use crate::db::storage::feed_watermark::FeedWatermark;
-use crate::db::write::ClusterView;
 use crate::runtime::boot::Boot;
 use crate::runtime::clock;
 use crate::runtime::leadership::Leadership;
@@ -12,6 +11,7 @@ use quire_node_core::command::DbId;
 use quire_node_core::heads::{Fate, Heads};
 use quire_node_core::lease::{LeaseTimeouts, SessionId, Who};
 use quire_node_util::lock::lock;
+use quire_node_writers::ClusterView;
 use quire_raft::{Commands, NodeId};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::Refusal;
@@ -72,7 +72,7 @@ pub struct Context {
     /// The last log entry on this node's disk, once Raft has started.
     pub flushed: OnceLock<watch::Receiver<u64>>,
     /// The progress of the change feed, if there is one.
-    pub fed: OnceLock<FeedWatermark>,
+    pub feed_watermark: OnceLock<FeedWatermark>,
     /// Sends lease requests to other nodes. Set when this node has started.
     pub(crate) leases: OnceLock<Weak<dyn Leases>>,
     /// When the node started: in microseconds on the wall clock, and on the monotonic one.
@@ -145,7 +145,7 @@ impl Context {
             commands: OnceLock::new(),
             boot: OnceLock::new(),
             flushed: OnceLock::new(),
-            fed: OnceLock::new(),
+            feed_watermark: OnceLock::new(),
             leases: OnceLock::new(),
             started: (clock::unix_micros(), clock::now()),
             #[cfg(test)]
@@ -225,13 +225,15 @@ impl Context {
     /// Waits until the change feed, if there is one, has read and synced a database up to `index`. For
     /// blocking threads.
     pub(crate) fn wait_for_feed(&self, database: &str, index: u64, timeout: Duration) -> bool {
-        let Some(fed) = self.fed.get().filter(|fed| fed.has(database)) else { return true };
+        let Some(watermark) = self.feed_watermark.get().filter(|watermark| watermark.has(database)) else {
+            return true;
+        };
         #[cfg(test)]
         if self.sim.is_simulated() {
-            let is_left_out = crate::sim::is_broken(crate::sim::Rule::Fed);
-            return is_left_out || self.sim.wait_for(timeout, || fed.synced() >= index);
+            let is_left_out = crate::sim::is_broken(crate::sim::Rule::FeedWatermark);
+            return is_left_out || self.sim.wait_for(timeout, || watermark.synced() >= index);
         }
-        self.runtime.block_on(fed.wait(index, timeout))
+        self.runtime.block_on(watermark.wait(index, timeout))
     }
 }
 

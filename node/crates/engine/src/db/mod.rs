@@ -7,7 +7,6 @@
 //! | `apply` | the queue of committed entries, and the state after the last applied one |
 //! | [`repair`] | the fence, verifications, and changes by other programs |
 //! | [`storage`] | the files and their locks |
-//! | [`mod@write`] | who may write, and the outcome of each transaction; a state machine without I/O |
 //!
 //! | beside them | |
 //! |---|---|
@@ -26,6 +25,5 @@ pub mod registry;
 pub mod repair;
 pub mod sql;
 pub mod storage;
-pub mod write;
 
 pub use error::DbError;

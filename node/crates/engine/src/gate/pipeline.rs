@@ -5,11 +5,11 @@ use super::parts::leave_out;
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
 use crate::cluster::{claims, leases};
 use crate::db::database::Database;
-use crate::db::write::{ProposalError, Submitted, TurnRequest, prefetch};
 use crate::runtime::clock;
 use bytes::BytesMut;
 use quire_node_core::heads::Fate;
 use quire_node_core::lease::SessionId;
+use quire_node_writers::{ProposalError, Submitted, TurnRequest, prefetch};
 use quire_vfs::format::transaction::TxnId;
 use quire_vfs::gate::proto::{self, Decided, Outcome, Overlap, Pipelining, Refusal, RefusalCode, Response};
 use std::sync::Arc;
@@ -177,7 +177,7 @@ impl Session {
                 Some(_) if is_settled => {
                     return Outcome::Refused("it is not in the log, or has no effect".into());
                 }
-                None if is_settled => return Outcome::Unknown(crate::db::write::NOT_REMEMBERED.into()),
+                None if is_settled => return Outcome::Unknown(quire_node_writers::NOT_REMEMBERED.into()),
                 _ => {}
             }
             match leases::settle(&self.node, database, None, id).await {

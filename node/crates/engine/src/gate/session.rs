@@ -10,13 +10,13 @@ use crate::cluster::claims::{self, Claim};
 use crate::cluster::leases;
 use crate::db::database::Database;
 use crate::db::storage::growth;
-use crate::db::write::AppProcess;
-use crate::db::write::PreparedProposal;
-use crate::db::write::Resolution;
 use crate::node::Node;
 use bytes::BytesMut;
 use quire_node_core::lease::SessionId;
 use quire_node_util::process;
+use quire_node_writers::AppProcess;
+use quire_node_writers::PreparedProposal;
+use quire_node_writers::Resolution;
 use quire_vfs::format::FormatError;
 use quire_vfs::format::transaction::{self, HEADER_SIZE, Piece, TxnId};
 use quire_vfs::gate::proto::{

@@ -190,7 +190,8 @@ fn consumed_index(node: &Node) -> u64 {
     };
     let max_bytes = node.config().archive_log_bytes;
     let archived = node.archive().status().map(|status| up_to("the archive", status.recorded, max_bytes));
-    let feed = node.context().fed.get().map(|feed| up_to("the change feed", feed.synced(), MAX_FEED));
+    let feed =
+        node.context().feed_watermark.get().map(|feed| up_to("the change feed", feed.synced(), MAX_FEED));
     archived.into_iter().chain(feed).min().unwrap_or(u64::MAX)
 }
 

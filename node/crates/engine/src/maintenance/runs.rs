@@ -2,12 +2,12 @@
 //! an open run on. The writer's node voids the run when its app gives up, but that node may be gone.
 
 use crate::cluster::leases;
-use crate::db::write::RunWriter;
 use crate::node::Node;
 use crate::runtime::clock;
 use crate::runtime::holds;
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::run::Run;
+use quire_node_writers::RunWriter;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

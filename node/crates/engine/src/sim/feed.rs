@@ -97,7 +97,7 @@ pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBu
             Ok(read) => feed = read,
             Err(_) => return,
         }
-        node.context().fed.get().unwrap().advance_to(feed.next.saturating_sub(1));
+        node.context().feed_watermark.get().unwrap().advance_to(feed.next.saturating_sub(1));
     }
 }
 

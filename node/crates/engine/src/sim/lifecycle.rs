@@ -32,7 +32,7 @@ use quire_raft::StateMachine;
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::io::{DuplexStream, duplex};
@@ -82,7 +82,7 @@ impl World {
         // Node 3 leads as if a member were of an earlier version.
         context.may_chain = AtomicBool::new(id != 3);
         if self.profile.has_feeds {
-            let _ = context.fed.set(FeedWatermark::new(vec!["*".into()]));
+            let _ = context.feed_watermark.set(FeedWatermark::new(vec!["*".into()]));
         }
         let context = Arc::new(context);
         self.inspect_files(&dir.join("db"));

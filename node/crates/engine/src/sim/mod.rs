@@ -200,7 +200,7 @@ pub(crate) enum Rule {
     /// What was published is known to be committed after a restart.
     Memory,
     /// A checkpoint takes away nothing that the change feed has yet to read.
-    Fed,
+    FeedWatermark,
     /// A replica that differs from its database's head is fenced.
     Head,
     /// The leader voids a large transaction whose writer is gone.
@@ -222,7 +222,7 @@ impl Rule {
         Rule::Sync,
         Rule::Checkpoint,
         Rule::Memory,
-        Rule::Fed,
+        Rule::FeedWatermark,
         Rule::Head,
         Rule::Abandoned,
         Rule::Proof,
@@ -352,8 +352,12 @@ pub(crate) struct Report {
 pub(crate) fn run(seed: u64, options: &Options) -> Report {
     crate::db::sql::register().expect("the VFS");
     BROKEN.set(options.broken.clone());
-    let checks =
-        SIMULATED_CHECKS.replace(RuleChecks { base: !is_broken(Rule::Base), term: !is_broken(Rule::Term) });
+    let checks = SIMULATED_CHECKS.replace(RuleChecks {
+        base: !is_broken(Rule::Base),
+        term: !is_broken(Rule::Term),
+        lease: !is_broken(Rule::Lease),
+        bar: !is_broken(Rule::Bar),
+    });
     let dir = tempfile::Builder::new()
         .prefix(&format!("quire-sim-{}-", std::process::id()))
         .tempdir_in("/dev/shm")
@@ -415,7 +419,8 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     // Writers give way to others after a while, or only if they stall.
     let is_limited = !options.broken.is_empty() || seed.is_multiple_of(2);
     // No feeds if another rule is disabled, as their failures wouldn't be specific to that rule.
-    let has_feeds = options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::Fed];
+    let has_feeds =
+        options.broken.is_empty() && !seed.is_multiple_of(2) || options.broken == [Rule::FeedWatermark];
     let profile = Profile {
         has_feeds,
         has_archive: options.broken.is_empty() && rng.chance(500),

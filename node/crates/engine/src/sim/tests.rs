@@ -364,7 +364,7 @@ fn the_simulation_notices_checkpoints_that_are_not_on_the_disk() {
 
 #[test]
 fn the_simulation_notices_checkpoints_that_do_not_wait_for_the_feed() {
-    notices(1, &[Rule::Fed], &["GAP"]);
+    notices(1, &[Rule::FeedWatermark], &["GAP"]);
 }
 
 #[test]

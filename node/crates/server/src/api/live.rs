@@ -162,7 +162,7 @@ async fn begin(
 ) -> Result<(String, Arc<Feeds>, DbId, Tail), Refused> {
     let name = common::database_name(params)?;
     let node = api.node.clone();
-    let has_feed = node.context().fed.get().is_some_and(|watermark| watermark.has(&name));
+    let has_feed = node.context().feed_watermark.get().is_some_and(|watermark| watermark.has(&name));
     let feeds = api.feeds.clone();
     if !has_feed {
         return Err(Refused(

@@ -309,7 +309,7 @@ fn collect(Api { node, sql, feeds, .. }: &Api) -> Vec<Family> {
     each("quire_db_transfer_total_pages", "Pages to be received.", &|db| {
         db.transfer.map(|transfer| transfer.total as f64)
     });
-    if node.context().fed.get().is_some() {
+    if node.context().feed_watermark.get().is_some() {
         all.extend(changes(node, feeds));
     }
     let stats = sql.stats();

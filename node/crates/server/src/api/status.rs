@@ -225,7 +225,7 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             "disk_full": node.disk_full(),
             "disk_stalled": node.disk_stalled(),
             "archive": node.archive().status(),
-            "changes": node.context().fed.get().map(|_| feeds.status(node.registry())),
+            "changes": node.context().feed_watermark.get().map(|_| feeds.status(node.registry())),
             "settings": node.settings().values(),
             "ignored_flags": node.settings().ignored(),
             "epochs": node.settings().cluster().borrow().epochs,

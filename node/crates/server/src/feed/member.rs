@@ -274,7 +274,7 @@ async fn handle_request(
     }
     let request = FetchRequest::decode(request).ok_or(ServeError::UnknownRequest)?;
     let name = node.registry().name_of(request.database).ok_or(ServeError::NoDatabase)?;
-    let has_feed = node.context().fed.get().is_some_and(|watermark| watermark.has(&name));
+    let has_feed = node.context().feed_watermark.get().is_some_and(|watermark| watermark.has(&name));
     let feeds = feeds.filter(|_| has_feed).ok_or(ServeError::NoFeed)?;
     let caught_up = async {
         let mut position = feeds.position();

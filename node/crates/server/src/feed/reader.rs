@@ -40,7 +40,7 @@ const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(120);
 
 /// Maintains the feeds for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
-    if node.context().fed.get().is_none() {
+    if node.context().feed_watermark.get().is_none() {
         let _ = node.settings().watch().wait_for(|shared| !shared.changes.is_empty()).await;
     }
     tokio::spawn(sweep(node.clone(), feeds.clone()));
@@ -66,7 +66,7 @@ pub(crate) async fn run(node: Arc<Node>, feeds: Arc<Feeds>) {
 fn apply_setting(node: &Node, feeds: &Feeds) {
     let names = node.settings().get(|shared| shared.changes.clone());
     let (watermark, next) = (
-        node.context().fed.get_or_init(|| FeedWatermark::new(Vec::new())),
+        node.context().feed_watermark.get_or_init(|| FeedWatermark::new(Vec::new())),
         FeedWatermark::new(names.clone()),
     );
     let databases = node.registry().known().into_iter().map(|known| known.database);
@@ -128,7 +128,7 @@ impl Reader {
     /// Reads until a feed has to restart, or the setting changes.
     async fn run(mut self) -> io::Result<()> {
         let node = self.node.clone();
-        let Some(watermark) = node.context().fed.get() else { return Ok(()) };
+        let Some(watermark) = node.context().feed_watermark.get() else { return Ok(()) };
         let mut is_sync_requested = false;
         let is_current = || node.settings().get(|shared| shared.changes == watermark.names());
         while self.restart_at.is_none_or(|at| Instant::now() < at) && is_current() {
@@ -293,9 +293,9 @@ impl Reader {
             return Ok(Some(database.clone()));
         }
         let registry = self.node.registry();
-        let has_feed = registry
-            .name_of(id)
-            .is_some_and(|name| self.node.context().fed.get().is_some_and(|watermark| watermark.has(&name)));
+        let has_feed = registry.name_of(id).is_some_and(|name| {
+            self.node.context().feed_watermark.get().is_some_and(|watermark| watermark.has(&name))
+        });
         let database = if has_feed { Handle::current().block_on(registry.open(id))? } else { None };
         match &database {
             Some(database) => _ = open.insert(id, database.clone()),
@@ -329,7 +329,12 @@ impl Reader {
         self.feeds.lost().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
         self.for_each_producer(|producer| producer.writer.sync());
         fault::point("feed.synced");
-        self.node.context().fed.get().into_iter().for_each(|watermark| watermark.advance_to(self.next - 1));
+        self.node
+            .context()
+            .feed_watermark
+            .get()
+            .into_iter()
+            .for_each(|watermark| watermark.advance_to(self.next - 1));
         self.synced = Instant::now();
         self.producers.retain(|id, producer| match registry.stored(*id) {
             Some((stored, is_open)) => !producer.evict_durable(stored.position.index) || is_open,

@@ -3,13 +3,13 @@
 use super::message::{LeaseRequest, LeaseResponse};
 use super::{SETTLE_RETRY_DELAY, barrier, conclude};
 use crate::db::database::Database;
-use crate::db::write::{Base, LinkTo, ProposalHeader, Route, SharedProposal, prefetch};
 use crate::node::Node;
 use crate::runtime::consensus::replaced;
 use crate::runtime::{clock, holds};
 use bytes::Bytes;
 use quire_node_core::command::{date, set_base};
 use quire_node_core::lease::{SessionId, Who};
+use quire_node_writers::{Base, LinkTo, ProposalHeader, Route, SharedProposal, prefetch};
 use quire_raft::{LogPosition, Message, NodeId, ProposeError, RequestError};
 use quire_vfs::format::transaction::TxnId;
 use std::sync::Arc;

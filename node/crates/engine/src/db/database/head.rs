@@ -168,7 +168,7 @@ mod tests {
         Entry::decide(&mut database.context.heads(), logged, &Transaction::decode(&body).unwrap());
     }
 
-    async fn begin_commit(database: &Arc<Database>) -> crate::db::write::PreparedProposal {
+    async fn begin_commit(database: &Arc<Database>) -> quire_node_writers::PreparedProposal {
         admit(database, 5, 7).await;
         let body = logged(database, 2, Piece::Complete).body;
         database.begin_commit(5, 7, TARGET, &Transaction::decode(&body).unwrap()).unwrap()

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! One lock, held only briefly, protects the state; the worker and checkpoints do their file I/O outside it. The
-//! components ([`super::write`], `super::apply`, [`super::repair`], [`super::storage`]) don't depend on this module.
+//! components ([`quire_node_writers`], `super::apply`, [`super::repair`], [`super::storage`]) don't depend on this module.
 //!
 //! | to | modules |
 //! |---|---|
@@ -56,9 +56,9 @@ use crate::db::repair::external::ExternalWrites;
 use crate::db::storage::Storage;
 use crate::db::storage::growth::WalGrowth;
 use crate::db::storage::side_file::Durable;
-use crate::db::write::WritePath;
 use quire_node_core::command::DbId;
 use quire_node_util::lock::lock;
+use quire_node_writers::WritePath;
 use quire_raft::LogPosition;
 use quire_vfs::format::PageSize;
 use std::path::Path;

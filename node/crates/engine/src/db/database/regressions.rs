@@ -627,7 +627,7 @@ async fn a_checkpoint_waits_for_the_change_feed() {
     let dir = tempfile::tempdir().unwrap();
     let (_registry, database) = created(dir.path()).await;
     let context = database.context.clone();
-    context.fed.set(FeedWatermark::new(vec!["x".into()])).unwrap();
+    context.feed_watermark.set(FeedWatermark::new(vec!["x".into()])).unwrap();
     dispatch_at(&database, 10, 1, &pages(database.path(), 10));
     database.settled().await;
     let checkpoint = async || {
@@ -640,7 +640,7 @@ async fn a_checkpoint_waits_for_the_change_feed() {
     let (before, size) = (database.stored(), database.path().metadata().unwrap().len());
     assert!(!checkpoint().await, "the feed has read nothing");
     assert_eq!((database.stored(), database.path().metadata().unwrap().len()), (before, size));
-    context.fed.get().unwrap().advance_to(10);
+    context.feed_watermark.get().unwrap().advance_to(10);
     assert!(checkpoint().await);
     assert_eq!(database.stored().position.index, 10);
 }

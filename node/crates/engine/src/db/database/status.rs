@@ -5,7 +5,7 @@ use crate::db::repair::Progress;
 use crate::db::repair::fence::Fence;
 use crate::db::repair::offline::kept::KeptFile;
 use crate::db::repair::stats::RepairStats;
-use crate::db::write::LongWriter;
+use quire_node_writers::LongWriter;
 use quire_vfs::format::wal_index::{self, WalIndex};
 use std::sync::Arc;
 

@@ -1,19 +1,19 @@
-//! Runs the write path ([`crate::db::write`]): gives it the replica's position and the time, and performs its actions.
+//! Runs the write path ([`quire_node_writers`]): gives it the replica's position and the time, and performs its actions.
 //! Events that concern the apply queue as well have methods of their own here.
 
 use super::{Database, State};
 use crate::db::apply::parts;
 use crate::db::apply::queue::Work;
-use crate::db::write::{
-    ClusterView, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution, Route,
-    Submitted, Transition, WriteAction,
-};
 use crate::runtime::clock;
 use quire_node_core::heads::Fate;
 use quire_node_core::lease::{Lease, ProbeReply, SessionId};
 use quire_node_core::rule::Candidate;
 use quire_node_core::run::LastPart;
 use quire_node_util::process;
+use quire_node_writers::{
+    ClusterView, PendingPiece, PreparedProposal, ProposalError, ReplicaPosition, Resolution, Route,
+    Submitted, Transition, WriteAction,
+};
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::{DbChecksum, HashDelta, PageHashes};
 use quire_vfs::format::transaction::{Piece, Transaction, TxnId};

@@ -4,8 +4,10 @@ use quire_node_core::lease::LeaseTimeouts;
 use quire_vfs::format::{FormatError, PageSize};
 use quire_vfs::gate::proto::Refusal;
 
+/// A definite refusal of a proposal.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ProposalError {
+#[allow(missing_docs, reason = "each variant's message describes it")]
+pub enum ProposalError {
     #[error(transparent)]
     Malformed(#[from] FormatError),
     #[error("the entry is not a transaction")]

@@ -19,12 +19,12 @@ use tokio::sync::oneshot;
 use tracing::debug;
 
 /// The reason for an unknown outcome that this node's log doesn't show.
-pub(crate) const NOT_REMEMBERED: &str =
+pub const NOT_REMEMBERED: &str =
     "this node lacks entries that tell its outcome; ask another one with `quire tx`";
 
 /// A proposal whose outcome is unknown.
 #[derive(Debug)]
-pub(super) struct Pending {
+pub(crate) struct Pending {
     id: TxnId,
     piece: PendingPiece,
     /// The term it was proposed in; unknown if it was proposed before this node was restarted.
@@ -37,11 +37,12 @@ pub(super) struct Pending {
 
 /// How much of a transaction a proposal is.
 #[derive(Debug)]
-pub(crate) enum PendingPiece {
+pub enum PendingPiece {
     /// A part, with its sequence. It takes no effect by itself: *committed* means that it is in the log and counts.
     Part(u32),
     /// All of it, or its last part.
     Commit {
+        /// Where the app's commit frame goes.
         target: WalTarget,
         /// Computed when it was proposed.
         delta: Option<HashDelta>,
@@ -50,9 +51,10 @@ pub(crate) enum PendingPiece {
 
 /// An app's transaction, or a part of one, that is ready to be proposed.
 #[derive(Debug)]
-pub(crate) struct PreparedProposal {
+pub struct PreparedProposal {
     /// The fixed part of its entry.
     pub head: TransactionHead,
+    /// The lessor that it is sent to.
     pub route: Route,
     /// The outcome, once it is known.
     pub outcome: oneshot::Receiver<Outcome>,
@@ -62,16 +64,18 @@ pub(crate) struct PreparedProposal {
 
 /// An app that waits for its committed transaction, and will publish it.
 #[derive(Debug)]
-pub(crate) struct Committer {
+pub struct Committer {
+    /// The app's session.
     pub session: SessionId,
     /// Where its commit frame goes.
     pub target: WalTarget,
+    /// Receives the outcome.
     pub reply: oneshot::Sender<Outcome>,
 }
 
 /// The response to an app that requests a transaction's outcome.
 #[derive(Debug)]
-pub(crate) enum Resolution {
+pub enum Resolution {
     /// The outcome is known.
     Known(Outcome),
     /// The transaction is pending in this process.
@@ -95,17 +99,17 @@ impl Pending {
 /// The hand-over of a committed transaction to the app or the worker that publishes it.
 impl WritePath {
     /// Whether this transaction is pending, and not only a part of it.
-    pub(crate) fn is_commit_pending(&self, id: TxnId) -> bool {
+    pub fn is_commit_pending(&self, id: TxnId) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.commits(id))
     }
 
     /// Whether an app waits for this transaction to be committed.
-    pub(crate) fn is_awaited(&self, id: TxnId) -> bool {
+    pub fn is_awaited(&self, id: TxnId) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.commits(id) && pending.waiter.is_some())
     }
 
     /// Takes the page hashes that were computed when this transaction was proposed.
-    pub(crate) fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
+    pub fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
         if let Some(delta) = self.pipeline.chain.take_delta(id) {
             return Some(delta);
         }
@@ -117,7 +121,7 @@ impl WritePath {
 
     /// Ends a pending transaction that the replica has applied. Returns its app, if that still waits. The caller
     /// replies, as the publication has to be recorded first.
-    pub(crate) fn take_committer(&mut self, id: TxnId) -> Option<Committer> {
+    pub fn take_committer(&mut self, id: TxnId) -> Option<Committer> {
         let Pending { piece, session, waiter, .. } = self.pending.take_if(|pending| pending.commits(id))?;
         let PendingPiece::Commit { target, .. } = piece else { return None };
         Some(Committer { session, target, reply: waiter? })
@@ -129,7 +133,7 @@ impl Transition<'_> {
     /// Makes a transaction, or a part of one, pending. `route` is the result of [`route`](Self::route), and the
     /// database will have this `checksum`. If this node is the lessor, the proposal is in flight from now on;
     /// otherwise once the lessor accepts it.
-    pub(crate) fn prepare(
+    pub fn prepare(
         &mut self,
         session: SessionId,
         route: Route,
@@ -154,13 +158,13 @@ impl Transition<'_> {
     }
 
     /// Whether this transaction, or a part of it, is pending, or undecided in the chain.
-    pub(crate) fn is_pending(&self, id: TxnId) -> bool {
+    pub fn is_pending(&self, id: TxnId) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.id == id)
             || self.pipeline.chain.undecided(id).is_some()
     }
 
     /// Refuses this transaction, if it is pending, as it was definitely not proposed.
-    pub(crate) fn abort(&mut self, id: TxnId, why: &str) {
+    pub fn abort(&mut self, id: TxnId, why: &str) {
         if let Some(at) = self.pipeline.chain.undecided(id) {
             self.fail_links(at, &Outcome::Refused(why.to_owned()));
         } else if self.is_pending(id) {
@@ -170,7 +174,7 @@ impl Transition<'_> {
     }
 
     /// Ends this transaction, if it is pending, as every entry that could contain it has been processed.
-    pub(crate) fn conclude(&mut self, id: TxnId) {
+    pub fn conclude(&mut self, id: TxnId) {
         let why = "it is not in the log";
         if let Some(at) = self.pipeline.chain.undecided(id) {
             self.conclude_links(at, why);
@@ -181,7 +185,7 @@ impl Transition<'_> {
     }
 
     /// Records that the app has stopped waiting for this transaction; the proposal continues.
-    pub(crate) fn abandon(&mut self, id: TxnId) {
+    pub fn abandon(&mut self, id: TxnId) {
         if let Some(pending) = self.pending.as_mut().filter(|pending| pending.id == id) {
             pending.waiter = None;
         }
@@ -189,7 +193,7 @@ impl Transition<'_> {
 
     /// Resolves the outcome of a transaction whose app lost its connection within COMMIT. `published` is the
     /// transaction's entry if the replica has a record of it, and `processed` the replica's last processed entry.
-    pub(crate) fn resolve(
+    pub fn resolve(
         &mut self,
         session: SessionId,
         (id, base, target): (TxnId, u64, WalTarget),
@@ -223,7 +227,7 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// Handles the entry that commits a transaction on `base`. If that is the pending one, it stays pending until the
     /// replica has applied it ([`WritePath::take_committer`]).
-    pub(crate) fn on_commit(&mut self, index: u64, id: TxnId, base: u64) {
+    pub fn on_commit(&mut self, index: u64, id: TxnId, base: u64) {
         self.complete_proposal(id, LoggedAs::Commit(index));
         self.commit_link(index, id, base);
         if self.pending.as_ref().is_some_and(|pending| pending.id != id && pending.base == base) {
@@ -235,7 +239,7 @@ impl Transition<'_> {
     }
 
     /// Handles the entry of an accepted part.
-    pub(crate) fn on_part(&mut self, index: u64, id: TxnId, sequence: u32) {
+    pub fn on_part(&mut self, index: u64, id: TxnId, sequence: u32) {
         self.complete_proposal(id, LoggedAs::Part);
         let pending = self.pending.as_ref().filter(|pending| pending.id == id);
         if pending.is_some_and(|pending| matches!(pending.piece, PendingPiece::Part(it) if it == sequence)) {
@@ -249,7 +253,7 @@ impl Transition<'_> {
     }
 
     /// Handles the entry of a transaction or a part that wasn't accepted.
-    pub(crate) fn on_skipped(&mut self, index: u64, id: TxnId, is_part: bool, decision: Decision) {
+    pub fn on_skipped(&mut self, index: u64, id: TxnId, is_part: bool, decision: Decision) {
         self.complete_proposal(id, LoggedAs::Skipped);
         debug!(database = self.database.name, index, transaction = %id, is_part, ?decision, "skipped");
         let outcome = match decision {
@@ -268,7 +272,7 @@ impl Transition<'_> {
     }
 
     /// Handles the first entry of a term: older proposals that aren't in the log by now never will be.
-    pub(crate) fn on_term(&mut self, term: u64) {
+    pub fn on_term(&mut self, term: u64) {
         self.lessor.end_proposals_before(term);
         self.conclude_links_before(term);
         let pending = self.pending.as_ref().filter(|pending| pending.term.is_some_and(|it| it < term));
@@ -280,7 +284,7 @@ impl Transition<'_> {
 
     /// Reports an unknown outcome for the pending transaction of a fenced replica if it has committed: its app must
     /// not publish it.
-    pub(crate) fn report_unpublishable(&mut self) {
+    pub fn report_unpublishable(&mut self) {
         let pending = self.pending.as_ref().filter(|pending| pending.is_commit());
         if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
             self.finish_pending(self.unpublishable(index));
@@ -289,7 +293,7 @@ impl Transition<'_> {
     }
 
     /// Ends all unpublished transactions, as this node won't learn their outcomes.
-    pub(crate) fn report_unknown(&mut self, why: &str) {
+    pub fn report_unknown(&mut self, why: &str) {
         let outcome = Outcome::Unknown(why.to_owned());
         self.complete_links();
         self.fail_links(0, &outcome);
@@ -297,7 +301,7 @@ impl Transition<'_> {
     }
 
     /// Refuses all undecided transactions, as the database was dropped.
-    pub(crate) fn refuse_undecided(&mut self, why: &str) {
+    pub fn refuse_undecided(&mut self, why: &str) {
         if let Some(at) = self.pipeline.chain.first_undecided() {
             self.fail_links(at, &Outcome::Refused(why.to_owned()));
         }
@@ -312,7 +316,7 @@ impl Transition<'_> {
     }
 
     /// The outcome of a transaction that has committed, on a replica that is fenced.
-    pub(super) fn unpublishable(&self, index: u64) -> Outcome {
+    pub(crate) fn unpublishable(&self, index: u64) -> Outcome {
         Outcome::Unknown(format!(
             "it is committed at index {index}, but {} is fenced on this node",
             self.database.name
@@ -336,7 +340,7 @@ impl Transition<'_> {
     }
 
     /// The outcome of a transaction that no later entry can commit, for an app that can't publish it any more.
-    pub(super) fn final_outcome(&self, id: TxnId, base: u64, why: &str) -> Outcome {
+    pub(crate) fn final_outcome(&self, id: TxnId, base: u64, why: &str) -> Outcome {
         match self.cluster.proven_fate(self.database.id, id, base) {
             Some(Fate::Committed(index)) => committed_without_app(index),
             Some(Fate::Refused(_) | Fate::Absent(_)) => Outcome::Refused(why.to_owned()),
@@ -344,7 +348,7 @@ impl Transition<'_> {
         }
     }
 
-    pub(super) fn commit_index(&self, id: TxnId) -> Option<u64> {
+    pub(crate) fn commit_index(&self, id: TxnId) -> Option<u64> {
         self.cluster.commit_index(self.database.id, id)
     }
 }

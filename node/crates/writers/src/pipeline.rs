@@ -2,7 +2,7 @@
 //!
 //! To the lessor they are one writer, with a session number of its own for each lease. That lease is *shared*: it
 //! outlasts its commits, and this node hands out turns under it without contacting the leader. A turn ends when its
-//! transaction is submitted to the [chain](super::chain), and the next writer begins on the result.
+//! transaction is submitted to the chain, and the next writer begins on the result.
 //!
 //! ```text
 //! begin ──► queue ──► turn ──submit──► chain ──► proposed, committed, published ──► outcome
@@ -32,13 +32,13 @@ use tokio::sync::oneshot;
 /// How many turns a shared lease covers while other writers wait for it.
 const MAX_CONTENDED_TURNS: u32 = 64;
 /// For how long it hands them out: half of the time that a writer without a busy timeout waits.
-pub(super) const MAX_CONTENDED_TIME: Duration = Duration::from_millis(50);
+pub(crate) const MAX_CONTENDED_TIME: Duration = Duration::from_millis(50);
 
-pub(super) type TurnReply = oneshot::Sender<Result<Turn, Refusal>>;
+pub(crate) type TurnReply = oneshot::Sender<Result<Turn, Refusal>>;
 
 /// The pipelined writers of one database on this node.
 #[derive(Debug, Default)]
-pub(super) struct Pipeline {
+pub(crate) struct Pipeline {
     /// Sorted by the time of their first attempts.
     queue: VecDeque<Queued>,
     /// The session number of the next lease. It stays over all attempts, and so does its position at the lessor.
@@ -57,10 +57,12 @@ pub(super) struct Pipeline {
 
 /// A session's request for a turn.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct TurnRequest {
+pub struct TurnRequest {
+    /// The requesting session.
     pub session: SessionId,
     /// When its transaction first tried to begin.
     pub since: Instant,
+    /// How long this attempt waits.
     pub timeout: Duration,
     /// Whether the transaction reads first. Its turn then expires unless it requests it again, to write.
     pub reserves: bool,
@@ -74,17 +76,20 @@ pub(crate) struct TurnRequest {
 
 /// A pipelined transaction that is ready to be proposed.
 #[derive(Debug)]
-pub(crate) struct Submitted {
+pub struct Submitted {
     /// The fixed part of its entry. The lessor sets the base.
     pub head: TransactionHead,
+    /// The lessor that it is sent to.
     pub route: Route,
+    /// Its predecessor.
     pub link: LinkTo,
+    /// Its outcome, once it is published or has failed.
     pub decided: oneshot::Receiver<Decided>,
 }
 
 /// What a pipelined transaction was written on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LinkTo {
+pub enum LinkTo {
     /// The head of a lease that covers only this transaction.
     SingleLease,
     /// This transaction of its shared lease, or else that lease's head.
@@ -134,11 +139,11 @@ enum Reservation {
 }
 
 impl Pipeline {
-    pub(super) fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.lease.is_none() && self.chain.is_empty()
     }
 
-    pub(super) fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.queue.len()
     }
 
@@ -150,7 +155,7 @@ impl Pipeline {
 /// Events of pipelined sessions.
 impl Transition<'_> {
     /// Queues a session for a turn. The caller must [`poll`](Self::poll) once the timeout has passed.
-    pub(crate) fn begin_turn(&mut self, request: TurnRequest) -> oneshot::Receiver<Result<Turn, Refusal>> {
+    pub fn begin_turn(&mut self, request: TurnRequest) -> oneshot::Receiver<Result<Turn, Refusal>> {
         let (reply, turn) = oneshot::channel();
         let reserved = self.pipeline.turn_of(request.session).filter(|turn| turn.reservation.is_some());
         if let Some(reserved) = reserved.filter(|_| !request.reserves) {
@@ -170,7 +175,7 @@ impl Transition<'_> {
     }
 
     /// Ends a session's turn without a commit, and its wait for one. The caller polls.
-    pub(crate) fn leave_pipeline(&mut self, session: SessionId) {
+    pub fn leave_pipeline(&mut self, session: SessionId) {
         self.pipeline.queue.retain(|queued| queued.request.session != session);
         if let Some(lease) = &mut self.pipeline.lease {
             lease.turn.take_if(|turn| turn.session == session);
@@ -178,7 +183,7 @@ impl Transition<'_> {
     }
 
     /// Checks that a session may send its transaction now. Returns the lease's session and route.
-    pub(crate) fn check_turn(
+    pub fn check_turn(
         &mut self,
         session: SessionId,
         token: u64,
@@ -197,7 +202,7 @@ impl Transition<'_> {
 
     /// Appends a transaction to the chain, and passes the turn on. `route` is the result of
     /// [`check_turn`](Self::check_turn), and the database will have this `checksum`.
-    pub(crate) fn submit(
+    pub fn submit(
         &mut self,
         route: Route,
         txn: &Transaction<'_>,
@@ -218,7 +223,7 @@ impl Transition<'_> {
     }
 
     /// Resolves with the outcome of a transaction in the chain, on which this session depends.
-    pub(crate) fn watch_link(&mut self, session: SessionId, id: TxnId) -> Option<oneshot::Receiver<Decided>> {
+    pub fn watch_link(&mut self, session: SessionId, id: TxnId) -> Option<oneshot::Receiver<Decided>> {
         let decided = self.pipeline.chain.watch(id)?;
         if let Some(reservation) = self.pipeline.turn_of(session).and_then(|turn| turn.reservation.as_mut()) {
             *reservation = Reservation::Blocked;
@@ -227,7 +232,7 @@ impl Transition<'_> {
     }
 
     /// Resolves when the chain is published, or has failed. `None` if it is empty.
-    pub(crate) fn watch_tip(&mut self) -> Option<oneshot::Receiver<Decided>> {
+    pub fn watch_tip(&mut self) -> Option<oneshot::Receiver<Decided>> {
         let tip = self.pipeline.chain.tip(self.replica.last)?;
         self.pipeline.chain.watch(tip)
     }
@@ -236,17 +241,17 @@ impl Transition<'_> {
 /// Events of the shared lease.
 impl Transition<'_> {
     /// The claim under which this session requests a lease for the pipeline; `None` for any other session.
-    pub(crate) fn pipeline_claim(&self, session: SessionId) -> Option<Option<u64>> {
+    pub fn pipeline_claim(&self, session: SessionId) -> Option<Option<u64>> {
         self.pipeline.request.filter(|_| self.pipeline.next_session == Some(session))
     }
 
     /// Records whether the leader that responds to the pipeline's request is of a version without shared leases.
-    pub(crate) fn set_old_lessor(&mut self, lessor: Option<u64>) {
+    pub fn set_old_lessor(&mut self, lessor: Option<u64>) {
         self.pipeline.old_lessor = lessor;
     }
 
     /// Records whether other writers wait for this lease, as its lessor has reported with an outcome.
-    pub(crate) fn record_contention(&mut self, token: u64, is_contended: bool) {
+    pub fn record_contention(&mut self, token: u64, is_contended: bool) {
         let is_current = self.shared_route().is_some_and(|route| route.lease.token == token);
         if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| is_current) {
             lease.uncontended_at = lease.uncontended_at.and(Some(self.now)).filter(|_| !is_contended);
@@ -257,7 +262,7 @@ impl Transition<'_> {
     }
 
     /// Hands out no further turn under this lease.
-    pub(crate) fn close_shared_lease(&mut self, token: u64) {
+    pub fn close_shared_lease(&mut self, token: u64) {
         let is_current = self.shared_route().is_some_and(|route| route.lease.token == token);
         if let Some(lease) = self.pipeline.lease.as_mut().filter(|_| is_current) {
             lease.is_closing = true;
@@ -265,7 +270,7 @@ impl Transition<'_> {
     }
 
     /// Revokes the current turn, and returns the lease. The caller polls.
-    pub(crate) fn end_shared_lease(&mut self) {
+    pub fn end_shared_lease(&mut self) {
         if let Some(lease) = self.pipeline.lease.take() {
             self.writers.processes.remove(&lease.session);
             self.release_admitted(|admitted| admitted.session == lease.session, false);
@@ -273,7 +278,7 @@ impl Transition<'_> {
     }
 
     /// Takes the lease that the pipeline's request was admitted with.
-    pub(super) fn open_shared_lease(&mut self, route: Route) {
+    pub(crate) fn open_shared_lease(&mut self, route: Route) {
         let (Some(session), Some(claim)) = (self.pipeline.next_session.take(), self.pipeline.request.take())
         else {
             return;
@@ -294,7 +299,7 @@ impl Transition<'_> {
     }
 
     /// Handles the refusal of the pipeline's request: the sessions whose deadline has passed get it.
-    pub(super) fn refuse_pipeline(&mut self, refusal: Refusal) {
+    pub(crate) fn refuse_pipeline(&mut self, refusal: Refusal) {
         let now = self.now;
         self.pipeline.request = None;
         self.refuse_queued(&refusal, |queued| queued.deadline <= now);
@@ -302,7 +307,7 @@ impl Transition<'_> {
     }
 
     /// Moves the lease's head to a commit of the chain.
-    pub(super) fn advance_shared_lease(&mut self, index: u64) {
+    pub(crate) fn advance_shared_lease(&mut self, index: u64) {
         let session = self.pipeline.lease.as_ref().map(|lease| lease.session);
         if let Some(admitted) = self.writers.admitted.as_mut().filter(|it| Some(it.session) == session) {
             admitted.route.lease.head = index;
@@ -321,7 +326,7 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// Reports outcomes, passes the turn on, and returns or requests the lease. True if the lessor has to be polled
     /// again.
-    pub(super) fn poll_pipeline(&mut self) -> bool {
+    pub(crate) fn poll_pipeline(&mut self) -> bool {
         if self.pipeline.is_idle() {
             return false;
         }

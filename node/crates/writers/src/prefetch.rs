@@ -20,20 +20,20 @@ use std::time::Duration;
 
 /// How long a prefetched lease is kept. An app that requests the lease within this time after a commit counts as
 /// writing back to back.
-pub(crate) fn ttl(is_leader_far: bool) -> Duration {
+pub fn ttl(is_leader_far: bool) -> Duration {
     Duration::from_millis(if is_leader_far { 10 } else { 2 })
 }
 
 /// How long a turn is reserved for an app that reads first. That is enough between the first read and the
 /// first write if the app only computes. If it waits for something else, others may write.
-pub(crate) const RESERVATION_TTL: Duration = Duration::from_millis(50);
+pub const RESERVATION_TTL: Duration = Duration::from_millis(50);
 /// How long a lease is kept for an app that begins again. SQLite's own busy handler returns at once. For a slower one,
 /// the leader then keeps the app's position in the queue.
 const RETRY_TTL: Duration = Duration::from_millis(10);
 
 /// The next lease of a session.
 #[derive(Debug)]
-pub(super) struct Prefetch {
+pub(crate) struct Prefetch {
     pub session: SessionId,
     /// The attempt that it belongs to.
     ticket: u64,
@@ -70,7 +70,7 @@ impl Writers {
 
 impl Transition<'_> {
     /// Records that a session's next lease is being requested. Returns the ticket of that attempt.
-    pub(crate) fn begin_prefetch(&mut self, session: SessionId, ttl: Duration) -> u64 {
+    pub fn begin_prefetch(&mut self, session: SessionId, ttl: Duration) -> u64 {
         let term = self.cluster.applied_term();
         self.cancel_prefetch(|_| true);
         self.writers.last_ticket += 1;
@@ -81,7 +81,7 @@ impl Transition<'_> {
     }
 
     /// Handles the leader's response, with the lease or without it.
-    pub(crate) fn finish_prefetch(&mut self, ticket: u64, lease: Option<Lease>, lessor: u64) {
+    pub fn finish_prefetch(&mut self, ticket: u64, lease: Option<Lease>, lessor: u64) {
         let prefetch = self.writers.prefetch.take_if(|prefetch| prefetch.ticket == ticket);
         let waiter = self.writers.waiters.iter().find(|(_, waiter)| waiter.ticket == ticket);
         let waiter = waiter.map(|(session, _)| *session);
@@ -98,7 +98,7 @@ impl Transition<'_> {
     }
 
     /// Returns a prefetched or reserved lease that is still unused after its time to live.
-    pub(crate) fn expire_prefetch(&mut self, ticket: u64) {
+    pub fn expire_prefetch(&mut self, ticket: u64) {
         self.cancel_prefetch(|prefetch| prefetch.ticket == ticket);
         self.poll();
     }
@@ -109,13 +109,13 @@ impl Transition<'_> {
     }
 
     /// Reserves the turn of a session that reads first.
-    pub(super) fn reserve(&mut self, ReceivedLease { session, ticket, route }: ReceivedLease) {
+    pub(crate) fn reserve(&mut self, ReceivedLease { session, ticket, route }: ReceivedLease) {
         let (term, route, ttl) = (self.cluster.applied_term(), Some(route), RESERVATION_TTL);
         self.keep_prefetch(Prefetch { session, ticket, term, ttl, route, purpose: Purpose::Reserved });
     }
 
     /// Keeps the lease of a session whose snapshot was stale.
-    pub(super) fn keep_for_retry(&mut self, session: SessionId, route: Route) {
+    pub(crate) fn keep_for_retry(&mut self, session: SessionId, route: Route) {
         self.cancel_prefetch(|_| true);
         self.writers.last_ticket += 1;
         let (ticket, term, route) = (self.writers.last_ticket, route.lease.term, Some(route));
@@ -130,7 +130,7 @@ impl Transition<'_> {
     }
 
     /// Serves a waiting session from its prefetch, which has arrived or is on its way. False if it has none.
-    pub(super) fn use_prefetch(&mut self, session: SessionId) -> bool {
+    pub(crate) fn use_prefetch(&mut self, session: SessionId) -> bool {
         let term = self.cluster.applied_term();
         let is_usable = |prefetch: &mut Prefetch| prefetch.session == session && prefetch.term == term;
         let Some(prefetch) = self.writers.prefetch.take_if(is_usable) else {
@@ -149,7 +149,7 @@ impl Transition<'_> {
     }
 
     /// Returns the prefetched lease if it `matches`. One that hasn't arrived yet is returned on arrival.
-    pub(super) fn cancel_prefetch(&mut self, matches: impl Fn(&Prefetch) -> bool) {
+    pub(crate) fn cancel_prefetch(&mut self, matches: impl Fn(&Prefetch) -> bool) {
         if let Some(Prefetch { route: Some(route), purpose, .. }) =
             self.writers.prefetch.take_if(|it| matches(it))
         {

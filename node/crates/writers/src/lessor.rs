@@ -4,18 +4,18 @@
 //! The lessor doesn't wait for this node's own replica: it grants leases by the log's last entry
 //! ([`quire_node_core::head`]). A proposal is in *flight* from when the lessor accepts it until its entry
 //! is dispatched, or will certainly never be. Meanwhile no lease is granted, as its writer would only collide. Only a
-//! shared lease has several in flight ([`super::sequencer`]).
+//! shared lease has several in flight (`sequencer`).
 //!
 //! Any other lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
 
 use super::liveness::ProbedHolder;
 use super::sequencer::{BaseReply, SharedProposal};
 use super::{ProposalError, Transition, WriteAction, WritePath};
-use crate::runtime::holds;
 use bytes::Bytes;
 use quire_node_core::command::{Command, DbId, TransactionHead};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_core::lease::{Action, GrantCondition, Lease, LeaseTable, LeaseTimeouts, Who};
+use quire_node_core::rule::checks;
 use quire_vfs::format::transaction::{Transaction, TxnId};
 use quire_vfs::gate::proto::{Refusal, RefusalCode};
 use std::collections::{HashMap, VecDeque};
@@ -25,7 +25,7 @@ use tracing::{trace, warn};
 
 /// The writers of a database, as the leader knows them.
 #[derive(Debug, Default)]
-pub(super) struct Lessor {
+pub(crate) struct Lessor {
     /// The queue of writers on all nodes.
     pub leases: LeaseTable,
     /// The holder, as its node describes it.
@@ -49,7 +49,7 @@ pub(super) struct Lessor {
 
 /// A proposal whose fate is not known yet.
 #[derive(Debug)]
-pub(super) struct Proposal {
+pub(crate) struct Proposal {
     /// Its number, as a transaction in parts has several proposals.
     number: u64,
     pub id: TxnId,
@@ -67,7 +67,7 @@ pub(super) struct Proposal {
 
 /// How the log has decided a proposal's entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LoggedAs {
+pub(crate) enum LoggedAs {
     Part,
     Commit(u64),
     Skipped,
@@ -75,7 +75,7 @@ pub(super) enum LoggedAs {
 
 /// The writer of an open run, as the lessor knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RunWriter {
+pub enum RunWriter {
     /// Its lease has ended.
     Gone,
     /// Its next entry is in flight, or it has the lease on this node.
@@ -86,18 +86,19 @@ pub(crate) enum RunWriter {
 
 /// The fields of a proposed entry that the lessor checks against the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct ProposalHeader {
+pub struct ProposalHeader {
+    /// The transaction's id.
     pub id: TxnId,
     /// The entry that it was written on.
-    pub(super) base: u64,
-    pub(super) term: u64,
+    pub(crate) base: u64,
+    pub(crate) term: u64,
     /// The node that it comes from.
-    pub(super) origin: u64,
+    pub(crate) origin: u64,
 }
 
 impl ProposalHeader {
     /// Reads it from an entry; fails if the entry can't come from a holder of this database's lease.
-    pub(crate) fn decode(command: &Bytes, expected: DbId) -> Result<ProposalHeader, ProposalError> {
+    pub fn decode(command: &Bytes, expected: DbId) -> Result<ProposalHeader, ProposalError> {
         let (Command::Transaction { head, body } | Command::Part { head, body }) = Command::decode(command)?
         else {
             return Err(ProposalError::NotATransaction);
@@ -152,7 +153,7 @@ impl Lessor {
 
 impl WritePath {
     /// Whether an accepted proposal may still be on its way to Raft.
-    pub(crate) fn has_unsent_proposal(&self) -> bool {
+    pub fn has_unsent_proposal(&self) -> bool {
         self.lessor.in_flight.iter().any(|proposal| !proposal.is_sent)
     }
 }
@@ -161,7 +162,7 @@ impl WritePath {
 impl Transition<'_> {
     /// Queues a writer of another node, with its ticket and the number of earlier attempts. The receiver gets the
     /// lease, or a refusal.
-    pub(crate) fn acquire_remote(
+    pub fn acquire_remote(
         &mut self,
         who: Who,
         attempt: (u64, u32),
@@ -181,13 +182,13 @@ impl Transition<'_> {
     }
 
     /// Grants a writer of another node, whose transaction is decided, its next lease, unless another writer waits.
-    pub(crate) fn grant_prefetch(&mut self, who: Who, ticket: u64) -> Option<Lease> {
+    pub fn grant_prefetch(&mut self, who: Who, ticket: u64) -> Option<Lease> {
         let condition = self.grant_condition().ok().filter(|_| self.may_grant())?;
         self.lessor.leases.grant_ahead(who, ticket, condition, self.now)
     }
 
     /// Releases a lease that another node returns.
-    pub(crate) fn release_remote(&mut self, node: u64, token: u64, linger: bool) {
+    pub fn release_remote(&mut self, node: u64, token: u64, linger: bool) {
         if self.lessor.leases.holder().is_some_and(|(who, _)| who.node == node) {
             self.lessor.leases.release(token, linger, self.now);
             self.poll();
@@ -197,7 +198,7 @@ impl Transition<'_> {
     /// Bars a transaction, as a node requests its outcome: from now on, no proposal is accepted under this
     /// token, from an earlier process of the node, or for that transaction. The receiver, if there is one,
     /// resolves once Raft has what was accepted before.
-    pub(crate) fn bar(
+    pub fn bar(
         &mut self,
         node: u64,
         incarnation: u64,
@@ -209,7 +210,7 @@ impl Transition<'_> {
             self.lessor.leases.release(token, false, self.now);
         }
         // The requesting node may not know the token.
-        let id = if holds!(Bar) { id } else { TxnId::default() };
+        let id = if checks().bar { id } else { TxnId::default() };
         self.lessor.leases.bar(id);
         self.poll();
         self.lessor.watch_unsent(|proposal| proposal.id == id)
@@ -217,7 +218,7 @@ impl Transition<'_> {
 
     /// Ends the lease that a node has now. The receiver, if there is one, resolves once Raft has what was
     /// accepted before.
-    pub(crate) fn revoke_lease(&mut self, node: u64) -> Option<oneshot::Receiver<()>> {
+    pub fn revoke_lease(&mut self, node: u64) -> Option<oneshot::Receiver<()>> {
         if let Some((who, lease)) = self.lessor.leases.holder().filter(|(who, _)| who.node == node) {
             self.lessor.leases.release(lease.token, false, self.now);
             if node == self.node {
@@ -232,14 +233,14 @@ impl Transition<'_> {
 /// The proposal in flight.
 impl Transition<'_> {
     /// Accepts an entry of the lease's holder for Raft.
-    pub(crate) fn accept_proposal(
+    pub fn accept_proposal(
         &mut self,
         from: u64,
         token: u64,
         header: ProposalHeader,
     ) -> Result<(), ProposalError> {
         let condition = self.check_term(header)?;
-        if !holds!(Lease) {
+        if !checks().lease {
             return Ok(());
         }
         self.check_holder(from, token, header)?;
@@ -254,7 +255,7 @@ impl Transition<'_> {
     }
 
     /// Checks that this node leads in the term of a proposal's lease.
-    pub(super) fn check_term(&self, header: ProposalHeader) -> Result<GrantCondition, ProposalError> {
+    pub(crate) fn check_term(&self, header: ProposalHeader) -> Result<GrantCondition, ProposalError> {
         let condition = self.grant_condition().map_err(ProposalError::Unavailable)?;
         if header.term != condition.term {
             return Err(ProposalError::WrongTerm { lease: header.term, leader: condition.term });
@@ -263,7 +264,7 @@ impl Transition<'_> {
     }
 
     /// Checks that a proposal comes from the holder of the lease, who may still send it.
-    pub(super) fn check_holder(
+    pub(crate) fn check_holder(
         &self,
         from: u64,
         token: u64,
@@ -280,7 +281,7 @@ impl Transition<'_> {
         Ok(())
     }
 
-    pub(super) fn put_in_flight(&mut self, token: u64, header: ProposalHeader, is_shared: bool) {
+    pub(crate) fn put_in_flight(&mut self, token: u64, header: ProposalHeader, is_shared: bool) {
         let ProposalHeader { id, term, origin, .. } = header;
         self.lessor.leases.progress(token, self.now);
         trace!(database = self.database.name, from = origin, transaction = %id, "proposal accepted");
@@ -299,27 +300,28 @@ impl Transition<'_> {
     }
 
     /// Whether other writers wait for the lease, or the leader wants it back.
-    pub(crate) fn is_lease_contended(&self) -> bool {
+    pub fn is_lease_contended(&self) -> bool {
         self.lessor.leases.waiting() > 0 || self.cluster.has_paused_grants()
     }
 
     /// Whether a writer has a lease of the current term, or a proposal is undecided.
-    pub(crate) fn is_lease_held(&self) -> bool {
+    pub fn is_lease_held(&self) -> bool {
         let term = self.lessor.leases.holder().map(|(_, lease)| lease.term);
         !self.lessor.in_flight.is_empty() || term.is_some_and(|term| term == self.cluster.applied_term())
     }
 
     /// The number of the proposal in flight, if that is of this transaction or of a part of it.
-    pub(crate) fn proposal_of(&self, id: TxnId) -> Option<u64> {
+    pub fn proposal_of(&self, id: TxnId) -> Option<u64> {
         self.lessor.in_flight.iter().find(|proposal| proposal.id == id).map(|proposal| proposal.number)
     }
 
-    pub(crate) fn is_in_flight(&self, number: u64) -> bool {
+    /// Whether the proposal with this number is still in flight.
+    pub fn is_in_flight(&self, number: u64) -> bool {
         self.lessor.in_flight.iter().any(|proposal| proposal.number == number)
     }
 
     /// Records that Raft has a proposal whose fate is open.
-    pub(crate) fn mark_sent(&mut self, number: u64) {
+    pub fn mark_sent(&mut self, number: u64) {
         if let Some(proposal) = self.lessor.in_flight.iter_mut().find(|proposal| proposal.number == number) {
             proposal.is_sent = true;
             proposal.watchers.clear();
@@ -328,7 +330,7 @@ impl Transition<'_> {
 
     /// Ends a proposal that was not appended, or whose entry would have been dispatched by now. A shared lease
     /// ends with it; any other is returned by its writer.
-    pub(crate) fn end_proposal(&mut self, number: u64) {
+    pub fn end_proposal(&mut self, number: u64) {
         if let Some(proposal) = self.lessor.take_proposal(|proposal| proposal.number == number) {
             if proposal.is_shared {
                 self.lessor.leases.release(proposal.token, false, self.now);
@@ -338,14 +340,14 @@ impl Transition<'_> {
     }
 
     /// Ends a transaction's proposal, as every entry that could contain it was dispatched.
-    pub(crate) fn end_proposal_of(&mut self, id: TxnId) {
+    pub fn end_proposal_of(&mut self, id: TxnId) {
         if let Some(number) = self.proposal_of(id) {
             self.end_proposal(number);
         }
     }
 
     /// Who writes the open run.
-    pub(crate) fn run_writer(&self) -> RunWriter {
+    pub fn run_writer(&self) -> RunWriter {
         match self.lessor.leases.holder().filter(|(_, lease)| Some(lease.token) == self.lessor.run_token) {
             _ if !self.lessor.in_flight.is_empty() => RunWriter::Active,
             None => RunWriter::Gone,
@@ -355,7 +357,7 @@ impl Transition<'_> {
     }
 
     /// Completes the proposal whose entry was dispatched. A commit ends an ordinary lease, and a rejection a shared one.
-    pub(super) fn complete_proposal(&mut self, id: TxnId, logged: LoggedAs) {
+    pub(crate) fn complete_proposal(&mut self, id: TxnId, logged: LoggedAs) {
         let Some(Proposal { token, is_shared, .. }) = self.lessor.take_proposal(|it| it.id == id) else {
             return;
         };
@@ -370,15 +372,15 @@ impl Transition<'_> {
     }
 
     /// Puts an unsent proposal with the number 1 in flight, without a lease.
-    #[cfg(test)]
-    pub(crate) fn insert_proposal(&mut self, id: TxnId) {
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn insert_proposal(&mut self, id: TxnId) {
         self.put_in_flight(1, ProposalHeader { id, base: 1, term: 1, origin: self.node }, false);
     }
 }
 
 impl Transition<'_> {
     /// The term and the last entry with which this node may grant leases.
-    pub(super) fn grant_condition(&self) -> Result<GrantCondition, Refusal> {
+    pub(crate) fn grant_condition(&self) -> Result<GrantCondition, Refusal> {
         let name = &self.database.name;
         if self.replica.is_dropped {
             return Err(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped")));
@@ -401,7 +403,7 @@ impl Transition<'_> {
     }
 
     /// Queues a writer for the lease, if this node leads. Returns the lease if the writer has it already.
-    pub(super) fn queue_request(
+    pub(crate) fn queue_request(
         &mut self,
         who: Who,
         attempt: (u64, u32),
@@ -413,7 +415,7 @@ impl Transition<'_> {
     }
 
     /// Grants, expires and refuses leases as far as the log allows.
-    pub(super) fn grant_leases(&mut self) {
+    pub(crate) fn grant_leases(&mut self) {
         if self.lessor.leases.waiting() == 0 {
             return;
         }
@@ -488,7 +490,7 @@ impl Transition<'_> {
         false
     }
 
-    pub(super) fn lease_expired(&self) -> ProposalError {
+    pub(crate) fn lease_expired(&self) -> ProposalError {
         ProposalError::LeaseExpired(self.cluster.lease_timeouts())
     }
 }

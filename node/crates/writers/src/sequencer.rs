@@ -1,4 +1,4 @@
-//! On the leader: puts the proposals of a shared lease ([`super::pipeline`]) in order, and gives each its base.
+//! On the leader: puts the proposals of a shared lease (`pipeline`) in order, and gives each its base.
 //!
 //! They may arrive in any order, so each names its predecessor, and waits until that is in the log. The predecessor's
 //! index is its base. If that entry is still undecided, the new one is *chained* ([`quire_node_core::rule`]). Where a
@@ -12,20 +12,25 @@ use quire_vfs::format::transaction::TxnId;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-pub(super) type BaseReply = oneshot::Sender<Result<Base, ProposalError>>;
+pub(crate) type BaseReply = oneshot::Sender<Result<Base, ProposalError>>;
 
 /// The base of an accepted proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Base {
+pub struct Base {
+    /// The entry of its predecessor, or else the lease's head.
     pub index: u64,
+    /// Whether that entry is undecided.
     pub is_chained: bool,
 }
 
 /// A proposal under a shared lease.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SharedProposal {
+pub struct SharedProposal {
+    /// The node that sends it.
     pub from: u64,
+    /// The token of the lease.
     pub token: u64,
+    /// The fields of its entry.
     pub header: ProposalHeader,
     /// The previous transaction under that lease, if any.
     pub after: Option<TxnId>,
@@ -36,10 +41,7 @@ pub(crate) struct SharedProposal {
 impl Transition<'_> {
     /// Queues a proposal. Once the receiver gets a base, the proposal is in flight, and must go to Raft. The caller must
     /// [`poll`](Self::poll) at the deadline.
-    pub(crate) fn sequence(
-        &mut self,
-        proposal: SharedProposal,
-    ) -> oneshot::Receiver<Result<Base, ProposalError>> {
+    pub fn sequence(&mut self, proposal: SharedProposal) -> oneshot::Receiver<Result<Base, ProposalError>> {
         let (reply, base) = oneshot::channel();
         self.poll_sequencer();
         if self.lessor.unsequenced.len() < MAX_DEPTH {
@@ -52,7 +54,7 @@ impl Transition<'_> {
     }
 
     /// Records the index at which Raft has appended a proposal, so that its successor can follow.
-    pub(crate) fn on_appended(&mut self, id: TxnId, index: u64) {
+    pub fn on_appended(&mut self, id: TxnId, index: u64) {
         if let Some(proposal) = self.lessor.in_flight.iter_mut().find(|proposal| proposal.id == id) {
             proposal.index = Some(index);
             self.poll_sequencer();
@@ -60,7 +62,7 @@ impl Transition<'_> {
     }
 
     /// Accepts the proposal whose predecessor is in the log, and refuses those that can't be accepted any more.
-    pub(super) fn poll_sequencer(&mut self) {
+    pub(crate) fn poll_sequencer(&mut self) {
         for (proposal, reply) in std::mem::take(&mut self.lessor.unsequenced) {
             match self.try_accept(&proposal).transpose() {
                 Some(base) => self.actions.push(WriteAction::SendBase(reply, base)),

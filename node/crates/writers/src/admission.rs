@@ -1,8 +1,8 @@
-//! Decides which app on this node may write. Apps come through [`crate::gate::session`], one session for each
+//! Decides which app on this node may write. Each app has one session for each
 //! connection.
 //!
 //! ```text
-//! app ──acquire──► waits ──request──► lessor, here ([`super::lessor`]) or on the leader ([`crate::cluster::leases`])
+//! app ──acquire──► waits ──request──► lessor, here or on the leader
 //!                                        │ lease: token, term, head
 //!     admitted ◄── the replica has the head, and no app publishes ◄── received
 //! ```
@@ -32,13 +32,13 @@ const MAX_BEHIND: usize = 256;
 const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How much longer a session waits when it has the lease but this node still uses the files, for example for a
 /// checkpoint. A sole writer may have no busy timeout, as plain SQLite would never block it.
-pub(super) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
+pub(crate) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
 /// The least that a session waits while the leadership is being transferred, for the same reason.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The apps of this node that have a database open.
 #[derive(Debug, Default)]
-pub(super) struct Writers {
+pub(crate) struct Writers {
     pub last_ticket: u64,
     /// Sessions that wait to be admitted.
     pub waiters: BTreeMap<SessionId, WaitingSession>,
@@ -53,7 +53,7 @@ pub(super) struct Writers {
 
 /// A session that waits for its turn.
 #[derive(Debug)]
-pub(super) struct WaitingSession {
+pub(crate) struct WaitingSession {
     /// Identifies the current attempt.
     pub ticket: u64,
     /// Failed attempts before this one.
@@ -67,13 +67,13 @@ pub(super) struct WaitingSession {
     /// Whether it requests no lease yet, as an app here is stalled, or the replica lags.
     pub is_parked: bool,
     /// Whether the session reads first. Then it only reserves its turn, without the right to write
-    /// ([`super::prefetch`]).
+    /// (`prefetch`).
     reserves: bool,
 }
 
 /// Who waits for a lease.
 #[derive(Debug)]
-pub(super) enum Recipient {
+pub(crate) enum Recipient {
     Session(oneshot::Sender<Result<Grant, Refusal>>),
     /// The pipelined sessions together.
     Pipeline,
@@ -81,7 +81,7 @@ pub(super) enum Recipient {
 
 /// A lease that was granted to a waiting session, until the replica is ready.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ReceivedLease {
+pub(crate) struct ReceivedLease {
     pub session: SessionId,
     pub ticket: u64,
     pub route: Route,
@@ -89,7 +89,7 @@ pub(super) struct ReceivedLease {
 
 /// The app that may write.
 #[derive(Debug)]
-pub(super) struct Admitted {
+pub(crate) struct Admitted {
     pub session: SessionId,
     pub route: Route,
     /// Whether its lease has ended before its transaction.
@@ -99,15 +99,16 @@ pub(super) struct Admitted {
 
 /// How a transaction, or a part of one, gets to Raft: through the node that granted its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Route {
+pub struct Route {
     /// The node that granted the lease.
     pub lessor: u64,
+    /// The lease, whose token and term the entry names.
     pub lease: Lease,
 }
 
 /// The result of requesting the lease from this node.
 #[derive(Debug)]
-pub(crate) enum LocalRequest {
+pub enum LocalRequest {
     /// The session waits in this node's queue, or no longer waits.
     Handled,
     /// This node can't grant leases; the refusal gives the reason.
@@ -143,7 +144,7 @@ impl Writers {
 /// Events of this node's sessions.
 impl Transition<'_> {
     /// Registers a session that has opened the database.
-    pub(crate) fn connect(&mut self, session: SessionId, app: AppProcess) {
+    pub fn connect(&mut self, session: SessionId, app: AppProcess) {
         self.writers.processes.insert(session, app);
     }
 
@@ -152,7 +153,7 @@ impl Transition<'_> {
     ///
     /// With `reserves`, the session reads first and may write then. The grant keeps others from writing for
     /// [`RESERVATION_TTL`]. To write, the session has to acquire the lease in that time.
-    pub(crate) fn acquire(
+    pub fn acquire(
         &mut self,
         session: SessionId,
         timeout: Duration,
@@ -171,12 +172,7 @@ impl Transition<'_> {
     }
 
     /// Checks that a session may send a transaction, or a part of one, now. Returns the route of its entry.
-    pub(crate) fn route(
-        &self,
-        session: SessionId,
-        token: u64,
-        page_size: PageSize,
-    ) -> Result<Route, ProposalError> {
+    pub fn route(&self, session: SessionId, token: u64, page_size: PageSize) -> Result<Route, ProposalError> {
         self.check_writable(page_size)?;
         let admitted = self.writers.admitted.as_ref();
         let admitted = admitted.filter(|it| it.route.lease.token == token && it.session == session);
@@ -195,7 +191,7 @@ impl Transition<'_> {
     }
 
     /// Releases a session's lease. The caller polls once it has ended the session's publication.
-    pub(crate) fn release(&mut self, session: SessionId, token: u64, linger: bool) {
+    pub fn release(&mut self, session: SessionId, token: u64, linger: bool) {
         // Only its holder returns a lease, even if another session knows the token.
         let is_holder = |it: &mut Admitted| it.session == session && it.route.lease.token == token;
         self.cancel_prefetch(|prefetch| prefetch.session == session && prefetch.has_token(token));
@@ -204,7 +200,7 @@ impl Transition<'_> {
 
     /// Forgets a session whose connection has ended. True if it was admitted, and so may have died within a write.
     /// The caller polls once it has ended the session's publication.
-    pub(crate) fn disconnect(&mut self, session: SessionId) -> bool {
+    pub fn disconnect(&mut self, session: SessionId) -> bool {
         self.writers.waiters.remove(&session);
         self.writers.processes.remove(&session);
         let gone = Who { node: self.node, session };
@@ -219,7 +215,7 @@ impl Transition<'_> {
     }
 
     /// Requests the lease for sessions that had to wait for a stalled app or a lagging replica.
-    pub(crate) fn unpark(&mut self) {
+    pub fn unpark(&mut self) {
         let parked = self.writers.waiters.iter().filter(|(_, waiter)| waiter.is_parked);
         for session in parked.map(|(session, _)| *session).collect::<Vec<_>>() {
             self.request_lease(session);
@@ -230,7 +226,7 @@ impl Transition<'_> {
 /// Events of a [`WriteAction::RequestLease`] in progress.
 impl Transition<'_> {
     /// Requests the lease from this node, if it leads by now and the session still waits in this attempt.
-    pub(crate) fn request_locally(&mut self, session: SessionId, ticket: u64) -> LocalRequest {
+    pub fn request_locally(&mut self, session: SessionId, ticket: u64) -> LocalRequest {
         let Some(&mut WaitingSession { attempts, deadline, .. }) = self.writers.waiter(session, ticket)
         else {
             return LocalRequest::Handled;
@@ -249,14 +245,14 @@ impl Transition<'_> {
     }
 
     /// Records that a session's request is on its way to the leader.
-    pub(crate) fn record_request(&mut self, session: SessionId, ticket: u64) {
+    pub fn record_request(&mut self, session: SessionId, ticket: u64) {
         if let Some(waiter) = self.writers.waiter(session, ticket) {
             waiter.is_requested = true;
         }
     }
 
     /// Records why a session hasn't got the lease yet. Once its deadline has passed, it gets this refusal.
-    pub(crate) fn record_refusal(&mut self, session: SessionId, ticket: u64, refusal: Refusal) {
+    pub fn record_refusal(&mut self, session: SessionId, ticket: u64, refusal: Refusal) {
         let Some(waiter) = self.writers.waiter(session, ticket) else { return };
         (waiter.refusal, waiter.is_requested) = (Some(refusal), false);
         if waiter.deadline <= self.now {
@@ -266,7 +262,7 @@ impl Transition<'_> {
     }
 
     /// Takes the lease that the leader has granted to a session of this node.
-    pub(crate) fn receive_lease(&mut self, session: SessionId, ticket: u64, lease: Lease, lessor: u64) {
+    pub fn receive_lease(&mut self, session: SessionId, ticket: u64, lease: Lease, lessor: u64) {
         self.take_lease(ReceivedLease { session, ticket, route: Route { lessor, lease } });
         self.poll();
     }
@@ -275,7 +271,7 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// When a wait for the lease ends. It may outlast `timeout` where plain SQLite would not have made the app wait at
     /// all: behind an app that has only read so far (`is_reserved`), and for a new leader.
-    pub(super) fn lease_deadline(&self, timeout: Duration, is_reserved: bool) -> Instant {
+    pub(crate) fn lease_deadline(&self, timeout: Duration, is_reserved: bool) -> Instant {
         let least = match (self.cluster.expects_transfer(), is_reserved) {
             (true, _) => TRANSFER_TIMEOUT,
             (false, true) => 10 * RESERVATION_TTL,
@@ -285,7 +281,7 @@ impl Transition<'_> {
     }
 
     /// Registers a waiting session, and requests its lease.
-    pub(super) fn wait_for_lease(
+    pub(crate) fn wait_for_lease(
         &mut self,
         session: SessionId,
         reply: Recipient,
@@ -301,7 +297,7 @@ impl Transition<'_> {
     }
 
     /// Checks that a transaction with this page size can be written on this node.
-    pub(super) fn check_writable(&self, page_size: PageSize) -> Result<(), ProposalError> {
+    pub(crate) fn check_writable(&self, page_size: PageSize) -> Result<(), ProposalError> {
         let expected = self.database.page_size;
         if page_size != expected {
             return Err(ProposalError::WrongPageSize { found: page_size, expected });
@@ -310,7 +306,7 @@ impl Transition<'_> {
     }
 
     /// Why this database can't be written on this node, if so.
-    pub(super) fn unwritable(&self) -> Option<Refusal> {
+    pub(crate) fn unwritable(&self) -> Option<Refusal> {
         let name = &self.database.name;
         if self.replica.is_dropped {
             return Some(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped; close it")));
@@ -329,7 +325,7 @@ impl Transition<'_> {
     }
 
     /// The app that is writing: it was admitted, and has a valid lease.
-    pub(super) fn writing(&self) -> Option<&Admitted> {
+    pub(crate) fn writing(&self) -> Option<&Admitted> {
         self.writers.admitted.as_ref().filter(|it| !it.is_revoked && self.committed_since().is_none())
     }
 
@@ -340,7 +336,7 @@ impl Transition<'_> {
     }
 
     /// Whether the session with this lease was admitted; `None` if the session doesn't have the lease.
-    pub(super) fn is_admitted(&self, session: SessionId, token: u64) -> Option<bool> {
+    pub(crate) fn is_admitted(&self, session: SessionId, token: u64) -> Option<bool> {
         let matches = |of: SessionId, route: Route| of == session && route.lease.token == token;
         if self.writing().is_some_and(|admitted| matches(admitted.session, admitted.route)) {
             return Some(true);
@@ -352,7 +348,7 @@ impl Transition<'_> {
     }
 
     /// Requests the lease on behalf of a waiting session, in a new attempt.
-    pub(super) fn request_lease(&mut self, session: SessionId) {
+    pub(crate) fn request_lease(&mut self, session: SessionId) {
         if self.use_prefetch(session) {
             return;
         }
@@ -390,12 +386,12 @@ impl Transition<'_> {
     }
 
     /// Takes a lease that this node has granted to one of its own sessions.
-    pub(super) fn take_local_lease(&mut self, session: SessionId, ticket: u64, lease: Lease) {
+    pub(crate) fn take_local_lease(&mut self, session: SessionId, ticket: u64, lease: Lease) {
         self.take_lease(ReceivedLease { session, ticket, route: Route { lessor: self.node, lease } });
     }
 
     /// Keeps a granted lease until its session can be admitted, or returns it if the session no longer waits.
-    pub(super) fn take_lease(&mut self, received: ReceivedLease) {
+    pub(crate) fn take_lease(&mut self, received: ReceivedLease) {
         let ReceivedLease { session, ticket, route } = received;
         let admitted = self.writers.admitted.as_ref();
         if admitted.is_some_and(|it| it.session == session && it.route.lease == route.lease) {
@@ -419,7 +415,7 @@ impl Transition<'_> {
     }
 
     /// Returns a lease to the node that granted it.
-    pub(super) fn return_lease(&mut self, Route { lessor, lease }: Route, linger: bool) {
+    pub(crate) fn return_lease(&mut self, Route { lessor, lease }: Route, linger: bool) {
         if lessor == self.node {
             self.lessor.leases.release(lease.token, linger, self.now);
         } else {
@@ -429,7 +425,7 @@ impl Transition<'_> {
 
     /// Admits the session that has received the lease, if the replica is ready. True if the lease was returned
     /// instead, so that others may get their turn.
-    pub(super) fn admit(&mut self) -> bool {
+    pub(crate) fn admit(&mut self) -> bool {
         let Some(received) = self.writers.received else { return false };
         let ReceivedLease { session, ticket, route } = received;
         let is_wanted = self.writers.waiter(session, ticket).is_some();
@@ -482,7 +478,7 @@ impl Transition<'_> {
     }
 
     /// Ends the turn of the admitted app, if it `matches`. Sessions that only waited for that request the lease now.
-    pub(super) fn release_admitted(
+    pub(crate) fn release_admitted(
         &mut self,
         matches: impl FnOnce(&mut Admitted) -> bool,
         linger: bool,
@@ -502,7 +498,7 @@ impl Transition<'_> {
     }
 
     /// Refuses the sessions whose deadline has passed. True if there were any.
-    pub(super) fn expire_waiters(&mut self) -> bool {
+    pub(crate) fn expire_waiters(&mut self) -> bool {
         // There is no grace period while the replica lags, as writers on other nodes would have to wait.
         let next = self.writers.received.filter(|received| received.route.lease.head == self.replica.last);
         let next = next.map(|received| received.session);
@@ -529,7 +525,7 @@ impl Transition<'_> {
         }
     }
 
-    pub(super) fn refuse(&mut self, recipient: Recipient, refusal: Refusal) {
+    pub(crate) fn refuse(&mut self, recipient: Recipient, refusal: Refusal) {
         match recipient {
             Recipient::Session(reply) => self.actions.push(WriteAction::SendGrant(reply, Err(refusal))),
             Recipient::Pipeline => self.refuse_pipeline(refusal),
@@ -537,8 +533,8 @@ impl Transition<'_> {
     }
 
     /// The ticket of the last attempt.
-    #[cfg(test)]
-    pub(crate) fn last_ticket(&self) -> u64 {
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn last_ticket(&self) -> u64 {
         self.writers.last_ticket
     }
 }

@@ -1,5 +1,7 @@
 //! The write path alone, without files, tasks or a clock.
 
+mod pipelined;
+
 use super::admission::ADMISSION_GRACE_PERIOD;
 use super::prefetch::RESERVATION_TTL;
 use super::*;
@@ -370,4 +372,35 @@ fn a_new_term_leaves_a_committed_transaction_to_the_replica() {
     node.step(|path| path.on_term(2));
     assert_eq!(outcome.try_recv().unwrap_err(), TryRecvError::Empty);
     assert_eq!(node.path.take_committer(ID).map(|app| (app.session, app.target)), Some((5, target)));
+}
+
+/// Each retry took a round trip to the leader, so many workers on a follower committed less than one.
+#[test]
+fn a_follower_keeps_the_lease_of_a_writer_whose_snapshot_was_stale() {
+    let mut node = Fixture::new(false);
+    let _first = node.acquire(5, TIMEOUT);
+    node.grant(5, 1);
+    node.step(|path| path.release(5, 1, true));
+    let _other = node.acquire(6, TIMEOUT);
+    assert_eq!(granted(node.acquire(5, TIMEOUT)), 1);
+    assert_eq!(node.messages(), (vec![5, 6], vec![]));
+
+    node.step(|path| path.release(5, 1, true));
+    node.elapse(RESERVATION_TTL);
+    assert_eq!(node.messages(), (vec![], vec![1]), "it is returned if the writer doesn't retry");
+}
+
+#[test]
+fn a_writer_without_a_busy_timeout_waits_for_a_leadership_transfer() {
+    let mut node = Fixture::new(true);
+    node.cluster.is_transferring = true;
+    let mut grant = node.acquire(5, Duration::from_millis(100));
+    node.elapse(Duration::from_millis(500));
+    assert_eq!(grant.try_recv(), Err(TryRecvError::Empty));
+    assert!(!node.step(|path| path.is_lease_held()));
+
+    node.cluster.is_leader = false;
+    node.elapse(Duration::ZERO);
+    node.grant(5, 1);
+    assert_eq!(granted(grant), 1);
 }

@@ -1,7 +1,7 @@
 //! The pipelined transactions of this node, from their submission until they are published or have failed. Each was
 //! written on the one before it, so whatever happens to one happens to all after it, unless it commits.
 //!
-//! As in [`super::pending`], outcomes come from the log, and a refusal requires proof.
+//! As in `pending`, outcomes come from the log, and a refusal requires proof.
 
 use super::{Transition, WriteAction, WritePath};
 use quire_node_core::head::Rejection;
@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
 /// The most transactions in a chain. Each takes a stream to the leader.
-pub(super) const MAX_DEPTH: usize = 64;
+pub(crate) const MAX_DEPTH: usize = 64;
 
 /// The unpublished transactions, oldest first.
 #[derive(Debug, Default)]
-pub(super) struct Chain {
+pub(crate) struct Chain {
     links: VecDeque<Link>,
     /// The last image of each page that they have written.
     pages: BTreeMap<PageNo, WrittenPage>,
@@ -51,34 +51,34 @@ struct WrittenPage {
 }
 
 impl Chain {
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.links.is_empty()
     }
 
     /// Whether a transaction may begin on the last one.
-    pub(super) fn is_extensible(&self) -> bool {
+    pub(crate) fn is_extensible(&self) -> bool {
         self.links.len() < MAX_DEPTH && self.links.back().is_none_or(|link| !link.drains)
     }
 
     /// The last transaction in the tip, if it is one of this chain. The replica is at the entry `last`.
-    pub(super) fn tip(&self, last: u64) -> Option<TxnId> {
+    pub(crate) fn tip(&self, last: u64) -> Option<TxnId> {
         let published = self.published.filter(|(_, index)| *index == last);
         self.links.back().map(|link| link.id).or(published.map(|(id, _)| id))
     }
 
     /// The size of the tip in pages, unless it is published.
-    pub(super) fn db_size(&self) -> Option<u32> {
+    pub(crate) fn db_size(&self) -> Option<u32> {
         self.links.back().map(|link| link.db_size)
     }
 
-    pub(super) fn undecided_pages(&self) -> UndecidedPages {
+    pub(crate) fn undecided_pages(&self) -> UndecidedPages {
         let mut undecided = UndecidedPages::default();
         self.pages.iter().for_each(|(number, page)| undecided.push(*number, &page.image));
         undecided
     }
 
     /// Appends a transaction that was proposed in `term`, when `base` was the last committed entry.
-    pub(super) fn push(
+    pub(crate) fn push(
         &mut self,
         txn: &Transaction<'_>,
         delta: HashDelta,
@@ -103,7 +103,7 @@ impl Chain {
     }
 
     /// Resolves with a transaction's outcome. `None` if it isn't in the chain.
-    pub(super) fn watch(&mut self, id: TxnId) -> Option<oneshot::Receiver<Decided>> {
+    pub(crate) fn watch(&mut self, id: TxnId) -> Option<oneshot::Receiver<Decided>> {
         let link = self.links.iter_mut().find(|link| link.id == id)?;
         let (watcher, decided) = oneshot::channel();
         link.watchers.retain(|watcher| !watcher.is_closed());
@@ -111,43 +111,43 @@ impl Chain {
         Some(decided)
     }
 
-    pub(super) fn contains(&self, id: TxnId) -> bool {
+    pub(crate) fn contains(&self, id: TxnId) -> bool {
         self.links.iter().any(|link| link.id == id)
     }
 
     /// The position of a transaction that hasn't committed.
-    pub(super) fn undecided(&self, id: TxnId) -> Option<usize> {
+    pub(crate) fn undecided(&self, id: TxnId) -> Option<usize> {
         self.links.iter().position(|link| link.id == id && link.index.is_none())
     }
 
     /// The position of the first transaction that hasn't committed.
-    pub(super) fn first_undecided(&self) -> Option<usize> {
+    pub(crate) fn first_undecided(&self) -> Option<usize> {
         self.links.iter().position(|link| link.index.is_none())
     }
 
-    pub(super) fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
+    pub(crate) fn take_delta(&mut self, id: TxnId) -> Option<HashDelta> {
         self.links.iter_mut().find(|link| link.id == id)?.delta.take()
     }
 }
 
 impl WritePath {
     /// Whether pipelined transactions wait to be published.
-    pub(crate) fn has_chain(&self) -> bool {
+    pub fn has_chain(&self) -> bool {
         !self.pipeline.chain.is_empty()
     }
 
     /// Whether this transaction is one of them.
-    pub(crate) fn is_pipelined(&self, id: TxnId) -> bool {
+    pub fn is_pipelined(&self, id: TxnId) -> bool {
         self.pipeline.chain.contains(id)
     }
 
     /// The size of the database after them, in pages.
-    pub(crate) fn tip_size(&self) -> Option<u32> {
+    pub fn tip_size(&self) -> Option<u32> {
         self.pipeline.chain.db_size()
     }
 
     /// Their changes together with those of a transaction on the tip. The replica may have applied some of them.
-    pub(crate) fn delta_to_tip(&self, delta: &HashDelta) -> HashDelta {
+    pub fn delta_to_tip(&self, delta: &HashDelta) -> HashDelta {
         let undecided = self.pipeline.chain.pages.range(..=PageNo(delta.new_len()));
         let undecided = undecided.map(|(number, page)| (*number, page.hash));
         let mut hashes: BTreeMap<_, _> = undecided.collect();
@@ -158,7 +158,7 @@ impl WritePath {
 
 impl Transition<'_> {
     /// Handles the entry at `index`, which commits a transaction on `base`.
-    pub(super) fn commit_link(&mut self, index: u64, id: TxnId, base: u64) {
+    pub(crate) fn commit_link(&mut self, index: u64, id: TxnId, base: u64) {
         let chain = &mut self.pipeline.chain;
         if let Some(at) = chain.undecided(id) {
             (chain.links[at].index, chain.base) = (Some(index), index);
@@ -169,7 +169,7 @@ impl Transition<'_> {
     }
 
     /// Ends the transactions of earlier terms that aren't in the log.
-    pub(super) fn conclude_links_before(&mut self, term: u64) {
+    pub(crate) fn conclude_links_before(&mut self, term: u64) {
         let is_lost =
             |link: &Link| link.term < term && link.index.is_none() && self.commit_index(link.id).is_none();
         if let Some(at) = self.pipeline.chain.links.iter().position(is_lost) {
@@ -178,14 +178,14 @@ impl Transition<'_> {
     }
 
     /// Ends the transactions from `at` on, as no later entry can commit the first of them.
-    pub(super) fn conclude_links(&mut self, at: usize, why: &str) {
+    pub(crate) fn conclude_links(&mut self, at: usize, why: &str) {
         let Link { id, base, .. } = self.pipeline.chain.links[at];
         self.fail_links(at, &self.final_outcome(id, base, why));
     }
 
     /// Ends the transactions from `at` on, which won't be published for their apps. The tip is then void, and the lease
     /// ends with it.
-    pub(super) fn fail_links(&mut self, at: usize, outcome: &Outcome) {
+    pub(crate) fn fail_links(&mut self, at: usize, outcome: &Outcome) {
         self.end_shared_lease();
         let chain = &mut self.pipeline.chain;
         for watcher in chain.links.drain(at..).flat_map(|link| link.watchers) {
@@ -197,7 +197,7 @@ impl Transition<'_> {
     }
 
     /// Reports the committed transactions that readers see, and those that a fenced replica won't show.
-    pub(super) fn complete_links(&mut self) {
+    pub(crate) fn complete_links(&mut self) {
         while let Some(&Link { id, index: Some(index), .. }) = self.pipeline.chain.links.front() {
             let outcome = match self.replica.fenced {
                 _ if index <= self.replica.published => Outcome::Committed(index),

@@ -30,18 +30,18 @@ mod lessor;
 mod liveness;
 mod pending;
 mod pipeline;
-pub(crate) mod prefetch;
+pub mod prefetch;
 mod sequencer;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use admission::{LocalRequest, Route};
-pub(crate) use error::ProposalError;
-pub(crate) use lessor::{ProposalHeader, RunWriter};
+pub use admission::{LocalRequest, Route};
+pub use error::ProposalError;
+pub use lessor::{ProposalHeader, RunWriter};
 pub use liveness::{AppProcess, LongWriter};
-pub(crate) use pending::{NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
-pub(crate) use pipeline::{LinkTo, Submitted, TurnRequest};
-pub(crate) use sequencer::{Base, SharedProposal};
+pub use pending::{Committer, NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
+pub use pipeline::{LinkTo, Submitted, TurnRequest};
+pub use sequencer::{Base, SharedProposal};
 
 use admission::Writers;
 use lessor::Lessor;
@@ -59,7 +59,7 @@ use tokio::sync::oneshot;
 
 /// The writers of one database, as this node knows them.
 #[derive(Debug)]
-pub(crate) struct WritePath {
+pub struct WritePath {
     database: Described,
     node: u64,
     writers: Writers,
@@ -70,7 +70,7 @@ pub(crate) struct WritePath {
 
 /// Where this node's replica stands. It is all that the write path knows of the files and of the apply queue.
 #[derive(Debug, Default)]
-pub(crate) struct ReplicaPosition<'a> {
+pub struct ReplicaPosition<'a> {
     /// The last applied entry: the base of the next transaction.
     pub last: u64,
     /// The last entry that readers see.
@@ -91,13 +91,14 @@ pub(crate) struct ReplicaPosition<'a> {
     pub fenced: Option<Cow<'a, str>>,
     /// Why it has to be fenced before it serves a writer: it is idle, and differs from the head.
     pub divergence: Option<String>,
+    /// Whether the database was dropped.
     pub is_dropped: bool,
     /// Why its files were replaced.
     pub retired: Option<&'a str>,
 }
 
 /// Read-only queries about the cluster. They are made on demand, as most events need none.
-pub(crate) trait ClusterView {
+pub trait ClusterView {
     /// The term in which this node leads and may grant leases.
     fn leader_term(&self) -> Result<u64, Refusal>;
     /// Raft's current term, once it has started.
@@ -106,6 +107,7 @@ pub(crate) trait ClusterView {
     fn applied_term(&self) -> u64;
     /// Whether a node that was last active at this time is up, as far as this leader knows.
     fn is_reachable(&self, node: u64, since: Instant) -> bool;
+    /// How long a holder of the lease may keep others waiting.
     fn lease_timeouts(&self) -> LeaseTimeouts;
     /// Whether all members can read chained entries.
     fn may_chain(&self) -> bool;
@@ -125,7 +127,7 @@ pub(crate) trait ClusterView {
 
 /// What the caller has to do after a transition.
 #[derive(Debug)]
-pub(crate) enum WriteAction {
+pub enum WriteAction {
     /// Respond to a session of this node that wants to write.
     SendGrant(oneshot::Sender<Result<Grant, Refusal>>, Result<Grant, Refusal>),
     /// Respond to another node's request for the lease.
@@ -139,13 +141,34 @@ pub(crate) enum WriteAction {
     /// Accept or refuse a proposal of a shared lease.
     SendBase(sequencer::BaseReply, Result<Base, ProposalError>),
     /// Request the lease from the leader until the deadline.
-    RequestLease { session: SessionId, ticket: u64, attempts: u32, deadline: Instant },
+    RequestLease {
+        /// The waiting session.
+        session: SessionId,
+        /// Identifies this attempt.
+        ticket: u64,
+        /// The session's failed attempts before it.
+        attempts: u32,
+        /// When the session stops waiting.
+        deadline: Instant,
+    },
     /// Return a lease to the node that granted it.
-    ReturnLease { lessor: u64, token: u64, linger: bool },
+    ReturnLease {
+        /// That node.
+        lessor: u64,
+        /// The lease's token.
+        token: u64,
+        /// Whether its writer is about to request it again.
+        linger: bool,
+    },
     /// Call [`Transition::poll`] at this time.
     PollAt(Instant),
     /// Call [`Transition::expire_prefetch`] after this time.
-    ExpirePrefetch { ticket: u64, after: Duration },
+    ExpirePrefetch {
+        /// The argument of that call.
+        ticket: u64,
+        /// The lease's time to live.
+        after: Duration,
+    },
     /// Call [`Transition::next_probe`] regularly, until it returns `Break`.
     StartProbing,
     /// Fence the replica for this reason.
@@ -153,7 +176,7 @@ pub(crate) enum WriteAction {
 }
 
 /// The write path at one instant and one position of the replica. Its public methods are the events.
-pub(crate) struct Transition<'a> {
+pub struct Transition<'a> {
     database: &'a Described,
     node: u64,
     writers: &'a mut Writers,
@@ -168,19 +191,14 @@ pub(crate) struct Transition<'a> {
 
 impl WritePath {
     /// A write path without writers, whose tokens and tickets begin after `first_token`.
-    pub(crate) fn new(
-        database: Described,
-        node: u64,
-        first_token: u64,
-        timeouts: LeaseTimeouts,
-    ) -> WritePath {
+    pub fn new(database: Described, node: u64, first_token: u64, timeouts: LeaseTimeouts) -> WritePath {
         let (writers, lessor) = (Writers::new(first_token), Lessor::new(first_token, timeouts));
         WritePath { database, node, writers, lessor, pending: None, pipeline: Pipeline::default() }
     }
 
     /// Applies events, and returns their result and the actions that are due.
     #[must_use]
-    pub(crate) fn step<T>(
+    pub fn step<T>(
         &mut self,
         replica: ReplicaPosition<'_>,
         cluster: &dyn ClusterView,
@@ -195,12 +213,12 @@ impl WritePath {
     }
 
     /// Whether no app is writing or waiting to write, on any node that this one knows of.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.pending.is_none() && self.writers.is_idle() && self.lessor.is_idle() && self.pipeline.is_idle()
     }
 
     /// The number of waiting writers: on the leader those of all nodes, otherwise those of this node.
-    pub(crate) fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         self.lessor.leases.waiting().max(self.writers.waiters.len()).max(self.pipeline.waiting())
     }
 }
@@ -208,7 +226,7 @@ impl WritePath {
 impl Transition<'_> {
     /// Responds to all sessions whose wait is over. One whose deadline has passed is refused only if it can't
     /// be admitted: the node may not have run meanwhile.
-    pub(crate) fn poll(&mut self) {
+    pub fn poll(&mut self) {
         if (self.replica.is_dropped || self.replica.retired.is_some())
             && let Some(refusal) = self.unwritable()
         {

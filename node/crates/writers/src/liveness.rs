@@ -13,7 +13,7 @@
 //! Waiting apps and `/status` show the writer.
 
 use super::{Transition, WriteAction};
-use crate::runtime::clock::rfc3339;
+use chrono::{DateTime, SecondsFormat};
 use quire_node_core::lease::{ProbeReply, SLOW_WRITER_THRESHOLD, SessionId, Who};
 use quire_vfs::gate::proto::{Refusal, RefusalCode, SINCE};
 use std::fmt;
@@ -24,9 +24,9 @@ use std::time::Instant;
 #[derive(Clone, Copy, Debug)]
 pub struct AppProcess {
     /// Its process, as this node sees it. `None`: it is in a container that this node can't see into.
-    pub(crate) visible: Option<u32>,
+    pub visible: Option<u32>,
     /// The process id that the app has sent.
-    pub(crate) reported: u32,
+    pub reported: u32,
 }
 
 /// A writer that has had the lease for a while.
@@ -42,7 +42,7 @@ pub struct LongWriter {
 
 /// The leader's record of the writer that has the lease.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ProbedHolder {
+pub(crate) struct ProbedHolder {
     token: u64,
     writer: LongWriter,
 }
@@ -53,14 +53,15 @@ impl fmt::Display for LongWriter {
             0 => f.write_str("an app")?,
             pid => write!(f, "process {pid}")?,
         }
-        write!(f, " on node {}{SINCE}{}", self.node, rfc3339(self.since))
+        let since = DateTime::from_timestamp(self.since.cast_signed(), 0).unwrap_or_default();
+        write!(f, " on node {}{SINCE}{}", self.node, since.to_rfc3339_opts(SecondsFormat::Secs, true))
     }
 }
 
 /// On the leader.
 impl Transition<'_> {
     /// Starts probing the holder of the lease, for as long as it has the lease and others wait.
-    pub(super) fn start_probing(&mut self) {
+    pub(crate) fn start_probing(&mut self) {
         let lessor = &mut *self.lessor;
         if !lessor.is_probing && lessor.leases.waiting() > 0 && lessor.leases.holder().is_some() {
             lessor.is_probing = true;
@@ -69,7 +70,7 @@ impl Transition<'_> {
     }
 
     /// The holder and its token, if a probe is due. Breaks once no writer is left to probe.
-    pub(crate) fn next_probe(&mut self) -> ControlFlow<(), Option<(Who, u64)>> {
+    pub fn next_probe(&mut self) -> ControlFlow<(), Option<(Who, u64)>> {
         let term = self.grant_condition().ok().map(|condition| condition.term);
         let lessor = &mut *self.lessor;
         let holder = lessor.leases.holder().filter(|(_, lease)| Some(lease.term) == term);
@@ -79,7 +80,7 @@ impl Transition<'_> {
     }
 
     /// Records the reply of the holder's node; `None` if it doesn't know the holder, or didn't reply.
-    pub(crate) fn record_probe(&mut self, token: u64, reply: Option<ProbeReply>) {
+    pub fn record_probe(&mut self, token: u64, reply: Option<ProbeReply>) {
         let Some((who, _)) = self.lessor.leases.holder().filter(|(_, lease)| lease.token == token) else {
             return;
         };
@@ -100,14 +101,14 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// The process id to report for the session with this lease, and the process to inspect, if any: until the
     /// session is admitted, it only waits for this node. `None` if it doesn't have the lease.
-    pub(crate) fn probe_target(&self, session: SessionId, token: u64) -> Option<(u32, Option<u32>)> {
+    pub fn probe_target(&self, session: SessionId, token: u64) -> Option<(u32, Option<u32>)> {
         let is_admitted = self.is_admitted(session, token)?;
         let visible = self.writers.processes.get(&session).and_then(|app| app.visible);
         Some((self.pid(session), visible.filter(|_| is_admitted)))
     }
 
     /// Records the processor time of the probed app. True if it differs from that of the last probe.
-    pub(crate) fn record_cpu_time(&mut self, ticks: u64) -> bool {
+    pub fn record_cpu_time(&mut self, ticks: u64) -> bool {
         std::mem::replace(&mut self.writers.probed_ticks, ticks) != ticks
     }
 }
@@ -115,7 +116,7 @@ impl Transition<'_> {
 impl Transition<'_> {
     /// The writer that has held its lease for a while: on the leader that of any node, otherwise only an app
     /// of this node.
-    pub(crate) fn long_writer(&self) -> Option<LongWriter> {
+    pub fn long_writer(&self) -> Option<LongWriter> {
         let (Who { node, session }, since, probed) = match self.lessor.leases.holder() {
             Some((who, lease)) if self.grant_condition().is_ok_and(|it| it.term == lease.term) => {
                 let probed = self.lessor.probed.filter(|probed| probed.token == lease.token);
@@ -138,12 +139,12 @@ impl Transition<'_> {
     }
 
     /// Describes an app of this node that was admitted at that time.
-    pub(super) fn local_writer(&self, session: SessionId, since: Instant) -> LongWriter {
+    pub(crate) fn local_writer(&self, session: SessionId, since: Instant) -> LongWriter {
         LongWriter { node: self.node, pid: self.pid(session), since: self.cluster.unix_time(since) }
     }
 
     /// The refusal for a writer that has timed out, which names the current one.
-    pub(super) fn busy(&self) -> Refusal {
+    pub(crate) fn busy(&self) -> Refusal {
         let token = self.lessor.leases.holder().map(|(_, lease)| lease.token);
         let probed = self.lessor.probed.filter(|probed| Some(probed.token) == token);
         let who = probed.map_or_else(String::new, |probed| format!(": {}", probed.writer));

@@ -1,0 +1,281 @@
+//! Turns under a shared lease, the chain, and the leader's sequencer.
+
+use super::*;
+use crate::chain::MAX_DEPTH;
+use crate::pipeline::MAX_CONTENDED_TIME;
+use quire_node_core::head::{Decision, Rejection};
+use quire_node_core::lease::Who;
+use quire_vfs::format::PageNo;
+use quire_vfs::format::checksum::PageHashes;
+use quire_vfs::format::transaction::{Piece, Transaction, encode_piece};
+
+type TurnReceiver = oneshot::Receiver<Result<Turn, Refusal>>;
+
+/// The session number of the pipeline's first lease.
+const PIPELINE: SessionId = 1001;
+const IDLE_TTL: Duration = Duration::from_millis(2);
+
+fn id(n: u8) -> TxnId {
+    TxnId([n; 16])
+}
+
+fn turn(mut receiver: TurnReceiver) -> Turn {
+    receiver.try_recv().unwrap().unwrap()
+}
+
+fn outcome(submitted: &mut Submitted) -> Option<Outcome> {
+    submitted.decided.try_recv().ok().map(|decided| decided.outcome)
+}
+
+impl Fixture {
+    fn begin_with(&mut self, session: SessionId, adjust: impl FnOnce(&mut TurnRequest)) -> TurnReceiver {
+        let (since, timeout, idle_ttl) = (self.now, TIMEOUT, IDLE_TTL);
+        let mut request =
+            TurnRequest { session, since, timeout, reserves: false, overlaps: true, claim: None, idle_ttl };
+        adjust(&mut request);
+        self.step(|path| path.begin_turn(request))
+    }
+
+    fn begin(&mut self, session: SessionId) -> TurnReceiver {
+        self.begin_with(session, |_| {})
+    }
+
+    /// Submits the transaction `id(session)`, which fills one page with that number.
+    fn try_submit(
+        &mut self,
+        session: SessionId,
+        token: u64,
+        page: u32,
+        drains: bool,
+    ) -> Result<Submitted, ProposalError> {
+        let (mut bytes, size) = (Vec::new(), PageSize::DEFAULT);
+        encode_piece(&mut bytes, Piece::Complete, id(session as u8), size, 9, &[PageNo(page)], 0);
+        bytes.resize(bytes.len() + size.bytes(), session as u8);
+        let txn = Transaction::decode(&bytes).unwrap();
+        let (_, route) = self.step(|path| path.check_turn(session, token, size))?;
+        Ok(self.step(|path| {
+            path.submit(route, &txn, (PageHashes::delta(9, txn.pages()), DbChecksum(0)), drains)
+        }))
+    }
+
+    fn write(&mut self, session: SessionId, page: u32) -> Submitted {
+        let token = turn(self.begin(session)).token;
+        self.try_submit(session, token, page, false).unwrap()
+    }
+
+    /// Dispatches the commit of a session's transaction, as the next entry.
+    fn commit(&mut self, session: SessionId) {
+        let base = self.position.0;
+        self.step(|path| path.on_commit(base + 1, id(session as u8), base));
+        self.position.0 += 1;
+        self.step(|path| path.poll());
+    }
+
+    fn publish(&mut self, index: u64) {
+        self.position.1 = index;
+        self.step(|path| path.poll());
+    }
+
+    /// Proposes a transaction of node 2, which has the lease with token 1.
+    fn sequence(&mut self, n: u8, after: Option<u8>) -> oneshot::Receiver<Result<Base, ProposalError>> {
+        let header = ProposalHeader { id: id(n), base: 1, term: 1, origin: 2 };
+        let proposal =
+            SharedProposal { from: 2, token: 1, header, after: after.map(id), deadline: self.now + TIMEOUT };
+        self.step(|path| path.sequence(proposal))
+    }
+
+    fn acquire_on_node_2(&mut self) -> oneshot::Receiver<Result<Lease, Refusal>> {
+        let deadline = self.now + TIMEOUT;
+        self.step(|path| path.acquire_remote(Who { node: 2, session: 7 }, (1, 0), 0, deadline))
+    }
+}
+
+#[test]
+fn a_turn_begins_on_undecided_pages_and_a_commit_is_reported_once_published() {
+    let mut node = Fixture::new(true);
+    let (mut first, mut second) = (node.write(1, 2), node.write(2, 3));
+    assert_eq!((first.link, second.link), (LinkTo::Shared(None), LinkTo::Shared(Some(id(1)))));
+    let third = turn(node.begin(3));
+    assert_eq!((third.tip, third.is_published, third.pages), (Some(id(2)), false, 9));
+    assert_eq!(
+        [2, 3, 4].map(|page| third.undecided.get(PageNo(page)).map(|image| image[0])),
+        [Some(1), Some(2), None]
+    );
+
+    node.commit(1);
+    node.commit(2);
+    assert_eq!(outcome(&mut first), None, "its app could not read it yet");
+    node.publish(2);
+    assert_eq!((outcome(&mut first), outcome(&mut second)), (Some(Outcome::Committed(2)), None));
+    let again = turn(node.begin(3));
+    assert_eq!([2, 3].map(|page| again.undecided.get(PageNo(page)).is_some()), [false, true]);
+}
+
+#[test]
+fn a_refusal_ends_all_later_transactions_and_the_turn() {
+    let mut node = Fixture::new(true);
+    let mut chain = [node.write(1, 2), node.write(2, 2), node.write(3, 2)];
+    let stale = turn(node.begin(4)).token;
+    let mut next = node.begin(5);
+    node.commit(1);
+    node.step(|path| path.on_skipped(3, id(2), false, Decision::Rejected(Rejection::Conflict)));
+    let refused = Some(Outcome::Refused(Rejection::Conflict.to_string()));
+    assert_eq!(chain.each_mut().map(outcome), [None, refused.clone(), refused]);
+    assert!(matches!(node.try_submit(4, stale, 2, false), Err(ProposalError::TurnRevoked(_))));
+
+    node.elapse(Duration::ZERO);
+    assert!(next.try_recv().is_err(), "the refused pages have replaced those of the first transaction");
+    node.publish(2);
+    let next = turn(next);
+    assert!(next.is_published && next.undecided.is_empty());
+}
+
+#[test]
+fn a_new_term_refuses_only_what_the_log_proves_absent() {
+    for (fate, is_refused) in [(Some(Fate::Absent(Some(1))), true), (None, false)] {
+        let mut node = Fixture::new(true);
+        let mut chain = [node.write(1, 2), node.write(2, 2)];
+        node.cluster.fate = fate;
+        node.step(|path| path.on_term(2));
+        let refused = chain.each_mut().map(|link| matches!(outcome(link).unwrap(), Outcome::Refused(_)));
+        assert_eq!(refused, [is_refused; 2]);
+    }
+}
+
+#[test]
+fn the_next_turn_waits_for_a_draining_transaction_a_full_chain_and_by_choice() {
+    for (depth, drains, overlaps) in [(1, true, true), (MAX_DEPTH as u64, false, true), (1, false, false)] {
+        let mut node = Fixture::new(true);
+        for session in 1..=depth {
+            let token = turn(node.begin(session)).token;
+            node.try_submit(session, token, 2, drains).unwrap();
+        }
+        let mut next = node.begin_with(99, |request| request.overlaps = overlaps);
+        node.commit(1);
+        assert!(next.try_recv().is_err());
+        node.publish(2);
+        assert_eq!(turn(next).is_published, depth == 1);
+    }
+}
+
+#[test]
+fn a_follower_passes_turns_without_the_leader_until_other_writers_wait() {
+    let mut node = Fixture::new(false);
+    let first = node.begin(1);
+    node.grant(PIPELINE, 7);
+    node.try_submit(1, turn(first).token, 2, false).unwrap();
+    node.elapse(2 * MAX_CONTENDED_TIME);
+    node.write(2, 2);
+    assert_eq!(node.messages(), (vec![PIPELINE], vec![]));
+
+    node.step(|path| path.record_contention(7, true));
+    let mut third = node.begin(3);
+    node.commit(1);
+    node.commit(2);
+    node.publish(3);
+    assert!(third.try_recv().is_err());
+    assert_eq!(node.messages(), (vec![PIPELINE + 1], vec![7]));
+}
+
+/// Only outcomes report contention, so a stream of transactions without commits would starve other nodes.
+#[test]
+fn a_follower_returns_a_lease_that_is_idle_or_commits_nothing() {
+    for is_busy in [false, true] {
+        let mut node = Fixture::new(false);
+        let mut next = node.begin(1);
+        node.grant(PIPELINE, 7);
+        let began = node.now;
+        while node.returned.is_empty() {
+            assert!(next.try_recv().is_ok() || !is_busy);
+            node.step(|path| path.leave_pipeline(1));
+            node.elapse(IDLE_TTL / 2);
+            if is_busy {
+                next = node.begin(1);
+            }
+            assert!(node.now - began < if is_busy { 2 * MAX_CONTENDED_TIME } else { 2 * IDLE_TTL });
+        }
+    }
+}
+
+#[test]
+fn a_leader_of_an_earlier_version_grants_one_turn_per_lease() {
+    let mut node = Fixture::new(false);
+    let (first, mut second) = (node.begin(1), node.begin(2));
+    node.step(|path| path.set_old_lessor(Some(LEADER)));
+    node.grant(PIPELINE, 7);
+    assert_eq!(node.try_submit(1, turn(first).token, 2, false).unwrap().link, LinkTo::SingleLease);
+    assert!(second.try_recv().is_err());
+}
+
+#[test]
+fn a_lease_serves_only_the_claim_that_it_was_granted_under() {
+    let mut node = Fixture::new(false);
+    let first = node.begin(1);
+    let mut claimed = node.begin_with(2, |request| request.claim = Some(8));
+    node.grant(PIPELINE, 7);
+    turn(first);
+    node.disconnect(1);
+    assert!(claimed.try_recv().is_err());
+    assert_eq!(node.step(|path| path.pipeline_claim(PIPELINE + 1)), Some(Some(8)));
+}
+
+#[test]
+fn a_reserved_turn_expires_unless_it_writes_or_waits_for_the_chain() {
+    let mut node = Fixture::new(true);
+    node.write(1, 2);
+    let reserved = turn(node.begin_with(2, |request| request.reserves = true)).token;
+    assert!(node.try_submit(2, reserved, 2, false).is_err());
+    let mut next = node.begin_with(3, |request| request.reserves = true);
+    let _outcome = node.step(|path| path.watch_link(2, id(1))).unwrap();
+    node.now += RESERVATION_TTL / 2;
+    node.commit(1);
+    node.publish(2);
+    node.elapse(RESERVATION_TTL / 2);
+    assert!(next.try_recv().is_err());
+    node.elapse(RESERVATION_TTL);
+
+    let reserved = turn(next).token;
+    assert_eq!(turn(node.begin(3)).token, reserved);
+    node.elapse(2 * RESERVATION_TTL);
+    node.try_submit(3, reserved, 2, false).unwrap();
+}
+
+#[test]
+fn a_stopped_app_loses_its_turn_to_a_writer_of_the_same_node() {
+    let mut node = Fixture::new(true);
+    let stopped = turn(node.begin(1)).token;
+    let next = node.begin_with(2, |request| request.timeout = Duration::from_secs(60));
+    node.elapse(Duration::from_secs(1));
+    assert!(matches!(node.step(|path| path.next_probe()), std::ops::ControlFlow::Continue(Some(_))));
+    node.elapse(LeaseTimeouts::default().silence);
+    turn(next);
+    assert!(node.try_submit(1, stopped, 2, false).is_err());
+}
+
+#[test]
+fn the_leader_orders_proposals_and_chains_them_only_if_all_members_can_read_that() {
+    for has_old_member in [false, true] {
+        let mut node = Fixture::new(true);
+        node.cluster.has_old_member = has_old_member;
+        let _lease = node.acquire_on_node_2();
+        let (mut second, mut first) = (node.sequence(2, Some(1)), node.sequence(1, None));
+        assert_eq!(first.try_recv().unwrap().unwrap(), Base { index: 1, is_chained: false });
+        assert!(second.try_recv().is_err());
+        node.step(|path| path.on_appended(id(1), 2));
+        if has_old_member {
+            assert!(second.try_recv().is_err());
+            node.commit(1);
+        }
+        assert_eq!(second.try_recv().unwrap().unwrap(), Base { index: 2, is_chained: !has_old_member });
+    }
+}
+
+#[test]
+fn a_failed_proposal_ends_its_shared_lease_and_the_proposals_that_wait() {
+    let mut node = Fixture::new(true);
+    let _lease = node.acquire_on_node_2();
+    let (_first, mut second) = (node.sequence(1, None), node.sequence(2, Some(1)));
+    node.step(|path| path.end_proposal_of(id(1)));
+    assert!(matches!(second.try_recv(), Ok(Err(ProposalError::LeaseExpired(_)))));
+    assert!(!node.step(|path| path.is_lease_held()));
+}
