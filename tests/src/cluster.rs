@@ -146,6 +146,13 @@ impl TestCluster {
         test
     }
 
+    /// The same with `--pipeline on`, and waits until that applies to new connections.
+    pub fn start_pipelined(count: u64, flags: &[&str]) -> TestCluster {
+        let test = TestCluster::start(count, &[flags, &["--pipeline on"]].concat());
+        test.wait_setting("pipeline", "on");
+        test
+    }
+
     /// A node.
     pub fn node(&self, id: u64) -> &LocalNode {
         self.cluster.node(id).unwrap()
@@ -214,6 +221,12 @@ impl TestCluster {
     /// Waits until all running nodes see exactly these voters.
     pub fn wait_voters(&self, ids: &[u64]) {
         self.cluster.wait_voters(ids).unwrap();
+    }
+
+    /// Waits until all nodes have this value of a cluster setting.
+    pub fn wait_setting(&self, key: &str, value: &str) {
+        let is_set = || self.cluster.nodes.iter().all(|node| node.store()["settings"][key] == value);
+        self.wait(&format!("{key} to be {value}"), is_set);
     }
 
     /// The leader, once there is one.

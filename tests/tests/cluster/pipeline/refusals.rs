@@ -1,0 +1,162 @@
+//! The leader is deposed while transactions are undecided. No app may keep or commit what it has read from them.
+
+use super::{APPEND, KEYS, Pending, Rig, assert_cannot_begin, error_code, keys, run};
+use quire_tests::retry;
+use rusqlite::{Connection, ErrorCode};
+
+/// Runs a write that a further election may refuse.
+fn write(db: &Connection, sql: &str) {
+    retry(|| Ok(run(db, sql)?)).unwrap();
+}
+
+#[test]
+fn a_refusal_ends_all_later_transactions() {
+    let mut rig = Rig::start(&[]);
+    let [first, second, third, open] = [(); 4].map(|()| rig.open());
+    rig.pause_quorum();
+    let undecided = [first, second, third].map(|db| rig.propose(db, APPEND));
+    assert_eq!(run(&open, &format!("BEGIN IMMEDIATE; {APPEND}; {KEYS}")).unwrap(), [1, 2, 3, 4]);
+    rig.depose_leader();
+    let refused = undecided.map(Pending::assert_refused);
+    assert_eq!(error_code(run(&open, "COMMIT")), ErrorCode::SystemIoFailure);
+    rig.assert_keys(&[]);
+
+    for (db, key) in refused.iter().chain([&open]).zip(11..) {
+        write(db, &format!("REPLACE INTO t(k) VALUES ({key})"));
+    }
+    rig.assert_keys(&[11, 12, 13, 14]);
+}
+
+/// A rollback keeps the pages that the transaction has only read, and a refusal leaves the published state unchanged.
+#[test]
+fn page_caches_forget_refused_pages() {
+    let mut rig = Rig::start(&[]);
+    let [writer, early, late] = [(); 3].map(|()| rig.open());
+    rig.pause_quorum();
+    let undecided = rig.propose(writer, APPEND);
+    // Each rollback passes the turn on, and then waits for the outcome.
+    let readers = [early, late].map(|db| {
+        // A thread that already has a write transaction would not wait for a turn before it reads.
+        let (db, seen) = Pending::start(db, &format!("BEGIN IMMEDIATE; {KEYS}")).finish();
+        assert_eq!(seen.unwrap(), [1]);
+        Pending::start(db, "ROLLBACK")
+    });
+    rig.depose_leader();
+    let writer = undecided.assert_refused();
+    let [early, late] = readers.map(|reader| reader.finish().0);
+    assert_eq!([keys(&writer), keys(&early)], [[0; 0]; 2]);
+
+    // This commit writes the same page as the refused one.
+    write(&writer, "REPLACE INTO t(k) VALUES (7)");
+    assert_eq!(run(&late, &format!("BEGIN IMMEDIATE; {KEYS}; ROLLBACK")).unwrap(), [7]);
+    rig.assert_keys(&[7]);
+}
+
+#[test]
+fn an_empty_commit_has_the_outcome_of_its_tip() {
+    let mut rig = Rig::start(&[]);
+    let (writer, reader) = (rig.open(), rig.open());
+    let begin = format!("BEGIN IMMEDIATE; {KEYS}");
+    rig.pause_quorum();
+    let undecided = rig.propose(writer, APPEND);
+    assert_eq!(run(&reader, &begin).unwrap(), [1]);
+    let empty = Pending::start(reader, "COMMIT");
+    rig.resume_quorum();
+    let (writer, reader) = (undecided.assert_committed(), empty.assert_committed());
+
+    rig.pause_quorum();
+    let undecided = rig.propose(writer, APPEND);
+    assert_eq!(run(&reader, &begin).unwrap(), [1, 2]);
+    let empty = Pending::start(reader, "COMMIT");
+    rig.depose_leader();
+    undecided.assert_refused();
+    let (reader, result) = empty.finish();
+    assert_eq!(error_code(result), ErrorCode::SystemIoFailure);
+    assert!(reader.is_autocommit());
+    assert_eq!(keys(&reader), [1]);
+}
+
+/// The next schema change gets the cookie and the root page of a refused one. A connection that had parsed the refused
+/// schema would write to the wrong table.
+#[test]
+fn no_transaction_begins_on_an_undecided_schema_change() {
+    let mut rig = Rig::start(&[]);
+    let (migrator, writer) = (rig.open(), rig.open());
+    rig.pause_quorum();
+    let undecided = rig.propose(migrator, "CREATE TABLE refused(k)");
+    assert_cannot_begin(&writer);
+    rig.depose_leader();
+    let migrator = undecided.assert_refused();
+
+    write(&migrator, "CREATE TABLE IF NOT EXISTS committed(k)");
+    for db in [&migrator, &writer] {
+        let why = run(db, "INSERT INTO refused VALUES (1)").unwrap_err().to_string();
+        assert!(why.contains("no such table"), "{why}");
+        assert_eq!(run(db, "SELECT count(*) FROM committed").unwrap(), [0]);
+    }
+}
+
+/// Runs statements that are predicted to write, on a tip with the key 99, and refuses that tip. Returns their rows,
+/// unless they fail.
+fn run_on_refused_tip(rig: &mut Rig, db: Connection, sql: &str) -> (Connection, Vec<i64>) {
+    let writer = rig.open();
+    rig.pause_quorum();
+    run(&writer, "BEGIN IMMEDIATE; INSERT INTO t(k) VALUES (99)").unwrap();
+    let predicted = Pending::start(db, sql);
+    // On a busy machine, a read may give up its wait for a turn.
+    rig.test
+        .wait("the statement to wait for its turn", || predicted.is_finished() || rig.has_waiting_writer());
+    let undecided = rig.submit(writer, "COMMIT");
+    rig.depose_leader();
+    undecided.assert_refused();
+    let (db, result) = predicted.finish();
+    (db, result.unwrap_or_default())
+}
+
+#[test]
+fn a_transaction_that_reads_first_sees_no_undecided_row() {
+    let mut rig = Rig::start(&[]);
+    let (db, other) = (rig.open(), rig.open());
+    // After this conflict, a transaction that begins with the same query takes its turn before it reads.
+    let begin = format!("BEGIN; {KEYS}");
+    run(&db, &begin).unwrap();
+    run(&other, APPEND).unwrap();
+    assert_eq!(error_code(run(&db, APPEND)), ErrorCode::DatabaseBusy);
+    run(&db, "ROLLBACK").unwrap();
+
+    let (_, seen) = run_on_refused_tip(&mut rig, db, &begin);
+    assert!(!seen.contains(&99), "{seen:?}");
+}
+
+#[test]
+fn a_wrongly_predicted_writer_sees_no_undecided_row() {
+    const COPY: &str = "INSERT INTO seen SELECT k FROM t";
+    let mut rig = Rig::start(&[]);
+    let db = rig.open();
+    // The same text then writes only to the temporary table.
+    run(&db, &format!("CREATE TABLE seen(k); {COPY}; CREATE TEMP TABLE seen(k)")).unwrap();
+    let (db, _) = run_on_refused_tip(&mut rig, db, COPY);
+    assert_eq!(run(&db, "SELECT count(*) FROM temp.seen").unwrap(), [0]);
+}
+
+/// Its remaining rows are in the page cache, so no read would fail.
+#[test]
+fn a_cursor_is_interrupted_when_its_snapshot_becomes_void() {
+    let mut rig = Rig::start(&[]);
+    let (writer, db) = (rig.open(), rig.open());
+    rig.pause_quorum();
+    let undecided = rig.propose(writer, "INSERT INTO t(k) VALUES (1), (2), (3)");
+    run(&db, "BEGIN IMMEDIATE").unwrap();
+    let mut query = db.prepare(KEYS).unwrap();
+    let mut cursor = query.query_map([], |row| row.get::<_, i64>(0)).unwrap();
+    assert_eq!(cursor.next(), Some(Ok(1)));
+    rig.depose_leader();
+    undecided.assert_refused();
+
+    // The interrupt may also fail the rollback's own statement.
+    let _ = run(&db, "ROLLBACK");
+    assert!(db.is_autocommit());
+    assert_eq!(error_code(cursor.next().unwrap()), ErrorCode::OperationInterrupted);
+    drop(cursor);
+    assert_eq!(keys(&db), [0; 0]);
+}
