@@ -29,7 +29,11 @@ const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 1 -
 
 /// Configurations, selected by the seed: the part size in KiB, and further flags. With the smallest size, many of the
 /// clients' transactions are split into parts, too.
-const VARIANTS: [(u64, &[&str]); 3] = [(256, &[]), (8, &[]), (64, &["--election-timeout-ms", "1000"])];
+const VARIANTS: [(u64, &[&str]); 4] =
+    [(256, &[]), (8, &[]), (64, &["--election-timeout-ms", "1000"]), (64, &["--pipeline", "on"])];
+
+/// A seed that selects `--pipeline on`.
+pub const PIPELINED_SEED: u64 = 3;
 
 /// The nodes.
 #[derive(Debug)]

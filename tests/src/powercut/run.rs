@@ -34,9 +34,16 @@ use tempfile::TempDir;
 
 const FLAGS: &str = "--log-segment-mib 1 --checkpoint-mib 1 --log-retain-mib 0 --scrub-rate-mib 64 \
                      --commit-timeout-ms 5000 --catch-up-ms 5000 --changes main,side";
-/// Configurations, selected by the seed: the part size, and the idle timeout of databases.
-const VARIANTS: [&[&str]; 3] =
-    [&["--part-kib", "64"], &["--part-kib", "8", "--idle-timeout-ms", "300"], &["--idle-timeout-ms", "1000"]];
+/// Configurations, selected by the seed: the part size, the idle timeout of databases, and pipelining.
+const VARIANTS: [&[&str]; 4] = [
+    &["--part-kib", "64"],
+    &["--part-kib", "8", "--idle-timeout-ms", "300"],
+    &["--idle-timeout-ms", "1000"],
+    &["--part-kib", "64", "--pipeline", "on"],
+];
+
+/// A seed that selects `--pipeline on`.
+pub const PIPELINED_SEED: u64 = 3;
 
 /// The parameters of a run.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,8 @@
-//! Short chaos runs: one fixed seed and one random one (or from `QUIRE_SEED`), or only the one in `SEED`.
-//! docs/testing.md describes long runs.
+//! Short chaos runs: fixed seeds with and without pipelining, and a random one (or from `QUIRE_SEED`), or the one in
+//! `SEED`. docs/testing.md describes long runs.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
+use quire_tests::chaos::nodes::PIPELINED_SEED;
 use quire_tests::chaos::run::{Config, run};
 use quire_tests::chaos::{single, wipes};
 use quire_tests::crash::have_app;
@@ -23,6 +24,13 @@ fn histories_are_consistent_under_faults() {
     }
     survives(1, 45);
     survives(quire_raft::rng::seed().wrapping_add(1), 30);
+}
+
+#[test]
+fn pipelined_histories_are_consistent_under_faults() {
+    if have_app() {
+        survives(PIPELINED_SEED, 45);
+    }
 }
 
 #[test]

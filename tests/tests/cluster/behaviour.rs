@@ -31,10 +31,18 @@ fn run(extension: &str, directory: &Path, outside: &Path, mode: &str) -> (Value,
 
 #[test]
 fn sqlite_features_behave_as_on_a_plain_file() {
+    compare_features(&TestCluster::start(3, &[]));
+}
+
+#[test]
+fn sqlite_features_behave_as_on_a_plain_file_when_pipelined() {
+    compare_features(&TestCluster::start_pipelined(3, &[]));
+}
+
+fn compare_features(test: &TestCluster) {
     if !Program::Apsw.is_available() || !Program::Cli.is_available() {
         return;
     }
-    let test = TestCluster::start(3, &[]);
     let leader = test.leader();
     let databases = test.node(leader).database("app").parent().unwrap().to_owned();
     let extension = programs().extension.to_str().unwrap();

@@ -145,9 +145,10 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
     } else {
         (&[("main", "10"), ("orm", "10")], "1")
     };
-    let clusters = [TestCluster::start(1, &[]), TestCluster::start(3, &[])];
-    // On a plain file, on a single node, and on a leader both with the extension and supervised.
-    let [alone, leading] = [0, 1].map(|n| {
+    let clusters =
+        [TestCluster::start(1, &[]), TestCluster::start(3, &[]), TestCluster::start_pipelined(3, &[])];
+    // On a plain file, on a single node, on a leader both with the extension and supervised, and pipelined.
+    let [alone, leading, pipelined] = [0, 1, 2].map(|n| {
         let test: &TestCluster = &clusters[n];
         test.node(test.leader()).database("app").parent().unwrap().to_owned()
     });
@@ -156,6 +157,7 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
         Target::Extension(alone),
         Target::Extension(leading.clone()),
         Target::Supervised(leading),
+        Target::Extension(pipelined),
     ];
     let everywhere = |run_at: &(dyn Fn(&Target) -> String + Sync), what: &str| {
         let verdicts: Vec<_> = std::thread::scope(|scope| {
@@ -180,6 +182,7 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
         assert!(found.contains("Summary: 0 errors out of"), "{found}");
     }
     for name in ["speed-main", "multiwrite01", "crash01"] {
+        clusters[2].assert_identical(name, &["SELECT count(*) FROM sqlite_schema"]);
         for name in [name.to_owned(), format!("{name}-supervised")] {
             clusters[1].assert_identical(&name, &["SELECT count(*) FROM sqlite_schema"]);
         }

@@ -283,6 +283,7 @@ macro_rules! for_each_release {
 for_each_release!(
     a_released_cluster_is_upgraded_node_by_node_under_writes,
     an_app_with_the_released_extension_writes_on_a_current_node,
+    pipelined_writers_work_beside_released_apps_and_nodes,
     released_and_current_nodes_exchange_snapshots
 );
 
@@ -356,6 +357,37 @@ fn an_app_with_the_released_extension_writes_on_a_current_node(released: &Progra
         app.quit();
     }
     fixture.check();
+}
+
+fn pipelined_writers_work_beside_released_apps_and_nodes(released: &Programs) {
+    const CURRENT: u64 = 3;
+    let mut fixture = start_released(released, &[]);
+    upgrade(&mut fixture, CURRENT);
+    // A released node can't pipeline, so its app commits without.
+    let pipelined = [(CURRENT, "on"), (CURRENT, "on"), (2, "off")].map(|(node, mode)| {
+        let mut app = fixture.idle_app();
+        let file = fixture.test.node(node).database(DATABASE);
+        let open = format!("open {}?vfs=quire&pipeline=on& 60", file.display());
+        assert_eq!(app.request(&open, &["open", "closed"]), "open");
+        assert_eq!(app.rows("PRAGMA quire_pipeline").unwrap(), [mode]);
+        app
+    });
+    let mut apps = Vec::from(pipelined);
+    apps.push(fixture.app_with_extension(&released.extension, CURRENT));
+    // First under a released leader, then with released followers.
+    for leader in [1, CURRENT] {
+        fixture.test.make_leader(leader);
+        let goals: Vec<_> = apps.iter().map(|app| app.verdicts("ack") + 10).collect();
+        apps.iter_mut().for_each(|app| fixture.load(app));
+        let have_written = || apps.iter().zip(&goals).all(|(app, goal)| app.verdicts("ack") >= *goal);
+        fixture.test.wait("commits of every app", have_written);
+        for app in &mut apps {
+            app.request("stop", &["loaded"]);
+            assert_eq!(app.verdicts("refused") + app.verdicts("unknown"), 0, "{:?}", app.lines());
+        }
+        fixture.check();
+    }
+    apps.into_iter().for_each(App::quit);
 }
 
 fn released_and_current_nodes_exchange_snapshots(released: &Programs) {

@@ -21,10 +21,18 @@ const STATE: &str =
 
 #[test]
 fn every_sqlite_writes_the_same_content_as_to_a_plain_file() {
+    compare_content(&TestCluster::start(3, &["--checkpoint-mib 1"]));
+}
+
+#[test]
+fn every_sqlite_writes_the_same_content_when_pipelined() {
+    compare_content(&TestCluster::start_pipelined(3, &["--checkpoint-mib 1"]));
+}
+
+fn compare_content(test: &TestCluster) {
     let sqlites = Sqlite::all();
     let transactions = if is_long("QUIRE_VERSIONS") { 400 } else { 25 };
     let mut rng = Rng::new(rng::seed());
-    let test = &TestCluster::start(3, &["--checkpoint-mib 1"]);
     let names: Vec<_> = std::thread::scope(|scope| {
         let running: Vec<_> = sqlites
             .iter()
@@ -53,14 +61,22 @@ fn every_sqlite_writes_the_same_content_as_to_a_plain_file() {
     }
 }
 
-/// Conflicting connections: they begin with a read, a write or `BEGIN IMMEDIATE`, write on stale snapshots, and read
-/// each other's databases. One statement runs at a time.
 #[test]
 fn lock_conflicts_are_the_same_as_on_a_plain_file() {
+    compare_conflicts(&TestCluster::start(3, &[]));
+}
+
+#[test]
+fn lock_conflicts_are_the_same_when_pipelined() {
+    compare_conflicts(&TestCluster::start_pipelined(3, &[]));
+}
+
+/// Conflicting connections: they begin with a read, a write or `BEGIN IMMEDIATE`, write on stale snapshots, and read
+/// each other's databases. One statement runs at a time.
+fn compare_conflicts(test: &TestCluster) {
     let sqlites = Sqlite::all();
     let steps = if is_long("QUIRE_VERSIONS") { 3000 } else { 200 };
     let mut rng = Rng::new(rng::seed());
-    let test = &TestCluster::start(3, &[]);
     std::thread::scope(|scope| {
         for (sqlite, node) in sqlites.iter().zip((1..=3).cycle()) {
             let seed = rng.below(u64::MAX);

@@ -8,7 +8,16 @@ mod recorder;
 use quire_raft::rng::seed;
 use quire_tests::crash::have_app;
 use quire_tests::is_long;
-use quire_tests::powercut::run::{Config, Report, run};
+use quire_tests::powercut::run::{Config, PIPELINED_SEED, Report, run};
+
+#[test]
+fn a_pipelined_cluster_survives_power_cuts() {
+    if have_app() {
+        let (report, failed) = run(Config { seed: PIPELINED_SEED, rounds: 2, cuts: 3 });
+        println!("{report}");
+        failed.unwrap();
+    }
+}
 
 /// `SEED` replays one cluster; `CUTS` says how many cuts the long form does.
 #[test]
