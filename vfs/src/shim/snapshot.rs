@@ -12,6 +12,7 @@ use crate::format::{FrameNo, PageNo, PageSize};
 use crate::guard::Guarded;
 use std::ffi::c_int;
 use std::ptr::NonNull;
+use std::sync::atomic::{Ordering, fence};
 
 /// The files that all connections share, as the host's VFS has them open for one connection.
 pub(super) struct SharedFiles {
@@ -21,6 +22,8 @@ pub(super) struct SharedFiles {
     regions: Vec<&'static Region>,
     /// Of all regions but the first, which the connection guards.
     guards: Vec<Guarded>,
+    /// The header of the last snapshot, as stored and decoded.
+    last: Option<([u32; 12], IndexHeader)>,
 }
 
 /// A published state, and the reader slot that preserves it.
@@ -48,7 +51,7 @@ impl SharedFiles {
         page_size: PageSize,
         region0: &'static Region,
     ) -> SharedFiles {
-        SharedFiles { main, wal, page_size, regions: vec![region0], guards: Vec::new() }
+        SharedFiles { main, wal, page_size, regions: vec![region0], guards: Vec::new(), last: None }
     }
 
     /// Whether a mapped region was truncated.
@@ -60,7 +63,13 @@ impl SharedFiles {
     /// free: the caller retries.
     pub(super) fn acquire(&mut self) -> Result<Snapshot, c_int> {
         let region0 = self.regions[0];
-        let header = wal_index::read_header(region0).ok_or(SQLITE_BUSY)?;
+        let (raw, header) = match self.last.filter(|(raw, _)| *raw == wal_index::raw_header(region0)) {
+            Some(unchanged) => unchanged,
+            None => {
+                let header = wal_index::read_header(region0).ok_or(SQLITE_BUSY)?;
+                *self.last.insert((header.to_words(), header))
+            }
+        };
         let is_backfilled = wal_index::backfilled(region0) == header.max_frame;
         // Slot 0 is for readers of the database file alone. A checkpoint holds it while it copies.
         let (slot, mark) = match is_backfilled && self.lock(0, SQLITE_SHM_SHARED)? {
@@ -69,8 +78,9 @@ impl SharedFiles {
         };
         let backfilled = if slot == 0 { header.max_frame } else { wal_index::backfilled(region0) };
         let snapshot = Snapshot { header, backfilled, slot };
+        fence(Ordering::Acquire);
         let is_unchanged =
-            wal_index::read_header(region0) == Some(header) && wal_index::read_mark(region0, slot) == mark;
+            wal_index::raw_header(region0) == raw && wal_index::read_mark(region0, slot) == mark;
         match if is_unchanged { self.map_up_to(header.max_frame) } else { Err(SQLITE_BUSY) } {
             Ok(()) => Ok(snapshot),
             Err(code) => {

@@ -489,7 +489,8 @@ mod tests {
                 origin: 5,
                 is_chained: false,
             };
-            head.write_as(wrong, &mut bytes);
+            head.write_over(&mut bytes);
+            bytes[0] = wrong;
             bytes.extend_from_slice(&body(piece));
             assert!(Command::decode(&bytes.freeze()).is_err(), "{piece:?} as kind {wrong}");
         }

@@ -189,6 +189,8 @@ mod tests {
         assert_eq!((after.last, after.checksum, after.source), (5, Some(SUM), HeadSource::Log));
         for (entry, last, why) in [
             (entry(6, 4), None, Rejection::Conflict),
+            // On the entry that was just rejected. Without the mark, it would overrule the head.
+            (Candidate { is_chained: true, ..entry(7, 6) }, None, Rejection::Conflict),
             (Candidate { term: 2, ..entry(7, 5) }, None, Rejection::LateTerm),
             (entry(8, 5), Some(orphan()), Rejection::BrokenRun),
         ] {

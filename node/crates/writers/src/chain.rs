@@ -141,6 +141,11 @@ impl WritePath {
         self.pipeline.chain.contains(id)
     }
 
+    /// Whether it is the only one.
+    pub fn is_sole_link(&self, id: TxnId) -> bool {
+        self.pipeline.chain.links.len() == 1 && self.is_pipelined(id)
+    }
+
     /// The size of the database after them, in pages.
     pub fn tip_size(&self) -> Option<u32> {
         self.pipeline.chain.db_size()

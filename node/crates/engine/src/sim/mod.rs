@@ -207,12 +207,10 @@ pub(crate) enum Rule {
     Abandoned,
     /// An offline change is adopted only if it was made on the last entry.
     Proof,
-    /// An entry on an undecided base is marked as chained.
-    Chained,
 }
 
 impl Rule {
-    const ALL: [Rule; 14] = [
+    const ALL: [Rule; 13] = [
         Rule::Lease,
         Rule::Base,
         Rule::Term,
@@ -226,7 +224,6 @@ impl Rule {
         Rule::Head,
         Rule::Abandoned,
         Rule::Proof,
-        Rule::Chained,
     ];
 
     /// Those that are named.
@@ -424,8 +421,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     let profile = Profile {
         has_feeds,
         has_archive: options.broken.is_empty() && rng.chance(500),
-        has_pipelines: options.broken.is_empty() && seed.is_multiple_of(3)
-            || options.broken.contains(&Rule::Chained),
+        has_pipelines: options.broken.is_empty() && seed.is_multiple_of(3),
         is_limited,
         large: rng.pick(&[0, 100, 400, 900]),
         flags: rng.pick(&[0, 0, 300, 700]),

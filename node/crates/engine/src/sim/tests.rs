@@ -320,12 +320,6 @@ fn the_simulation_notices_a_missing_base_check() {
     );
 }
 
-/// Without leases, another transaction can get between the head and a chain.
-#[test]
-fn the_simulation_notices_unmarked_entries_on_a_rejected_base() {
-    notices(1, &[Rule::Lease, Rule::Chained], &["fenced", "DIFFERENT", "was acknowledged at"]);
-}
-
 #[test]
 fn transactions_on_undecided_ones_commit_and_are_refused() {
     reaches(3, &[Fault::Election], Visit::CommittedOnTip);

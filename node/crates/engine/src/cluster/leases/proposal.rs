@@ -5,7 +5,7 @@ use super::{SETTLE_RETRY_DELAY, barrier, conclude};
 use crate::db::database::Database;
 use crate::node::Node;
 use crate::runtime::consensus::replaced;
-use crate::runtime::{clock, holds};
+use crate::runtime::clock;
 use bytes::Bytes;
 use quire_node_core::command::{date, set_base};
 use quire_node_core::lease::{SessionId, Who};
@@ -118,7 +118,7 @@ async fn link_here(
             Err(_) => database.poll_writers(),
         }
     };
-    let command = set_base(command, index, is_chained && holds!(Chained));
+    let command = set_base(command, index, is_chained);
     let (appended, position) = oneshot::channel();
     let mut proposal = std::pin::pin!(propose_here(node, database, header.id, command, Some(appended)));
     tokio::select! {

@@ -49,8 +49,16 @@ impl<'a> Applier<'a> {
 
     /// Writes a transaction into the WAL and publishes it.
     pub(crate) fn apply(&self, entry: &Unpublished) -> Result<AppliedPublication, DbError> {
+        self.apply_with(self.storage.files(), entry)
+    }
+
+    /// The same, with the files locked by the caller.
+    pub(crate) fn apply_with(
+        &self,
+        mut files: LockedFiles<'_>,
+        entry: &Unpublished,
+    ) -> Result<AppliedPublication, DbError> {
         let txn = self.storage.decode(&entry.body)?;
-        let mut files = self.storage.files();
         let prepared = match entry.before.is_empty() {
             true => files.prepare(txn.pages(), txn.db_size())?,
             false => self.prepare_large(&mut files, entry, &txn)?,

@@ -90,7 +90,7 @@ impl Database {
             {
                 state.apply.push(Work::Publish(entry));
             }
-        } else {
+        } else if !(state.write.is_sole_link(id) && !is_large && self.try_publish(state, &commit)) {
             state.apply.limit_hold(&commit);
             self.queue_commit(state, commit);
         }

@@ -31,6 +31,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::{info, warn};
 
+/// The largest transaction that the dispatching thread writes to the WAL itself.
+const MAX_INLINE_BYTES: usize = 64 << 10;
 /// How often a worker tries to get the gate lock.
 const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// How long a worker waits for the gate lock before it logs a warning.
@@ -55,6 +57,31 @@ impl Database {
             self.wake(state);
         }
         is_seen
+    }
+
+    /// Publishes a small transaction on the caller's thread, unless that could block. False if the worker has to. This
+    /// saves a lone pipelined writer the worker's wake-up; with several, the worker merges their transactions.
+    pub(super) fn try_publish(self: &Arc<Self>, state: &mut State, commit: &Commit) -> bool {
+        let is_ready = state.apply.is_idle() && !state.health.is_fenced() && state.applied.is_readable();
+        let Some(files) = self.storage.try_files().filter(|_| is_ready && commit.bytes() <= MAX_INLINE_BYTES)
+        else {
+            return false;
+        };
+        if files.may_sync() || !matches!(self.storage.try_lock_gate(), Ok(true)) {
+            return false;
+        }
+        let advanced = state.advance_by(&self.storage, commit);
+        let published = match &advanced {
+            Ok(Some(entry)) => Some(self.applier().apply_with(files, entry)),
+            _ => None,
+        };
+        self.storage.unlock_gate();
+        match published {
+            Some(published) => self.settle_applied(state, commit.index(), published.map(|it| it.record)),
+            None => drop(self.settle_advanced(state, commit.index(), advanced)),
+        }
+        self.watch_wal(state);
+        true
     }
 
     pub(super) fn applier(&self) -> Applier<'_> {
@@ -126,9 +153,6 @@ impl Database {
                 self.finish_entry(state, index);
             }
             Err(error) => self.fail(state, index, &error),
-        }
-        if state.write.has_chain() {
-            self.step(state, |path| path.poll());
         }
     }
 

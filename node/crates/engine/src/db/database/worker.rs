@@ -20,6 +20,10 @@ impl Worker {
     pub(super) fn run(&self) {
         loop {
             let mut state = self.database.state();
+            if state.write.has_chain() {
+                // Pipelined apps wait for what the last step has published.
+                self.database.step(&mut state, |path| path.poll());
+            }
             let is_fenced = state.health.is_fenced();
             match state.apply.next_step(is_fenced) {
                 WorkerStep::Run(work) => {

@@ -94,6 +94,14 @@ impl LockedFiles<'_> {
         self.files.wal.is_known_header(header)
     }
 
+    /// Whether the next transaction may have to write and sync the WAL's header, as it restarts or unhides the WAL.
+    pub(crate) fn may_sync(&self) -> bool {
+        let has_frames_to_copy = |region0| {
+            wal_index::backfilled(region0) < wal_index::raw_max_frame(&wal_index::raw_header(region0))
+        };
+        self.is_wal_hidden() || !self.holder.region(0).is_ok_and(has_frames_to_copy)
+    }
+
     pub(crate) fn is_wal_hidden(&self) -> bool {
         self.files.wal.is_hidden()
     }
