@@ -156,4 +156,4 @@ class Scenarios:
             self.assert_fails(self.start("write", databases / "app.db"), "the node speaks gate protocol 99")
 
     def test_what_is_away_is_named(self):
-        self.assert_fails(self.early, "no node answers at", "start it with `quire node`")
+        self.assert_fails(self.early, "no node is listening at", "start it with `quire node`")

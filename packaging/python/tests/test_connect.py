@@ -185,5 +185,5 @@ except sqlite3.NotSupportedError as error:
 
 def test_a_node_that_is_away(away):
     message, _ = away.communicate(timeout=30)
-    assert "no node answers at" in message
+    assert "no node is listening at" in message
     assert "start it with `quire node`" in message

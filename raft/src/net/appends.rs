@@ -349,7 +349,7 @@ impl AppendStream {
             return Err(network("the peer can't restore an abridged entry; resending it in full"));
         }
         let result = codec::read_append_result(body).map_err(network)?.ok_or_else(stopped)?;
-        tracing::trace!(target: "quire_commit", "answer received");
+        tracing::trace!(target: "quire_commit", "response received");
         if let Ok(Some(at)) = &result {
             self.member.majority.record_match(self.member.id, at);
         }

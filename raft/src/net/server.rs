@@ -410,7 +410,7 @@ impl Server {
             }
             let body = codec::append_result(result.as_ref().ok());
             with_timeout(TRANSFER_TIMEOUT, frame::write(&mut send, vec![body])).await?;
-            tracing::trace!(target: "quire_commit", "append answered");
+            tracing::trace!(target: "quire_commit", "append acknowledged");
         }
         let read_failure = read_failure.lock().unwrap_or_else(|e| e.into_inner()).take();
         if let Some((FrameError::MissingContent, _)) = &read_failure {

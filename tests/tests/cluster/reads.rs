@@ -148,7 +148,7 @@ fn a_lagging_replica_refuses_reads_that_would_be_too_stale() {
     linearizable.sql("COMMIT").unwrap();
     assert_eq!(one(&mut linearizable, NEWEST), "21");
     session.sql("PRAGMA quire_session = 99999999").unwrap();
-    fails(&mut session, NEWEST, "the log has not come here up to entry 99999999");
+    fails(&mut session, NEWEST, "this node lacks the log up to entry 99999999");
     for (parameter, why) in [
         ("reads=strong", "\"strong\" is not a valid read level: use local, session, linearizable"),
         ("session=abc", "\"abc\" is not a valid session token"),

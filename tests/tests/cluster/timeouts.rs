@@ -157,7 +157,7 @@ fn apps_that_open_a_database_while_its_node_restarts_wait_for_it() {
     for _ in 0..20 {
         assert!(host.connect(&uri(&path)).unwrap_err().contains("unable to open"));
     }
-    assert!(host.log().contains("no node answers at"), "{}", host.log());
+    assert!(host.log().contains("no node is listening at"), "{}", host.log());
 }
 
 /// Opens succeed throughout a restart: a stopping node serves them as long as it can, and the rest wait.

@@ -70,7 +70,7 @@ fn a_dead_or_stopped_node_does_not_hang_apps() {
     host.sql("PRAGMA quire_reads = local").unwrap();
     for pragma in ["quire_status", "quire_barrier"] {
         let unanswered = host.sql(&format!("PRAGMA {pragma}")).unwrap_err();
-        assert!(unanswered.contains("did not answer: deadline passed"), "{pragma}: {unanswered}");
+        assert!(unanswered.contains("did not respond: deadline passed"), "{pragma}: {unanswered}");
     }
     test.node(1).signal(Signal::SIGCONT).unwrap();
     write_with_retry(&mut host, "INSERT INTO t VALUES (2)");

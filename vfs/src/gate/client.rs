@@ -52,7 +52,7 @@ pub enum ClientError {
         error: io::Error,
     },
     /// The connection broke, or the deadline passed.
-    #[error("the node at {} did not answer: {error}", path.display())]
+    #[error("the node at {} did not respond: {error}", path.display())]
     Io {
         /// The socket.
         path: PathBuf,
@@ -87,7 +87,7 @@ fn connect_error_message(path: &Path, error: &io::Error) -> String {
             "this user may not talk to the node at {path}: {error}; run the app as the node's user, or as a member of \
              the group that its --socket-group names"
         ),
-        _ => format!("no node answers at {path}: {error}; start it with `quire node`, or check the path"),
+        _ => format!("no node is listening at {path}: {error}; start it with `quire node`, or check the path"),
     }
 }
 

@@ -33,7 +33,7 @@ pub const MARKER: &str = ".quire";
 pub struct DatabaseInfo {
     /// Name, without directory and `.db`.
     pub name: String,
-    /// The node that answered.
+    /// The node that serves the connection.
     pub node_id: u64,
     /// Page size of the database.
     pub page_size: PageSize,

@@ -46,33 +46,32 @@
 //! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Historical and
 //! Report.
 //!
-//! Hello comes first and is answered by Welcome or Refused. Acquire is answered by Granted or Refused; Commit and
-//! Resolve by Outcome; Part by `Response::PartAccepted`, or by a refusing Outcome; Release has no response; Read by
-//! Reached or Refused; Status by Status.
+//! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part gets
+//! PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no response.
 //!
 //! `quire run --single` sends Claim instead of Hello, and nothing else: it wants to run an app that runs on one node of
-//! the cluster at a time. The node answers with Claim, and again whenever the claim's state changes. The claim ends
+//! the cluster at a time. The node responds with Claim, and again whenever the claim's state changes. The claim ends
 //! with the connection. The app's own connections send `Request::UseClaim` after Welcome, which has no response, and
 //! can write only as long as the claim lasts.
 //!
 //! On another connection, every `quire run` sends Reports about its app instead of Hello; the first one is empty. The
-//! node answers each with a Summary of its own state, and keeps the last one until the connection ends.
+//! node responds to each with a Summary of its own state, and keeps the last one until the connection ends.
 //! `node/crates/core/src/apps.rs` defines the JSON of both.
 //!
-//! An app that reads before it writes may send Reserve before it reads. The node answers Granted or Refused; Granted
+//! An app that reads before it writes may send Reserve before it reads. The node responds with Granted or Refused; Granted
 //! blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A node that
 //! doesn't know Reserve closes the connection.
 //!
-//! A connection with pipelined commits sends Begin instead of Acquire and Reserve, answered by
+//! A connection with pipelined commits sends Begin instead of Acquire and Reserve, and gets
 //! Turn or Refused, and Submit instead of Commit. Await waits for any submitted transaction, also after a reconnect.
-//! Both are answered by Published, or by an Outcome that is not "committed". Part and Release name the turn's token. A
+//! Both get Published, or an Outcome that is not "committed". Part and Release name the turn's token. A
 //! node offers pipelining only if Hello has flag 4, which earlier nodes ignore.
 //!
-//! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node answers Historical or Refused. Then
-//! the app sends Page for each page that it needs; the node answers Page or Refused.
+//! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node responds with Historical or Refused. Then
+//! the app sends Page for each page that it needs; the node responds with Page or Refused.
 //!
 //! A transaction with more pages than one message may have is sent as Parts, each of which is in the log before it is
-//! answered, and a Commit with the last part. Without that Commit no part ever takes effect, so a failed Part is a
+//! acknowledged, and a Commit with the last part. Without that Commit no part ever takes effect, so a failed Part is a
 //! definite refusal.
 //!
 //! An app whose connection broke while it waited for an Outcome reconnects, and sends Hello and then Resolve. The node

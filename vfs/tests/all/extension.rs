@@ -212,7 +212,7 @@ fn no_node_no_database() {
 
     let socket = dir.path().join(SOCKET);
     let err = refused(&format!("file:{}/a.db?vfs=quire", dir.path().display()));
-    assert!(err.contains(socket.to_str().unwrap()) && err.contains("no node answers"), "{err}");
+    assert!(err.contains(socket.to_str().unwrap()) && err.contains("no node is listening"), "{err}");
 
     let elsewhere = dir.path().join("elsewhere.sock");
     let err = refused(&format!("file:{}/a.db?vfs=quire&node={}", dir.path().display(), elsewhere.display()));

@@ -20,7 +20,7 @@ use tracing::debug;
 
 /// The reason for an unknown outcome that this node's log doesn't show.
 pub const NOT_REMEMBERED: &str =
-    "this node lacks entries that tell its outcome; ask another one with `quire tx`";
+    "this node lacks entries that determine its outcome; run `quire tx` on another node";
 
 /// A proposal whose outcome is unknown.
 #[derive(Debug)]

@@ -43,7 +43,7 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
         let catch_up = began.elapsed();
         print_line_unless!(
             args.app.json,
-            "after the leader's end an app on another node writes in {:.0} ms; started again, the node answers in \
+            "after the leader's end an app on another node writes in {:.0} ms; started again, the node responds in \
              {:.0} ms, and has {} MB more in {:.0} ms",
             millis(failover),
             millis(start),

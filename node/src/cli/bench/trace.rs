@@ -23,10 +23,10 @@ const STEPS: [(&str, &str, usize); 10] = [
     (LEADER, "log synced", 2),
     (FOLLOWER, "append received", 3),
     (FOLLOWER, "log synced", 5),
-    (FOLLOWER, "append answered", 6),
-    (LEADER, "answer received", 7),
+    (FOLLOWER, "append acknowledged", 6),
+    (LEADER, "response received", 7),
     (LEADER, "entry committed", 8),
-    (LEADER, "app told", 9),
+    (LEADER, "app notified", 9),
 ];
 
 /// A step, and its time after the app began to commit.
@@ -110,20 +110,20 @@ mod tests {
             format!("2026-05-01T10:20:30.{micros:06}Z TRACE quire_commit: {what}\n")
         };
         let own: String = [
-            (5, "answer received"),
+            (5, "response received"),
             (10, "turn granted"),
             (11, "transaction received"),
             (12, "append sent"),
-            (14, "answer received"),
+            (14, "response received"),
             (20, "log synced"),
-            (40, "answer received"),
+            (40, "response received"),
             (41, "entry committed"),
-            (42, "app told"),
+            (42, "app notified"),
         ]
         .map(|(at, what)| line(at, what))
         .concat();
         let other: String =
-            [(13, "append answered"), (15, "append received"), (30, "log synced"), (31, "append answered")]
+            [(13, "append acknowledged"), (15, "append received"), (30, "log synced"), (31, "append acknowledged")]
                 .map(|(at, what)| line(at, what))
                 .concat();
         let base = (10 * 3600 + 20 * 60 + 30) * 1_000_000;

@@ -157,7 +157,7 @@ impl Config {
         }
         let data_dir = args.data_dir.ok_or(ConfigError::Missing("--data-dir"))?;
         let node_id = args.node_id.ok_or(ConfigError::Missing("--node-id"))?;
-        ensure(node_id != 0, "--node-id", "0 is no node id; ids begin at 1")?;
+        ensure(node_id != 0, "--node-id", "0 is not a valid node id; ids begin at 1")?;
         let node_name = match args.node_name {
             Some(name) => check_node_name(&name).map(|()| name)?,
             None => {

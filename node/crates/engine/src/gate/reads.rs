@@ -95,7 +95,7 @@ async fn reach(
     if is_late {
         let (name, dispatched) = (&database.name, node.dispatched_index());
         return Err(late(if dispatched < index {
-            format!("the log has not come here up to entry {index}, only up to {dispatched},")
+            format!("this node lacks the log up to entry {index} (it has entry {dispatched})")
         } else if database.is_unverified() {
             format!("{name} {UNVERIFIED}, and has not")
         } else {

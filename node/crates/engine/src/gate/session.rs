@@ -316,7 +316,7 @@ impl Session {
                     trace!(target: "quire_commit", "transaction received");
                     let outcome = self.commit(database, token, target, message).await?;
                     self.send(&Response::Outcome(outcome)).await?;
-                    trace!(target: "quire_commit", "app told");
+                    trace!(target: "quire_commit", "app notified");
                     continue;
                 }
                 Request::Begin { wait_ms, reserves, overlap } => {
