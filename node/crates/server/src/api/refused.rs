@@ -109,6 +109,6 @@ impl From<ArchiveError> for Refused {
 
 impl From<JoinError> for Refused {
     fn from(_: JoinError) -> Refused {
-        Refused(StatusCode::INTERNAL_SERVER_ERROR, "loading failed; see the node's log".into())
+        Refused(StatusCode::INTERNAL_SERVER_ERROR, "the request failed; see the node's log".into())
     }
 }
