@@ -87,7 +87,9 @@ fn connect_error_message(path: &Path, error: &io::Error) -> String {
             "this user may not talk to the node at {path}: {error}; run the app as the node's user, or as a member of \
              the group that its --socket-group names"
         ),
-        _ => format!("no node is listening at {path}: {error}; start it with `quire node`, or check the path"),
+        _ => {
+            format!("no node is listening at {path}: {error}; start it with `quire node`, or check the path")
+        }
     }
 }
 

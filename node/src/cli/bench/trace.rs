@@ -122,10 +122,14 @@ mod tests {
         ]
         .map(|(at, what)| line(at, what))
         .concat();
-        let other: String =
-            [(13, "append acknowledged"), (15, "append received"), (30, "log synced"), (31, "append acknowledged")]
-                .map(|(at, what)| line(at, what))
-                .concat();
+        let other: String = [
+            (13, "append acknowledged"),
+            (15, "append received"),
+            (30, "log synced"),
+            (31, "append acknowledged"),
+        ]
+        .map(|(at, what)| line(at, what))
+        .concat();
         let base = (10 * 3600 + 20 * 60 + 30) * 1_000_000;
         let own = format!("{own}2026-05-01T10:20:31Z  INFO raft: something else\n");
         let times = follow(&events(&own), &events(&other), base + 10, base + 50).unwrap();

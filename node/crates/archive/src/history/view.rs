@@ -308,7 +308,8 @@ impl HistoricalView {
         }
         let name = || self.folder.name(&self.files[address.file as usize - 1]);
         let end = address.offset.checked_add(address.length.into()).filter(|_| address.length > 0);
-        let end = end.ok_or_else(|| corrupt(&name(), format!("its index has an invalid entry for page {page}")))?;
+        let end =
+            end.ok_or_else(|| corrupt(&name(), format!("its index has an invalid entry for page {page}")))?;
         let mut frame = BytesMut::new();
         for number in address.offset / BLOCK_BYTES..=(end - 1) / BLOCK_BYTES {
             let block = self.block(address.file, number)?;
