@@ -32,6 +32,8 @@ pub(super) fn kind(sql: &str) -> StatementKind {
         _ if is_any(first, &["begin"]) => StatementKind::Begin,
         _ if is_any(first, &["commit", "end"]) => StatementKind::Commit,
         _ if is_any(first, &["rollback"]) && !has(&["to"]) => StatementKind::Rollback,
+        // An assignment may change the database, and must not be retried like a read.
+        _ if is_any(first, &["pragma"]) && sql.contains('=') => StatementKind::Write,
         _ if is_any(first, &["select", "values", "explain", "pragma"]) => StatementKind::Read,
         _ if is_any(first, &["with"]) && !has(&["insert", "update", "delete", "replace"]) => {
             StatementKind::Read
@@ -85,6 +87,8 @@ mod tests {
             ("WITH a AS (SELECT 'x; insert') SELECT * FROM a", StatementKind::Read),
             ("WITH a AS (SELECT 1) INSERT INTO t SELECT * FROM a", StatementKind::Write),
             ("Create Table t(a)", StatementKind::Schema),
+            ("PRAGMA table_info(t)", StatementKind::Read),
+            ("PRAGMA user_version = 7", StatementKind::Write),
             ("begins", StatementKind::Write),
             ("\u{e9}", StatementKind::Write),
             ("'begin'", StatementKind::Write),
