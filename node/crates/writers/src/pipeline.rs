@@ -308,8 +308,10 @@ impl Transition<'_> {
 
     /// Moves the lease's head to a commit of the chain.
     pub(crate) fn advance_shared_lease(&mut self, index: u64) {
-        let session = self.pipeline.lease.as_ref().map(|lease| lease.session);
-        if let Some(admitted) = self.writers.admitted.as_mut().filter(|it| Some(it.session) == session) {
+        let Some(lease) = &mut self.pipeline.lease else { return };
+        // The lessor's response to that proposal may arrive after the commit.
+        lease.uncontended_at = lease.uncontended_at.and(Some(self.now));
+        if let Some(admitted) = self.writers.admitted.as_mut().filter(|it| it.session == lease.session) {
             admitted.route.lease.head = index;
         }
     }

@@ -177,6 +177,19 @@ fn a_follower_passes_turns_without_the_leader_until_other_writers_wait() {
     assert_eq!(node.messages(), (vec![PIPELINE + 1], vec![7]));
 }
 
+#[test]
+fn a_distant_follower_keeps_its_lease_between_back_to_back_commits() {
+    let mut node = Fixture::new(false);
+    let first = node.begin(1);
+    node.grant(PIPELINE, 7);
+    node.try_submit(1, turn(first).token, 2, false).unwrap();
+    node.elapse(2 * MAX_CONTENDED_TIME);
+    node.commit(1);
+    node.publish(2);
+    node.write(2, 2);
+    assert_eq!(node.messages(), (vec![PIPELINE], vec![]));
+}
+
 /// Only outcomes report contention, so a stream of transactions without commits would starve other nodes.
 #[test]
 fn a_follower_returns_a_lease_that_is_idle_or_commits_nothing() {
