@@ -252,7 +252,7 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
 /// All nodes end after the last commit. Until they have a leader again, they lack it alike: such a run isn't at its end.
 #[test]
 fn nodes_without_a_leader_are_not_checked() {
-    reaches(16, &[Fault::Checkpoint], Visit::LackingAlike);
+    reaches(179, &[Fault::Checkpoint], Visit::LackingAlike);
 }
 
 /// A node gets a snapshot that is older than its log, and names a database that was dropped since. The node was never
