@@ -1,4 +1,5 @@
-//! Accepts proposals and bounds their bytes before they reach openraft. Reports a refusal only if it is certain.
+//! Accepts proposals and limits their total size before they reach openraft. Reports a refusal only if the proposal is
+//! certain never to be appended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,14 +21,14 @@ type WriteResult = Result<openraft::raft::ClientWriteResponse<C>, ClientWriteErr
 impl Raft {
     /// Proposes a command. Resolves when it is committed and was passed to this node's state machine.
     ///
-    /// Every error but [`ProposeError::Unknown`] means that it was not and will not be appended. Dropping the future
-    /// doesn't cancel the proposal.
+    /// Every error but [`ProposeError::Unknown`] means that the command was not and will not be appended. Dropping the
+    /// future doesn't cancel the proposal.
     pub async fn propose(&self, command: Bytes) -> Result<LogPosition, ProposeError> {
         self.propose_observed(command, None).await
     }
 
-    /// As [`Raft::propose`]. `appended` gets the entry's position once it is in this node's log, and so before any later
-    /// proposal. The entry is neither durable nor committed by then.
+    /// As [`Raft::propose`]. `appended` gets the entry's position once it is in this node's log, and so before any
+    /// later proposal. The entry is neither durable nor committed by then.
     pub async fn propose_observed(
         &self,
         command: Bytes,
@@ -101,8 +102,8 @@ impl Raft {
 }
 
 impl Raft {
-    /// Whether this node leads, but hasn't heard from a quorum lately. openraft refuses proposals for the same reason,
-    /// but only after a timeout sized for the longest supported round trip.
+    /// Whether this node is the leader, but hasn't heard from a quorum lately. openraft refuses proposals for the same
+    /// reason, but only after a timeout sized for the longest supported round trip.
     fn has_lost_quorum(&self) -> bool {
         let status = self.inner.status.borrow();
         let timeout = self.inner.timing.liveness_timeout();

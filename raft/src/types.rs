@@ -9,11 +9,11 @@ use tokio::sync::oneshot;
 
 use crate::{LogPosition, NodeId, Peer};
 
-/// A proposed command. openraft formats entries in its debug output, hence sizes only.
+/// A proposed command. openraft prints entries in its debug output, so `Debug` shows only the size.
 #[derive(Clone)]
 pub(crate) struct Command {
     pub(crate) bytes: Bytes,
-    /// The local caller that waits for it.
+    /// The local caller that waits for the command to be applied.
     pub(crate) proposer: Option<Arc<Proposer>>,
 }
 

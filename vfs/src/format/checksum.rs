@@ -4,7 +4,7 @@
 //! XOR out the old hash of each page that it writes, and XOR in the new one. The [`PageHashes`] array keeps the current
 //! hash of every page.
 //!
-//! A page that exists (is inside the database) but was never written is all zeros and counts as such; so does the
+//! A page that exists (is inside the database) but was never written is hashed as all zeros; so is the
 //! lock-byte page. A truncated page is removed from the sum, and reads as zeros if the database grows again.
 
 use super::{PageNo, PageSize};
@@ -85,7 +85,7 @@ impl PageHashes {
         &self.hashes
     }
 
-    /// Hashes a transaction's pages, which come in ascending order. Pages past `new_len` do not count.
+    /// Hashes a transaction's pages, which come in ascending order. Pages past `new_len` are ignored.
     pub fn delta<'a>(new_len: u32, pages: impl IntoIterator<Item = (PageNo, &'a [u8])>) -> HashDelta {
         let pages =
             pages.into_iter().filter(|(no, _)| no.0 <= new_len).map(|(no, data)| (no, page_hash(no, data)));

@@ -21,14 +21,14 @@
 //! 10  checksum of words 0 to 9 (2)
 //! ```
 //!
-//! A writer fills in page numbers and hash slots first; they lie beyond `mxFrame`, so no reader looks at them. It then
-//! publishes: header copy 2, barrier, copy 1. A reader loads copy 1, barrier, copy 2 and retries unless both are equal
-//! and match their checksum.
+//! A writer fills in page numbers and hash slots first; they lie beyond `mxFrame`, so no reader looks at them. The
+//! writer then publishes the header: it stores copy 2, issues a memory barrier, and stores copy 1. A reader loads the
+//! copies in the opposite order, and retries unless both are equal and match their checksum.
 //!
 //! A hash slot holds a frame's number within its region, 0 if free; the slot is found by `page × 383 mod 8192` and
-//! linear probing. Several frames of one page each have a slot; the reader wants the highest not beyond its `mxFrame`.
-//! Slots beyond `mxFrame` are left over from a transaction that did not finish and must be swept before the next append
-//! ([`sweep`]).
+//! linear probing. Several frames of one page each have a slot; the reader uses the highest frame that is not beyond
+//! its `mxFrame`. Slots beyond `mxFrame` are left over from a transaction that did not finish and must be swept before
+//! the next append ([`sweep`]).
 //!
 //! All words are read and written through atomics, since other processes share the memory.
 
@@ -49,7 +49,7 @@ const BACKFILL_ATTEMPTED: usize = 32;
 const FIRST_PAGE_WORD: usize = 34;
 /// Number of reader slots.
 pub const READ_MARK_COUNT: usize = 5;
-/// A reader slot that is not in use.
+/// The read mark of a reader slot that is not in use.
 pub const READ_MARK_UNUSED: u32 = 0xffff_ffff;
 
 const PAGES_PER_REGION: u32 = 4096;
@@ -220,7 +220,7 @@ pub fn is_cleared(region0: &Region) -> bool {
     region0[0].load(Ordering::Relaxed) == 0
 }
 
-/// The header as a reader sees it: if both copies agree and have valid checksums.
+/// Reads the header as a reader does. Returns `None` unless both copies agree and have valid checksums.
 pub fn read_header(region0: &Region) -> Option<IndexHeader> {
     let first = load_copy(region0, 0);
     fence(Ordering::SeqCst);
@@ -229,7 +229,7 @@ pub fn read_header(region0: &Region) -> Option<IndexHeader> {
 }
 
 /// Returns the header that the next writer continues from. No other writer may be active. If a writer died while
-/// publishing, only copy 2 may be new. Its frames were already written, so it wins and replaces copy 1. If copy 2 is
+/// publishing, only copy 2 may be new. Its frames were already written, so copy 2 replaces copy 1. If copy 2 is
 /// torn, nothing was published.
 pub fn recover_header(region0: &Region) -> Option<IndexHeader> {
     if let Some(header) = read_header(region0) {
@@ -283,7 +283,7 @@ pub fn attempted(region0: &Region) -> FrameNo {
 /// In that case the header gets a new change counter, so that a transaction that is already open, and has read the old
 /// count, can't write (`SQLITE_BUSY_SNAPSHOT`).
 ///
-/// The caller must be the only writer, and have appended nothing yet; `header` is the published one.
+/// The caller must be the only writer, and have appended nothing yet; `header` must be the currently published header.
 pub fn finish_restart(region0: &Region, header: IndexHeader) -> IndexHeader {
     if backfilled(region0) <= header.max_frame {
         return header;
@@ -367,7 +367,7 @@ pub fn sweep<I: WalIndex>(index: &I, max_frame: FrameNo) -> Result<(), IndexErro
     let region = index.region(n).map_err(IndexError::Region)?;
     let next = last + 1;
     if next >= pages_in(n) || region[page_word(n, next)].load(Ordering::Relaxed) == 0 {
-        return Ok(()); // As in SQLite: entries are added in order, so check only the next.
+        return Ok(()); // As in SQLite: entries are added in order, so checking the next entry is enough.
     }
     for slot in 0..SLOTS {
         if load_slot(region, slot) > next {
@@ -385,7 +385,7 @@ pub fn append<I: WalIndex>(index: &I, frame: FrameNo, page: PageNo) -> Result<()
     let (n, position) = locate(frame);
     let region = index.region(n).map_err(IndexError::Region)?;
     if position == 0 {
-        // The first frame of a region clears it, as its content is left over from an earlier generation.
+        // The first frame of a region clears it, as its content is left over from an earlier WAL generation.
         for word in &region[page_word(n, 0)..] {
             word.store(0, Ordering::Relaxed);
         }
@@ -441,19 +441,19 @@ pub fn find_after<I: WalIndex>(
         let limit = if n == last_region { last_position + 1 } else { pages_in(n) };
         let base = if n == 0 { 0 } else { PAGES_IN_FIRST + (n - 1) * PAGES_PER_REGION };
         let mut key = hash(page);
-        let mut found = None;
+        let mut found_frame = None;
         for _ in 0..=SLOTS {
             let entry = load_slot(region, key);
             if entry == 0 {
                 break;
             }
             if entry <= limit && region[page_word(n, entry - 1)].load(Ordering::Relaxed) == page.0 {
-                found = found.max(Some(FrameNo(base + entry)));
+                found_frame = found_frame.max(Some(FrameNo(base + entry)));
             }
             key = (key + 1) & (SLOTS - 1);
         }
-        if found.is_some() {
-            return Ok(found.filter(|frame| *frame > backfilled));
+        if found_frame.is_some() {
+            return Ok(found_frame.filter(|frame| *frame > backfilled));
         }
     }
     Ok(None)
@@ -562,8 +562,8 @@ mod tests {
                     max += frames;
                 }
                 for page in 1..=page_range.min(400) {
-                    let found = find(&index, PageNo(page), FrameNo(max)).unwrap().map(|f| f.0);
-                    prop_assert_eq!(found, newest.get(&page).copied());
+                    let found_frame = find(&index, PageNo(page), FrameNo(max)).unwrap().map(|f| f.0);
+                    prop_assert_eq!(found_frame, newest.get(&page).copied());
                 }
             }
         }

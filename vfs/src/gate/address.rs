@@ -2,7 +2,7 @@
 //!
 //! A socket address holds 107 bytes of path (`unix(7)`, `sun_path`), and a data directory's path may be longer. In that
 //! case the directory is opened, and the socket is addressed as `/proc/self/fd/N/quire.sock`. It is still the same
-//! file, so any build can use its ordinary path if that is short enough.
+//! file, so a program without this workaround can connect by the ordinary path if that path is short enough.
 
 use nix::libc;
 use std::fs::File;

@@ -1,6 +1,6 @@
 //! The blocking client of the gate's protocol, as the VFS uses it inside an app.
 //!
-//! Every wait has a deadline, also if the node is stopped or swapped out. Writing never raises SIGPIPE in the app. A
+//! Every wait has a deadline, even if the node is stopped or swapped out. Writing never raises SIGPIPE in the app. A
 //! connection that broke, timed out or was inherited through `fork(2)` is dropped; the next request reconnects. If a
 //! connection breaks during a commit, the client queries the outcome over a new one.
 
@@ -36,7 +36,7 @@ const NODE_RESTART_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// The environment variable that holds the number of the app's claim.
 pub const CLAIM_VARIABLE: &str = "QUIRE_CLAIM";
-/// The buffer for a response, until its length is known.
+/// The initial size of the receive buffer, before the response's length is known.
 const RECEIVE_BYTES: usize = proto::MAX_RESPONSE;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -184,7 +184,7 @@ impl Wire {
                 }
                 message.resize(message.len().max(4 + len), 0);
             }
-            // The response is never ready immediately, but the rest of one usually is.
+            // Poll before the first read, as the response takes time. Its remaining bytes are usually ready at once.
             if must_wait {
                 self.wait(PollFlags::POLLIN, deadline)?;
             }
@@ -210,7 +210,7 @@ pub struct SocketGate {
     socket: PathBuf,
     database: PathBuf,
     hello: Hello,
-    /// The app's claim, if it runs on one node at a time (`quire run --single`).
+    /// The app's claim, if the app runs on one node at a time (`quire run --single`).
     claim: Option<u64>,
     info: DatabaseInfo,
     wire: Option<Wire>,
@@ -224,8 +224,8 @@ pub struct SocketGate {
 }
 
 impl SocketGate {
-    /// Connects, and opens the database at the node. `database` is the file, and `claim` the app's
-    /// ([`claim`]).
+    /// Connects, and opens the database at the node. `database` is the path of the database file, and `claim` is the
+    /// app's claim ([`claim`]).
     pub fn open(
         socket: PathBuf,
         database: PathBuf,
@@ -234,7 +234,7 @@ impl SocketGate {
     ) -> Result<SocketGate, ClientError> {
         let (wire, info, pipelining) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
         let pid = std::process::id();
-        // Taken after the node has responded and before SQLite opens the file; see `wire`.
+        // Read the file's identity after the node has responded and before SQLite opens the file; see `wire`.
         let identity = identity(&database);
         let hello = Hello { create: false, ..hello };
         let (wire, lock, lacks_reservations) = (Some(wire), None, false);
@@ -511,7 +511,7 @@ impl Gate for SocketGate {
                 Some(Err(self.protocol_error(format!("{other:?} in response to Reserve")).into_refusal()))
             }
             Err(error) => {
-                // A node that closes a fresh connection too doesn't support this request.
+                // If the node closes a new connection as well, it doesn't support Reserve.
                 self.lacks_reservations = error.is_node_down() && !error.is_unconnected();
                 Some(Err(error.into_refusal()))
             }
@@ -560,7 +560,7 @@ impl Gate for SocketGate {
 
     fn release(&mut self, grant: Grant, linger: bool) {
         if self.pid != std::process::id() {
-            return; // A fork's copy; lock, lease and connection are the parent's.
+            return; // This is a forked child: the lock, lease and connection belong to the parent.
         }
         if let Some(lock) = &self.lock
             && lock.unlock().is_err()

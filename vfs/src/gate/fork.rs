@@ -5,14 +5,14 @@
 //! parent would seem alive, and no app could write.
 //!
 //! So a table lists these descriptors, and before `fork` returns in a child, `/dev/null` replaces them under the same
-//! numbers. The child's copies of the parent's objects then can't close a file of another owner, and reconnect when the
-//! child needs them (`SocketGate::wire`). The parent's connections are untouched.
+//! numbers. The objects that the child inherits therefore can't close an unrelated file, and they reconnect on first
+//! use (`SocketGate::wire`). The parent's connections are untouched.
 //!
 //! A program may close descriptors that it didn't open, as daemons do at their start, and then open its own under the
 //! same numbers. So the table also has each open file's identity, and a number that now refers to another file is left
 //! alone.
 //!
-//! A lock keeps threads from opening or closing such a descriptor while another one forks. Programs that call
+//! A lock keeps threads from opening or closing such a descriptor while another thread forks. Programs that call
 //! `clone(2)` directly bypass the handlers. `execve(2)` needs no handling, as these descriptors are close-on-exec.
 
 use nix::libc;
@@ -148,7 +148,7 @@ impl std::fmt::Debug for Private {
 impl Private {
     /// Opens a descriptor with `make`, and registers it.
     pub fn new(make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<Private> {
-        register_fork_handlers(); // First, or a child forked now could inherit the lock held forever.
+        register_fork_handlers(); // Before locking, or a concurrent fork could leave the child's lock held.
         let _lock = TableLock::acquire();
         ensure_dev_null()?;
         let fd = make()?;
@@ -168,10 +168,10 @@ impl AsFd for Private {
 impl Drop for Private {
     fn drop(&mut self) {
         let _lock = TableLock::acquire();
-        let owned_fd = self.slot.tracked.owned_fd().is_some();
+        let is_owned = self.slot.tracked.owned_fd().is_some();
         self.slot.tracked.fd.store(FREE, Ordering::Release);
         match self.fd.take() {
-            Some(fd) if !owned_fd => drop(fd.into_raw_fd()), // Closed or reused by other code.
+            Some(fd) if !is_owned => drop(fd.into_raw_fd()), // Closed or reused by other code.
             fd => drop(fd),
         }
     }
@@ -187,7 +187,7 @@ fn register_fork_handlers() {
     });
 }
 
-/// Opens `/dev/null`, again if the program has closed it.
+/// Opens `/dev/null`, or reopens it if the program has closed it.
 fn ensure_dev_null() -> io::Result<()> {
     if DEV_NULL.owned_fd().is_none() {
         let null = File::options().read(true).write(true).open("/dev/null")?;
@@ -214,7 +214,7 @@ extern "C" fn after_in_child() {
             continue;
         }
         match (tracked.owned_fd(), null) {
-            // An ancestor's fork handler has already replaced it.
+            // An ancestor's fork handler has already replaced the descriptor.
             (Some(_), Some(_)) if tracked.identity() == DEV_NULL.identity() => {}
             (Some(fd), Some(null)) => {
                 // SAFETY: both descriptors are open and ours, so `dup3` closes no file of other code.
@@ -259,9 +259,9 @@ mod tests {
         match unsafe { libc::fork() } {
             -1 => panic!("fork: {}", io::Error::last_os_error()),
             0 => {
-                let good = std::panic::catch_unwind(std::panic::AssertUnwindSafe(check)).unwrap_or(false);
+                let passed = std::panic::catch_unwind(std::panic::AssertUnwindSafe(check)).unwrap_or(false);
                 // SAFETY: as above.
-                unsafe { libc::_exit(if good { 7 } else { 8 }) }
+                unsafe { libc::_exit(if passed { 7 } else { 8 }) }
             }
             child => {
                 let mut status = 0;

@@ -17,7 +17,7 @@ pub struct HistoricalGate {
     state: HistoricalState,
     wire: Option<Wire>,
     pid: u32,
-    /// The page that was read last: SQLite reads the first one in pieces.
+    /// The most recently read page, cached because SQLite reads page 1 in several calls.
     last: Option<(PageNo, Vec<u8>)>,
 }
 
@@ -34,7 +34,7 @@ fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, HistoricalState
     let request = Request::Historical { wait_ms, name: name.to_owned(), at: at.to_owned() };
     match exchange(&wire, socket, &request.encode(), deadline)? {
         Response::Historical(state) => Ok((wire, state)),
-        // This is how a node responds that is too old for this request.
+        // A node that is too old for this request responds with "unknown kind".
         Response::Refused(refusal) if refusal.message.contains("unknown kind") => {
             let why = "this node is of an older version, which can't read past states: upgrade it";
             Err(Refusal::new(refusal.code, why).into())
@@ -51,7 +51,7 @@ impl HistoricalGate {
         Ok(HistoricalGate { socket, name, state, wire: Some(wire), pid: std::process::id(), last: None })
     }
 
-    /// The state that was found.
+    /// The database's state at the requested point in time.
     pub fn state(&self) -> &HistoricalState {
         &self.state
     }

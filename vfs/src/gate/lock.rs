@@ -1,8 +1,8 @@
-//! The gate lock: an OFD lock on the file `NAME.db-gate` beside a database. A process must hold it to touch the WAL on
-//! this machine: an app from its grant to its release, else the node's applier.
+//! The gate lock: an OFD lock on the file `NAME.db-gate` beside a database. A process must hold it to change the WAL on
+//! this machine. An app holds it from its grant to its release; at other times the node's applier may take it.
 //!
 //! The kernel releases it exactly when its holder exits (`fcntl(2)`, "Open file description locks"). So a paused app
-//! keeps other writers out, and a dead one blocks nobody. Unlike a POSIX lock, it belongs to the open file, so two
+//! keeps other writers out, and a dead app blocks no writer. Unlike a POSIX lock, it belongs to the open file, so two
 //! connections of one process exclude each other. A forked child doesn't share it ([`super::fork`]).
 
 use super::fork::Private;
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The refusal for a writer that has a grant but can't take the gate lock, and must retry.
+/// The refusal message for a writer that has a grant but can't take the gate lock, and must retry.
 pub const HELD: &str = "another process still holds the gate file";
 
 /// An open gate file, locked or not.
@@ -35,7 +35,8 @@ pub fn gate_path(database: &Path) -> PathBuf {
 }
 
 /// Signals to `quire run` that the extension has opened a database in this process, by mapping the gate file for the
-/// life of the process and its forks. No other SQLite touches that file. The database works even if marking fails.
+/// life of the process and its forks. SQLite without the extension never opens that file. The database works even if
+/// marking fails.
 pub fn mark(database: &Path) {
     /// A process may have only some 65,000 mappings.
     const MAX_MARKS: usize = 1024;
@@ -112,7 +113,7 @@ mod tests {
         let one = GateLock::open(&db, true).unwrap();
         let two = GateLock::open(&db, false).unwrap();
         assert!(one.try_lock().unwrap());
-        assert!(one.try_lock().unwrap(), "its holder may ask again");
+        assert!(one.try_lock().unwrap(), "the holder may lock it again");
         assert!(!two.try_lock().unwrap());
         one.unlock().unwrap();
         assert!(two.try_lock().unwrap());

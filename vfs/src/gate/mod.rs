@@ -1,4 +1,4 @@
-//! The gate serialises the writers of a database. This is the app's side of it.
+//! The gate serialises the writers of a database. This module is the app's side of the gate.
 //!
 //! | module | what it is |
 //! |---|---|
@@ -78,12 +78,12 @@ pub trait Gate: Send {
     /// What the node reported when the database was opened.
     fn info(&self) -> &DatabaseInfo;
 
-    /// Requests the right to write, and waits up to `wait` while another writer has it.
+    /// Requests the right to write, and waits up to `wait` while another writer holds the lease.
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal>;
 
     /// Briefly blocks other writers, before the first read of a transaction that is expected to write. Only
-    /// [`Gate::acquire`] grants the right to write; it and [`Gate::release`] end the reservation. Returns `None` if the
-    /// node doesn't support reservations.
+    /// [`Gate::acquire`] grants the right to write. The reservation ends with that call or with [`Gate::release`].
+    /// Returns `None` if the node doesn't support reservations.
     fn reserve(&mut self, _wait: Duration) -> Option<Result<Grant, Refusal>> {
         None
     }
@@ -96,10 +96,10 @@ pub trait Gate: Send {
     /// waits for its outcome.
     fn commit(&mut self, grant: &Grant, id: TxnId, target: WalTarget, message: Vec<u8>) -> Outcome;
 
-    /// Releases the grant. `linger` means that the writer is about to acquire it again.
+    /// Releases the grant. `linger` means that the writer is about to request another grant.
     fn release(&mut self, grant: Grant, linger: bool);
 
-    /// The requests for pipelined commits, if this gate has them.
+    /// The interface for pipelined commits, if this gate supports them.
     fn pipeline(&mut self) -> Option<&mut dyn PipelineGate> {
         None
     }
@@ -119,7 +119,7 @@ pub trait Gate: Send {
         Err(Refusal::new(RefusalCode::Invalid, "this connection is not attached to a node"))
     }
 
-    /// The open file that has the gate lock, once this connection has written.
+    /// The open gate file; `None` until this connection first takes the gate lock.
     fn lock_file(&self) -> Option<BorrowedFd<'_>> {
         None
     }
@@ -135,16 +135,17 @@ pub trait Gate: Send {
 
 /// The requests of a connection that pipelines its commits. [`Gate::part`] and [`Gate::release`] work on a turn, too.
 pub trait PipelineGate {
-    /// What the node offered when the connection was made.
+    /// The support for pipelining that the node reported in the handshake.
     fn pipelining(&self) -> Pipelining;
 
-    /// Requests a turn, and waits up to `wait`. With `reserves`, it has to be requested again before a write.
+    /// Requests a turn, and waits up to `wait`. With `reserves`, the turn is only a reservation, and must be requested
+    /// again before a write.
     fn begin(&mut self, wait: Duration, reserves: bool, overlap: Overlap) -> Result<Turn, Refusal>;
 
     /// Proposes a transaction, encoded as for [`Gate::commit`], and waits until it is published. The next turn begins
     /// at once, unless the transaction `drains` the pipeline.
     fn submit(&mut self, grant: &Grant, id: TxnId, drains: bool, message: Vec<u8>) -> Decided;
 
-    /// Waits for the outcome of the transaction that a turn with this `base` has named as its tip.
+    /// Waits for the outcome of transaction `id`, the tip of a turn with this `base`.
     fn await_transaction(&mut self, base: u64, id: TxnId) -> Outcome;
 }

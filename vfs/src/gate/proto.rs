@@ -41,42 +41,43 @@
 //!  13 Published u8 kind, 7 × 0, u64 index, header or zeros
 //! ```
 //!
-//! A header is that of the wal-index, as 12 × `u32`.
+//! In this table, "header" is the wal-index header, as 12 × `u32`.
 //!
-//! The codes of Refused are those of [`RefusalCode`], from 0 on. Nodes of earlier versions refuse Claim, Historical and
+//! The code in Refused is a [`RefusalCode`], numbered from 0. Nodes of earlier versions refuse Claim, Historical and
 //! Report.
 //!
-//! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part gets
-//! PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no response.
+//! Hello comes first and gets Welcome or Refused. Acquire gets Granted or Refused; Commit and Resolve get Outcome. Part
+//! gets PartAccepted, or a refusing Outcome. Read gets Reached or Refused, and Status gets Status. Release has no
+//! response.
 //!
-//! `quire run --single` sends Claim instead of Hello, and nothing else: it wants to run an app that runs on one node of
-//! the cluster at a time. The node responds with Claim, and again whenever the claim's state changes. The claim ends
-//! with the connection. The app's own connections send `Request::UseClaim` after Welcome, which has no response, and
-//! can write only as long as the claim lasts.
+//! `quire run --single` sends Claim instead of Hello, and nothing else. Claim requests the right to run an app that
+//! must run on one node of the cluster at a time. The node responds with Claim, and again whenever the claim's state
+//! changes. The claim ends with the connection. The app's own connections send `Request::UseClaim` after Welcome, and
+//! get no response to it. They can write only as long as the claim lasts.
 //!
 //! On another connection, every `quire run` sends Reports about its app instead of Hello; the first one is empty. The
-//! node responds to each with a Summary of its own state, and keeps the last one until the connection ends.
+//! node responds to each with a Summary of its own state, and keeps the last Report until the connection ends.
 //! `node/crates/core/src/apps.rs` defines the JSON of both.
 //!
-//! An app that reads before it writes may send Reserve before it reads. The node responds with Granted or Refused; Granted
-//! blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A node that
-//! doesn't know Reserve closes the connection.
+//! An app that reads before it writes may send Reserve before it reads. The node responds with Granted or Refused;
+//! Granted blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A
+//! node that doesn't know Reserve closes the connection.
 //!
-//! A connection with pipelined commits sends Begin instead of Acquire and Reserve, and gets
-//! Turn or Refused, and Submit instead of Commit. Await waits for any submitted transaction, also after a reconnect.
-//! Both get Published, or an Outcome that is not "committed". Part and Release name the turn's token. A
-//! node offers pipelining only if Hello has flag 4, which earlier nodes ignore.
+//! A connection with pipelined commits sends Begin instead of Acquire and Reserve, and gets Turn or Refused. It sends
+//! Submit instead of Commit. Await waits for any submitted transaction, even after a reconnect. Submit and Await get
+//! Published, or an Outcome that is not "committed". Part and Release name the turn's token. A node offers pipelining
+//! only if Hello has flag 4, which earlier nodes ignore.
 //!
-//! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node responds with Historical or Refused. Then
-//! the app sends Page for each page that it needs; the node responds with Page or Refused.
+//! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node responds with Historical or
+//! Refused. Then the app sends Page for each page that it needs; the node responds with Page or Refused.
 //!
 //! A transaction with more pages than one message may have is sent as Parts, each of which is in the log before it is
 //! acknowledged, and a Commit with the last part. Without that Commit no part ever takes effect, so a failed Part is a
 //! definite refusal.
 //!
 //! An app whose connection broke while it waited for an Outcome reconnects, and sends Hello and then Resolve. The node
-//! closes a connection that sends anything else. The fixed part of Commit and Part has the same length as a log entry's
-//! header, so that the node can overwrite it in place.
+//! closes a connection that violates this protocol. The fixed part of Commit and Part has the same length as a log
+//! entry's header, so that the node can overwrite it in place.
 
 mod codec;
 mod pipeline;
@@ -106,8 +107,8 @@ pub const MAX_PAGE: usize = 8 + 65_536;
 /// In a [`RefusalCode::Busy`] message, separates the blocking writer from the time since which it has held the lease.
 pub const SINCE: &str = ", since ";
 
-/// The position of a transaction's commit frame in the originating node's WAL. After a crash, it shows whether the
-/// transaction was published there.
+/// The position of a transaction's commit frame in the originating node's WAL. After a crash, this position shows
+/// whether the transaction was published there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WalTarget {
     /// The WAL generation.
@@ -120,7 +121,7 @@ pub struct WalTarget {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// The kind of reason.
+    /// The category of the refusal.
     pub code: RefusalCode,
     /// The cause and the remedy, for the log.
     pub message: String,
@@ -141,7 +142,7 @@ impl Refusal {
 /// Kinds of refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusalCode {
-    /// Another writer has the database; try again.
+    /// Another writer holds the database's lease; try again.
     Busy,
     /// This node is not the leader. Sent only between nodes: apps can write on any node.
     NotLeader,
@@ -149,7 +150,7 @@ pub enum RefusalCode {
     Unavailable,
     /// The node or its disk is full.
     Full,
-    /// The request isn't valid here: a bad name, the wrong directory or the wrong version.
+    /// The request is invalid: a bad name, the wrong directory or the wrong version.
     Invalid,
     /// There is no such database, and the request doesn't create one.
     NotFound,
@@ -177,18 +178,18 @@ impl RefusalCode {
 /// The outcome of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is committed, at this Raft index.
+    /// The transaction is committed, at this Raft index.
     Committed(u64),
-    /// It isn't committed, and never will be.
+    /// The transaction isn't committed, and never will be.
     Refused(String),
     /// The deadline passed before the outcome was definite.
     Unknown(String),
 }
 
-/// The opening message.
+/// The first message of a connection, which opens a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Create the database if it isn't known.
+    /// Create the database if it doesn't exist.
     pub create: bool,
     /// The connection will only read.
     pub read_only: bool,
@@ -241,7 +242,7 @@ pub enum Request {
     Release {
         /// The fencing token of the grant or reservation.
         token: u64,
-        /// The writer is about to acquire it again.
+        /// The writer is about to request another grant.
         linger: bool,
     },
     /// Queries the outcome of a commit after a reconnect.
@@ -264,9 +265,9 @@ pub enum Request {
     Status,
     /// Requests the right to run an app that runs on one node at a time.
     Claim {
-        /// Its name in the cluster.
+        /// The app's name in the cluster.
         app: String,
-        /// Its address on this machine, for other nodes; may be empty.
+        /// The app's address on this machine, for other nodes; may be empty.
         address: String,
     },
     /// Names the claim under which this connection's app runs.
@@ -283,7 +284,7 @@ pub enum Request {
         /// The point in time: a log entry's index, a time, or `-10m` for ten minutes ago.
         at: String,
     },
-    /// Requests a page of the opened point in time.
+    /// Requests a page of the opened historical state.
     Page {
         /// The page's number.
         page: PageNo,
@@ -301,7 +302,7 @@ pub enum Request {
         wait_ms: u32,
         /// The transaction reads first. Its turn expires unless the app soon sends Begin without this flag.
         reserves: bool,
-        /// Whether the transaction may begin on undecided ones.
+        /// Whether the transaction may begin on undecided transactions.
         overlap: Overlap,
     },
     /// Commits a pipelined transaction, which begins at [`COMMIT_PREFIX`], and ends the turn.
@@ -313,7 +314,7 @@ pub enum Request {
     },
     /// Waits until a pipelined transaction is published or refused.
     Await {
-        /// The base of the turn in which it was written or named.
+        /// The base of the turn that wrote the transaction, or that had it as its tip.
         base: u64,
         /// The transaction's id.
         id: TxnId,
@@ -327,10 +328,10 @@ pub enum ClaimState {
     StandsBy {
         /// That node, if known.
         node: Option<u64>,
-        /// The app's address there.
+        /// The app's address on that node.
         address: String,
     },
-    /// The app may run here, and write under this claim.
+    /// The app may run on this node, and write under this claim.
     Holds(u64),
     /// The claim is refused or has ended, for this reason.
     Lost(String),
@@ -345,13 +346,13 @@ pub struct Welcome {
     pub node_id: u64,
     /// How long a commit may wait.
     pub commit_deadline_ms: u32,
-    /// Bytes of the largest transaction.
+    /// The largest transaction that the node accepts, in bytes.
     pub max_transaction: u64,
     /// The WAL should restart once it has this many bytes of pages.
     pub wal_limit: u64,
     /// Maximum bytes of pages in one message.
     pub part_bytes: u32,
-    /// Whether commits can be pipelined, and are by default.
+    /// Whether the node supports pipelined commits, and whether they are the default.
     pub pipelining: Pipelining,
 }
 
@@ -399,7 +400,7 @@ pub enum Response {
     Turn(Turn),
     /// A pipelined transaction is committed, and visible on this node.
     Published {
-        /// Its log index.
+        /// The transaction's log index.
         index: u64,
         /// The wal-index header, if it shows this transaction and no later one.
         header: Option<IndexHeader>,
@@ -413,16 +414,16 @@ pub struct HistoricalState {
     pub page_size: PageSize,
     /// The size in pages.
     pub pages: u32,
-    /// The last entry that changed it.
+    /// The index of the last entry that had changed the database by then.
     pub index: u64,
-    /// Its commit time, in milliseconds since 1970.
+    /// That entry's commit time, in milliseconds since 1970.
     pub time: u64,
 }
 
 /// The state of a node and of one database.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// The database's last entry.
+    /// The index of the database's last entry.
     pub index: u64,
     /// The leader and the address of its HTTP API.
     pub leader: Option<(u64, String)>,
@@ -480,7 +481,7 @@ pub fn max_message(part_bytes: u32, page_size: PageSize) -> usize {
     COMMIT_PREFIX + LAST_HEADER_SIZE + part_pages(part_bytes, page_size) * (4 + page_size.bytes())
 }
 
-/// The transaction, or the piece of one, inside a Commit or Part message that [`Request::decode`] accepted.
+/// The transaction, or the part, inside a Commit or Part message that [`Request::decode`] accepted.
 pub fn commit_transaction(message: &[u8]) -> Result<Transaction<'_>, FormatError> {
     Transaction::decode(message.get(COMMIT_PREFIX..).unwrap_or_default())
 }

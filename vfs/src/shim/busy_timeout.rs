@@ -2,9 +2,9 @@
 //!
 //! SQLite doesn't pass that timeout to a VFS. After each `SQLITE_BUSY` it calls the busy handler. The default one
 //! (`sqliteDefaultBusyCallback`) adds up its own sleeps, not the elapsed time, so time spent in the VFS isn't counted.
-//! But it sleeps through `xSleep` of the connection's VFS, which is this one. So after a BUSY from the gate, the VFS
-//! defers the sleep, and the next attempt spends that time queued at the gate, where it can be granted at any time. The
-//! waits then add up to the sleeps, and thus to the timeout.
+//! But it sleeps through `xSleep` of the connection's VFS, which is Quire's. So after a BUSY from the gate, the VFS
+//! defers the sleep, and the next attempt spends that time queued at the gate, where the write lock can be granted at
+//! any time. The waits then add up to the sleeps, and thus to the timeout.
 //!
 //! | attempt | waits for |
 //! |---|---|
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const FIRST_WAIT: Duration = Duration::from_millis(100);
 /// The shortest wait: a busy node needs some time to respond.
 const MIN_WAIT: Duration = Duration::from_millis(20);
-/// After a gap this long between attempts, the next attempt counts as a first one.
+/// After a gap this long between attempts, the next attempt counts as a first attempt.
 const IDLE_RESET_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest sleep of SQLite's busy handler. Longer ones come from the app (`sqlite3_sleep`), and are not deferred.
 const MAX_HANDLER_SLEEP: Duration = Duration::from_millis(100);
@@ -58,7 +58,7 @@ pub(super) struct BusyTimeout {
     credit: Duration,
     /// Sleeps that SQLite has requested and that have not been waited yet.
     debt: Duration,
-    /// The last grant came on a stale snapshot, so the node keeps the lease briefly for a retry.
+    /// The snapshot was stale when the last grant arrived, so the node keeps the lease briefly for a retry.
     had_stale_grant: bool,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Attempt {
     began: Instant,
     /// The longest wait.
     pub(super) wait: Duration,
-    /// The part that replaces deferred sleeps. It must elapse even if the node refuses earlier.
+    /// The portion of `wait` that replaces deferred sleeps. It must elapse even if the node refuses earlier.
     debt: Duration,
 }
 
@@ -121,9 +121,9 @@ impl BusyTimeout {
     pub(super) fn record_failure(&mut self, attempt: Attempt, now: Instant) -> Duration {
         let took = now.saturating_duration_since(attempt.began);
         self.credit += took.saturating_sub(attempt.debt);
-        let rest = attempt.debt.saturating_sub(took);
-        self.record_busy(now + rest);
-        rest
+        let remaining_sleep = attempt.debt.saturating_sub(took);
+        self.record_busy(now + remaining_sleep);
+        remaining_sleep
     }
 
     /// Records that the gate was acquired.
@@ -131,7 +131,7 @@ impl BusyTimeout {
         (self.last_busy, self.had_stale_grant) = (None, false);
     }
 
-    /// Records that the grant came on a stale snapshot. SQLite then sleeps and retries, as after a BUSY.
+    /// Records that the snapshot was stale when the grant arrived. SQLite then sleeps and retries, as after a BUSY.
     pub(super) fn record_stale_grant(&mut self, now: Instant) {
         self.record_busy(now);
         self.had_stale_grant = true;
@@ -150,7 +150,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// Tests may share a thread.
+    /// Creates a `BusyTimeout` and clears the thread-local state, as tests may share a thread.
     fn fresh() -> BusyTimeout {
         DEFERRED_SLEEP.set(None);
         BusyTimeout::new()
@@ -218,7 +218,7 @@ mod tests {
         assert!(defer_sleep(MS));
         assert_eq!(busy_timeout.begin_attempt(now + 90 * MS).unwrap().wait, MIN_WAIT);
         busy_timeout.record_grant();
-        assert!(!defer_sleep(MS), "nobody waits");
+        assert!(!defer_sleep(MS), "no connection is waiting for the gate");
         assert_eq!(busy_timeout.begin_attempt(now + 92 * MS).unwrap().wait, FIRST_WAIT);
     }
 
@@ -229,13 +229,13 @@ mod tests {
         assert!(!defer_sleep(MS), "no connection got BUSY");
         let attempt = one.begin_attempt(now).unwrap();
         assert_eq!(one.record_failure(attempt, now + FIRST_WAIT), Duration::ZERO);
-        assert!(defer_sleep(50 * MS) && !defer_sleep(50 * MS), "once");
+        assert!(defer_sleep(50 * MS) && !defer_sleep(50 * MS), "only one sleep is deferred");
         assert_eq!(other.begin_attempt(now + FIRST_WAIT).unwrap().wait, FIRST_WAIT);
         // The app has its own busy handler, so `xSleep` is not called.
         let attempt = one.begin_attempt(now + 2 * FIRST_WAIT).unwrap();
         assert_eq!(attempt.wait, MIN_WAIT);
         one.record_failure(attempt, now + 3 * FIRST_WAIT);
-        assert!(!defer_sleep(Duration::from_secs(5)), "an app that wants to sleep sleeps");
+        assert!(!defer_sleep(Duration::from_secs(5)), "the app's own sleep is not deferred");
         assert!(!defer_sleep(MS));
         assert_eq!(one.begin_attempt(now + IDLE_RESET_TIMEOUT + 4 * FIRST_WAIT).unwrap().wait, FIRST_WAIT);
     }

@@ -73,7 +73,7 @@ impl Caller<'_> {
         self.running(limit).find(|statement| !statement.is_read_only())?.fingerprint()
     }
 
-    /// Whether statements other than the one that ends a transaction may be running.
+    /// Whether statements may be running besides the statement that ends the transaction.
     pub(super) fn has_open_cursors(&self) -> bool {
         self.functions.is_none() || self.running(usize::MAX).nth(1).is_some()
     }

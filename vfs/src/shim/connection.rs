@@ -34,10 +34,10 @@ const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a transaction that has already read waits for the write lock. SQLite calls no busy handler in that case.
 const UPGRADE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// What to do with a call.
+/// How to handle a call from SQLite.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Pass it to the host's file.
+    /// Forward the call to the host's file.
     Forward,
     /// Return this result code to SQLite.
     Return(c_int),
@@ -75,11 +75,11 @@ pub struct Connection {
     frames_before_write: Option<u64>,
     /// Set while the next transaction must wait for the WAL to be checkpointed.
     backpressure: Option<Backpressure>,
-    /// When such a wait last timed out.
+    /// When a backpressure wait last timed out.
     backpressure_timed_out_at: Option<Instant>,
     /// Computes how long a writer waits at the gate.
     busy_timeout: BusyTimeout,
-    /// Whether this process can only read the files; that is logged once.
+    /// Whether this process can only read the files. This condition is logged once.
     is_read_only: bool,
     /// The last refusal that was logged, so that a busy handler's retries don't flood the log.
     last_logged: String,
@@ -87,7 +87,7 @@ pub struct Connection {
     error: RefCell<String>,
     /// Paces the writes of the node's checkpointer.
     pace: Pace,
-    /// Where SQLite keeps the handle that is calling.
+    /// Where SQLite stores the calling `sqlite3*` handle.
     handle_slot: Option<HandleSlot>,
     options: Options,
     /// Set if commits are pipelined. SQLite then sees neither the real WAL nor its index.
@@ -104,7 +104,7 @@ struct Backpressure {
 /// A transaction that is waiting for a reservation before its first read.
 struct PendingReservation {
     fingerprint: Fingerprint,
-    /// False for a pipelined statement that writes at once.
+    /// Whether the transaction reads before it writes. False only for a pipelined statement that writes immediately.
     reads_first: bool,
     began: Instant,
     /// The busy handler has given up.
@@ -118,7 +118,7 @@ struct Reservation {
     _reserving: Reserving,
 }
 
-/// The right to write, from grant to release.
+/// The state of a write transaction, from grant to release.
 struct Writer {
     grant: Grant,
     /// Keeps the handle from writing another replicated database meanwhile.
@@ -161,7 +161,7 @@ impl Connection {
         }
     }
 
-    /// Records that a handle has opened the database. With a shared cache, several do.
+    /// Records that a handle has opened the database. With a shared cache, several handles use one `Connection`.
     pub(super) fn attach_handle(&mut self, slot: HandleSlot) {
         self.handle_slot = Some(slot);
         self.options.handles = self.options.handles.saturating_add(1);
@@ -200,7 +200,7 @@ impl Connection {
     }
 
     /// Records that this process can read the files but not write them. SQLite refuses writes with `SQLITE_READONLY`;
-    /// the log has the reason.
+    /// this method logs the reason.
     pub fn set_read_only(&mut self) {
         if !std::mem::replace(&mut self.is_read_only, true) {
             let name = &self.gate.info().name;
@@ -263,12 +263,12 @@ impl Connection {
         Err(SQLITE_IOERR_SHMLOCK)
     }
 
-    /// Whether it has the right to write.
+    /// Whether this connection has the right to write.
     pub fn is_writing(&self) -> bool {
         self.writer.is_some()
     }
 
-    /// The open file that has the gate lock, once this connection has written.
+    /// The open gate file; `None` until this connection first takes the gate lock.
     pub fn gate_lock(&self) -> Option<BorrowedFd<'_>> {
         self.gate.lock_file()
     }
@@ -311,14 +311,14 @@ impl Connection {
             return Verdict::Return(self.acquire(handle));
         }
         if covers(WAL_CKPT_LOCK) || covers(WAL_RECOVER_LOCK) {
-            // The node's holder has the real lock.
+            // The real lock is held by the node's `Holder`.
             let granted = !locking || self.gate.is_checkpointer();
             return Verdict::Return(if granted { SQLITE_OK } else { SQLITE_BUSY });
         }
         Verdict::Forward
     }
 
-    /// `xShmLock` of a SQLite in this process.
+    /// Handles `xShmLock` for a SQLite library in this process.
     pub(super) fn local_shm_lock(
         &mut self,
         offset: c_int,
@@ -365,9 +365,9 @@ impl Connection {
     /// Called before a read transaction begins: waits until the local replica is fresh enough for it.
     ///
     /// SQLite reads the header before this call, and again once it has the lock (`walTryBeginRead`). If the header has
-    /// changed, it releases the lock and tries again, at most 100 times. While others write, a request to the node
-    /// takes longer than the time between two commits. So this contacts the node only once for all attempts of one
-    /// transaction.
+    /// changed, it releases the lock and tries again, at most 100 times. While other connections write, a request to
+    /// the node takes longer than the time between two commits. So this method contacts the node only once for all
+    /// attempts of one transaction.
     fn begin_read(&mut self) -> Verdict {
         // A writer that restarts the WAL takes another reader slot during COMMIT (`walRestartLog`), for the same
         // snapshot.
@@ -403,9 +403,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Called before SQLite takes a read lock. A transaction that is predicted to write first gets a reservation. It
-    /// waits through its busy handler, as `BEGIN IMMEDIATE` does, but gives up sooner and then reads without one. If
-    /// this returns true, the caller must call the busy handler, pass the result to
+    /// Called before SQLite takes a read lock. If the transaction is predicted to write, it requests a reservation
+    /// before it reads. It waits through its busy handler, as `BEGIN IMMEDIATE` does, but gives up sooner and then
+    /// reads without one. If this returns true, the caller must call the busy handler, pass the result to
     /// [`Connection::record_busy_handler_result`], and call this again.
     pub fn poll_reservation(&mut self, caller: &Caller<'_>) -> bool {
         if self.pipelined.is_some() {
@@ -498,7 +498,7 @@ impl Connection {
         self.gate.status()
     }
 
-    /// Waits until this node has everything that was committed before the call. Returns its position.
+    /// Waits until this node has everything that was committed before the call. Returns the replica's log index.
     pub fn barrier(&mut self) -> Result<u64, Refusal> {
         if self.writer.is_some() {
             let why = "quire_barrier inside a write transaction: end the transaction first";
@@ -527,11 +527,11 @@ impl Connection {
             && self.last_checkpoint_wait.is_none_or(|at| at.elapsed() >= CHECKPOINT_WAIT_INTERVAL)
     }
 
-    /// Called before a transaction begins at a frame of the WAL. SQLite restarts the WAL only for a writer that began
-    /// when all of it was in the database file, so an unbroken sequence of writers would let it grow forever. If the
-    /// WAL is too long, and the node's checkpoint has nearly copied it, this waits for the rest. Returns true if the
-    /// checkpoint completed: SQLite then gets BUSY for its reader slot, reads the header again (`walTryBeginRead`), and
-    /// begins at the database file.
+    /// Called before a transaction takes a snapshot that includes WAL frames. SQLite restarts the WAL only for a writer
+    /// that began when the WAL was fully checkpointed, so an unbroken sequence of writers would let it grow forever. If
+    /// the WAL is too long, and the node's checkpoint is nearly complete, this method waits for the checkpoint. Returns
+    /// true if the checkpoint completed: SQLite then gets BUSY for its reader slot, reads the header again
+    /// (`walTryBeginRead`), and reads only the database file.
     fn await_checkpoint(&mut self) -> bool {
         const CHECKPOINT_WAIT_TIMEOUT: Duration = Duration::from_millis(50);
         if !self.is_checkpoint_due() {
@@ -548,9 +548,9 @@ impl Connection {
     }
 
     /// Called when a transaction that began with `before` frames in the WAL has ended, and holds no lock. If
-    /// transactions are large and follow each other at once, no writer ever finds all of the WAL in the database file,
-    /// and it grows far beyond its limit. So this one waits for the node's checkpoint. In plain SQLite, the writer
-    /// would copy it itself, within COMMIT.
+    /// transactions are large and follow each other at once, no writer ever finds the WAL fully checkpointed, and the
+    /// WAL grows far beyond its limit. So this connection waits for the node's checkpoint. In plain SQLite, the writer
+    /// would run the checkpoint itself, within COMMIT.
     fn apply_backpressure(&mut self, before: u64) {
         const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
         self.request_backpressure(before);
@@ -559,7 +559,7 @@ impl Connection {
         }
     }
 
-    /// Skips the checkpoint wait at the end of this transaction. The next one must poll
+    /// Skips the checkpoint wait at the end of this transaction. The next transaction must poll
     /// [`Connection::has_backpressure`] instead.
     pub fn defer_backpressure(&mut self) {
         if let Some(before) = self.frames_before_write.take() {
@@ -571,7 +571,7 @@ impl Connection {
         /// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
         const BACKPRESSURE_COOLDOWN: Duration = Duration::from_secs(30);
         let size = u64::from(self.gate.info().page_size.get());
-        // A single large transaction needn't wait: the next one finds the WAL checkpointed, or waits then.
+        // A single large transaction needn't wait: the next transaction finds the WAL checkpointed, or waits then.
         let is_wanted = before.saturating_mul(size) >= self.gate.info().wal_limit
             && self.is_wal_long()
             && self.backpressure_timed_out_at.is_none_or(|at| at.elapsed() >= BACKPRESSURE_COOLDOWN);
@@ -658,7 +658,7 @@ impl Connection {
             return SQLITE_BUSY;
         };
         self.record_grant();
-        // The node repairs this when a writer dies, but it may have been down then.
+        // The node completes an interrupted WAL restart when a writer dies, but the node may have been down then.
         let header = wal_index::finish_restart(region0, header);
         let page_size = self.gate.info().page_size;
         let capture = Capture::new(page_size, header.max_frame, header.salts);
@@ -673,7 +673,8 @@ impl Connection {
         SQLITE_OK
     }
 
-    /// Keeps the calling handle from writing to another replicated database. Fails if it does so already.
+    /// Keeps the calling handle from writing to another replicated database. Fails if the handle is already writing to
+    /// one.
     fn register_writer(&self, handle: usize) -> Result<Option<Writing>, c_int> {
         let name = &self.gate.info().name;
         Writing::begin(handle, name).map_err(|conflict| {
@@ -706,7 +707,8 @@ impl Connection {
         code
     }
 
-    /// Updates the predictor for a transaction that may write under this token, and had this reservation.
+    /// Updates the predictor after a grant with `token`. The reservation was used if it has the same token; otherwise
+    /// it expired.
     fn record_reservation_use(&self, reserved: Option<Grant>, token: u64) {
         match self.fingerprint.zip(reserved) {
             Some((fingerprint, reserved)) if reserved.token == token => predictor().record_write(fingerprint),
@@ -715,7 +717,7 @@ impl Connection {
         }
     }
 
-    /// Whether another transaction has committed since the open one began to read.
+    /// Whether another transaction has committed since the open transaction began to read.
     fn is_stale(&self) -> bool {
         self.region0.is_some_and(|region0| wal_index::raw_header(region0) != self.snapshot)
     }
@@ -827,7 +829,7 @@ impl Connection {
     /// `xTruncate` on the WAL: SQLite truncates it to `journal_size_limit` after a commit that has restarted it.
     pub fn wal_truncate(&self) -> Verdict {
         if self.pipelined.is_some() {
-            return Verdict::Return(SQLITE_OK); // SQLite means the private WAL.
+            return Verdict::Return(SQLITE_OK); // The call refers to the private WAL.
         }
         if self.writer.is_some() || self.is_checkpointer() {
             return Verdict::Forward;
@@ -865,8 +867,8 @@ impl Connection {
         if code == SQLITE_OK { Ok(()) } else { Err(code) }
     }
 
-    /// Encodes a transaction, whose pages `read` finds at offsets of the WAL. If it doesn't fit into one message, sends
-    /// all parts but the last. Returns its new id, and the message that commits it.
+    /// Encodes a transaction, using `read` to load its pages from WAL offsets. If the transaction doesn't fit into one
+    /// message, sends all parts but the last. Returns the new transaction id and the final message, which commits it.
     fn send_parts(
         &mut self,
         grant: Grant,
@@ -904,7 +906,7 @@ impl Connection {
         *code
     }
 
-    /// Records a commit, or logs why there was none.
+    /// Records a commit, or logs why the transaction was refused or its outcome is unknown.
     fn check_outcome(&mut self, Grant { base, .. }: Grant, id: TxnId, outcome: Outcome) -> Result<(), c_int> {
         let name = &self.gate.info().name;
         let text = match outcome {

@@ -1,11 +1,11 @@
 //! The loadable extension's entry points.
 //!
-//! `sqlite3_load_extension` finds `sqlite3_extension_init`, or `sqlite3_quirevfs_init` after the file's
-//! name: either registers the VFS `quire`, to be named in a connection string. `sqlite3_quiredefault_init`
-//! also makes it the default VFS, for hosts that can't name one; so does `QUIRE_DEFAULT_VFS=1`. The
-//! extension stays loaded for the life of the process.
+//! `sqlite3_load_extension` finds `sqlite3_extension_init`, or `sqlite3_quirevfs_init`, which it derives from the
+//! file's name. Both register the VFS `quire`, to be named in a connection string. `sqlite3_quiredefault_init` also
+//! makes it the default VFS, for hosts that can't name one; so does `QUIRE_DEFAULT_VFS=1`. The extension stays loaded
+//! for the life of the process.
 //!
-//! The connection that loads it gets the SQL function `quire_error()`; see [`report`].
+//! The connection that loads the extension gets the SQL function `quire_error()`; see [`report`].
 
 use super::ffi::*;
 use super::file::guard;
@@ -61,7 +61,7 @@ unsafe fn load(db: *mut c_void, error: *mut *mut c_char, table: *const ApiRoutin
         // SAFETY: SQLite passes its table.
         let api = match unsafe { Api::from_host(table) } {
             Ok(api) => api,
-            // Return without a message: such an old host may lack the function that allocates it.
+            // Return without a message: such an old host may lack the function that allocates the message.
             Err(_version) => return SQLITE_ERROR,
         };
         // SAFETY: the table's functions are those of the library that loads us, which stays loaded.

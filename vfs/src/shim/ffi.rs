@@ -144,7 +144,7 @@ pub struct Api {
     pub log: unsafe extern "C" fn(c_int, *const c_char, ...),
     pub uri_parameter: unsafe extern "C" fn(*const c_char, *const c_char) -> *const c_char,
     pub filename_database: unsafe extern "C" fn(*const c_char) -> *const c_char,
-    /// `None` for the node's own connections, whose writers and readers are separate.
+    /// `None` for the node's own connections, as the node uses separate connections for reads and writes.
     pub statements: Option<Statements>,
 }
 

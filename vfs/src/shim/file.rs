@@ -7,8 +7,8 @@
 //! └──────────────┴────────────────────────────────────────────┘
 //! ```
 //!
-//! Other files never come here: the host's VFS opens them directly in the memory that SQLite gave us, so they carry the
-//! host's own methods.
+//! Other files never reach this module: the host's VFS opens them directly in the memory that SQLite gave us, so they
+//! carry the host's own methods.
 //!
 //! No panic may cross into SQLite: every trampoline that runs our code goes through [`guard`]; the others only call the
 //! host.
@@ -32,11 +32,11 @@ pub struct QuireFile {
     connection: *const Mutex<Connection>,
     vfs: *const super::vfs::QuireVfs,
     name: *const c_char,
-    /// Points to its busy handler; null until `SQLITE_FCNTL_BUSYHANDLER`.
+    /// Points to the connection's busy handler; null until `SQLITE_FCNTL_BUSYHANDLER`.
     busy: *const BusyHandler,
 }
 
-/// Offset of the host's file object behind ours, aligned for any C type.
+/// Offset of the host's file object after the [`QuireFile`], aligned for any C type.
 pub const HOST_OFFSET: usize = size_of::<QuireFile>().next_multiple_of(16);
 
 /// Whether a file is the database or its WAL.
@@ -72,7 +72,7 @@ pub unsafe fn install(
         Kind::Main => &MAIN,
         Kind::Wal => &WAL,
     };
-    let ours = QuireFile {
+    let quire_file = QuireFile {
         base: sqlite3_file { methods },
         connection: Arc::into_raw(connection),
         vfs,
@@ -80,7 +80,7 @@ pub unsafe fn install(
         busy: std::ptr::null(),
     };
     // SAFETY: the allocation begins with space for a QuireFile.
-    unsafe { file.cast::<QuireFile>().write(ours) };
+    unsafe { file.cast::<QuireFile>().write(quire_file) };
 }
 
 /// Runs `body`, and turns a panic into the result code `on_panic`.
@@ -114,8 +114,8 @@ unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut Connection) ->
 unsafe fn caller<'a>(file: *mut sqlite3_file, connection: &Connection) -> Caller<'a> {
     // SAFETY: the slot and the handler are those that SQLite has passed for this connection.
     unsafe {
-        let ours = &*file.cast::<QuireFile>();
-        Caller::new(connection.handle_slot(), ours.busy, (*ours.vfs).api())
+        let quire_file = &*file.cast::<QuireFile>();
+        Caller::new(connection.handle_slot(), quire_file.busy, (*quire_file.vfs).api())
     }
 }
 
@@ -166,16 +166,16 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
         // SAFETY: SQLite closes each file once; the pointer is the one that `install` made, and the
         // connection is taken out of the file before it may be dropped.
         unsafe {
-            let ours = &mut *file.cast::<QuireFile>();
-            if std::ptr::eq(ours.base.methods, &raw const MAIN) {
+            let quire_file = &mut *file.cast::<QuireFile>();
+            if std::ptr::eq(quire_file.base.methods, &raw const MAIN) {
                 with(file, Connection::abandon);
-                (*ours.vfs).forget(ours.name);
+                (*quire_file.vfs).forget(quire_file.name);
             } else {
                 with(file, |c| c.attach_wal(None));
             }
-            drop(Arc::from_raw(ours.connection));
+            drop(Arc::from_raw(quire_file.connection));
             let code = host(file).close();
-            ours.base.methods = std::ptr::null();
+            quire_file.base.methods = std::ptr::null();
             code
         }
     })
@@ -259,10 +259,10 @@ unsafe extern "C" fn main_truncate(file: *mut sqlite3_file, size: i64) -> c_int 
     })
 }
 
-/// In WAL mode, SQLite takes SHARED and keeps it. It asks for more only to leave WAL mode, for exclusive
+/// In WAL mode, SQLite takes SHARED and keeps it. It requests a stronger lock only to leave WAL mode, for exclusive
 /// locking mode, or to clean up as the last connection, which is the node's task.
 ///
-/// The node's holder may have EXCLUSIVE, to keep others from reading an incomplete database. The node's own
+/// The node's `Holder` may hold EXCLUSIVE, to keep other processes from reading an incomplete database. The node's own
 /// connections read and checkpoint it without the lock, as the holder outlives them.
 unsafe extern "C" fn main_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
     if level > SQLITE_LOCK_SHARED {
@@ -312,7 +312,7 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
                 SQLITE_OK
             });
         }
-        // The only way to fail a COMMIT that has written nothing.
+        // This file control is the only way to fail a COMMIT that has written nothing.
         SQLITE_FCNTL_COMMIT_PHASETWO => {
             // SAFETY: SQLite passes an open file of ours.
             if guard(1, || c_int::from(unsafe { with(file, Connection::has_void_snapshot) })) != 0 {
@@ -327,8 +327,8 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         // Ignored: only the node's checkpointer may grow the database file.
         SQLITE_FCNTL_SIZE_HINT => {
             // SAFETY: SQLite passes an open file of ours.
-            let ours = guard(SQLITE_OK, || c_int::from(unsafe { with(file, |c| !c.is_checkpointer()) }));
-            if ours != 0 {
+            let is_app = guard(SQLITE_OK, || c_int::from(unsafe { with(file, |c| !c.is_checkpointer()) }));
+            if is_app != 0 {
                 return SQLITE_OK;
             }
         }

@@ -25,13 +25,13 @@ const _: () = assert!(size_of::<HistoricalFile>() <= HOST_OFFSET);
 /// # Safety
 /// `file` must point to `szOsFile` bytes that SQLite allocated for our VFS, `vfs` to one that lives for ever.
 pub(super) unsafe fn install(file: *mut sqlite3_file, historical: HistoricalGate, vfs: *const QuireVfs) {
-    let ours = HistoricalFile {
+    let historical_file = HistoricalFile {
         base: sqlite3_file { methods: &METHODS },
         historical: Box::into_raw(Box::new(historical)),
         vfs,
     };
     // SAFETY: the caller guarantees that the allocation is large enough.
-    unsafe { file.cast::<HistoricalFile>().write(ours) };
+    unsafe { file.cast::<HistoricalFile>().write(historical_file) };
 }
 
 /// # Safety
@@ -39,8 +39,8 @@ pub(super) unsafe fn install(file: *mut sqlite3_file, historical: HistoricalGate
 unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut HistoricalGate, &QuireVfs) -> T) -> T {
     // SAFETY: `install` left both pointers there; the first lives until `x_close`.
     unsafe {
-        let ours = &*file.cast::<HistoricalFile>();
-        body(&mut *ours.historical, &*ours.vfs)
+        let historical_file = &*file.cast::<HistoricalFile>();
+        body(&mut *historical_file.historical, &*historical_file.vfs)
     }
 }
 
@@ -70,9 +70,9 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite closes each file once; the pointer is the one that `install` made.
         unsafe {
-            let ours = &mut *file.cast::<HistoricalFile>();
-            ours.base.methods = std::ptr::null();
-            drop(Box::from_raw(ours.historical));
+            let historical_file = &mut *file.cast::<HistoricalFile>();
+            historical_file.base.methods = std::ptr::null();
+            drop(Box::from_raw(historical_file.historical));
         }
         SQLITE_OK
     })

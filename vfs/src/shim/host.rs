@@ -6,7 +6,7 @@ use std::ffi::{c_int, c_void};
 /// A pointer to an open file of the host's VFS.
 ///
 /// The caller of [`HostFile::new`] guarantees that the file stays open while the value is used. SQLite
-/// serialises the calls on one file; the daemon does it by exclusive access to the owner.
+/// serialises the calls on one file; the node serialises them through exclusive access to the file's owner.
 #[derive(Clone, Copy, Debug)]
 pub struct HostFile(*mut sqlite3_file);
 

@@ -14,7 +14,7 @@
 //! | `caller` | the calling SQLite connection, and the statement that it runs |
 //! | `write_intent` | predicts which transactions will write |
 //! | `pages` | a transaction's pages, read back from the WAL piece by piece |
-//! | `private_wal`, `snapshot` | what SQLite writes to on a pipelined connection; how that connection reads the real files |
+//! | `private_wal`, `snapshot` | a pipelined connection's private WAL, and its snapshots of the shared files |
 //! | `writers` | keeps a handle from writing to two replicated databases at once |
 //! | [`report`] | error messages, for apps whose driver hides SQLite's error log |
 //! | [`host`] | safe access to a file of the host's VFS |

@@ -26,8 +26,8 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    /// Collects the pages, fills included. A transaction that is too large for the node is refused before
-    /// anything of it is sent.
+    /// Collects the pages, fills included. A transaction that is too large for the node is refused before any part of
+    /// it is sent.
     pub(super) fn gather(
         id: TxnId,
         info: &DatabaseInfo,

@@ -71,24 +71,30 @@ unsafe fn file<'a>(file: *mut sqlite3_file) -> &'a File {
     unsafe { &(*file.cast::<PlainFile>()).file }
 }
 
-unsafe extern "C" fn x_read(of: *mut sqlite3_file, out: *mut c_void, len: c_int, at: SqliteInt64) -> c_int {
-    // SAFETY: `HostFile` passes the object that it was made of, and a slice's address and length.
-    let (file, out) = unsafe { (file(of), std::slice::from_raw_parts_mut(out.cast::<u8>(), len as usize)) };
+unsafe extern "C" fn x_read(
+    handle: *mut sqlite3_file,
+    out: *mut c_void,
+    len: c_int,
+    at: SqliteInt64,
+) -> c_int {
+    // SAFETY: `HostFile` passes the object that it wraps, and a slice's address and length.
+    let (file, out) =
+        unsafe { (file(handle), std::slice::from_raw_parts_mut(out.cast::<u8>(), len as usize)) };
     code(file.read_exact_at(out, at as u64), SQLITE_IOERR)
 }
 
 unsafe extern "C" fn x_write(
-    of: *mut sqlite3_file,
+    handle: *mut sqlite3_file,
     data: *const c_void,
     len: c_int,
     at: SqliteInt64,
 ) -> c_int {
     // SAFETY: as above.
-    let (file, data) = unsafe { (file(of), std::slice::from_raw_parts(data.cast::<u8>(), len as usize)) };
+    let (file, data) = unsafe { (file(handle), std::slice::from_raw_parts(data.cast::<u8>(), len as usize)) };
     code(file.write_all_at(data, at as u64), SQLITE_IOERR_WRITE)
 }
 
-unsafe extern "C" fn x_sync(of: *mut sqlite3_file, _flags: c_int) -> c_int {
+unsafe extern "C" fn x_sync(handle: *mut sqlite3_file, _flags: c_int) -> c_int {
     // SAFETY: as above.
-    code(unsafe { file(of) }.sync_data(), SQLITE_IOERR)
+    code(unsafe { file(handle) }.sync_data(), SQLITE_IOERR)
 }

@@ -1,6 +1,6 @@
 //! Intercepts some pragmas on replicated databases (`SQLITE_FCNTL_PRAGMA`): Quire's own, and those that would break
-//! replication. Many apps run the latter on each connection, so they get the result that SQLite returns when it can't
-//! change the mode.
+//! replication. Many apps run the latter on each connection, so such a pragma returns the result that SQLite returns
+//! when it can't change the mode.
 //!
 //! SQLite runs such a pragma when the statement is prepared, and prepares it again for each execution, so hosts may
 //! cache the statement.
@@ -12,12 +12,12 @@ use crate::gate::proto::Refusal;
 const PRAGMA_NAMES: &str = "quire_status, quire_leader, quire_index, quire_checksum, quire_barrier, quire_error, \
                     quire_reads[=LEVEL], quire_session[=TOKEN], quire_pipeline[=on|off]";
 
-/// What to do with a pragma.
+/// How to handle a pragma.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PragmaResult {
     /// Let SQLite handle it.
     Pass,
-    /// One row with this text.
+    /// Return one row with this text.
     Row(String),
     /// Fail with this error.
     Error(PragmaError),

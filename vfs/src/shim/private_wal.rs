@@ -1,5 +1,5 @@
 //! The WAL and the wal-index that SQLite sees on a pipelined connection. Both belong to that connection alone, and
-//! hold only what it has written in its current read transaction.
+//! hold only what the connection has written in its current read transaction.
 
 use super::ffi::{SQLITE_FULL, SQLITE_IOERR_READ, SQLITE_IOERR_SHORT_READ, SQLITE_IOERR_WRITE, SQLITE_OK};
 use crate::format::wal::Salts;
@@ -51,8 +51,8 @@ impl PrivateWal {
         wal_index::read_header(&self.regions[0]).unwrap_or_else(IndexHeader::empty)
     }
 
-    /// Shows SQLite an empty WAL for a database of this size. The header differs from the last one, so SQLite clears its
-    /// page cache.
+    /// Shows SQLite an empty WAL for a database of this size. The header differs from the previous header, so SQLite
+    /// clears its page cache.
     pub(super) fn reset(&mut self, pages: u32) {
         let change = self.header().change.wrapping_add(1);
         let (page_size, salts) = (Some(self.page_size), Salts::default().next(change));
@@ -76,17 +76,17 @@ impl PrivateWal {
 
     /// `xRead`.
     pub(super) fn read(&self, out: &mut [u8], offset: u64) -> c_int {
-        let (near, far) = out.split_at_mut(in_memory(offset, out.len()));
-        if !near.is_empty() {
-            let Some(bytes) = self.memory.get(offset as usize..offset as usize + near.len()) else {
+        let (memory_part, file_part) = out.split_at_mut(in_memory(offset, out.len()));
+        if !memory_part.is_empty() {
+            let Some(bytes) = self.memory.get(offset as usize..offset as usize + memory_part.len()) else {
                 out.fill(0);
                 return SQLITE_IOERR_SHORT_READ;
             };
-            near.copy_from_slice(bytes);
+            memory_part.copy_from_slice(bytes);
         }
-        let offset = offset + near.len() as u64;
-        if far.is_empty()
-            || self.overflow.as_ref().is_some_and(|file| file.read_exact_at(far, offset).is_ok())
+        let offset = offset + memory_part.len() as u64;
+        if file_part.is_empty()
+            || self.overflow.as_ref().is_some_and(|file| file.read_exact_at(file_part, offset).is_ok())
         {
             return SQLITE_OK;
         }
@@ -95,19 +95,22 @@ impl PrivateWal {
 
     /// `xWrite`. Fails with SQLite's result code and the cause.
     pub(super) fn write(&mut self, data: &[u8], offset: u64) -> Result<(), (c_int, io::Error)> {
-        let (near, far) = data.split_at(in_memory(offset, data.len()));
-        if !near.is_empty() {
-            let range = offset as usize..offset as usize + near.len();
+        let (memory_part, file_part) = data.split_at(in_memory(offset, data.len()));
+        if !memory_part.is_empty() {
+            let range = offset as usize..offset as usize + memory_part.len();
             self.memory.resize(self.memory.len().max(range.end), 0);
-            self.memory[range].copy_from_slice(near);
+            self.memory[range].copy_from_slice(memory_part);
         }
-        if far.is_empty() {
+        if file_part.is_empty() {
             return Ok(());
         }
-        self.overflow().and_then(|file| file.write_all_at(far, offset + near.len() as u64)).map_err(|error| {
-            let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-            (if is_full { SQLITE_FULL } else { SQLITE_IOERR_WRITE }, error)
-        })
+        self.overflow()
+            .and_then(|file| file.write_all_at(file_part, offset + memory_part.len() as u64))
+            .map_err(|error| {
+                let is_full =
+                    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+                (if is_full { SQLITE_FULL } else { SQLITE_IOERR_WRITE }, error)
+            })
     }
 
     fn overflow(&mut self) -> io::Result<&File> {

@@ -24,7 +24,7 @@ pub enum ReadLevel {
     Local,
     /// Everything that the session has seen elsewhere.
     Session,
-    /// At most this old.
+    /// A state that is at most this old.
     Bounded(Duration),
     /// Everything that was committed before the read.
     Linearizable,
@@ -150,7 +150,7 @@ impl Reads {
         let goals = match self.level {
             ReadLevel::Local => [None, None],
             ReadLevel::Session => [token, None],
-            // `Newest` implies the token, which only names committed entries.
+            // `Newest` also satisfies the session token, which only names committed entries.
             ReadLevel::Linearizable => [Some(ReadGoal::Newest), None],
             ReadLevel::Bounded(bound) => {
                 let is_fresh = self.fresh_until.is_some_and(|until| now < until);

@@ -1,12 +1,12 @@
 //! Reports why an open or a statement failed, for apps whose driver hides SQLite's error log (Python, PHP, Node.js).
 //!
-//! `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment gets a line for each error, and
-//! `SELECT quire_error()`, on a connection that has loaded the extension, returns the newest one.
+//! With `QUIRE_VFS_LOG=stderr` or `QUIRE_VFS_LOG=FILE` in the app's environment, each error is logged there as one
+//! line. `SELECT quire_error()`, on a connection that has loaded the extension, returns the latest error.
 //!
-//! Nothing here may block or kill the app: a line that can't be written at once is dropped. So there is no lock, which
-//! a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic; a process
-//! writes at most `MAX_LINES_PER_WINDOW` per `RATE_LIMIT_WINDOW`; a file that reaches `MAX_FILE_BYTES` is renamed to
-//! `FILE.1`.
+//! Nothing in this module may block or kill the app: a line that can't be written at once is dropped. So there is no
+//! lock, which a `fork(2)` might leave locked in the child; lines are short enough for one `write(2)`, which is atomic;
+//! a process writes at most `MAX_LINES_PER_WINDOW` per `RATE_LIMIT_WINDOW`; a file that reaches `MAX_FILE_BYTES` is
+//! renamed to `FILE.1`.
 
 use nix::errno::Errno;
 use nix::libc;
@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The environment variable.
+/// The environment variable that selects the log's destination.
 pub const VARIABLE: &str = "QUIRE_VFS_LOG";
 /// The longest line that a pipe writes atomically (`PIPE_BUF`).
 const MAX_LINE_BYTES: usize = 4096;
@@ -148,9 +148,10 @@ fn line(now: Duration, pid: u32, message: &str) -> String {
     line
 }
 
-/// Year, month and day for a number of days since 1970-01-01. The C library's functions take locks.
+/// Year, month and day for a number of days since 1970-01-01. Computed by hand, because the C library's date functions
+/// take locks.
 fn date(days: u64) -> (u64, u64, u64) {
-    // Years that begin in March have their leap day at the end, and repeat after 400.
+    // Years that begin in March have their leap day at the end, and the calendar repeats every 400 years.
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
     let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
@@ -172,14 +173,14 @@ fn open(path: &Path) -> Option<File> {
     if !metadata.is_file() || metadata.len() < MAX_FILE_BYTES {
         return Some(file);
     }
-    // One of several processes renames it; the others use the old one meanwhile.
+    // Only the process that gets the lock renames the file; the others keep appending to it meanwhile.
     if file.try_lock().is_err() {
         return Some(file);
     }
     let is_current = std::fs::metadata(path).is_ok_and(|current| current.ino() == metadata.ino());
     let mut full = path.as_os_str().to_owned();
     full.push(".1");
-    // If it can't be renamed, nothing more is written, so that the disk doesn't fill.
+    // If the file can't be renamed, nothing more is written, so that the disk doesn't fill.
     if is_current && std::fs::rename(path, full).is_err() {
         return None;
     }

@@ -1,6 +1,6 @@
 //! Reads a database's real files for a pipelined connection, whose SQLite sees neither the WAL nor the wal-index. It
 //! follows SQLite's protocol for readers (`walTryBeginRead` and `sqlite3WalFindFrame`), so checkpoints and restarts of
-//! the WAL respect its snapshots like any other.
+//! the WAL respect these snapshots like those of any other reader.
 
 use super::ffi::*;
 use super::host::HostFile;
@@ -20,7 +20,7 @@ pub(super) struct SharedFiles {
     wal: HostFile,
     page_size: PageSize,
     regions: Vec<&'static Region>,
-    /// Of all regions but the first, which the connection guards.
+    /// Truncation guards for all regions but the first, which the connection itself guards.
     guards: Vec<Guarded>,
     /// The header of the last snapshot, as stored and decoded.
     last: Option<([u32; 12], IndexHeader)>,
@@ -44,7 +44,7 @@ impl WalIndex for SharedFiles {
 }
 
 impl SharedFiles {
-    /// The value must be dropped before the wal-index is unmapped.
+    /// The returned value must be dropped before the wal-index is unmapped.
     pub(super) fn new(
         main: HostFile,
         wal: HostFile,
@@ -111,8 +111,8 @@ impl SharedFiles {
         }
     }
 
-    /// Locks the slot with the highest mark up to `last`, after raising a free slot's mark to it if necessary. Returns
-    /// the slot and its mark, which may have changed before the lock was taken.
+    /// Locks the slot with the highest read mark that doesn't exceed `last`, after raising a free slot's mark to `last`
+    /// if necessary. Returns the slot and its mark, which may have changed before the lock was taken.
     fn lock_mark(&self, last: FrameNo) -> Result<(usize, u32), c_int> {
         let marks = (1..READ_MARK_COUNT).map(|slot| (slot, wal_index::read_mark(self.regions[0], slot)));
         let mut best = marks.filter(|(_, mark)| *mark <= last.0).max_by_key(|(_, mark)| *mark);

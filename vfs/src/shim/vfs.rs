@@ -39,7 +39,7 @@ pub struct OpenRequest {
     pub page_size: Option<PageSize>,
     /// The database may be created.
     pub create: bool,
-    /// Nothing will be written.
+    /// The database is opened read-only.
     pub read_only: bool,
     /// URI parameter `reads`.
     pub reads: ReadLevel,
@@ -120,13 +120,13 @@ pub struct QuireVfs {
     api: Api,
     host: *mut sqlite3_vfs,
     opener: Arc<Opener>,
-    /// Whether it is the process's default VFS: then it only handles paths in a node's directory.
+    /// Whether this is the process's default VFS, which only handles paths in a node's directory.
     is_default: bool,
-    /// Open main files by SQLite's pointer to their name, so that a WAL finds its database.
+    /// The open main files, keyed by SQLite's pointer to the file name, so that opening a WAL can find its database.
     open: Mutex<HashMap<usize, Arc<Mutex<Connection>>>>,
 }
 
-/// Registering failed.
+/// Why the VFS can't be registered.
 #[derive(Debug, thiserror::Error)]
 pub enum RegisterError {
     /// There is no VFS to wrap.
@@ -148,13 +148,14 @@ pub enum RegisterError {
 pub unsafe fn register(api: Api, opener: Opener, make_default: bool) -> Result<(), RegisterError> {
     // SAFETY: the caller vouches for `api`; names are C strings that live forever.
     let is_registered = |name: &'static CStr| unsafe { !(api.vfs_find)(name.as_ptr()).is_null() };
-    let (has_ours, has_default) = (is_registered(c"quire"), is_registered(c"quire-default") || !make_default);
-    if has_ours && has_default {
+    let (has_quire, has_default) =
+        (is_registered(c"quire"), is_registered(c"quire-default") || !make_default);
+    if has_quire && has_default {
         return Ok(());
     }
     // SAFETY: as above. SQLite never frees a VFS.
     unsafe {
-        // Wraps the original VFS, not `quire`: that may come from another build of this library, with other
+        // Wraps the original VFS, not `quire`, which may come from another build of this library, with other
         // structs.
         let host = (api.vfs_find)(std::ptr::null());
         if host.is_null() {
@@ -164,7 +165,7 @@ pub unsafe fn register(api: Api, opener: Opener, make_default: bool) -> Result<(
             return Err(RegisterError::TooOld((*host).version));
         }
         let opener = Arc::new(opener);
-        if !has_ours {
+        if !has_quire {
             register_one(api, host, opener.clone(), c"quire", false)?;
         }
         if !has_default {
@@ -181,7 +182,7 @@ unsafe fn register_one(
     name: &'static CStr,
     is_default: bool,
 ) -> Result<(), RegisterError> {
-    let ours = Box::leak(Box::new(QuireVfs { api, host, opener, is_default, open: Mutex::default() }));
+    let quire_vfs = Box::leak(Box::new(QuireVfs { api, host, opener, is_default, open: Mutex::default() }));
     // SAFETY: `host` is a registered VFS, which SQLite never frees.
     let (version, host_size, max_pathname) =
         unsafe { ((*host).version, (*host).file_size, (*host).max_pathname) };
@@ -191,7 +192,7 @@ unsafe fn register_one(
         max_pathname,
         next: std::ptr::null_mut(),
         name: name.as_ptr(),
-        app_data: std::ptr::from_mut(ours).cast(),
+        app_data: std::ptr::from_mut(quire_vfs).cast(),
         open: Some(x_open),
         delete: Some(x_delete),
         access: Some(x_access),
@@ -228,13 +229,14 @@ pub fn socket_opener() -> Opener {
     })
 }
 
-/// The links to the app's databases, if `quire run` has started it.
+/// The links to the app's databases, if `quire run` started the app.
 fn links() -> Option<&'static [PathBuf]> {
     static LINKS: OnceLock<Option<Vec<PathBuf>>> = OnceLock::new();
     LINKS.get_or_init(|| Some(std::env::split_paths(&std::env::var_os(LINKS_VARIABLE)?).collect())).as_deref()
 }
 
-/// Opens a database's gate on behalf of the process `pid`, which need not be this one, under its claim.
+/// Opens a database's gate on behalf of the process `pid`, which may be another process, and under that process's
+/// `claim`.
 pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<Box<dyn Gate>, OpenError> {
     let (directory, name) = locate(&request.path)?;
     let metadata = std::fs::metadata(&directory)
@@ -393,7 +395,7 @@ impl QuireVfs {
         Ok(Some(OpenRequest { path, node, page_size, create, read_only, reads, session, at, pipeline }))
     }
 
-    /// Logs that the default VFS ignores a file that may be meant to be a replicated database.
+    /// Warns that a file in a node's directory is not replicated, because its name doesn't end in `.db`.
     ///
     /// # Safety
     /// As for `request`.
@@ -429,7 +431,7 @@ impl QuireVfs {
     }
 
     /// Opens a replicated file: first the host's file, then the wrapper.
-    unsafe fn open_ours(
+    unsafe fn open_replicated(
         &self,
         kind: Kind,
         connection: Arc<Mutex<Connection>>,
@@ -484,7 +486,7 @@ fn is_replicated(path: &Path) -> bool {
 ///
 /// # Safety
 /// `vfs` must be one that [`register_one`] made.
-unsafe fn ours<'a>(vfs: *mut sqlite3_vfs) -> &'a QuireVfs {
+unsafe fn quire_vfs<'a>(vfs: *mut sqlite3_vfs) -> &'a QuireVfs {
     // SAFETY: `app_data` was set to a leaked QuireVfs.
     unsafe { &*(*vfs).app_data.cast::<QuireVfs>() }
 }
@@ -500,7 +502,7 @@ unsafe extern "C" fn x_open(
     // null, and `methods` left null where the open fails (so that it isn't closed).
     unsafe {
         (*file).methods = std::ptr::null();
-        let vfs = ours(vfs);
+        let vfs = quire_vfs(vfs);
         file::guard(SQLITE_CANTOPEN, || {
             if !name.is_null() && flags & SQLITE_OPEN_WAL != 0 {
                 let database = (vfs.api.filename_database)(name);
@@ -510,7 +512,7 @@ unsafe extern "C" fn x_open(
                     if log_if_replaced(&connection.lock().unwrap_or_else(PoisonError::into_inner), database) {
                         return SQLITE_CANTOPEN;
                     }
-                    return vfs.open_ours(Kind::Wal, connection, name, file, flags, out);
+                    return vfs.open_replicated(Kind::Wal, connection, name, file, flags, out);
                 }
             }
             if name.is_null() || flags & SQLITE_OPEN_MAIN_DB == 0 {
@@ -556,7 +558,7 @@ unsafe extern "C" fn x_open(
             let connection = Arc::new(Mutex::new(connection));
             // The node has created the file; SQLite must not.
             let flags = flags & !SQLITE_OPEN_CREATE;
-            let code = vfs.open_ours(Kind::Main, connection.clone(), name, file, flags, out);
+            let code = vfs.open_replicated(Kind::Main, connection.clone(), name, file, flags, out);
             if code != SQLITE_OK
                 && let Err(error) = std::fs::File::open(&request.path)
             {
@@ -577,21 +579,21 @@ unsafe extern "C" fn x_open(
 unsafe extern "C" fn x_delete(vfs: *mut sqlite3_vfs, name: *const c_char, sync: c_int) -> c_int {
     // SAFETY: SQLite passes a registered VFS and a C string.
     unsafe {
-        let ours = ours(vfs);
+        let quire_vfs = quire_vfs(vfs);
         let refused = file::guard(SQLITE_IOERR_DELETE, || {
             let bytes = CStr::from_ptr(name).to_bytes();
             let database = bytes.strip_suffix(b"-wal").or_else(|| bytes.strip_suffix(b"-shm"));
             match database {
                 Some(path) if is_replicated(Path::new(OsStr::from_bytes(path))) => {
                     let text = format!("refused to delete {}", String::from_utf8_lossy(bytes));
-                    connection::log(&ours.api, SQLITE_IOERR_DELETE, &text);
+                    connection::log(&quire_vfs.api, SQLITE_IOERR_DELETE, &text);
                     SQLITE_IOERR_DELETE
                 }
                 _ => SQLITE_OK,
             }
         });
-        match (*ours.host).delete {
-            Some(delete) if refused == SQLITE_OK => delete(ours.host, name, sync),
+        match (*quire_vfs.host).delete {
+            Some(delete) if refused == SQLITE_OK => delete(quire_vfs.host, name, sync),
             _ => SQLITE_IOERR_DELETE,
         }
     }
@@ -604,7 +606,7 @@ macro_rules! forward {
             // SAFETY: SQLite passes a registered VFS and what the method's contract asks for, which goes
             // to the host's method as it is.
             unsafe {
-                let host = ours(vfs).host;
+                let host = quire_vfs(vfs).host;
                 match (*host).$method {
                     Some(method) => method(host $(, $arg)*),
                     None => $absent,
@@ -638,14 +640,15 @@ unsafe extern "C" fn x_full_pathname(
 ) -> c_int {
     // SAFETY: SQLite passes a registered VFS, a C string and a buffer of `len` bytes, which are forwarded unchanged.
     unsafe {
-        let ours = ours(vfs);
-        let code =
-            (*ours.host).full_pathname.map_or(SQLITE_CANTOPEN, |method| method(ours.host, name, len, out));
+        let quire_vfs = quire_vfs(vfs);
+        let code = (*quire_vfs.host)
+            .full_pathname
+            .map_or(SQLITE_CANTOPEN, |method| method(quire_vfs.host, name, len, out));
         if code & 0xff == SQLITE_CANTOPEN {
             file::guard(SQLITE_OK, || {
                 let path = Path::new(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
                 if let Err(error) = std::fs::symlink_metadata(path) {
-                    connection::log(&ours.api, SQLITE_CANTOPEN, &access_error_message(path, &error));
+                    connection::log(&quire_vfs.api, SQLITE_CANTOPEN, &access_error_message(path, &error));
                 }
                 SQLITE_OK
             });
@@ -662,7 +665,7 @@ unsafe extern "C" fn x_sleep(vfs: *mut sqlite3_vfs, microseconds: c_int) -> c_in
     }
     // SAFETY: SQLite passes a registered VFS; the host's method takes the same argument.
     unsafe {
-        let host = ours(vfs).host;
+        let host = quire_vfs(vfs).host;
         (*host).sleep.map_or(0, |sleep| sleep(host, microseconds))
     }
 }

@@ -1,12 +1,12 @@
 //! Predicts which of this process's transactions will write after they have read.
 //!
-//! Such a transaction fails if another commits between its first read and its first write: SQLite can't let it write on
-//! a stale snapshot, and calls no busy handler. Its app would have to begin with `BEGIN IMMEDIATE`, which
+//! Such a transaction fails if another transaction commits between its first read and its first write: SQLite can't let
+//! it write on a stale snapshot, and calls no busy handler. Its app would have to begin with `BEGIN IMMEDIATE`, which
 //! object-relational mappers don't do. So after such a failure, transactions that begin with the same statement reserve
-//! the right to write before they read. This stops if too many of them write nothing.
+//! the right to write before they read. The reservations stop if too many of those transactions write nothing.
 //!
 //! A pipelined connection also needs to know which statements write to a database at all. `sqlite3_stmt_readonly`
-//! doesn't say which database, so that is learned, too.
+//! doesn't say which database, so this module learns that from earlier writes.
 //!
 //! Sans-io: the caller reports each transaction's outcome to [`WriteIntentPredictor`].
 
@@ -18,13 +18,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const INITIAL_SCORE: i8 = 4;
 /// Added when a transaction uses its reservation.
 const WRITE_REWARD: i8 = 1;
-/// Subtracted when it doesn't, so at least half of the transactions must write.
+/// Subtracted when a transaction doesn't use its reservation, so at least half of the transactions must write.
 const UNUSED_PENALTY: i8 = 1;
 /// Subtracted when the reservation expired before the transaction wrote.
 const EXPIRED_PENALTY: i8 = 2;
 const MAX_SCORE: i8 = 8;
-/// The score once expired reservations have used it up. Such slow transactions mostly block others, so this many
-/// conflicts are ignored.
+/// The score after expired reservations have reduced it to zero. Such slow transactions mostly block other writers, so
+/// this many conflicts are ignored before they get reservations again.
 const SUPPRESSED_SCORE: i8 = -32;
 /// The maximum number of tracked statements.
 const MAX_FINGERPRINTS: usize = 1024;
@@ -46,9 +46,10 @@ impl Fingerprint {
     }
 }
 
-/// The statements that have written, combined with their databases. A collision replaces the older one.
+/// A hash table of the statements that have written, keyed by statement and database. A collision replaces the older
+/// key.
 static WRITERS: [AtomicU64; MAX_FINGERPRINTS] = [const { AtomicU64::new(0) }; MAX_FINGERPRINTS];
-/// Whether there are any, so that a process that only reads examines no statement.
+/// Whether any statement has written. Lets a process that only reads skip examining its statements.
 static HAS_WRITERS: AtomicBool = AtomicBool::new(false);
 
 impl Fingerprint {
@@ -155,7 +156,7 @@ mod tests {
         let mut predictor = WriteIntentPredictor(BTreeMap::new());
         let (order, lookup) = (Fingerprint(1), Fingerprint(2));
         predictor.record_write(order);
-        assert!(!predictor.predicts_write(order), "as long as it doesn't fail, nothing changes");
+        assert!(!predictor.predicts_write(order), "no reservation before the first conflict");
         predictor.record_conflict(order);
         (0..100).for_each(|_| predictor.record_write(order));
         assert!(predictor.predicts_write(order) && !predictor.predicts_write(lookup));

@@ -1,8 +1,9 @@
 //! Remembers which database handle (`sqlite3*`) is writing which replicated database, in this process.
 //!
 //! A transaction over several files in WAL mode is not atomic: SQLite commits one after the other (`vdbeCommit`), and
-//! doesn't report a crash in between. Here the second may be refused after the first is on all nodes. So a handle may
-//! write to one replicated database at a time; the second is read-only to it until the transaction ends.
+//! doesn't report a crash in between. With replication, the second file's commit may be refused after the first has
+//! committed on all nodes. So a handle may write to one replicated database at a time; other replicated databases are
+//! read-only to that handle until the transaction ends.
 //!
 //! A transaction may wait for a reservation before it reads ([`super::write_intent`]). To avoid deadlock, it must not
 //! hold anything that another transaction waits for, and must not wait for its own thread.
@@ -106,8 +107,8 @@ mod tests {
         let elsewhere =
             |handle, name| std::thread::scope(|s| s.spawn(|| Reserving::begin(handle, name)).join());
         let first = Reserving::begin(0x5000, "c").unwrap();
-        assert!(Reserving::begin(0x5000, "d").is_none(), "it has one");
-        assert!(Reserving::begin(0x6000, "c").is_none(), "its thread has it");
+        assert!(Reserving::begin(0x5000, "d").is_none(), "the handle already has a reservation");
+        assert!(Reserving::begin(0x6000, "c").is_none(), "this thread has already reserved the database");
         assert!(elsewhere(0x6000, "c").unwrap().is_some());
         drop(first);
         let writes = Writing::begin(0x5000, "c").unwrap();

@@ -27,15 +27,15 @@
 //!   8  u64  database id
 //! ```
 //!
-//! A database's id is the index of the entry that created it. The 48 bytes of a transaction or part overwrite the
-//! 48 in the gate's message, so that no page is copied between socket and log. [`crate::run`] decides which parts
-//! count.
+//! A database's id is the index of the entry that created it. The 48-byte header of a transaction or part overwrites
+//! the equally long header of the gate's message, so that no page is copied between socket and log. [`crate::run`]
+//! decides which parts take effect.
 //!
 //! A **chained transaction** has kind 9, and otherwise the layout of a transaction. Its base was in the leader's log,
 //! but undecided, when it was proposed ([`crate::rule`]).
 //!
-//! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions write 0
-//! there, and don't read it.
+//! The **time** is when the leader proposed the transaction, in milliseconds since 1970. Nodes of earlier versions
+//! write 0 there, and don't read it.
 
 use super::settings::SettingChange;
 use bytes::{Bytes, BytesMut};
@@ -49,7 +49,7 @@ const VERSION: u8 = 1;
 pub(crate) const TRANSACTION_PREFIX: usize = COMMIT_PREFIX;
 const _: () = assert!(TRANSACTION_PREFIX == 48);
 
-/// The kinds of a transaction on a committed base, and on an undecided one.
+/// The kind bytes of a transaction whose base is committed, and of a chained transaction.
 const TRANSACTION: u8 = 1;
 const CHAINED: u8 = 9;
 /// Offset of a transaction's base.
@@ -67,7 +67,7 @@ impl std::fmt::Display for DbId {
     }
 }
 
-/// A database, as it was created.
+/// The properties that a database gets at its creation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Described {
     /// The index of the entry that created it.
@@ -78,34 +78,34 @@ pub struct Described {
     pub page_size: PageSize,
 }
 
-/// The fixed part of the entry of a transaction, or of a part of one.
+/// The fixed-size header of a log entry that holds a transaction or a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TransactionHead {
-    /// The database that it writes to.
+    /// The database that the transaction writes to.
     pub database: DbId,
-    /// The entry on which the transaction was written.
+    /// The index of the database's last entry when the transaction was written.
     pub base: u64,
-    /// The term of the lease under which it was written.
+    /// The term of the lease under which the transaction was written.
     pub lease_term: u64,
-    /// The database's checksum after it; 0 for a part, which changes nothing by itself.
+    /// The database's checksum after the transaction; 0 for a part, which changes nothing by itself.
     pub checksum: DbChecksum,
-    /// The node whose app has written it.
+    /// The node whose app wrote the transaction.
     pub origin: u64,
-    /// Whether the base was undecided when it was proposed. Never set for a part.
+    /// Whether the base was undecided when the transaction was proposed. Never set for a part.
     pub is_chained: bool,
 }
 
 /// The content of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// A transaction, or the last part of a large one; `body` is one that [`Transaction::decode`] accepts.
+    /// A transaction, or the last part of a large one. [`Transaction::decode`] accepts its `body`.
     Transaction {
         /// The fixed part of the entry.
         head: TransactionHead,
         /// The encoded transaction, with its pages.
         body: Bytes,
     },
-    /// A part of a large transaction; `body` likewise.
+    /// A part of a large transaction. [`Transaction::decode`] accepts its `body`.
     Part {
         /// The fixed part of the entry.
         head: TransactionHead,
@@ -114,12 +114,12 @@ pub enum Command {
     },
     /// A large transaction has ended without a commit: its app is gone, or has abandoned it.
     Void {
-        /// The database that it was writing to.
+        /// The database that the transaction was writing to.
         database: DbId,
         /// The transaction's id.
         transaction: TxnId,
     },
-    /// Creates a database, unless one has that name.
+    /// Creates a database, unless the name is already in use.
     CreateDatabase {
         /// Its name, which must pass [`quire_node_util::name::check`].
         name: String,
@@ -133,7 +133,7 @@ pub enum Command {
     },
     /// Changes a cluster setting, or begins an epoch.
     Configure(SettingChange),
-    /// Changes nothing. When it is applied, so is everything before it.
+    /// Changes nothing. Once a barrier is applied, all earlier entries are applied too.
     Barrier {
         /// Distinguishes barriers.
         nonce: u64,
@@ -150,7 +150,7 @@ pub enum Command {
 }
 
 impl TransactionHead {
-    /// Makes a gate's Commit or Part message into an entry, in place.
+    /// Converts a gate's Commit or Part message into a log entry, in place.
     pub fn write_over(&self, message: &mut BytesMut) {
         // A flag in the transaction's own header marks a part.
         let kind = match message.get(TRANSACTION_PREFIX + 1) {
@@ -298,7 +298,7 @@ pub fn date(command: Bytes, millis: u64) -> Bytes {
     edit_transaction(command, |head| head[TIME].copy_from_slice(&millis.to_le_bytes()[..TIME.len()]))
 }
 
-/// Sets the base of a pipelined transaction, which only the leader knows. Copies like [`date`].
+/// Sets the base of a pipelined transaction, which only the leader knows. May copy the pages, as [`date`] does.
 pub fn set_base(command: Bytes, base: u64, is_chained: bool) -> Bytes {
     edit_transaction(command, |head| {
         head[0] = if is_chained { CHAINED } else { TRANSACTION };
@@ -316,8 +316,8 @@ fn edit_transaction(command: Bytes, edit: impl FnOnce(&mut [u8])) -> Bytes {
     command.freeze()
 }
 
-/// When the leader proposed a transaction, in milliseconds since 1970; `None` if its version didn't record
-/// that.
+/// When the leader proposed a transaction, in milliseconds since 1970; `None` if the leader's version didn't record the
+/// time.
 pub fn date_of(command: &[u8]) -> Option<u64> {
     let (&kind, time) = (command.first()?, command.get(TIME)?);
     let mut millis = [0; 8];

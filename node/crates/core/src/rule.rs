@@ -1,10 +1,10 @@
 //! The commit rule. Every transaction names its *base*, the last entry that was applied to its database when
-//! it was written, and the term of the lease under which it was written. It changes the database if and only
-//! if that base is still the last entry, and the leader of that term appended it. Every node validates the same
-//! entries in the same order, and reaches the same result.
+//! it was written, and the term of the lease under which it was written. The transaction changes the database if and
+//! only if that base is still the last entry, and the leader of that term appended the transaction. Every node
+//! validates the same entries in the same order, and reaches the same result.
 //!
-//! The term makes outcomes definite: once an entry of a later term has committed before it, a transaction can't take
-//! effect any more, even if a node still sends it.
+//! The term makes outcomes definite: once an entry of a later term has committed, a transaction that is not yet in the
+//! log can't take effect, even if a node still sends it.
 //!
 //! A pipelined transaction may be *chained*: its base was appended, but not yet decided, when it was proposed. If that
 //! base is rejected, so is the transaction. Every other base is known to be committed.
@@ -15,15 +15,15 @@ use quire_raft::LogPosition;
 /// The fields of an entry that the rule needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Candidate {
-    /// Its log index.
+    /// The entry's log index.
     pub index: u64,
-    /// The term in which it was appended.
+    /// The term in which the entry was appended.
     pub term: u64,
-    /// The base that it names.
+    /// The transaction's base.
     pub base: u64,
-    /// The term of the lease that it names.
+    /// The term of the lease under which the transaction was written.
     pub lease_term: u64,
-    /// Whether its base was undecided when it was proposed.
+    /// Whether the base was undecided when the transaction was proposed.
     pub is_chained: bool,
 }
 
@@ -37,20 +37,20 @@ impl Candidate {
 /// The result of applying the rule to an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It changes the database.
+    /// The transaction changes the database.
     Apply,
-    /// It was written on another state of the database.
+    /// The transaction was written on another state of the database.
     Conflict,
-    /// It was written on a later entry that is committed, so `last` is stale.
+    /// The transaction's base is a committed entry after `last`, so the local state is missing entries.
     Missing,
-    /// It was appended by the leader of another term than its lease's.
+    /// The entry's term differs from the term of the transaction's lease.
     LateTerm,
-    /// The database contains it already.
+    /// The database already contains the transaction.
     Known,
 }
 
-/// Validates the next entry in log order. `last` is the index of the last entry that changed the database: at first, of the
-/// one that created it.
+/// Validates the next entry in log order. `last` is the index of the last entry that changed the database, or initially
+/// of the entry that created it.
 pub(crate) fn validate(last: u64, entry: &Candidate) -> Verdict {
     if entry.index <= last {
         Verdict::Known
@@ -65,12 +65,13 @@ pub(crate) fn validate(last: u64, entry: &Candidate) -> Verdict {
     }
 }
 
-/// Which checks of the rule, and of the lessor before it, are made. Only the simulation turns one off, to prove that it notices the consequences.
+/// The enabled checks of the commit rule and of the lessor. Only the simulation disables a check, to prove that it
+/// detects the resulting violations.
 #[derive(Clone, Copy, Debug)]
 pub struct RuleChecks {
     /// The entry's base must be the last entry.
     pub base: bool,
-    /// The entry must be of its lease's term.
+    /// The entry's term must equal the term of its lease.
     pub term: bool,
     /// Only the holder of the lease may propose.
     pub lease: bool,
@@ -100,8 +101,8 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// However proposals interleave, a node that starts from any of its durable states and reads the
-        /// rest of the log again ends where one that never stopped ends.
+        /// However proposals interleave, a node that starts from any of its durable states and replays the log reaches
+        /// the same state as a node that never stopped.
         #[test]
         fn replay_from_anywhere_ends_in_the_same_state(
             entries in proptest::collection::vec((0u64..12, 0u64..3, 0u64..3), 0..40),
@@ -121,7 +122,7 @@ mod tests {
             };
             let states = run(0, &log);
             let start = from.index(states.len());
-            // A durable state may be behind the entries that are read again, not only exactly before them.
+            // Replay starts at the first entry, so it also covers entries that the durable state already contains.
             let again = run(states[start], &log);
             prop_assert_eq!(again.last(), states.last());
         }

@@ -43,7 +43,7 @@ impl PipelineGate for SocketGate {
 }
 
 impl SocketGate {
-    /// Sends a message whose response is an outcome. If the connection breaks, sends `query` over a new one.
+    /// Sends a message whose response is an outcome. If the connection breaks, reconnects and sends `query`.
     pub(super) fn await_outcome(&mut self, message: Vec<u8>, query: &Request) -> Decided {
         let deadline = Instant::now() + self.info.commit_deadline;
         // The node reports "unknown" at its own deadline, so wait a little longer than that.

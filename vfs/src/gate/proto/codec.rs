@@ -1,4 +1,4 @@
-//! Encodes and decodes each message; the tables are in the header of [`super`].
+//! Encodes and decodes each message; the layouts are in the module documentation of [`super`].
 
 use super::{
     COMMIT_PREFIX, ClaimState, Hello, HistoricalState, NodeStatus, Outcome, Overlap, Pipelining, ReadGoal,
@@ -53,7 +53,7 @@ impl<'a> Reader<'a> {
         String::from_utf8(bytes.to_vec()).map_err(|_| self.err("a string is not UTF-8".into()))
     }
 
-    /// The rest of a Report or Summary.
+    /// Reads a Report or Summary, after its kind byte.
     fn json(&mut self) -> Result<String, FormatError> {
         self.zeros(3)?;
         let size = self.u32()? as usize;
@@ -84,7 +84,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The rest of a Turn.
+    /// Reads a Turn, after its kind byte.
     fn turn(&mut self) -> Result<Turn, FormatError> {
         let is_published = self.u8()? & 1 != 0;
         self.zeros(2)?;
@@ -153,7 +153,7 @@ fn put_turn(out: &mut Vec<u8>, turn: &Turn) {
 }
 
 impl Request {
-    /// The message with its length, ready to send. A Commit is built by [`finish_commit`], a Part by [`finish_part`].
+    /// Encodes the message with its length prefix. A Commit is built by [`finish_commit`], a Part by [`finish_part`].
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         match self {
@@ -236,7 +236,7 @@ impl Request {
         frame(out)
     }
 
-    /// Reads a message without its length. The transaction of a Commit or Part is checked by
+    /// Decodes a message without its length prefix. The transaction of a Commit or Part is checked by
     /// [`super::commit_transaction`].
     pub fn decode(bytes: &[u8]) -> Result<Request, FormatError> {
         let mut r = Reader { what: "gate request", bytes, at: 0 };

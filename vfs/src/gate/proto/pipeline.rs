@@ -8,25 +8,26 @@ use crate::gate::Grant;
 
 /// The most bytes of page images in a [`Turn`]. With more undecided pages than that, the next writer waits.
 pub const MAX_UNDECIDED_BYTES: usize = 1 << 20;
-/// The longest message with a [`Turn`]. The smallest pages have 512 bytes, and each has a number.
+/// The longest message with a [`Turn`]. The worst case is 512-byte pages, each with a 4-byte page number.
 pub const MAX_TURN: usize = MAX_SMALL + MAX_UNDECIDED_BYTES / 512 * (512 + 4);
 
 /// A node's support for pipelined commits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pipelining {
-    /// The node is of an earlier version, or the app didn't offer it.
+    /// The node is too old for pipelining, or the app didn't announce support for it.
     #[default]
     Unsupported,
-    /// Connections use it if they request it.
+    /// Connections pipeline their commits only if they opt in.
     Off,
-    /// Connections use it unless they opt out.
+    /// Connections pipeline their commits unless they opt out.
     On,
 }
 
-/// Whether a transaction may begin on undecided ones. If not, its turn comes when all are published.
+/// Whether a transaction may begin on undecided transactions. If not, its turn is granted once all of them are
+/// published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Overlap {
-    /// While the cluster's setting `pipeline` is on.
+    /// Allowed while the cluster's setting `pipeline` is on.
     BySetting,
     /// The app has opted in.
     Always,
@@ -46,22 +47,23 @@ pub struct Turn {
     pub pages: u32,
     /// The last transaction in the tip, if it went through this pipeline.
     pub tip: Option<TxnId>,
-    /// Whether `header` shows all of the tip.
+    /// Whether every transaction in the tip is published, and so included in `header`.
     pub is_published: bool,
     /// The wal-index header when the turn was granted.
     pub header: IndexHeader,
-    /// The pages in which the tip may differ from `header`. Omitted if the app has reserved this turn, and so has them.
+    /// The pages in which the tip may differ from `header`. Omitted if the app already received them with its
+    /// reservation.
     pub undecided: UndecidedPages,
 }
 
 impl Turn {
-    /// The turn as a right to write.
+    /// Converts the turn to a [`Grant`].
     pub fn grant(&self) -> Grant {
         Grant { token: self.token, base: self.base, pages: self.pages }
     }
 
-    /// Whether the undecided pages give exactly the tip on a later `snapshot`, which the caller has locked. They do if
-    /// they replace every page that was published in between, whichever transaction wrote it.
+    /// Whether overlaying the undecided pages on a later `snapshot`, which the caller has locked, yields exactly the
+    /// tip. That is the case if they replace every page that was published in between, whichever transaction wrote it.
     pub fn covers<I: WalIndex>(&self, index: &I, snapshot: &IndexHeader) -> bool {
         let is_replaced = |frame| {
             wal_index::page_of(index, FrameNo(frame)).is_ok_and(|page| self.undecided.get(page).is_some())
@@ -90,14 +92,14 @@ impl UndecidedPages {
         self.images.extend_from_slice(image);
     }
 
-    /// The image of a page, if it is one of these.
+    /// The image of `page`, if it is undecided.
     pub fn get(&self, page: PageNo) -> Option<&[u8]> {
         let at = self.numbers.binary_search(&page).ok()?;
         let size = self.images.len() / self.numbers.len();
         self.images.get(at * size..(at + 1) * size)
     }
 
-    /// Whether there are none.
+    /// Whether there are no undecided pages.
     pub fn is_empty(&self) -> bool {
         self.numbers.is_empty()
     }
@@ -154,7 +156,8 @@ mod tests {
     use crate::format::wal::Salts;
     use crate::format::wal_index::HeapIndex;
 
-    /// A turn may be void by the time its app takes a snapshot, which then has commits of other nodes.
+    /// A turn may be void by the time its app takes a snapshot, and the snapshot may then contain commits of other
+    /// nodes.
     #[test]
     fn a_turn_covers_only_snapshots_whose_new_pages_it_replaces() {
         let index = HeapIndex::new(1);

@@ -1,8 +1,9 @@
 //! Pipelined commits: a transaction begins on the *tip*, the state after the transactions of this node that still wait
 //! for their quorum.
 //!
-//! SQLite sees a database file that has the transaction's snapshot, and a WAL of its own. The connection changes no
-//! shared file and takes no write lock, so a stale or stopped one can do no harm. The node publishes its commits.
+//! SQLite sees a database file that contains the transaction's snapshot, and a private WAL. The connection changes no
+//! shared file and takes no write lock, so a stale or stopped connection can do no harm. The node publishes its
+//! commits.
 //!
 //! ```text
 //! SQLite ──read page──► undecided pages, from the turn ──else──► the real WAL ──else──► the real database file
@@ -10,15 +11,16 @@
 //! ```
 //!
 //! 1. **Predict.** SQLite takes its snapshot before it requests WRITE. So a statement that has written before waits for
-//!    its turn at the read lock. Any other waits at WRITE, and fails with BUSY if its snapshot is not the tip.
+//!    its turn at the read lock. Any other statement waits at WRITE, and fails with BUSY if its snapshot is not the
+//!    tip.
 //! 2. **Begin.** The VFS takes a real snapshot, and checks that the turn's pages cover all that was published since the
-//!    turn. If that state is not the one in SQLite's page cache, it changes the private header. SQLite notices that,
+//!    turn. If that state differs from SQLite's page cache, the VFS changes the private header. SQLite notices that,
 //!    unlocks, and locks again.
 //! 3. **Until WRITE**, a read of an undecided page waits for the outcome, so a wrong prediction shows no undecided row.
-//!    Page 1 is exempt: no transaction begins on a change of more than its counters.
+//!    Page 1 is exempt: a commit that changes more of page 1 than its counters drains the pipeline.
 //! 4. **Commit.** The VFS submits the pages, and waits until they are published.
-//! 5. **Without a commit**, the end of the transaction waits for the ones that it has read. If they fail, the snapshot
-//!    is *void*: an empty `COMMIT` fails, and so do open cursors.
+//! 5. **Without a commit**, the end of the transaction waits for the undecided transactions that it has read. If they
+//!    fail, the snapshot is *void*: an empty `COMMIT` fails, and so do open cursors.
 
 use super::{Connection, PendingReservation, RESERVATION_TIMEOUT, UPGRADE_TIMEOUT, Writer, result_code};
 use crate::capture::{Action, Capture, Commit};
@@ -48,11 +50,11 @@ use std::time::Instant;
 const COUNTERS: [Range<usize>; 2] = [24..40, 92..100];
 /// How many of its newest statements a connection that has never written examines for a prediction.
 const READER_SCAN_LIMIT: usize = 4;
-/// How many attempts at a snapshot may fail in a row. SQLite gives up after 100, and must not do so between the lock
-/// that changes its header and the next.
+/// How many attempts at a snapshot may fail in a row. SQLite gives up after 100, and must not give up between the read
+/// lock that changes its private header and the lock that it retries with.
 const MAX_SNAPSHOT_ATTEMPTS: u32 = 90;
 
-/// What decides whether a connection pipelines its commits. That is fixed at its first read.
+/// The inputs that decide whether a connection pipelines its commits. The mode is fixed at the first read.
 #[derive(Debug, Default)]
 pub(super) struct Options {
     /// The directory of the database; `None` if the connection can't pipeline.
@@ -61,7 +63,7 @@ pub(super) struct Options {
     pub requested: Option<bool>,
     /// The host's file of the real WAL, while it is open.
     pub wal: Option<HostFile>,
-    /// How many `sqlite3` handles have used this connection; several share a page cache.
+    /// How many `sqlite3` handles have used this connection. More than one means that they share a page cache.
     pub handles: u32,
 }
 
@@ -69,7 +71,7 @@ pub(super) struct Options {
 pub(super) struct Pipelined {
     pub shared: SharedFiles,
     private: PrivateWal,
-    /// The real header of the state that SQLite has cached, if that state was published by itself.
+    /// The real header of the state that SQLite has cached, if a published header describes exactly that state.
     cached: Option<IndexHeader>,
     has_written: bool,
     /// The result of confirming the freshness of the next read transaction.
@@ -82,29 +84,30 @@ pub(super) struct Pipelined {
     read: Option<ReadTransaction>,
 }
 
-/// Why a transaction has its turn before it has requested WRITE.
+/// The prediction for which a transaction got its turn before it has requested WRITE.
 struct Prediction {
     fingerprint: Fingerprint,
     reads_first: bool,
     _reserving: Reserving,
 }
 
-/// The state from SQLite's read lock to its release. With an open cursor, that may span several commits.
+/// The state from SQLite's read lock to its release. With an open cursor, a read transaction may span several commits.
 #[derive(Default)]
 struct ReadTransaction {
     /// `None` once nothing more will be read, so that a commit's wait blocks no checkpoint.
     snapshot: Option<Snapshot>,
     undecided: UndecidedPages,
-    /// Page 1 before the commit, which SQLite reads again if that fails.
+    /// Page 1 before the commit, which SQLite reads again if the commit fails.
     first_page: Option<Vec<u8>>,
-    /// Identify the state that SQLite sees: its last transaction, and its real header, as far as they are known.
+    /// `tip` and `header` identify the state that SQLite sees: its last transaction, and its real header, as far as
+    /// they are known.
     tip: Option<TxnId>,
     header: Option<IndexHeader>,
-    /// The base and the id of the last transaction in the snapshot, until that is known to be committed.
+    /// The base and the id of the last transaction in the snapshot, until that transaction is known to be committed.
     dependency: Option<(u64, TxnId)>,
     /// Whether the snapshot contains a transaction that has failed.
     is_void: bool,
-    /// The turn, until WRITE.
+    /// The predicted turn, held until SQLite requests WRITE.
     turn: Option<(Grant, Prediction)>,
     /// The last frame of this connection's last commit in the private WAL.
     commit_frame: Option<FrameNo>,
@@ -135,13 +138,13 @@ impl Connection {
         self.options.wal = wal;
     }
 
-    /// Whether this connection's transactions may begin on undecided ones.
+    /// Whether this connection's transactions may begin on undecided transactions.
     pub fn is_pipelining(&mut self) -> bool {
         let is_possible = self.pipelined.is_some() || self.region0.is_none();
         is_possible && self.wants_pipelining() && self.options.handles < 2
     }
 
-    /// Handles `PRAGMA quire_pipeline=...`. False if it is too late to turn it on.
+    /// Handles `PRAGMA quire_pipeline=...`. Returns false if it is too late to enable pipelining.
     pub fn request_pipelining(&mut self, is_on: bool) -> bool {
         let is_possible = !is_on || self.pipelined.is_some() || self.region0.is_none();
         if is_possible {
@@ -157,7 +160,8 @@ impl Connection {
         can_pipeline && self.options.requested.unwrap_or(offered == Pipelining::On)
     }
 
-    /// Fixes the mode, when SQLite has mapped the first region of the real wal-index through the file `main`.
+    /// Decides whether this connection pipelines its commits. Called when SQLite has mapped the first region of the
+    /// real wal-index through the file `main`.
     pub fn choose_mode(&mut self, main: HostFile) {
         let (true, Some(region0), Some(wal), Some(directory)) =
             (self.wants_pipelining(), self.region0, self.options.wal, self.options.directory.clone())
@@ -196,7 +200,7 @@ impl Connection {
 
 /// Locks.
 impl Connection {
-    /// [`Connection::poll_reservation`] of a pipelined connection.
+    /// Implements [`Connection::poll_reservation`] for a pipelined connection.
     pub(super) fn poll_turn(&mut self, caller: &Caller<'_>) -> bool {
         let Some(pending) = self.pending.take().or_else(|| self.predict(caller)) else { return false };
         let PendingReservation { fingerprint, reads_first, .. } = pending;
@@ -239,7 +243,7 @@ impl Connection {
         keep_waiting
     }
 
-    /// Whether the transaction that is about to begin should wait for a turn first.
+    /// Returns a pending reservation if the transaction that is about to begin should wait for a turn first.
     fn predict(&mut self, caller: &Caller<'_>) -> Option<PendingReservation> {
         let pipelined = self.pipelined.as_ref().filter(|it| it.read.is_none())?;
         let confirmed = pipelined.freshness;
@@ -251,7 +255,7 @@ impl Connection {
             None => (write_intent::known_writer(name, || caller.write_fingerprint(scan_limit))?, false),
         };
         let reserving = Reserving::begin(caller.address(), name)?;
-        // Before the turn, as it may take a round trip.
+        // Confirm freshness before requesting the turn, as confirmation may take a round trip.
         let freshness = confirmed.unwrap_or_else(|| self.confirm_freshness());
         self.pipelined.as_mut()?.freshness = Some(freshness);
         freshness.ok()?;
@@ -271,7 +275,8 @@ impl Connection {
         Ok(turn)
     }
 
-    /// `xShmLock` of a pipelined connection. No lock is real: the snapshot has a reader slot of its own.
+    /// `xShmLock` of a pipelined connection. SQLite's locks are not forwarded to the host: the snapshot locks its own
+    /// reader slot.
     pub(super) fn pipelined_lock(
         &mut self,
         offset: c_int,
@@ -432,14 +437,15 @@ impl Connection {
             // SQLite has failed after the commit, and rolled its cache back.
             (read.tip, read.header, pipelined.cached) = (None, None, None);
         }
-        // Without a snapshot, the commit has reported the failure.
+        // If the snapshot is already released, the commit itself has reported any failure.
         if read.snapshot.is_some() && !self.await_dependency() && caller.has_open_cursors() {
-            // They could continue in the page cache.
+            // Open cursors could otherwise keep reading void pages from the page cache.
             caller.interrupt();
         }
     }
 
-    /// Waits for the undecided transactions in the snapshot. False if they have failed, which voids it.
+    /// Waits for the undecided transactions in the snapshot. Returns false if they have failed, which voids the
+    /// snapshot.
     fn await_dependency(&mut self) -> bool {
         let Ok(read) = self.read_transaction() else { return false };
         let Some((base, id)) = read.dependency.take() else { return !read.is_void };
@@ -458,7 +464,7 @@ impl Connection {
         false
     }
 
-    /// Whether the transaction that is ending has read what may never commit.
+    /// Whether the transaction that is ending has read data from a transaction that may never commit.
     pub fn has_void_snapshot(&mut self) -> bool {
         self.read_transaction().is_ok_and(|read| read.is_void)
     }
@@ -466,7 +472,7 @@ impl Connection {
 
 /// Reads and writes.
 impl Connection {
-    /// `xRead` on the main file. `None`: the host's file has the data.
+    /// `xRead` on the main file. Returns `None` if the caller must read from the host's file.
     pub fn read_snapshot(&mut self, out: &mut [u8], offset: u64) -> Option<c_int> {
         let is_writing = self.writer.is_some();
         let size = u64::from(self.gate.info().page_size.get());
@@ -493,7 +499,7 @@ impl Connection {
         !read.is_void && read.undecided.get(page).is_none() && read.snapshot.as_ref().is_some_and(is_in_file)
     }
 
-    /// `xRead` on the WAL. `None`: the host's file has the data.
+    /// `xRead` on the WAL. Returns `None` if the caller must read from the host's file.
     pub fn read_private_wal(&self, out: &mut [u8], offset: u64) -> Option<c_int> {
         Some(self.pipelined.as_ref()?.private.read(out, offset))
     }
@@ -569,8 +575,9 @@ impl Pipelined {
         }
     }
 
-    /// Whether the page 1 at this offset of the private WAL may differ from the previous one in more than its counters.
-    /// SQLite identifies a schema by its cookie, which the next change would use again if this one fails.
+    /// Whether the page 1 at this offset of the private WAL may differ from the previous page 1 in more than its
+    /// counters. Such a commit must drain the pipeline: SQLite identifies a schema by its cookie, and the next schema
+    /// change would reuse the cookie if this commit failed.
     fn changes_schema_page(&mut self, offset: u64, size: usize) -> bool {
         let (mut before, mut after) = (vec![0; size], vec![0; size]);
         if self.read_page(PageNo(1), 0, &mut before) != SQLITE_OK
@@ -585,9 +592,9 @@ impl Pipelined {
     }
 }
 
-/// Takes a snapshot on which the turn's pages, if there is a turn, give exactly its tip.
+/// Takes a snapshot. With a turn, fails unless the turn's pages overlaid on the snapshot yield exactly the tip.
 fn take_snapshot(shared: &mut SharedFiles, turn: Option<&Turn>) -> SqliteResult<Snapshot> {
-    /// Retried here because SQLite's retry would give up the turn.
+    /// This function retries by itself, because SQLite's retry would give up the turn.
     const ATTEMPTS: usize = 4;
     let mut attempts = std::iter::repeat_with(|| shared.acquire()).take(ATTEMPTS);
     let snapshot = attempts.find(|attempt| !matches!(attempt, Err(SQLITE_BUSY))).ok_or(SQLITE_BUSY)??;
