@@ -275,7 +275,7 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
         Arc::new(open.await.map_err(|error| NodeError::Stopped(error.to_string()))??)
     };
     let settings = NodeSettings::new(&dir, config.shared.clone(), machine.settings());
-    // Before the replay, whose checkpoints must wait for the feed.
+    // Set the watermark before the replay, whose checkpoints must wait for the feed.
     let changes = settings.get(|shared| shared.changes.clone());
     if !changes.is_empty() {
         let _ = context.feed_watermark.set(FeedWatermark::new(changes));
@@ -360,9 +360,11 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
         };
         entered?;
     }
-    let ours = node.clone();
+    let task_node = node.clone();
     tokio::spawn(async move {
-        ours.fatal.send_replace(announce::keep(ours.clone()).await.err().map(|error| error.to_string()))
+        task_node
+            .fatal
+            .send_replace(announce::keep(task_node.clone()).await.err().map(|error| error.to_string()))
     });
     tokio::spawn(names::learn(node.clone()));
     tokio::spawn(membership::end_interrupted_changes(node.clone()));
@@ -413,15 +415,15 @@ pub async fn stop(node: &Arc<Node>) {
         let _ = std::fs::remove_file(node.socket_path());
         return node.raft().shutdown().await;
     }
-    let ours = node.clone();
+    let task_node = node.clone();
     let _ = spawn_blocking(move || {
         let deadline = Instant::now() + STOP_CHECKPOINT_TIMEOUT;
-        for database in ours.registry().open_databases() {
+        for database in task_node.registry().open_databases() {
             // The final checkpoint would be skipped while another one is running.
             database.storage.await_checkpoint(deadline);
             let _ = checkpoint(&database);
         }
-        checkpointer::store_manifest(&ours);
+        checkpointer::store_manifest(&task_node);
     })
     .await;
     let _ = timeout(STOP_PURGE_TIMEOUT, checkpointer::purge_log(node)).await;
@@ -530,9 +532,9 @@ fn identity(path: &Path, expected: Identity) -> Result<(), NodeError> {
             .into()));
     }
     if found.node != expected.node {
-        let (ours, theirs) = (expected.node, found.node);
+        let (configured, stored) = (expected.node, found.node);
         return Err(bad(format!(
-            "this data directory belongs to node {theirs}, not to node {ours}: start it with --node-id {theirs}, or use an \
+            "this data directory belongs to node {stored}, not to node {configured}: start it with --node-id {stored}, or use an \
              empty directory"
         )));
     }

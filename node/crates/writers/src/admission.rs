@@ -33,7 +33,7 @@ const RESPONSE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// How much longer a session waits when it has the lease but this node still uses the files, for example for a
 /// checkpoint. A sole writer may have no busy timeout, as plain SQLite would never block it.
 pub(crate) const ADMISSION_GRACE_PERIOD: Duration = Duration::from_millis(1500);
-/// The least that a session waits while the leadership is being transferred, for the same reason.
+/// The minimum wait during a leadership transfer, which must not fail a writer without a busy timeout.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(900);
 
 /// The apps of this node that have a database open.
@@ -56,22 +56,22 @@ pub(crate) struct Writers {
 pub(crate) struct WaitingSession {
     /// Identifies the current attempt.
     pub ticket: u64,
-    /// Failed attempts before this one.
+    /// The number of earlier failed attempts.
     attempts: u32,
     deadline: Instant,
     /// Whether a request is on its way to the leader, whose response then ends the wait.
     pub is_requested: bool,
     pub reply: Recipient,
-    /// Why it still waits, unless another writer simply has the lease.
+    /// Why the session still waits, unless another writer simply has the lease.
     refusal: Option<Refusal>,
-    /// Whether it requests no lease yet, as an app here is stalled, or the replica lags.
+    /// Whether the lease request is deferred because a local app is stalled or the replica lags.
     pub is_parked: bool,
     /// Whether the session reads first. Then it only reserves its turn, without the right to write
     /// (`prefetch`).
     reserves: bool,
 }
 
-/// Who waits for a lease.
+/// The recipient of a requested lease.
 #[derive(Debug)]
 pub(crate) enum Recipient {
     Session(oneshot::Sender<Result<Grant, Refusal>>),
@@ -92,7 +92,7 @@ pub(crate) struct ReceivedLease {
 pub(crate) struct Admitted {
     pub session: SessionId,
     pub route: Route,
-    /// Whether its lease has ended before its transaction.
+    /// Whether the lease has ended while the app's transaction is open.
     is_revoked: bool,
     pub since: Instant,
 }
@@ -106,7 +106,7 @@ pub struct Route {
     pub lease: Lease,
 }
 
-/// The result of requesting the lease from this node.
+/// The result of requesting the lease from this node's own lessor.
 #[derive(Debug)]
 pub enum LocalRequest {
     /// The session waits in this node's queue, or no longer waits.
@@ -128,12 +128,12 @@ impl Writers {
             && self.prefetch.is_none()
     }
 
-    /// A waiting session, if this is still its current attempt.
+    /// The waiting session, if `ticket` identifies its current attempt.
     fn waiter(&mut self, session: SessionId, ticket: u64) -> Option<&mut WaitingSession> {
         self.waiters.get_mut(&session).filter(|waiter| waiter.ticket == ticket)
     }
 
-    /// Records that the lease of an app here has ended before its transaction.
+    /// Records that the lease of a local app has ended while its transaction is open.
     pub(crate) fn revoke(&mut self, session: SessionId) {
         if let Some(admitted) = self.admitted.as_mut().filter(|admitted| admitted.session == session) {
             admitted.is_revoked = true;
@@ -151,7 +151,7 @@ impl Transition<'_> {
     /// Queues a session that wants to write, after this many failed `attempts`. The receiver gets the grant
     /// or a refusal. The caller must [`poll`](Self::poll) once the timeout has passed.
     ///
-    /// With `reserves`, the session reads first and may write then. The grant keeps others from writing for
+    /// With `reserves`, the session reads first and may write then. The grant blocks other writers for
     /// [`RESERVATION_TTL`]. To write, the session has to acquire the lease in that time.
     pub fn acquire(
         &mut self,
@@ -329,7 +329,7 @@ impl Transition<'_> {
         self.writers.admitted.as_ref().filter(|it| !it.is_revoked && self.committed_since().is_none())
     }
 
-    /// The admitted app, if it is stalled, so that others shouldn't wait for it.
+    /// The admitted app, if it is stalled, so that other writers shouldn't wait for it.
     fn stalled(&self) -> Option<&Admitted> {
         let is_slow = self.committed_since().is_some_and(|since| self.elapsed(since) > PUBLISH_TIMEOUT);
         self.writers.admitted.as_ref().filter(|admitted| admitted.is_revoked || is_slow)
@@ -400,7 +400,7 @@ impl Transition<'_> {
         if self.writers.waiter(session, ticket).is_none() {
             return self.return_lease(route, false);
         }
-        // There is only one lease, so an older one of an app here has ended.
+        // There is only one lease, so any older lease of a local app has ended.
         self.cancel_prefetch(|prefetch| prefetch.route.is_some());
         if self.committed_since().is_none()
             && let Some(admitted) = self.writers.admitted.as_mut()
@@ -424,7 +424,7 @@ impl Transition<'_> {
     }
 
     /// Admits the session that has received the lease, if the replica is ready. True if the lease was returned
-    /// instead, so that others may get their turn.
+    /// instead, so that another writer may get their turn.
     pub(crate) fn admit(&mut self) -> bool {
         let Some(received) = self.writers.received else { return false };
         let ReceivedLease { session, ticket, route } = received;
@@ -441,7 +441,7 @@ impl Transition<'_> {
                 self.refuse(waiter.reply, refusal);
             }
         } else if !is_wanted || last > lease.head || self.stalled().is_some() {
-            // The session is gone, others have written since, or an app here is stalled.
+            // The session is gone, another writer has committed since the grant, or a local app is stalled.
             self.writers.received = None;
             self.return_lease(route, false);
             if is_wanted {
@@ -477,7 +477,7 @@ impl Transition<'_> {
         true
     }
 
-    /// Ends the turn of the admitted app, if it `matches`. Sessions that only waited for that request the lease now.
+    /// Ends the turn of the admitted app, if it `matches`. Parked sessions then request the lease now.
     pub(crate) fn release_admitted(
         &mut self,
         matches: impl FnOnce(&mut Admitted) -> bool,
@@ -487,7 +487,7 @@ impl Transition<'_> {
             return false;
         };
         if self.replica.publisher.is_some_and(|(publisher, _)| publisher == session) {
-            // Its commit has ended the lease.
+            // The app's commit has ended the lease.
         } else if linger && !is_revoked && route.lessor != self.node {
             self.keep_for_retry(session, route);
         } else {

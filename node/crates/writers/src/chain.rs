@@ -1,5 +1,5 @@
 //! The pipelined transactions of this node, from their submission until they are published or have failed. Each was
-//! written on the one before it, so whatever happens to one happens to all after it, unless it commits.
+//! written on the one before it, so if a transaction fails, all later ones fail too.
 //!
 //! As in `pending`, outcomes come from the log, and a refusal requires proof.
 
@@ -12,18 +12,18 @@ use quire_vfs::gate::proto::{Decided, MAX_UNDECIDED_BYTES, Outcome, UndecidedPag
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
-/// The most transactions in a chain. Each takes a stream to the leader.
+/// The maximum number of transactions in a chain. Each uses a stream to the leader.
 pub(crate) const MAX_DEPTH: usize = 64;
 
 /// The unpublished transactions, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Chain {
     links: VecDeque<Link>,
-    /// The last image of each page that they have written.
+    /// The last image of each page that these transactions have written.
     pages: BTreeMap<PageNo, WrittenPage>,
-    /// The entry on which the first uncommitted one was written.
+    /// The entry on which the first uncommitted transaction was written.
     base: u64,
-    /// The last one that was published, and its entry.
+    /// The last published transaction, and its log index.
     published: Option<(TxnId, u64)>,
 }
 
@@ -31,15 +31,15 @@ pub(crate) struct Chain {
 struct Link {
     id: TxnId,
     term: u64,
-    /// The last committed entry when it was submitted.
+    /// The last committed entry when the transaction was submitted.
     base: u64,
-    /// Its entry, once it has committed.
+    /// The transaction's log index, once it has committed.
     index: Option<u64>,
     db_size: u32,
     /// Whether the next transaction has to wait until this one is published.
     drains: bool,
     delta: Option<HashDelta>,
-    /// Its app, and those whose transactions depend on it.
+    /// The apps that await the outcome: the writer, and those whose transactions depend on this one.
     watchers: Vec<oneshot::Sender<Decided>>,
 }
 
@@ -55,12 +55,12 @@ impl Chain {
         self.links.is_empty()
     }
 
-    /// Whether a transaction may begin on the last one.
+    /// Whether a new transaction may begin on top of the chain.
     pub(crate) fn is_extensible(&self) -> bool {
         self.links.len() < MAX_DEPTH && self.links.back().is_none_or(|link| !link.drains)
     }
 
-    /// The last transaction in the tip, if it is one of this chain. The replica is at the entry `last`.
+    /// The last transaction in the tip, if it belongs to this chain. `last` is the replica's last applied entry.
     pub(crate) fn tip(&self, last: u64) -> Option<TxnId> {
         let published = self.published.filter(|(_, index)| *index == last);
         self.links.back().map(|link| link.id).or(published.map(|(id, _)| id))
@@ -136,22 +136,22 @@ impl WritePath {
         !self.pipeline.chain.is_empty()
     }
 
-    /// Whether this transaction is one of them.
+    /// Whether this transaction is in the chain.
     pub fn is_pipelined(&self, id: TxnId) -> bool {
         self.pipeline.chain.contains(id)
     }
 
-    /// Whether it is the only one.
+    /// Whether this transaction is the only one in the chain.
     pub fn is_sole_link(&self, id: TxnId) -> bool {
         self.pipeline.chain.links.len() == 1 && self.is_pipelined(id)
     }
 
-    /// The size of the database after them, in pages.
+    /// The size of the database after the chain's last transaction, in pages.
     pub fn tip_size(&self) -> Option<u32> {
         self.pipeline.chain.db_size()
     }
 
-    /// Their changes together with those of a transaction on the tip. The replica may have applied some of them.
+    /// The chain's page changes, combined with `delta`, which was written on the tip. Some may be applied already.
     pub fn delta_to_tip(&self, delta: &HashDelta) -> HashDelta {
         let undecided = self.pipeline.chain.pages.range(..=PageNo(delta.new_len()));
         let undecided = undecided.map(|(number, page)| (*number, page.hash));
@@ -182,7 +182,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Ends the transactions from `at` on, as no later entry can commit the first of them.
+    /// Ends the transactions from `at` on, as no later entry can commit the transaction at `at`.
     pub(crate) fn conclude_links(&mut self, at: usize, why: &str) {
         let Link { id, base, .. } = self.pipeline.chain.links[at];
         self.fail_links(at, &self.final_outcome(id, base, why));

@@ -4,7 +4,7 @@
 //! The lessor doesn't wait for this node's own replica: it grants leases by the log's last entry
 //! ([`quire_node_core::head`]). A proposal is in *flight* from when the lessor accepts it until its entry
 //! is dispatched, or will certainly never be. Meanwhile no lease is granted, as its writer would only collide. Only a
-//! shared lease has several in flight (`sequencer`).
+//! shared lease has several proposals in flight (`sequencer`).
 //!
 //! Any other lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
 
@@ -28,7 +28,7 @@ use tracing::{trace, warn};
 pub(crate) struct Lessor {
     /// The queue of writers on all nodes.
     pub leases: LeaseTable,
-    /// The holder, as its node describes it.
+    /// The lease holder, as its node reported it in the last probe.
     pub probed: Option<ProbedHolder>,
     /// Whether the caller is probing the holder.
     pub is_probing: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Lessor {
     remote_waiters: HashMap<Who, oneshot::Sender<Result<Lease, Refusal>>>,
     /// When the timer for a lingering writer ends.
     linger_timer: Option<Instant>,
-    /// In log order.
+    /// The accepted, undecided proposals, in log order.
     pub in_flight: VecDeque<Proposal>,
     /// Proposals of a shared lease that wait for their predecessors.
     pub unsequenced: Vec<(SharedProposal, BaseReply)>,
@@ -50,18 +50,18 @@ pub(crate) struct Lessor {
 /// A proposal whose fate is not known yet.
 #[derive(Debug)]
 pub(crate) struct Proposal {
-    /// Its number, as a transaction in parts has several proposals.
+    /// Identifies the proposal. `id` can't, because each part of a large transaction is a proposal.
     number: u64,
     pub id: TxnId,
     term: u64,
     pub token: u64,
-    /// Whether its lease outlasts its commit.
+    /// Whether the lease is shared, and so outlasts this commit.
     is_shared: bool,
-    /// Where Raft has appended it; tracked only for a shared lease.
+    /// The log index at which Raft has appended the proposal; tracked only for a shared lease.
     pub index: Option<u64>,
-    /// Whether Raft has it, so that later proposals come after it.
+    /// Whether the proposal has reached Raft, so that later proposals are ordered after it.
     is_sent: bool,
-    /// Dropped when Raft has it, or when it has ended.
+    /// Dropped, to wake the receivers, when the proposal reaches Raft or ends.
     watchers: Vec<oneshot::Sender<()>>,
 }
 
@@ -76,11 +76,11 @@ pub(crate) enum LoggedAs {
 /// The writer of an open run, as the lessor knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunWriter {
-    /// Its lease has ended.
+    /// The writer's lease has ended.
     Gone,
-    /// Its next entry is in flight, or it has the lease on this node.
+    /// The writer's next entry is in flight, or the writer holds the lease on this node.
     Active,
-    /// It has the lease with this token, on another node.
+    /// The writer holds the lease with this token, on another node.
     Remote(Who, u64),
 }
 
@@ -89,15 +89,15 @@ pub enum RunWriter {
 pub struct ProposalHeader {
     /// The transaction's id.
     pub id: TxnId,
-    /// The entry that it was written on.
+    /// The entry that the transaction was written on.
     pub(crate) base: u64,
     pub(crate) term: u64,
-    /// The node that it comes from.
+    /// The node on which the transaction was written.
     pub(crate) origin: u64,
 }
 
 impl ProposalHeader {
-    /// Reads it from an entry; fails if the entry can't come from a holder of this database's lease.
+    /// Decodes the header from an entry; fails if the entry can't come from a holder of this database's lease.
     pub fn decode(command: &Bytes, expected: DbId) -> Result<ProposalHeader, ProposalError> {
         let (Command::Transaction { head, body } | Command::Part { head, body }) = Command::decode(command)?
         else {
@@ -131,7 +131,7 @@ impl Lessor {
         self.in_flight.retain(|proposal| proposal.term >= term);
     }
 
-    /// Resolves once Raft has the last proposal that `matches`. `None` if it isn't on its way to Raft.
+    /// Resolves once Raft has the last proposal that `matches`. `None` if no such proposal is on its way to Raft.
     fn watch_unsent(&mut self, matches: impl Fn(&Proposal) -> bool) -> Option<oneshot::Receiver<()>> {
         let proposal = self.in_flight.iter_mut().rfind(|it| matches(it)).filter(|it| !it.is_sent)?;
         let (watcher, sent) = oneshot::channel();
@@ -181,7 +181,7 @@ impl Transition<'_> {
         lease
     }
 
-    /// Grants a writer of another node, whose transaction is decided, its next lease, unless another writer waits.
+    /// Grants the next lease to a remote writer whose transaction is decided, unless another writer waits.
     pub fn grant_prefetch(&mut self, who: Who, ticket: u64) -> Option<Lease> {
         let condition = self.grant_condition().ok().filter(|_| self.may_grant())?;
         self.lessor.leases.grant_ahead(who, ticket, condition, self.now)
@@ -195,9 +195,9 @@ impl Transition<'_> {
         }
     }
 
-    /// Bars a transaction, as a node requests its outcome: from now on, no proposal is accepted under this
+    /// Bars a transaction whose outcome a node has requested: from now on, no proposal is accepted under this
     /// token, from an earlier process of the node, or for that transaction. The receiver, if there is one,
-    /// resolves once Raft has what was accepted before.
+    /// resolves once all proposals accepted earlier have reached Raft.
     pub fn bar(
         &mut self,
         node: u64,
@@ -216,7 +216,7 @@ impl Transition<'_> {
         self.lessor.watch_unsent(|proposal| proposal.id == id)
     }
 
-    /// Ends the lease that a node has now. The receiver, if there is one, resolves once Raft has what was
+    /// Ends the lease that a node has now. The receiver, if there is one, resolves once Raft has every proposal
     /// accepted before.
     pub fn revoke_lease(&mut self, node: u64) -> Option<oneshot::Receiver<()>> {
         if let Some((who, lease)) = self.lessor.leases.holder().filter(|(who, _)| who.node == node) {
@@ -299,7 +299,7 @@ impl Transition<'_> {
         });
     }
 
-    /// Whether other writers wait for the lease, or the leader wants it back.
+    /// Whether other writers wait for the lease, or the leader has paused grants for a leadership transfer.
     pub fn is_lease_contended(&self) -> bool {
         self.lessor.leases.waiting() > 0 || self.cluster.has_paused_grants()
     }
@@ -310,7 +310,7 @@ impl Transition<'_> {
         !self.lessor.in_flight.is_empty() || term.is_some_and(|term| term == self.cluster.applied_term())
     }
 
-    /// The number of the proposal in flight, if that is of this transaction or of a part of it.
+    /// The number that identifies the in-flight proposal of this transaction, or of one of its parts.
     pub fn proposal_of(&self, id: TxnId) -> Option<u64> {
         self.lessor.in_flight.iter().find(|proposal| proposal.id == id).map(|proposal| proposal.number)
     }
@@ -320,7 +320,7 @@ impl Transition<'_> {
         self.lessor.in_flight.iter().any(|proposal| proposal.number == number)
     }
 
-    /// Records that Raft has a proposal whose fate is open.
+    /// Records that a proposal has reached Raft, and its outcome is unknown.
     pub fn mark_sent(&mut self, number: u64) {
         if let Some(proposal) = self.lessor.in_flight.iter_mut().find(|proposal| proposal.number == number) {
             proposal.is_sent = true;
@@ -329,7 +329,7 @@ impl Transition<'_> {
     }
 
     /// Ends a proposal that was not appended, or whose entry would have been dispatched by now. A shared lease
-    /// ends with it; any other is returned by its writer.
+    /// ends with it; an ordinary lease is returned by its writer.
     pub fn end_proposal(&mut self, number: u64) {
         if let Some(proposal) = self.lessor.take_proposal(|proposal| proposal.number == number) {
             if proposal.is_shared {
@@ -346,7 +346,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Who writes the open run.
+    /// The state of the writer of the open run.
     pub fn run_writer(&self) -> RunWriter {
         match self.lessor.leases.holder().filter(|(_, lease)| Some(lease.token) == self.lessor.run_token) {
             _ if !self.lessor.in_flight.is_empty() => RunWriter::Active,
@@ -436,7 +436,7 @@ impl Transition<'_> {
             }
         }
         self.start_probing();
-        // Others get their turn if the lingering writer isn't back in time.
+        // Other writers get their turn if the lingering writer isn't back in time.
         let until = self.lessor.leases.lingers_until().filter(|_| self.lessor.leases.waiting() > 0);
         if let Some(until) = until.filter(|_| until != self.lessor.linger_timer) {
             self.lessor.linger_timer = Some(until);

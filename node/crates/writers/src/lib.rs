@@ -68,14 +68,14 @@ pub struct WritePath {
     pipeline: Pipeline,
 }
 
-/// Where this node's replica stands. It is all that the write path knows of the files and of the apply queue.
+/// The state of this node's replica: all that the write path knows of the files and of the apply queue.
 #[derive(Debug, Default)]
 pub struct ReplicaPosition<'a> {
     /// The last applied entry: the base of the next transaction.
     pub last: u64,
     /// The last entry that readers see.
     pub published: u64,
-    /// The database's size after that entry.
+    /// The database's size in pages after the last applied entry.
     pub pages: u32,
     /// The head after the last dispatched entry; `None` while a replay hasn't reached it.
     pub head: Option<HeadAt>,
@@ -85,15 +85,15 @@ pub struct ReplicaPosition<'a> {
     pub is_idle: bool,
     /// The session that is publishing its committed transaction, and since when.
     pub publisher: Option<(SessionId, Instant)>,
-    /// Whether its pages have yet to be verified.
+    /// Whether the replica's pages have yet to be verified.
     pub is_unproven: bool,
-    /// Why it is fenced.
+    /// Why the replica is fenced.
     pub fenced: Option<Cow<'a, str>>,
-    /// Why it has to be fenced before it serves a writer: it is idle, and differs from the head.
+    /// Why the replica must be fenced before it serves a writer. Set if it is idle and differs from the head.
     pub divergence: Option<String>,
     /// Whether the database was dropped.
     pub is_dropped: bool,
-    /// Why its files were replaced.
+    /// Why the database's files were replaced.
     pub retired: Option<&'a str>,
 }
 
@@ -119,9 +119,9 @@ pub trait ClusterView {
     fn new_session(&self) -> SessionId;
     /// The entry that has committed a transaction, if this node remembers one.
     fn commit_index(&self, database: DbId, id: TxnId) -> Option<u64>;
-    /// What the log proves about a transaction on `base`. It is absent only if all entries since are remembered.
+    /// What the log proves about a transaction on `base`. `Absent` only if all later entries are remembered.
     fn proven_fate(&self, database: DbId, id: TxnId, base: u64) -> Option<Fate>;
-    /// An instant in seconds since 1970.
+    /// Converts an instant to Unix time, in seconds.
     fn unix_time(&self, at: Instant) -> u64;
 }
 
@@ -146,25 +146,25 @@ pub enum WriteAction {
         session: SessionId,
         /// Identifies this attempt.
         ticket: u64,
-        /// The session's failed attempts before it.
+        /// The session's earlier failed attempts.
         attempts: u32,
         /// When the session stops waiting.
         deadline: Instant,
     },
     /// Return a lease to the node that granted it.
     ReturnLease {
-        /// That node.
+        /// The node that granted the lease.
         lessor: u64,
         /// The lease's token.
         token: u64,
-        /// Whether its writer is about to request it again.
+        /// Whether the writer is about to request the lease again.
         linger: bool,
     },
     /// Call [`Transition::poll`] at this time.
     PollAt(Instant),
     /// Call [`Transition::expire_prefetch`] after this time.
     ExpirePrefetch {
-        /// The argument of that call.
+        /// The ticket to pass to `expire_prefetch`.
         ticket: u64,
         /// The lease's time to live.
         after: Duration,
@@ -224,7 +224,7 @@ impl WritePath {
 }
 
 impl Transition<'_> {
-    /// Responds to all sessions whose wait is over. One whose deadline has passed is refused only if it can't
+    /// Responds to all sessions whose wait is over. A session whose deadline has passed is refused only if it can't
     /// be admitted: the node may not have run meanwhile.
     pub fn poll(&mut self) {
         if (self.replica.is_dropped || self.replica.retired.is_some())

@@ -1,4 +1,4 @@
-//! Decides when to probe the writer that others wait for. While it is alive it keeps its lease, however long its
+//! Decides when to probe the lease holder while other writers wait. A live holder keeps its lease, however long its
 //! transaction takes, as in plain SQLite.
 //!
 //! ```text
@@ -23,7 +23,7 @@ use std::time::Instant;
 /// The app at the other end of a session.
 #[derive(Clone, Copy, Debug)]
 pub struct AppProcess {
-    /// Its process, as this node sees it. `None`: it is in a container that this node can't see into.
+    /// The app's process id, as this node sees it. `None` if the app is in a container that this node can't see into.
     pub visible: Option<u32>,
     /// The process id that the app has sent.
     pub reported: u32,
@@ -34,9 +34,9 @@ pub struct AppProcess {
 pub struct LongWriter {
     /// The id of the writer's node.
     pub node: u64,
-    /// Its process there; 0: unknown.
+    /// The writer's process id on that node, or 0 if unknown.
     pub pid: u32,
-    /// Since when, in seconds since 1970.
+    /// When the writer got the lease, in Unix seconds.
     pub since: u64,
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for LongWriter {
     }
 }
 
-/// On the leader.
+/// Probing, on the leader.
 impl Transition<'_> {
     /// Starts probing the holder of the lease, for as long as it has the lease and others wait.
     pub(crate) fn start_probing(&mut self) {
@@ -69,7 +69,7 @@ impl Transition<'_> {
         }
     }
 
-    /// The holder and its token, if a probe is due. Breaks once no writer is left to probe.
+    /// The holder and its token, if a probe is due. Returns `Break` once no writer is left to probe.
     pub fn next_probe(&mut self) -> ControlFlow<(), Option<(Who, u64)>> {
         let term = self.grant_condition().ok().map(|condition| condition.term);
         let lessor = &mut *self.lessor;
@@ -89,7 +89,7 @@ impl Transition<'_> {
         }
         let previous = self.lessor.probed.filter(|probed| probed.token == token);
         let since = self.lessor.leases.held_since().map_or(0, |since| self.cluster.unix_time(since));
-        // The same description as before, which waiting apps have already received.
+        // Keep the earlier description, because waiting apps have already received it.
         let mut writer = previous.map_or(LongWriter { node: who.node, pid: 0, since }, |it| it.writer);
         writer.pid = reply.map(|reply| reply.pid).filter(|pid| *pid != 0).unwrap_or(writer.pid);
         self.lessor.probed = Some(ProbedHolder { token, writer });
@@ -97,7 +97,7 @@ impl Transition<'_> {
     }
 }
 
-/// On the holder's node.
+/// Responding to probes, on the holder's node.
 impl Transition<'_> {
     /// The process id to report for the session with this lease, and the process to inspect, if any: until the
     /// session is admitted, it only waits for this node. `None` if it doesn't have the lease.
@@ -138,12 +138,12 @@ impl Transition<'_> {
         })
     }
 
-    /// Describes an app of this node that was admitted at that time.
+    /// Describes an app of this node that was admitted at `since`.
     pub(crate) fn local_writer(&self, session: SessionId, since: Instant) -> LongWriter {
         LongWriter { node: self.node, pid: self.pid(session), since: self.cluster.unix_time(since) }
     }
 
-    /// The refusal for a writer that has timed out, which names the current one.
+    /// The refusal for a writer that has timed out, which names the current lease holder.
     pub(crate) fn busy(&self) -> Refusal {
         let token = self.lessor.leases.holder().map(|(_, lease)| lease.token);
         let probed = self.lessor.probed.filter(|probed| Some(probed.token) == token);

@@ -27,7 +27,7 @@ pub const NOT_REMEMBERED: &str =
 pub(crate) struct Pending {
     id: TxnId,
     piece: PendingPiece,
-    /// The term it was proposed in; unknown if it was proposed before this node was restarted.
+    /// The term of the proposal; only an upper bound, if known, for a proposal from before this node's restart.
     term: Option<u64>,
     base: u64,
     pub session: SessionId,
@@ -35,16 +35,16 @@ pub(crate) struct Pending {
     pub waiter: Option<oneshot::Sender<Outcome>>,
 }
 
-/// How much of a transaction a proposal is.
+/// Which piece of a transaction a proposal contains.
 #[derive(Debug)]
 pub enum PendingPiece {
     /// A part, with its sequence. It takes no effect by itself: *committed* means that it is in the log and counts.
     Part(u32),
-    /// All of it, or its last part.
+    /// The complete transaction, or its last part.
     Commit {
         /// Where the app's commit frame goes.
         target: WalTarget,
-        /// Computed when it was proposed.
+        /// The page hashes, computed when the transaction was proposed.
         delta: Option<HashDelta>,
     },
 }
@@ -52,13 +52,13 @@ pub enum PendingPiece {
 /// An app's transaction, or a part of one, that is ready to be proposed.
 #[derive(Debug)]
 pub struct PreparedProposal {
-    /// The fixed part of its entry.
+    /// The header of the log entry.
     pub head: TransactionHead,
-    /// The lessor that it is sent to.
+    /// The lessor that the proposal is sent to.
     pub route: Route,
     /// The outcome, once it is known.
     pub outcome: oneshot::Receiver<Outcome>,
-    /// Pages that the database has already as they are sent: they need not be in the entry.
+    /// Pages that the database already has with the same content, and that the entry can omit.
     pub known: Vec<PageNo>,
 }
 
@@ -80,17 +80,17 @@ pub enum Resolution {
     Known(Outcome),
     /// The transaction is pending in this process.
     Pending(oneshot::Receiver<Outcome>),
-    /// This process doesn't know it, and has to wait for a barrier to be certain.
+    /// This process doesn't know the transaction, and has to wait for a barrier to be certain.
     Unproven(oneshot::Receiver<Outcome>),
 }
 
 impl Pending {
-    /// Whether it is a transaction, and not only a part of one.
+    /// Whether the proposal commits a transaction, rather than adding a part.
     pub(crate) fn is_commit(&self) -> bool {
         matches!(self.piece, PendingPiece::Commit { .. })
     }
 
-    /// Whether it is all of this transaction, or its last part.
+    /// Whether the proposal commits the transaction `id`.
     fn commits(&self, id: TxnId) -> bool {
         self.id == id && self.is_commit()
     }
@@ -98,7 +98,7 @@ impl Pending {
 
 /// The hand-over of a committed transaction to the app or the worker that publishes it.
 impl WritePath {
-    /// Whether this transaction is pending, and not only a part of it.
+    /// Whether the commit of this transaction is pending; an earlier part doesn't count.
     pub fn is_commit_pending(&self, id: TxnId) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.commits(id))
     }
@@ -119,7 +119,7 @@ impl WritePath {
         }
     }
 
-    /// Ends a pending transaction that the replica has applied. Returns its app, if that still waits. The caller
+    /// Ends a pending transaction that the replica has applied. Returns its app, if the app still waits. The caller
     /// replies, as the publication has to be recorded first.
     pub fn take_committer(&mut self, id: TxnId) -> Option<Committer> {
         let Pending { piece, session, waiter, .. } = self.pending.take_if(|pending| pending.commits(id))?;

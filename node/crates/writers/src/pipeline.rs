@@ -1,6 +1,6 @@
 //! Passes turns among this node's pipelined writers.
 //!
-//! To the lessor they are one writer, with a session number of its own for each lease. That lease is *shared*: it
+//! The lessor sees these writers as one, with a new session number for each lease. That lease is *shared*: it
 //! outlasts its commits, and this node hands out turns under it without contacting the leader. A turn ends when its
 //! transaction is submitted to the chain, and the next writer begins on the result.
 //!
@@ -31,7 +31,7 @@ use tokio::sync::oneshot;
 
 /// How many turns a shared lease covers while other writers wait for it.
 const MAX_CONTENDED_TURNS: u32 = 64;
-/// For how long it hands them out: half of the time that a writer without a busy timeout waits.
+/// How long a contended shared lease hands out turns: half the time that a writer without a busy timeout waits.
 pub(crate) const MAX_CONTENDED_TIME: Duration = Duration::from_millis(50);
 
 pub(crate) type TurnReply = oneshot::Sender<Result<Turn, Refusal>>;
@@ -39,9 +39,9 @@ pub(crate) type TurnReply = oneshot::Sender<Result<Turn, Refusal>>;
 /// The pipelined writers of one database on this node.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
-    /// Sorted by the time of their first attempts.
+    /// The sessions that wait for a turn, sorted by the time of their first attempt.
     queue: VecDeque<Queued>,
-    /// The session number of the next lease. It stays over all attempts, and so does its position at the lessor.
+    /// The session number of the next lease. Retries reuse it, and so keep their position in the lessor's queue.
     next_session: Option<SessionId>,
     /// The claim under which the next lease is being requested; `None` if there is no request.
     request: Option<Option<u64>>,
@@ -64,26 +64,26 @@ pub struct TurnRequest {
     pub since: Instant,
     /// How long this attempt waits.
     pub timeout: Duration,
-    /// Whether the transaction reads first. Its turn then expires unless it requests it again, to write.
+    /// Whether the transaction reads first. The turn then expires unless the session requests it again for writing.
     pub reserves: bool,
-    /// Whether it may begin on transactions that are undecided.
+    /// Whether the transaction may begin on top of undecided transactions.
     pub overlaps: bool,
-    /// The claim of its app, which the lease has to be granted under.
+    /// The app's claim, under which the lease must be granted.
     pub claim: Option<u64>,
-    /// How long a lease of another node is kept for the next request.
+    /// How long an idle lease from a remote lessor is kept for the next request.
     pub idle_ttl: Duration,
 }
 
 /// A pipelined transaction that is ready to be proposed.
 #[derive(Debug)]
 pub struct Submitted {
-    /// The fixed part of its entry. The lessor sets the base.
+    /// The header of the log entry. The lessor sets the base.
     pub head: TransactionHead,
-    /// The lessor that it is sent to.
+    /// The lessor that the proposal is sent to.
     pub route: Route,
-    /// Its predecessor.
+    /// The transaction's predecessor.
     pub link: LinkTo,
-    /// Its outcome, once it is published or has failed.
+    /// The outcome, once the transaction is published or has failed.
     pub decided: oneshot::Receiver<Decided>,
 }
 
@@ -92,7 +92,7 @@ pub struct Submitted {
 pub enum LinkTo {
     /// The head of a lease that covers only this transaction.
     SingleLease,
-    /// This transaction of its shared lease, or else that lease's head.
+    /// The previous transaction under the shared lease; `None` means the lease's head.
     Shared(Option<TxnId>),
 }
 
@@ -109,14 +109,14 @@ struct SharedLease {
     session: SessionId,
     claim: Option<u64>,
     since: Instant,
-    /// Whether its lessor ends it with the first commit.
+    /// Whether the lessor ends the lease with the first commit.
     is_single: bool,
     turn: Option<ActiveTurn>,
     turns: u32,
     last_submitted: Option<TxnId>,
     /// When a lessor on another node last reported that no other writer waits; `None` once one does.
     uncontended_at: Option<Instant>,
-    /// Whether it covers no further turn.
+    /// Whether the lease accepts no more turns.
     is_closing: bool,
     idle_ttl: Duration,
     idle_since: Option<Instant>,
@@ -134,7 +134,7 @@ struct ActiveTurn {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reservation {
     Until(Instant),
-    /// Its app waits for the chain, so its time doesn't run.
+    /// The app waits for the chain, so the reservation's timer is suspended.
     Blocked,
 }
 
@@ -174,7 +174,7 @@ impl Transition<'_> {
         turn
     }
 
-    /// Ends a session's turn without a commit, and its wait for one. The caller polls.
+    /// Ends a session's turn without a commit, or cancels its wait for a turn. The caller polls.
     pub fn leave_pipeline(&mut self, session: SessionId) {
         self.pipeline.queue.retain(|queued| queued.request.session != session);
         if let Some(lease) = &mut self.pipeline.lease {
@@ -245,7 +245,7 @@ impl Transition<'_> {
         self.pipeline.request.filter(|_| self.pipeline.next_session == Some(session))
     }
 
-    /// Records whether the leader that responds to the pipeline's request is of a version without shared leases.
+    /// Records whether the leader that responds to the pipeline's request runs a version without shared leases.
     pub fn set_old_lessor(&mut self, lessor: Option<u64>) {
         self.pipeline.old_lessor = lessor;
     }
@@ -298,7 +298,7 @@ impl Transition<'_> {
         });
     }
 
-    /// Handles the refusal of the pipeline's request: the sessions whose deadline has passed get it.
+    /// Handles the refusal of the pipeline's request: the sessions whose deadline has passed receive the refusal.
     pub(crate) fn refuse_pipeline(&mut self, refusal: Refusal) {
         let now = self.now;
         self.pipeline.request = None;
@@ -388,7 +388,7 @@ impl Transition<'_> {
     }
 
     /// Whether other writers may be waiting for the shared lease. A lessor on another node reports that only with
-    /// outcomes, so its silence counts, too.
+    /// outcomes, so a long time without a report counts as contention.
     fn is_contended(&self, route: Route) -> bool {
         if route.lessor == self.node {
             return self.is_lease_contended();
@@ -430,7 +430,7 @@ impl Transition<'_> {
         self.actions.push(WriteAction::SendTurn(reply, Ok(turn)));
     }
 
-    /// Requests the next lease if sessions wait that the current one won't serve soon. True if it did.
+    /// Requests the next lease if the current lease won't serve the waiting sessions soon. True if requested.
     fn request_shared_lease(&mut self) -> bool {
         let is_needed = self.pipeline.lease.as_ref().is_none_or(|lease| {
             lease.turn.as_ref().is_some_and(|turn| self.elapsed(turn.since) >= MAX_CONTENDED_TIME)
@@ -444,7 +444,7 @@ impl Transition<'_> {
         true
     }
 
-    /// Refuses the sessions whose deadline has passed, unless the leader's response decides that.
+    /// Refuses the sessions whose deadline has passed, after a grace period if the pipeline has no lease yet.
     fn expire_queued(&mut self) {
         let grace_period =
             if self.pipeline.lease.is_some() { Duration::ZERO } else { ADMISSION_GRACE_PERIOD };

@@ -24,20 +24,20 @@ pub fn ttl(is_leader_far: bool) -> Duration {
     Duration::from_millis(if is_leader_far { 10 } else { 2 })
 }
 
-/// How long a turn is reserved for an app that reads first. That is enough between the first read and the
-/// first write if the app only computes. If it waits for something else, others may write.
+/// How long a turn is reserved for an app that reads first. That covers the time from the first read to the
+/// first write if the app only computes. If it takes longer, other apps may write.
 pub const RESERVATION_TTL: Duration = Duration::from_millis(50);
-/// How long a lease is kept for an app that begins again. SQLite's own busy handler returns at once. For a slower one,
-/// the leader then keeps the app's position in the queue.
+/// How long a lease is kept for an app that retries its transaction. SQLite's own busy handler returns at once. For a
+/// slower one, the leader then keeps the app's position in the queue.
 const RETRY_TTL: Duration = Duration::from_millis(10);
 
 /// The next lease of a session.
 #[derive(Debug)]
 pub(crate) struct Prefetch {
     pub session: SessionId,
-    /// The attempt that it belongs to.
+    /// The attempt that the prefetch belongs to.
     ticket: u64,
-    /// The term of the leader that it was requested from.
+    /// The term of the leader that the lease was requested from.
     term: u64,
     ttl: Duration,
     /// The lease, once it has arrived.
@@ -47,7 +47,7 @@ pub(crate) struct Prefetch {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
-    /// The session is expected to write again. Any other writer here has precedence.
+    /// The session is expected to write again. Any other local writer has precedence.
     NextTransaction,
     /// The session has its grant, and is reading.
     Reserved,
@@ -62,7 +62,7 @@ impl Prefetch {
 }
 
 impl Writers {
-    /// Whether an app here has its turn reserved.
+    /// Whether a local app has its turn reserved.
     pub(crate) fn is_reserved(&self) -> bool {
         self.prefetch.as_ref().is_some_and(|prefetch| prefetch.purpose == Purpose::Reserved)
     }
@@ -80,7 +80,7 @@ impl Transition<'_> {
         ticket
     }
 
-    /// Handles the leader's response, with the lease or without it.
+    /// Handles the leader's response, which may or may not grant the lease.
     pub fn finish_prefetch(&mut self, ticket: u64, lease: Option<Lease>, lessor: u64) {
         let prefetch = self.writers.prefetch.take_if(|prefetch| prefetch.ticket == ticket);
         let waiter = self.writers.waiters.iter().find(|(_, waiter)| waiter.ticket == ticket);
@@ -148,7 +148,7 @@ impl Transition<'_> {
         true
     }
 
-    /// Returns the prefetched lease if it `matches`. One that hasn't arrived yet is returned on arrival.
+    /// Returns the prefetched lease if it `matches`. A lease that hasn't arrived yet is returned on arrival.
     pub(crate) fn cancel_prefetch(&mut self, matches: impl Fn(&Prefetch) -> bool) {
         if let Some(Prefetch { route: Some(route), purpose, .. }) =
             self.writers.prefetch.take_if(|it| matches(it))

@@ -1,10 +1,10 @@
 //! On the leader: puts the proposals of a shared lease (`pipeline`) in order, and gives each its base.
 //!
-//! They may arrive in any order, so each names its predecessor, and waits until that is in the log. The predecessor's
+//! Proposals may arrive in any order, so each waits until its named predecessor is in the log. The predecessor's
 //! index is its base. If that entry is still undecided, the new one is *chained* ([`quire_node_core::rule`]). Where a
 //! member may be unable to read chained entries, a proposal waits until its predecessor has committed.
 //!
-//! A proposal that fails ends the lease, and with it all that wait.
+//! A proposal that fails ends the lease, which fails all waiting proposals.
 
 use super::chain::MAX_DEPTH;
 use super::{ProposalError, ProposalHeader, Transition, WriteAction};
@@ -17,7 +17,7 @@ pub(crate) type BaseReply = oneshot::Sender<Result<Base, ProposalError>>;
 /// The base of an accepted proposal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Base {
-    /// The entry of its predecessor, or else the lease's head.
+    /// The log index of the proposal's predecessor, or the lease's head if there is none.
     pub index: u64,
     /// Whether that entry is undecided.
     pub is_chained: bool,
@@ -26,15 +26,15 @@ pub struct Base {
 /// A proposal under a shared lease.
 #[derive(Clone, Copy, Debug)]
 pub struct SharedProposal {
-    /// The node that sends it.
+    /// The node that sends the proposal.
     pub from: u64,
     /// The token of the lease.
     pub token: u64,
-    /// The fields of its entry.
+    /// The header of the proposed entry.
     pub header: ProposalHeader,
     /// The previous transaction under that lease, if any.
     pub after: Option<TxnId>,
-    /// When it is refused, unless its predecessor has arrived.
+    /// When the proposal is refused if its predecessor hasn't arrived.
     pub deadline: Instant,
 }
 

@@ -206,7 +206,7 @@ fn refused(mut grant: GrantReceiver) -> RefusalCode {
     grant.try_recv().unwrap().unwrap_err().code
 }
 
-/// The node did not run for as long as a writer would wait, and refused the writer without checking the lease.
+/// Regression: a node that was paused past a writer's deadline refused the writer without checking the lease.
 #[test]
 fn a_writer_past_its_deadline_gets_a_free_lease() {
     let mut node = Fixture::new(true);
@@ -233,11 +233,11 @@ fn a_lone_writer_waits_for_its_own_node() {
     node.elapse(Duration::ZERO);
     assert_eq!(granted(grant), 1);
     node.release(5, 1);
-    // Not for ever.
+    // The wait is bounded.
     let grant = wait_for_worker(&mut node, 2);
     node.elapse(ADMISSION_GRACE_PERIOD);
     assert_eq!(refused(grant), RefusalCode::Busy);
-    // Nor does it wait for another writer.
+    // The grace period doesn't apply to a wait for another writer.
     assert_eq!(refused(node.acquire(6, Duration::ZERO)), RefusalCode::Busy);
 }
 
@@ -281,7 +281,7 @@ fn a_reservation_keeps_others_out_and_becomes_the_lease() {
     drop(other);
     node.disconnect(6);
 
-    // It is returned when the app has only read, ends, or takes too long.
+    // The reserved lease is returned when the app has only read, ends, or takes too long.
     node.reserve(5, 2);
     node.release(5, 2);
     assert_eq!(take(&mut node.returned), [2]);
@@ -292,7 +292,7 @@ fn a_reservation_keeps_others_out_and_becomes_the_lease() {
     node.elapse(RESERVATION_TTL);
     assert_eq!(take(&mut node.returned), [4]);
 
-    // The leader has ended it and granted another app the lease, which stays valid.
+    // The leader has ended the reservation and granted another app the lease, which stays valid.
     node.reserve(5, 5);
     let other = node.acquire(6, TIMEOUT);
     node.grant(6, 6);
@@ -311,7 +311,7 @@ fn a_prefetched_lease_is_used_or_returned() {
         node.step(|path| path.finish_prefetch(ticket, token.map(lease), LEADER));
     };
 
-    // It arrives before the app requests it, then after.
+    // The lease arrives before the app requests it in the first round, and after in the second.
     for (token, is_first) in [(1, true), (2, false)] {
         let ticket = begin(&mut node);
         if is_first {
@@ -335,7 +335,7 @@ fn a_prefetched_lease_is_used_or_returned() {
     drop(grant);
     node.disconnect(5);
 
-    // The node returns it after its time to live, when another app here requests it, and when its own app ends.
+    // The node returns the lease after its time to live, when another app here requests it, and when its own app ends.
     let ticket = begin(&mut node);
     finish(&mut node, ticket, Some(3));
     node.elapse(TTL);
@@ -374,7 +374,7 @@ fn a_new_term_leaves_a_committed_transaction_to_the_replica() {
     assert_eq!(node.path.take_committer(ID).map(|app| (app.session, app.target)), Some((5, target)));
 }
 
-/// Each retry took a round trip to the leader, so many workers on a follower committed less than one.
+/// Regression: each retry took a round trip to the leader, so many workers on a follower were slower than one.
 #[test]
 fn a_follower_keeps_the_lease_of_a_writer_whose_snapshot_was_stale() {
     let mut node = Fixture::new(false);

@@ -1,16 +1,18 @@
 //! Requests to the leader for this node's writers, over Raft's request streams: leases, proposals, and the outcome of a
 //! proposal. The database's lessor responds (`quire-node-writers`). `message.rs` defines the wire format.
 //!
-//! - **Acquire** gets its response when the lease is granted, or the wait is over. The node repeats it, over elections, for
+//! - **Acquire** gets its response when the lease is granted, or the wait is over. The node retries across elections,
+//! for
 //!   as long as the session waits, and returns a lease that comes too late.
 //! - **Propose** is sent once, to the node that granted the lease, and never again: the lease ends with its
 //!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown,
 //!   **Settle** has the leader stop the transaction and everything else under that lease, and then append a
 //!   barrier: what isn't in the log before the barrier never will be.
-//! - **Release** may be lost: the lease then ends with the session's next attempt, or by time. After a commit there is
-//!   none, as the lessor sees the commit itself.
+//! - **Release** may be lost: the lease then ends with the session's next attempt, or by timeout. After a commit the
+//! node sends
+//!   no Release, as the lessor sees the commit itself.
 //! - The next lease may come with the response to a Propose (`writers/src/prefetch.rs`). If that response is lost, the
-//!   lease ends as if its Release was.
+//!   lease ends as if its Release had been lost.
 //! - **Probe** goes the other way: the leader checks with the node of a lease's holder whether the holder is alive
 //!   (`writers/src/liveness.rs`). An earlier version refuses it, which counts as a failed probe.
 //!
@@ -44,11 +46,11 @@ use tracing::{debug, warn};
 
 /// The longest wait for a lease in one request.
 const MAX_WAIT: Duration = Duration::from_secs(10);
-/// How much longer than that the response may take. A lease that comes then is returned.
+/// Extra time for the response, beyond the requested wait. A lease that arrives too late is returned.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 /// Timeout for the leader to open a database's files.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a request that needs no wait.
+/// Timeout for a request that the peer can serve at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a barrier, and for the proposals before it to reach Raft.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,7 +70,7 @@ pub async fn serve(node: &Arc<Node>, from: NodeId, bytes: Bytes) -> Bytes {
     let Some(request) = LeaseRequest::decode(&bytes) else {
         return LeaseResponse::refused(message::decode_error(&bytes)).encode();
     };
-    // A proposal is dated in place if this is the only reference to its bytes.
+    // Drop this reference, so that a proposal's timestamp can be written without copying its bytes.
     drop(bytes);
     handle(node, from, request).await.encode()
 }
@@ -92,7 +94,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
         LeaseRequest::Acquire { session, ticket, incarnation, wait_ms, attempts, claim, .. } => {
             let full = node.disk_full().map(|why| ("full", why));
             if let Some((fault, why)) = full.or_else(|| Some(("stalled", node.disk_stalled()?))) {
-                // This leader hands over if another node can lead, which the app's next attempt finds.
+                // This leader hands over if another node can lead, and the app's next attempt finds the new leader.
                 let why = format!("the disk of the leader, node {}, is {fault}: {why}", node.id());
                 return LeaseResponse::Refused(Refusal::new(RefusalCode::Unavailable, why));
             }
@@ -140,12 +142,12 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
             None => LeaseResponse::refused("it has no such lease"),
         },
         LeaseRequest::Settle { token, incarnation, id, .. } => {
-            settle_here(node, &database, (from, incarnation, token), id).await
+            settle_locally(node, &database, (from, incarnation, token), id).await
         }
     }
 }
 
-/// Appends an entry after everything that Raft has.
+/// Appends a barrier entry, which is ordered after all proposals that have reached Raft.
 async fn barrier(node: &Node) -> LeaseResponse {
     match timeout(SETTLE_TIMEOUT, node.consensus().propose(Command::Barrier { nonce: nonce() }.encode()))
         .await
@@ -208,7 +210,7 @@ pub(crate) async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> 
     }
 }
 
-/// Gets the lease for a session that waits from the leader, and from its successors.
+/// Requests the lease from the leader for a waiting session, and retries across leader changes.
 async fn acquire(
     node: Arc<Node>,
     database: Arc<Database>,
@@ -291,7 +293,7 @@ fn no_leader(why: &str) -> Refusal {
     Refusal::new(RefusalCode::Unavailable, why)
 }
 
-async fn settle_here(
+async fn settle_locally(
     node: &Arc<Node>,
     database: &Arc<Database>,
     (from, incarnation, token): (NodeId, u64, u64),
@@ -339,7 +341,7 @@ pub(crate) async fn settle(
     let response = match node.raft_status().leader {
         None => return Err(SettleError::NoLeader),
         Some(leader) if leader == node.id() => {
-            settle_here(node, database, (leader, incarnation, token), id).await
+            settle_locally(node, database, (leader, incarnation, token), id).await
         }
         Some(leader) => {
             let request = LeaseRequest::Settle { database: database.id, token, incarnation, id }.message();
@@ -358,7 +360,7 @@ pub(crate) async fn settle(
 }
 
 /// Finds out the fate of an app's transaction: waits until the database has been handed every entry that
-/// could contain it, and ends the app's wait if none did. Its lease, if known, ends with that.
+/// could contain it, and ends the app's wait if none did. Also ends the lease `token`, if known.
 pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
     let mut logged_at = None::<Instant>;
     // Ends early if the log shows the fate.

@@ -17,11 +17,11 @@ pub enum PeerRequest {
     Join {
         /// The sender's id.
         node_id: NodeId,
-        /// Its Raft address.
+        /// The sender's Raft address.
         raft_addr: String,
-        /// Its HTTP address.
+        /// The sender's HTTP address.
         http_addr: String,
-        /// Whether it wants a vote.
+        /// Whether the sender wants to be a voter.
         voter: bool,
     },
     /// Checks whether a node with an empty directory may join under this id. For the leader, but any node may
@@ -29,16 +29,16 @@ pub enum PeerRequest {
     MayJoin {
         /// The sender's id.
         node_id: NodeId,
-        /// Its Raft address.
+        /// The sender's Raft address.
         raft_addr: String,
-        /// Its HTTP address.
+        /// The sender's HTTP address.
         http_addr: String,
     },
     /// Create a database unless it exists. For the leader; returns the index to wait for.
     CreateDatabase {
         /// The database's name.
         name: String,
-        /// Its page size, in bytes.
+        /// The database's page size, in bytes.
         page_size: u32,
     },
     /// Drop a database. For the leader; returns the index to wait for.
@@ -54,7 +54,7 @@ pub enum PeerRequest {
         /// Whether a quorum must confirm the leader.
         confirm: bool,
     },
-    /// Appends that a large transaction has ended without a commit. For the leader; returns the entry's
+    /// Logs that a large transaction has ended without a commit. For the leader; returns the entry's
     /// index.
     Void {
         /// The database's id.
@@ -69,18 +69,19 @@ pub enum PeerRequest {
         /// Whether to read all pages, too.
         scrub: bool,
     },
-    /// Announces a member's addresses, and its wish for a vote, which it gets when it has the log. For the
+    /// Announces a member's addresses, and whether it wants to be a voter once it has caught up. For the
     /// leader. Other nodes that receive it learn the sender's address.
     Announce {
         /// The sender's id.
         node_id: NodeId,
-        /// Its Raft address.
+        /// The sender's Raft address.
         raft_addr: String,
-        /// Its HTTP address.
+        /// The sender's HTTP address.
         http_addr: String,
-        /// Whether it wants a vote.
+        /// Whether the sender wants to be a voter.
         voter: bool,
-        /// Term, leader and index of the last entry that it knows to be committed: shows whose history it shares.
+        /// Term, leader and index of the last entry that the sender knows to be committed. Used to detect a diverged
+        /// log.
         committed: Option<(u64, NodeId, u64)>,
     },
     /// Remove a member. For the leader.
@@ -113,7 +114,7 @@ pub enum PeerRequest {
         /// The number of the claim to renew; `None` requests a new claim.
         number: Option<u64>,
     },
-    /// Gives up such a claim. For the leader; returns an index without meaning.
+    /// Releases an app's claim. For the leader; returns a dummy index.
     GiveUp {
         /// The sender's id.
         node_id: NodeId,
@@ -124,15 +125,15 @@ pub enum PeerRequest {
     },
     /// Appends a change of the cluster's settings. For the leader; returns the entry's index.
     Configure(SettingChange),
-    /// Checks whether a node can read such entries. For any node; returns an index without meaning.
+    /// Checks whether a node can read log entries with settings. For any node; returns a dummy index.
     KnowsSettings,
     /// Requests the latest generation of the cluster key that a node trusts. For any node; returns it as an index.
     KeyGeneration,
-    /// A phase of the key's rotation. For any node; returns an index without meaning.
+    /// A phase of the key's rotation. For any node; returns a dummy index.
     RotateKey(RotationStep),
-    /// Checks whether the disks have free space and aren't stalled. For any node; returns an index without meaning.
+    /// Checks whether the disks have free space and aren't stalled. For any node; returns a dummy index.
     HasRoom,
-    /// Announces a leadership transfer. For any node; returns an index without meaning if it is fit to lead.
+    /// Announces a leadership transfer. For any node; returns a dummy index if it is fit to lead.
     ExpectTransfer,
     /// Waits until the archive has everything up to this entry. For the leader; returns the entry.
     AwaitArchive {
@@ -142,7 +143,7 @@ pub enum PeerRequest {
     /// Requests the state of uploads to the archive. For the leader; returns [`PeerResponse::Report`].
     Archive,
     /// Checks whether a follower could take over the uploads at the entry `from`. Returns the milliseconds since it
-    /// has read the archive's record; all 1s if it can't read it now.
+    /// has read the archive's record; `u64::MAX` if it can't read it now.
     ReadsArchive {
         /// The first log index to upload.
         from: u64,
@@ -157,30 +158,30 @@ pub enum PeerRequest {
 /// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum PeerResponse {
-    /// To [`PeerRequest::Hello`].
+    /// The response to [`PeerRequest::Hello`].
     Hello {
         /// The sender's id.
         node_id: NodeId,
-        /// It is, or was, part of a cluster.
+        /// Whether the sender is, or was, part of a cluster.
         initialized: bool,
-        /// Its Raft address.
+        /// The sender's Raft address.
         raft_addr: String,
-        /// Its HTTP address.
+        /// The sender's HTTP address.
         http_addr: String,
-        /// Whether it takes part in Raft, so that others can include it when they start a cluster. Earlier
+        /// Whether the sender takes part in Raft, so that other nodes can include it when they start a cluster. Earlier
         /// versions always do, and lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         admitted: Option<bool>,
-        /// Its clock, in milliseconds since 1970. Earlier versions lack this field.
+        /// The sender's clock, in milliseconds since 1970. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         time: Option<u64>,
-        /// Whether it is about to stop. Earlier versions lack this field.
+        /// Whether the sender is about to stop. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stopping: Option<bool>,
-        /// Its archive, if it has one. Earlier versions lack this field.
+        /// The sender's archive URL, if any. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         archive: Option<String>,
-        /// Its name. Earlier versions lack this field.
+        /// The sender's name. Earlier versions lack this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         name: Option<String>,
     },
@@ -194,15 +195,15 @@ pub enum PeerResponse {
     Refused(String),
     /// The node in the request isn't a member.
     NotMember,
-    /// To [`PeerRequest::Announce`]: another process with the sender's id runs at this address.
+    /// The response to [`PeerRequest::Announce`]: another process with the sender's id runs at this address.
     Duplicate(String),
     /// The response to [`PeerRequest::Report`] and [`PeerRequest::Archive`], as HTTP clients get it.
     Report(serde_json::Value),
-    /// To [`PeerRequest::Claim`].
+    /// The response to [`PeerRequest::Claim`].
     Claim {
-        /// The claim's number, if the requesting node has it.
+        /// The claim's number, if the requesting node holds the claim.
         number: Option<u64>,
-        /// The node that has it, if that is another one.
+        /// The node that holds the claim, unless it is the requesting node.
         node_id: Option<NodeId>,
         /// The app's address.
         address: String,
@@ -223,7 +224,7 @@ impl PeerRequest {
         }
     }
 
-    /// Whether only members may send it.
+    /// Whether only members may send this request.
     pub(crate) fn is_for_members(&self) -> bool {
         !matches!(
             self,
@@ -234,7 +235,7 @@ impl PeerRequest {
         )
     }
 
-    /// Whether it may be sent to the next leader while the last one may still serve the request.
+    /// Whether the request is safe to resend to a new leader while the old leader may still serve it.
     pub(super) fn may_be_repeated(&self) -> bool {
         !matches!(self, PeerRequest::Remove { .. } | PeerRequest::StepDown { .. })
     }

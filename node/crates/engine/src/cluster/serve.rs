@@ -1,4 +1,4 @@
-//! Handles requests of other nodes, and those of this node to itself while it leads.
+//! Handles requests of other nodes, and this node's own requests while it leads.
 
 use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
@@ -31,7 +31,7 @@ pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> Pee
         return PeerResponse::Refused(format!("node {from} is not a member of this cluster"));
     }
     if matches!(request, PeerRequest::ReadIndex { .. } | PeerRequest::Barrier) {
-        // A reader there waits for the entry that the response names.
+        // A reader on the requesting node waits for the entry that the response names.
         node.consensus().notify_eagerly(from);
     }
     serve(node, request).await

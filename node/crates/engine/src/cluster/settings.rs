@@ -1,7 +1,7 @@
 //! Changes the cluster's settings ([`quire_node_core::settings`]): on request, and for this node's flags.
 //!
-//! A node of an earlier version stops at such an entry. So the first one is proposed only when every member has
-//! confirmed that it can read them, and from then on no earlier version may join. Until then, each node goes by its
+//! A node of an earlier version stops at a settings entry. So the first such entry is proposed only when every member
+//! has confirmed that it can read them, and from then on no earlier version may join. Until then, each node uses its
 //! own flags, and the leader writes no chained entries, which an earlier version can't read either.
 
 use super::client::{ATTEMPT_TIMEOUT, LeaderError, call, call_address, call_leader, read_index};
@@ -51,15 +51,15 @@ pub fn check(key: &str, value: Option<&str>) -> Result<(), InvalidSetting> {
 
 /// On the leader: appends a change.
 pub(super) async fn serve(node: &Arc<Node>, change: SettingChange) -> Result<PeerResponse, PeerResponse> {
-    let mut no_join = None;
+    let mut join_guard = None;
     if node.settings().cluster().borrow().index == 0 {
-        no_join = Some(node.settings().first_entry.write().await);
+        join_guard = Some(node.settings().first_entry.write().await);
         check_members(node).await?;
     }
     let proposed = node.consensus().propose(Command::Configure(change).encode()).await;
     let index = proposed.map_err(|error| PeerResponse::Unavailable(error.to_string()))?.index;
     node.wait_dispatched(index).await;
-    drop(no_join);
+    drop(join_guard);
     Ok(PeerResponse::Index(index))
 }
 
@@ -91,7 +91,7 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
             "this cluster keeps its settings in the log, which earlier versions of Quire can't read: upgrade the new node"
                 .into(),
         )),
-        // The node retries.
+        // The joining node retries.
         Err(error) => Err(RaftError::TimedOut(format!("requesting the version of {}: {error}", peer.raft_addr))),
         Ok(_) => Ok(()),
     }
@@ -134,8 +134,8 @@ pub async fn propose_own(node: Arc<Node>) {
         (node.settings().cluster(), node.settings().wants_chained_entries.subscribe());
     loop {
         cluster.mark_unchanged();
-        let ours = node.clone();
-        if let Ok(Err(error)) = spawn_blocking(move || ours.settings().store()).await {
+        let task_node = node.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || task_node.settings().store()).await {
             warn!("the flags can't be stored, so the next start doesn't notice if they change: {error}");
         }
         if next_change(&node).is_none() {

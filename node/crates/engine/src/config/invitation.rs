@@ -32,10 +32,10 @@ pub struct Invitation {
 /// An invitation can't be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvitationError {
-    /// It has this later format version.
+    /// The invitation has this later format version.
     #[error("the invitation has version {0}, and this build of Quire reads {supported}", supported = VERSION)]
     Version(u8),
-    /// It is truncated, or fails its checksum.
+    /// The invitation is truncated, or fails its checksum.
     #[error("the invitation is corrupt or truncated; copy all of what `quire invite` printed")]
     Corrupt,
     /// Several invitations were given, with different keys.
@@ -74,7 +74,7 @@ impl Invitation {
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
 
-    /// Decodes a word. `None`: it isn't an invitation, but may be an
+    /// Returns `None` if `word` isn't an invitation; it may then be an
     /// address.
     pub fn decode(word: &str) -> Option<Result<Invitation, InvitationError>> {
         let text = word.strip_prefix(PREFIX).filter(|text| !text.contains(':'))?;

@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 /// Which voters the leader transfers its leadership to. Any voter can win an election.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum LeaderPolicy {
-    /// `auto`: the one that makes nearly all commits.
+    /// `auto`: the voter that makes nearly all commits.
     #[default]
     Auto,
-    /// `manual`: none.
+    /// `manual`: the leader never transfers automatically.
     Manual,
-    /// `1,2`: as `auto` among these; any other leader hands over to one of them.
+    /// `1,2`: like `auto` among the listed nodes; any other leader hands over to one of them.
     Only(BTreeSet<NodeId>),
-    /// `not:1,2`: the same for all but these.
+    /// `not:1,2`: like `Only`, for all nodes except the listed ones.
     Except(BTreeSet<NodeId>),
 }
 

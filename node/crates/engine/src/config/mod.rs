@@ -19,7 +19,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Raft's shortest election timeout between near nodes.
+/// Raft's shortest election timeout between nearby nodes.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A configuration that a node can be started with. [`NodeArgs`] documents the flags and their defaults.
@@ -49,7 +49,7 @@ pub struct Config {
     pub non_voter: bool,
     /// How long one attempt to join waits for the new node to catch up.
     pub catch_up: Duration,
-    /// The shortest period from which the leader concludes where the writes are.
+    /// The shortest period over which the leader measures which node makes the commits.
     pub leader_window: Duration,
     /// The file with the cluster's key, if it isn't the default one.
     pub cluster_key: Option<PathBuf>,
@@ -59,7 +59,7 @@ pub struct Config {
     pub heartbeat: Duration,
     /// The shortest election timeout.
     pub election_timeout: Duration,
-    /// Whether the election timeout grows with the distance, as the user gave none.
+    /// Whether the election timeout grows with the round-trip time. True unless the user has set a timeout.
     pub adapts: bool,
     /// Size of a log segment, in bytes.
     pub segment_bytes: u64,
@@ -129,7 +129,7 @@ pub enum ConfigError {
         flag: &'static str,
         /// The rejected URL.
         url: String,
-        /// What is wrong with it.
+        /// What is wrong with the URL.
         reason: String,
     },
     /// No cluster setting has this key.
@@ -187,7 +187,7 @@ impl Config {
         if let Some(expect) = args.bootstrap_expect.filter(|n| *n > 1) {
             let reason = "needs --join with the Raft addresses of the other nodes";
             ensure(!args.join.is_empty(), "--bootstrap-expect", reason)?;
-            // With fewer, two groups of the list could each start a cluster.
+            // If more nodes are listed than expected, two disjoint groups could each start a cluster.
             let listed = args.join.iter().collect::<std::collections::BTreeSet<_>>().len();
             let reason = format!(
                 "is {expect}, but --join names {listed} addresses; name the {expect} nodes that start the cluster, and \
@@ -400,7 +400,7 @@ mod tests {
         assert_eq!(args.http_addr, Some(SocketAddr::from(([127, 0, 0, 1], 4001))));
     }
 
-    /// A node retried an address without a port forever, and never joined.
+    /// Regression: a node retried an address without a port forever, and never joined.
     #[test]
     fn what_can_never_be_joined_is_refused() {
         for (address, is_refused) in

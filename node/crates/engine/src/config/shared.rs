@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use url::Url;
 
-/// The keys.
+/// The keys of all cluster settings.
 pub const KEYS: [&str; 9] = [
     "archive",
     "archive-interval",
@@ -47,7 +47,7 @@ pub struct SharedSettings {
 }
 
 impl SharedSettings {
-    /// Parses values. Skips those that only a later version knows.
+    /// Parses values. Skips settings that only a later version knows.
     pub(crate) fn of(values: &SettingValues) -> SharedSettings {
         let mut settings = SharedSettings::default();
         for (key, value) in values {

@@ -161,7 +161,7 @@ impl Context {
         lock(&self.lease_timeouts).progress = timeout;
     }
 
-    /// The start of a new sequence of tokens, tickets or session numbers. It exceeds all that the node has used, as
+    /// The start of a new sequence of tokens, tickets or session numbers. It exceeds all earlier values, as
     /// the node uses fewer than one per microsecond. The wall clock may step back, so it is read only at startup.
     pub(crate) fn first_token(&self) -> u64 {
         self.started.0 + clock::since(self.started.1).as_micros() as u64

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-/// The longest search for a state.
+/// The maximum time to wait for a historical state.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 /// Maximum number of connections to historical views. Each takes up to 16 MiB for pages, and 24 bytes for each page of the
 /// database.

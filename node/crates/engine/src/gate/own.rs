@@ -29,7 +29,7 @@ use tokio::runtime::Handle;
 pub struct WriteTarget {
     pub(crate) node: Arc<Node>,
     pub(crate) database: Arc<Database>,
-    /// 0 before the first commit.
+    /// The log index of the last commit; 0 before the first.
     last_commit: Arc<AtomicU64>,
 }
 
@@ -44,7 +44,7 @@ impl WriteTarget {
         Some(self.last_commit.load(Relaxed)).filter(|index| *index > 0)
     }
 
-    /// Opens a connection that writes. Blocks, and so does the connection.
+    /// Opens a connection that writes. This call and the connection's calls block.
     pub fn connect(&self) -> Result<(Connection, GateLog), DbError> {
         let WriteTarget { node, database, last_commit } = self;
         let (path, runtime) = (database.path(), node.context().runtime.clone());
@@ -75,14 +75,14 @@ struct OwnGate {
     last_commit: Arc<AtomicU64>,
 }
 
-/// A Commit or a Part as a session takes it: without its length.
+/// Strips the length prefix from a Commit or Part message, as a session expects.
 fn body(message: Vec<u8>) -> BytesMut {
     let mut body = BytesMut::from(Bytes::from(message));
     body.advance(size_of::<u32>());
     body
 }
 
-/// The refusal in a response other than the expected one.
+/// Converts an unexpected response or an error to a refusal.
 fn refusal(response: Result<Response, SessionError>) -> Refusal {
     match response {
         Ok(Response::Refused(refusal)) => refusal,

@@ -15,15 +15,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// Timeout for notifying the leader that a large transaction won't end. If that fails, the leader voids it by
+/// Timeout for notifying the leader that a large transaction was abandoned. If that fails, the leader voids it by
 /// itself.
 const VOID_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A large transaction of which parts were sent, and no Commit succeeded.
+/// A large transaction that has sent parts, but has not committed.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unfinished {
     pub(super) id: TxnId,
-    /// Pages that the app sent and the log didn't need.
+    /// The number of unchanged pages that the app sent and the log entries omit.
     pub(super) left_out: u32,
 }
 

@@ -26,7 +26,7 @@ const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct Pipelined {
     /// The token of its turn, as far as the app knows.
     pub turn: Option<u64>,
-    /// When its first and its last attempt to get a turn failed, since it last had one.
+    /// When the first failed attempt since the session's last turn began, and when the latest attempt failed.
     refused: Option<(Instant, Instant)>,
 }
 
@@ -136,11 +136,11 @@ impl Session {
             return Err(error.into());
         }
         head.write_over(&mut message);
-        let (node, ours, began) = (self.node.clone(), database.clone(), clock::now());
-        // In a task of its own: later transactions depend on it, even if this app ends.
+        let (node, task_database, began) = (self.node.clone(), database.clone(), clock::now());
+        // Propose in a separate task: later transactions depend on this one, even if this app ends.
         self.node.spawn(async move {
-            let fate = leases::propose_link(&node, &ours, route, (id, link), message.freeze()).await;
-            leases::follow_up(&node, &ours, route, id, fate).await;
+            let fate = leases::propose_link(&node, &task_database, route, (id, link), message.freeze()).await;
+            leases::follow_up(&node, &task_database, route, id, fate).await;
         });
         let decided = self.await_link(decided).await;
         self.node.commit_latencies.record(clock::since(began));

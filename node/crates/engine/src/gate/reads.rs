@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// The longest reason for a fenced database, in characters.
+/// The maximum length of a fence reason in the status, in characters.
 const MAX_REASON: usize = 300;
 
 impl Session {
@@ -29,7 +29,7 @@ impl Session {
         tokio::select! {
             biased;
             response = reached => Ok(response.unwrap_or_else(Response::Refused)),
-            // The app may only wait now.
+            // The app must not send anything while it waits.
             message = self.inbox.next() => Err(match message? {
                 None => io::Error::from(io::ErrorKind::UnexpectedEof).into(),
                 Some(_) => SessionError::Order("a message while waiting for a read"),
@@ -50,7 +50,7 @@ async fn reach(
         Refusal::new(RefusalCode::Unavailable, format!("{what} within {} ms", wait.as_millis()))
     };
     let since = match goal {
-        // A node that hasn't run for that long has no such old confirmation.
+        // If the age reaches back before the clock's origin, require a new confirmation.
         ReadGoal::Age(ms) => {
             requested_at.checked_sub(Duration::from_millis(ms.into())).unwrap_or(requested_at)
         }
@@ -75,11 +75,11 @@ async fn reach(
         }
     };
     let index = confirmed.index;
-    let has_all = timeout_at(deadline, async {
+    let catch_up = timeout_at(deadline, async {
         node.wait_dispatched(index).await;
         database.fresh().await;
     });
-    let is_late = has_all.await.is_err();
+    let is_late = catch_up.await.is_err();
     if database.is_dropped() {
         let text = format!("{} was dropped; close it", database.name);
         return Err(Refusal::new(RefusalCode::NotFound, text));
@@ -108,9 +108,9 @@ async fn reach(
 
 /// The state of the node and a database, for an app.
 pub(super) fn status(node: &Node, database: &Arc<Database>) -> NodeStatus {
-    let (raft, found) = (node.raft_status(), database.status());
+    let (raft, replica_status) = (node.raft_status(), database.status());
     let leader = leader::current(node).map(|(id, peer)| (id, peer.http_addr));
-    let fenced = found.fenced.map(|why| why.chars().take(MAX_REASON).collect::<String>());
+    let fenced = replica_status.fenced.map(|why| why.chars().take(MAX_REASON).collect::<String>());
     let json = json!({
         "node_id": raft.node_id,
         "state": raft.state.as_str(),
@@ -119,14 +119,19 @@ pub(super) fn status(node: &Node, database: &Arc<Database>) -> NodeStatus {
         "voters": raft.voters.len(),
         "commit_index": raft.committed_index,
         "applied_index": node.dispatched_index(),
-        "database": found.name,
-        "page_size": found.page_size,
-        "pages": found.pages,
-        "index": found.index,
-        "durable_index": found.durable_index,
-        "checksum": found.checksum,
-        "queued": found.queued,
+        "database": replica_status.name,
+        "page_size": replica_status.page_size,
+        "pages": replica_status.pages,
+        "index": replica_status.index,
+        "durable_index": replica_status.durable_index,
+        "checksum": replica_status.checksum,
+        "queued": replica_status.queued,
         "fenced": fenced,
     });
-    NodeStatus { index: found.index, leader, checksum: found.checksum, json: json.to_string() }
+    NodeStatus {
+        index: replica_status.index,
+        leader,
+        checksum: replica_status.checksum,
+        json: json.to_string(),
+    }
 }

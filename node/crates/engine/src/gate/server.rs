@@ -48,7 +48,7 @@ pub fn bind(path: &Path, access: &Access) -> Result<UnixListener, SocketError> {
 /// Serves connections until the node stops.
 pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewSource>) {
     let permits = Arc::new(Semaphore::new(MAX_SESSIONS));
-    let mut is_short = false;
+    let mut lacks_descriptors = false;
     loop {
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
@@ -58,9 +58,10 @@ pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewS
                 continue;
             }
         };
-        let was_short = std::mem::replace(&mut is_short, !limits::leaves_descriptors(&stream, 4));
-        if is_short {
-            if !was_short {
+        let lacked_descriptors =
+            std::mem::replace(&mut lacks_descriptors, !limits::leaves_descriptors(&stream, 4));
+        if lacks_descriptors {
+            if !lacked_descriptors {
                 warn!(
                     "refusing apps' connections, as file descriptors are running out: does an app leak connections?"
                 );
@@ -74,7 +75,7 @@ pub async fn serve(listener: UnixListener, node: Arc<Node>, views: Arc<dyn ViewS
         let id = node.new_session();
         let (node, views) = (node.clone(), views.clone());
         tokio::spawn(async move {
-            // It is 0 or missing for an app in a container that the node can't see into.
+            // The pid is 0 or missing for an app in a container that the node can't see into.
             let pid = stream.peer_cred().ok().and_then(|peer| u32::try_from(peer.pid()?).ok());
             let pid = pid.filter(|pid| *pid != 0);
             let result = match wire::split(stream) {

@@ -54,7 +54,7 @@ pub(crate) enum SessionError {
     Io(#[from] io::Error),
     #[error("protocol: {0}")]
     Format(#[from] FormatError),
-    /// It sent a message at the wrong time.
+    /// The app sent a message at the wrong time.
     #[error("protocol: {0}")]
     Order(&'static str),
     #[error("the app did not complete its message in time")]
@@ -104,14 +104,14 @@ pub(super) struct Session {
     pub(super) node: Arc<Node>,
     pub(super) inbox: Inbox,
     out: Box<dyn AsyncWrite + Send + Sync + Unpin>,
-    /// Attempts to get the lease since it last committed, and when the last one ended.
+    /// The number of lease attempts since the session's last commit, and when the last attempt ended.
     attempts: (u32, Instant),
-    /// The entry that it last committed, and when.
+    /// The entry that the session last committed, and when.
     committed: Option<(u64, Instant)>,
     /// The time between that commit and its next request for the lease; `None` if another app has written in
-    /// between, or if this one runs on one node at a time.
+    /// between, or if this app runs on one node at a time.
     idle_time: Option<Duration>,
-    /// Whether it has reserved its turn before it read. Then `idle_time` ends at that request.
+    /// Whether the session has reserved its turn before reading. If so, `idle_time` ends at that request.
     has_reserved: bool,
     pub(super) unfinished: Option<Unfinished>,
     pub(super) pipelined: Pipelined,
@@ -146,7 +146,7 @@ impl Session {
         Session::new(node.new_session(), node, SimplexStream::new_unsplit(1), tokio::io::sink())
     }
 
-    /// Takes a lease back.
+    /// Releases the session's lease or turn.
     pub(super) fn release(&mut self, database: &Arc<Database>, token: u64, linger: bool) {
         self.inbox.max = MAX_SMALL;
         self.has_reserved = false;
@@ -157,14 +157,14 @@ impl Session {
         self.forget_unfinished(database);
     }
 
-    /// Gives up everything that the session has.
+    /// Releases the session's lease, claim and unfinished transaction.
     pub(super) fn end(&mut self, database: &Arc<Database>) {
         database.disconnect(self.id);
         self.node.claims.gone(self.id);
         self.forget_unfinished(database);
     }
 
-    /// What a writer has to know of its database and node.
+    /// The parameters of the database and the node that a writer needs.
     pub(super) fn welcome(&self, database: &Database) -> Welcome {
         let limits = self.node.limits();
         Welcome {
@@ -264,8 +264,8 @@ impl Session {
 
     async fn open(&mut self, hello: &Hello) -> Result<Arc<Database>, Refusal> {
         let invalid = |why: String| Refusal::new(RefusalCode::Invalid, why);
-        let ours = self.node.registry().directory_identity();
-        if ours.is_ok_and(|ours| ours != hello.directory) {
+        let identity = self.node.registry().directory_identity();
+        if identity.is_ok_and(|identity| identity != hello.directory) {
             let directory = self.node.registry().directory().display().to_string();
             return Err(invalid(format!("this node's databases are in {directory}; open the file there")));
         }
@@ -348,7 +348,7 @@ impl Session {
         Ok(())
     }
 
-    /// Waits until the app may write; with `reserves`, for one that reads first.
+    /// Waits until the app may write; with `reserves`, only reserves the turn of an app that reads first.
     pub(super) async fn queue_up(
         &mut self,
         database: &Arc<Database>,
@@ -360,9 +360,9 @@ impl Session {
             Err(refusal) => return Ok(Response::Refused(refusal)),
         };
         let wait = wait.min(MAX_WAIT);
-        // An app under a claim gets no prefetched lease, as the claim is checked for each.
+        // An app under a claim gets no prefetched lease, as the claim is checked for each lease.
         let last = self.committed.filter(|_| claim.is_none()).map(|(index, at)| (index, at.elapsed()));
-        // A writer that gets BUSY, or finds its snapshot old, tries again after a delay. After a longer one
+        // A writer that gets BUSY, or finds its snapshot stale, retries after a delay. After `RETRY_WINDOW`,
         // it counts as new.
         let before = if self.attempts.1.elapsed() < RETRY_WINDOW { self.attempts.0 } else { 0 };
         let reply = database
@@ -406,7 +406,7 @@ impl Session {
     }
 
     /// Whether this node leads, and doesn't know the claim of an app that has a grant. A new leader learns of it with the
-    /// next renewal. If another node leads, that one has checked it (`leases::serve`).
+    /// next renewal. If another node leads, that leader has checked the claim (`leases::serve`).
     pub(super) async fn is_claim_refused(&self, claim: Option<u64>) -> bool {
         let is_refused = || {
             claim.is_some() && self.node.leadership().leading().is_ok() && !claims::allows(&self.node, claim)
@@ -499,7 +499,7 @@ impl Session {
         Ok(outcome)
     }
 
-    /// Proposes the transaction in a message, or the part of one, and waits for its outcome. That comes through the
+    /// Proposes the transaction in a message, or the part of one, and waits for its outcome. The outcome comes from the
     /// database, unless the entry was certainly not appended. `writer` is a session that also wants the next lease.
     pub(super) async fn propose(
         &self,
@@ -510,10 +510,10 @@ impl Session {
         writer: Option<(SessionId, Duration)>,
     ) -> Outcome {
         head.write_over(&mut message);
-        let (ours, node, command) = (database.clone(), self.node.clone(), message.freeze());
+        let (task_database, node, command) = (database.clone(), self.node.clone(), message.freeze());
         let proposal = async move {
-            let fate = leases::propose(&node, &ours, route, id, command, writer).await;
-            leases::follow_up(&node, &ours, route, id, fate).await;
+            let fate = leases::propose(&node, &task_database, route, id, command, writer).await;
+            leases::follow_up(&node, &task_database, route, id, fate).await;
         };
         self.outcome(database, id, outcome, proposal).await
     }
@@ -557,8 +557,8 @@ impl Session {
             Resolution::Known(outcome) => outcome,
             Resolution::Pending(outcome) => self.outcome(database, id, outcome, std::future::pending()).await,
             Resolution::Unproven(outcome) => {
-                let (node, ours) = (self.node.clone(), database.clone());
-                let conclude = async move { leases::conclude(&node, &ours, id, None).await };
+                let (node, task_database) = (self.node.clone(), database.clone());
+                let conclude = async move { leases::conclude(&node, &task_database, id, None).await };
                 self.outcome(database, id, outcome, conclude).await
             }
         }

@@ -43,28 +43,28 @@ enum Attempt {
 /// Serves databases whose file was or may have been changed, for as long as the node runs.
 pub async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<DbId>) {
     while let Some(id) = changed.recv().await {
-        let ours = node.clone();
+        let task_node = node.clone();
         node.spawn(async move {
-            // The log comes first, as its entries may explain the changes.
-            ours.wait_ready().await;
-            // It may have been opened just now for an app.
+            // Replay the log first, as its entries may explain the changes.
+            task_node.wait_ready().await;
+            // The database may have been opened just now for an app.
             let database = loop {
-                match ours.registry().open(id).await {
+                match task_node.registry().open(id).await {
                     Ok(Some(database)) => break database,
                     Ok(None) => return,
                     Err(_) => tokio::time::sleep(RETRY_DELAY).await,
                 }
             };
             while database.may_be_ahead() && !database.is_dropped() {
-                if let Confirmation::Confirmed(index) = cluster::read_index(ours.clone()).await {
-                    ours.wait_dispatched(index).await;
+                if let Confirmation::Confirmed(index) = cluster::read_index(task_node.clone()).await {
+                    task_node.wait_dispatched(index).await;
                     break;
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             database.settled().await;
             database.prove().await;
-            take_over(&ours, &database).await;
+            take_over(&task_node, &database).await;
         });
     }
 }
@@ -73,8 +73,8 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
     if !database.has_offline_change() {
         return;
     }
-    let ours = database.clone();
-    match database.context.on_thread(move || ours.is_offline_change_intact()).await {
+    let task_database = database.clone();
+    match database.context.on_thread(move || task_database.is_offline_change_intact()).await {
         Ok(Ok(true)) => {}
         Ok(Ok(false)) => return set_aside(database, "it fails the integrity check").await,
         Ok(Err(error)) => return database.reject_offline_change(&format!("it can't be checked: {error}")),
@@ -99,8 +99,8 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
 /// Keeps a copy of the changed file, and fences the database. If that fails, the repair tries again before it
 /// overwrites anything.
 async fn set_aside(database: &Arc<Database>, why: &str) {
-    let ours = database.clone();
-    let outcome = match database.context.on_thread(move || ours.keep_offline_change()).await {
+    let task_database = database.clone();
+    let outcome = match database.context.on_thread(move || task_database.keep_offline_change()).await {
         Ok(Ok(Some(path))) => KeptFile::new(&path).to_string(),
         Ok(Ok(None)) => "SQLite reports it as corrupt".to_owned(),
         Ok(Err(error)) => format!("it can't be kept: {error}"),
@@ -138,8 +138,8 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
             "the change takes {bytes} bytes, the node takes at most {most} (--max-transaction-mib)"
         )));
     }
-    let ours = database.clone();
-    match database.context.on_thread(move || ours.record_proposal()).await {
+    let task_database = database.clone();
+    match database.context.on_thread(move || task_database.record_proposal()).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => return Ok(Attempt::Later(error.to_string())),
         Err(_) => return Ok(Attempt::Later("the node stops".into())),
@@ -156,8 +156,9 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
             (None, 0) => Piece::Complete,
             (None, _) => Piece::Last(before),
         };
-        let (ours, numbers) = (database.clone(), piece.to_vec());
-        let message = database.context.on_thread(move || encode(&ours, kind, id, db_size, &numbers)).await;
+        let (task_database, numbers) = (database.clone(), piece.to_vec());
+        let message =
+            database.context.on_thread(move || encode(&task_database, kind, id, db_size, &numbers)).await;
         let message = match message {
             Ok(Ok(message)) => message,
             Ok(Err(error)) => return Ok(Attempt::Later(error.to_string())),

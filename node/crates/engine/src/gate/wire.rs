@@ -15,7 +15,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::UnixStream;
 
-/// The most that is read at once, in bytes.
+/// The maximum size of one read, in bytes.
 const MAX_READ_BYTES: usize = 256 << 10;
 
 /// Messages from the app.

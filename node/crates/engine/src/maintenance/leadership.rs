@@ -1,7 +1,7 @@
 //! Moves the leadership to where the writes are, and away from nodes that the setting `leader` excludes. A commit on
 //! the leader takes one round trip, and one on a follower two.
 //!
-//! A transfer happens between transactions, and is abandoned rather than fail one:
+//! A transfer happens between transactions, and is abandoned if it would make a transaction fail:
 //!
 //! 1. The leader notifies all members, and the successor confirms that it is healthy. For the next seconds, their
 //!    writers wait longer for a lease, even without a busy timeout.
@@ -22,7 +22,7 @@ use tracing::{debug, info};
 
 /// How often the leader checks whether another node should lead.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The fewest commits from which the leader concludes where the writes are.
+/// The minimum number of commits in a window before the leader looks for a dominant writer.
 const MIN_COMMITS: u64 = 20;
 /// The share of the commits that one follower must have made, in percent.
 const DOMINANT_SHARE: u64 = 90;
@@ -30,13 +30,14 @@ const DOMINANT_SHARE: u64 = 90;
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 /// Timeout for the members to acknowledge the notification.
 const NOTIFY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The time for writers that began to wait before the notification, and have the usual deadline.
+/// The delay before grants pause, so that writers queued before the notification, with the usual deadline, get their
+/// turn.
 const NOTICE_PERIOD: Duration = Duration::from_millis(120);
 /// How long writers are delayed while open transactions end.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Why the leadership stays.
+/// Why a leadership transfer failed.
 #[derive(Debug, thiserror::Error)]
 enum TransferError {
     #[error("it can't lead now: {0:?}")]
@@ -60,8 +61,8 @@ impl Window {
         Window { term, since, commits: BTreeMap::new() }
     }
 
-    /// Adds commits. Once the window has this `length` and enough of them, begins the next one, and returns the node
-    /// that has made nearly all.
+    /// Adds commits. Once the window has this `length` and enough commits, begins the next window, and returns the node
+    /// that has made nearly all commits.
     fn observe(&mut self, commits: BTreeMap<NodeId, u64>, length: Duration, now: Instant) -> Option<NodeId> {
         commits.into_iter().for_each(|(node, count)| *self.commits.entry(node).or_default() += count);
         let total: u64 = self.commits.values().sum();

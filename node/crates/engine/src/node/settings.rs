@@ -6,7 +6,7 @@
 //! | is unchanged or new, and the cluster has no value | the flag's, which becomes the cluster's |
 //! | is unchanged or new, and the cluster has a value, or has unset it | the cluster's; a difference is reported |
 //!
-//! `DIR/flags` has each flag's last value, as a JSON object. It is written once the log has those that changed.
+//! `DIR/flags` has each flag's last value, as a JSON object. It is written once the changed flags are in the log.
 
 use crate::config::shared::{SettingValues, SharedSettings};
 use quire_node_core::settings::{ClusterSettings, SettingChange};
@@ -26,10 +26,10 @@ pub struct NodeSettings {
     changed: Mutex<SettingValues>,
     cluster: watch::Receiver<ClusterSettings>,
     effective: watch::Sender<SharedSettings>,
-    /// Read while a node joins, and written while the first entry with settings is proposed. So no node of an
-    /// earlier version, which can't read such entries, joins between the check of the members and that entry.
+    /// Read-locked while a node joins, and write-locked while the first entry with settings is proposed. So no node of
+    /// an earlier version, which can't read such entries, joins between the check of the members and that entry.
     pub(crate) first_entry: RwLock<()>,
-    /// Whether an app here pipelines its commits by its own choice.
+    /// Whether a local app has enabled pipelining on its own connection.
     pub(crate) wants_chained_entries: watch::Sender<bool>,
 }
 
@@ -114,7 +114,7 @@ impl NodeSettings {
         is_due.then(|| SettingChange::Default { key: "pipeline".into(), value: "off".into() })
     }
 
-    /// Records that this node has applied one of those changes.
+    /// Records that this node has applied a change from `next_change`.
     pub(crate) fn applied(&self, change: &SettingChange) {
         if let SettingChange::Set { key, .. } = change {
             lock(&self.changed).remove(key);

@@ -53,7 +53,7 @@ pub trait Consensus: Debug + Send + Sync + 'static {
     fn propose(&self, command: Bytes) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         self.propose_observed(command, None)
     }
-    /// The same; `appended` gets the entry's position once it is in the leader's log.
+    /// Like `propose`, but `appended` gets the entry's position once it is in the leader's log.
     fn propose_observed(
         &self,
         command: Bytes,

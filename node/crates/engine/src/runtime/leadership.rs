@@ -48,7 +48,7 @@ impl Leadership {
         lock(&self.removed).clone()
     }
 
-    /// Counts a commit of an app on this node.
+    /// Counts a commit of an app on the node `origin`.
     pub(crate) fn record_commit(&self, origin: NodeId) {
         *lock(&self.commits).entry(origin).or_default() += 1;
     }

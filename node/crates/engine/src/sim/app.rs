@@ -35,9 +35,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Why an app's transaction ended early.
 #[derive(Debug)]
 pub(super) enum End {
-    /// It has died.
+    /// The app has died.
     Died,
-    /// Its connection broke.
+    /// The app's connection broke.
     Cut,
     /// The node refused.
     Refused(RefusalCode),
@@ -55,13 +55,13 @@ pub(crate) struct App {
 /// The pages that a transaction has changed.
 struct Written {
     id: TxnId,
-    /// Whether it adds itself to the ledger.
+    /// Whether the transaction adds itself to the ledger.
     is_listed: bool,
     pages: Vec<(PageNo, Vec<u8>)>,
     db_size: u32,
 }
 
-/// A transaction, as SQLite has it ready.
+/// A transaction with its WAL frames, ready to commit.
 struct Ready {
     written: Written,
     frames: Vec<(u64, Vec<u8>)>,
@@ -239,7 +239,7 @@ impl App {
         stream.write_all(&message).await.map_err(|_| End::Cut)
     }
 
-    /// One transaction. True if it committed.
+    /// Runs one transaction. True if it committed.
     async fn transact(&self, stream: &mut DuplexStream, files: &Files) -> Result<bool, End> {
         let region0 = files.holder.region(0).unwrap();
         // Some transactions reserve the lease, and read first.
@@ -360,7 +360,7 @@ impl App {
             pages.iter().for_each(|(_, image)| message.extend_from_slice(image));
             message
         };
-        // A large transaction is one in several parts; here they have a page or two.
+        // Simulated large transactions are sent in parts of one or two pages.
         let is_large = self.world.rng(|rng| rng.chance(self.world.profile.large));
         let per_part = if is_large { 1 + self.world.rng(|rng| rng.index(2)) } else { usize::MAX };
         let (mut rest, mut before) = (&written.pages[..], Before::default());

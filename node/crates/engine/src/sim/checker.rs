@@ -3,7 +3,7 @@
 //! The checker records what apps sent and which outcomes they received, and compares that with the [model](super::model):
 //! - every acknowledged transaction took effect, at the index that was reported to its app; no refused one did;
 //! - the ledger of each database lists exactly the transactions that took effect, and each node's files have it;
-//! - one that began after another was acknowledged comes after it;
+//! - a transaction that began after another was acknowledged is ordered after it;
 //! - within a leader's term, each transaction's token is higher than that of the one before.
 
 use super::ledger;
@@ -22,7 +22,7 @@ use std::time::Instant;
 #[derive(Clone, Debug)]
 pub(crate) struct Attempt {
     pub(crate) id: TxnId,
-    /// Whether it adds itself to the ledger.
+    /// Whether the transaction adds itself to the ledger.
     pub(crate) is_listed: bool,
     /// The token of its lease. A pipelined app doesn't know it.
     pub(crate) token: Option<u64>,
@@ -106,7 +106,7 @@ impl Checker {
         self.records.lock().unwrap().committed.get(&app).copied().unwrap_or(0)
     }
 
-    /// Records a ledger that a writer has read. Of any two, one must be a prefix of the other.
+    /// Records a ledger that a writer has read. Of any two ledgers, one must be a prefix of the other.
     pub(crate) fn saw(&self, name: &'static str, ledger: &[u64], world: &World) {
         if name != super::MAIN {
             return; // It may be another database of that name.
@@ -180,7 +180,7 @@ impl Checker {
         let mut before: Option<(LogPosition, u64)> = None;
         let mut latest_start: Option<Instant> = None;
         for (txn, at) in history.transactions() {
-            // The others are offline changes that a node has adopted.
+            // Transactions that no app sent are offline changes that a node has adopted.
             let Some(attempt) = records.attempts.get(&txn.0) else { continue };
             if let Some(((last, earlier), token)) = before.zip(attempt.token)
                 && (last.term, last.leader) == (at.term, at.leader)

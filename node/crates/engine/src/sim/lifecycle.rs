@@ -38,8 +38,8 @@ use std::time::Duration;
 use tokio::io::{DuplexStream, duplex};
 use tokio::sync::{mpsc, watch};
 
-/// All but one may be closed when it is not in use.
-const KEEP: OpenLimits = OpenLimits { max_open: 4, idle_timeout: Duration::ZERO };
+/// Limits under which an unused database may be closed at once.
+const OPEN_LIMITS: OpenLimits = OpenLimits { max_open: 4, idle_timeout: Duration::ZERO };
 const LEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl World {
@@ -79,7 +79,7 @@ impl World {
         config.databases.checkpoint_idle = None;
         let (mut context, requests) = Context::new(config.node_id, config.databases);
         context.sim = Hooks::of(self.this(), id);
-        // Node 3 leads as if a member were of an earlier version.
+        // Node 3 leads as if a member ran an earlier version.
         context.may_chain = AtomicBool::new(id != 3);
         if self.profile.has_feeds {
             let _ = context.feed_watermark.set(FeedWatermark::new(vec!["*".into()]));
@@ -87,7 +87,7 @@ impl World {
         let context = Arc::new(context);
         self.inspect_files(&dir.join("db"));
         let registry =
-            Arc::new(Registry::new(&dir.join("db"), context.clone(), KEEP).map_err(Violation::new)?);
+            Arc::new(Registry::new(&dir.join("db"), context.clone(), OPEN_LIMITS).map_err(Violation::new)?);
         let machine = Machine::open(dir, registry.clone(), context.clone()).map_err(Violation::new)?;
         let machine = Arc::new(machine);
         let applied = machine.applied().map_err(Violation::new)?;
@@ -229,7 +229,7 @@ impl World {
         }
     }
 
-    /// Has a node checkpoint all that it has.
+    /// Makes a node checkpoint all its databases.
     pub(crate) fn checkpoint(&self, id: u64) {
         if let Some(live) = self.live(id) {
             note!(self, "node {id} checkpoints");
@@ -238,7 +238,7 @@ impl World {
         }
     }
 
-    /// Has a node close what it does not need open.
+    /// Makes a node close its idle databases.
     pub(crate) fn close_idle(&self, id: u64) {
         if let Some(live) = self.live(id) {
             note!(self, "node {id} closes what is idle");

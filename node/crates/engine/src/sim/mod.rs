@@ -1,5 +1,5 @@
 //! A deterministic simulation of the core: complete nodes, as far as leases, commits and databases go, in one thread, over
-//! a simulated Raft, network and clock. A seed decides everything that happens, and repeats it.
+//! a simulated Raft, network and clock. The seed determines the entire run.
 //! `docs/testing.md` explains how to run it.
 //!
 //! | module | what it is |
@@ -42,7 +42,7 @@
 //!   receive a state. Corruption is repaired, and abandoned large transactions are voided, without a write.
 //! - Once a quorum runs, each database can be opened on each node within a minute, although no app writes.
 //! - After a crash a log opens with everything that was reported as synced, the vote, and nothing that was never written.
-//! - Nothing panics, nothing keeps a crashed node in memory, and a seed runs twice the same.
+//! - Nothing panics, nothing keeps a crashed node in memory, and two runs of a seed are identical.
 
 mod app;
 mod check;
@@ -115,7 +115,7 @@ impl Hooks {
         self.0.get().is_some()
     }
 
-    /// A task of the node was started.
+    /// Registers a new task of the node, so that a crash can abort it.
     pub(crate) fn started(&self, task: AbortHandle) {
         let Some(simulated) = self.0.get() else { return };
         let mut tasks = simulated.tasks.lock().unwrap();
@@ -125,7 +125,7 @@ impl Hooks {
         tasks.push(task);
     }
 
-    /// Runs what may block.
+    /// Runs blocking work on a simulated thread.
     pub(crate) fn run(&self, work: Box<dyn FnOnce() + Send>) {
         let Some(simulated) = self.0.get() else { return };
         let (world, node) = (simulated.world.clone(), simulated.node);
@@ -161,7 +161,7 @@ impl Hooks {
         true
     }
 
-    /// Ends all tasks of the node where they wait.
+    /// Aborts all tasks of the node at their await points.
     fn abort(&self) {
         let Some(simulated) = self.0.get() else { return };
         simulated.tasks.lock().unwrap().drain(..).for_each(|task| task.abort());
@@ -178,7 +178,7 @@ impl Hooks {
     }
 }
 
-/// A rule of the product that a test disables, to see that this is noticed.
+/// A rule of the product that a test disables, to check that the simulation detects the resulting failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rule {
     /// Only the holder of the lease may send a transaction, and only on the last entry.
@@ -195,11 +195,11 @@ pub(crate) enum Rule {
     GateLock,
     /// Log entries are on disk before they are acknowledged.
     Sync,
-    /// What a checkpoint has copied is on the disk before it is put on record as durable.
+    /// What a checkpoint has copied is synced before it is recorded as durable.
     Checkpoint,
     /// What was published is known to be committed after a restart.
     Memory,
-    /// A checkpoint takes away nothing that the change feed has yet to read.
+    /// A checkpoint discards nothing that the change feed has yet to read.
     FeedWatermark,
     /// A replica that differs from its database's head is fenced.
     Head,
@@ -226,7 +226,7 @@ impl Rule {
         Rule::Proof,
     ];
 
-    /// Those that are named.
+    /// Parses a comma-separated list of rule names.
     fn named(names: &str) -> Vec<Rule> {
         Rule::ALL
             .into_iter()
@@ -260,7 +260,7 @@ pub(crate) fn wall_clock() -> Option<u64> {
 /// out of them, and writers that lose their lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Visit {
-    /// A node is started, and a checkpoint had begun.
+    /// A node starts after an interrupted checkpoint.
     Begun,
     /// A node is started, and its files may lack what was published.
     Published,
@@ -268,7 +268,7 @@ pub(crate) enum Visit {
     Sealed,
     /// A node's log didn't record that what its databases need is committed.
     Remembered,
-    /// A node has got a snapshot.
+    /// A node has received a snapshot.
     Snapshot,
     /// A node can't read a database while no app writes.
     Idle,
@@ -276,15 +276,15 @@ pub(crate) enum Visit {
     GaveWay,
     /// A node has committed an offline change.
     Adopted,
-    /// The archive has got all pages of a database.
+    /// The archive has received all pages of a database.
     Archived,
     /// A node refuses a snapshot that is older than its log, and names a database that was dropped since.
     LateSnapshot,
-    /// All nodes were restarted, and lack the last entries alike until they have a leader.
+    /// All nodes were restarted, and all lack the same last entries until they have a leader.
     LackingAlike,
     /// A transaction that began on an undecided one has committed.
     CommittedOnTip,
-    /// Such a transaction was refused.
+    /// A transaction that began on an undecided one was refused.
     RefusedOnTip,
 }
 
@@ -306,16 +306,16 @@ impl Visit {
     ];
 }
 
-/// What a run is to be like, beyond its seed.
+/// The options of a run, besides its seed.
 #[derive(Clone, Debug)]
 pub(crate) struct Options {
     pub(crate) broken: Vec<Rule>,
-    /// Only these faults; if there are none, the seed chooses.
+    /// The faults to inject; if empty, the seed chooses.
     pub(crate) faults: Vec<Fault>,
     pub(crate) verbose: bool,
     /// See [`Profile::checks_at_end`].
     pub(crate) checks_at_end: bool,
-    /// No more faults than this.
+    /// The maximum number of faults to inject.
     pub(crate) steps: u64,
 }
 
@@ -337,7 +337,7 @@ pub(crate) struct Report {
     pub(crate) failure: Option<String>,
     pub(crate) fingerprint: u64,
     pub(crate) sum: Sum,
-    /// Faults that happened.
+    /// The number of injected faults.
     pub(crate) steps: u64,
     pub(crate) visits: Vec<Visit>,
     /// The combinations of rare states that replicas were in.
@@ -397,7 +397,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
         stalls: some(25),
         early_purge: some(1000),
     };
-    // In some runs, and to find what a missing rule does, everything happens all the time.
+    // Use high fault rates in some runs, and whenever a rule is disabled.
     let is_storm = !options.broken.is_empty() || seed.is_multiple_of(4);
     if is_storm {
         rates = FaultRates {
@@ -413,7 +413,7 @@ async fn simulate(seed: u64, options: &Options, dir: &Path) -> Report {
     }
     let is_swarm = !is_storm && !seed.is_multiple_of(10);
     let nemesis = Nemesis::new(&mut rng, options, is_storm, is_swarm);
-    // Writers give way to others after a while, or only if they stall.
+    // With a limit, a lease times out while other writers wait; without one, only if its holder stalls.
     let is_limited = !options.broken.is_empty() || seed.is_multiple_of(2);
     // No feeds if another rule is disabled, as their failures wouldn't be specific to that rule.
     let has_feeds =
@@ -516,7 +516,7 @@ async fn play(world: &Arc<World>, nemesis: Nemesis, rates: FaultRates, steps: &m
     ids.iter().for_each(|id| world.start(*id));
     if world.rng(|rng| rng.chance(500)) {
         world.lull(10 * HEAL_TIMEOUT);
-        // So that no later write voids an abandoned transaction.
+        // Check while no app writes, as a later write would void the abandoned transaction.
         let is_void = || !world.model().histories().any(|(_, history)| history.has_open_run());
         until(world, HEAL_TIMEOUT, "an abandoned large transaction is not voided", is_void).await;
     }

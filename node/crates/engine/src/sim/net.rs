@@ -76,7 +76,7 @@ impl World {
         self.perform(to, outputs);
     }
 
-    /// Time goes by for all replicas.
+    /// Ticks the Raft timers of all running nodes.
     pub(crate) async fn tick(self: Arc<Self>) {
         loop {
             for id in self.live_nodes() {
@@ -93,13 +93,13 @@ impl World {
         }
     }
 
-    /// Has a node stand for election.
+    /// Makes a node start an election.
     pub(crate) fn rush(&self, id: u64) {
         let rushed = self.inner().members.get_mut(&id).map(|member| member.replica.rush(clock::now()));
         self.perform(id, rushed.unwrap_or_default());
     }
 
-    /// Writes the log, after a while; what is appended meanwhile is written as well.
+    /// Syncs the log after a delay, including the entries appended meanwhile.
     fn sync(&self, id: u64) {
         let incarnation = {
             let mut inner = self.inner();
@@ -274,7 +274,7 @@ impl World {
         }
     }
 
-    /// Lets nothing through between these, in this direction.
+    /// Partitions the network: drops all messages for these (from, to) pairs.
     pub(crate) fn cut(&self, pairs: impl IntoIterator<Item = (u64, u64)>) {
         let pairs: BTreeSet<_> = pairs.into_iter().collect();
         note!(self, "cut: {pairs:?}");
@@ -346,7 +346,7 @@ impl Consensus for RaftHandle {
     ) -> BoxFuture<'static, Result<LogPosition, ProposeError>> {
         let (world, id, incarnation) = (self.world.clone(), self.id, self.incarnation);
         Box::pin(async move {
-            // Raft's core may be busy, and be in another term when it gets to it.
+            // Raft's core may be busy, and be in another term when it handles the proposal.
             let slow = world.rates().slow / 2;
             let busy =
                 world.rng(|rng| if rng.chance(slow) { rng.millis(2, 1500) } else { rng.micros(1, 1500) });
@@ -393,7 +393,7 @@ impl Consensus for RaftHandle {
             let mut body = BytesMut::new();
             message.body.iter().for_each(|part| body.extend_from_slice(part));
             let (response, receiver) = oneshot::channel();
-            // It is on its way, whatever becomes of its sender.
+            // The request stays in transit even if its sender crashes.
             tokio::spawn(world.clone().carry(from, to, body.freeze(), response));
             match tokio::time::timeout(time_limit, receiver).await {
                 Ok(Ok(response)) => Ok(response),
@@ -436,7 +436,7 @@ impl Consensus for RaftHandle {
 }
 
 impl World {
-    /// Whether a message gets lost on this way.
+    /// Whether a message from `from` to `to` is lost.
     pub(super) async fn is_lost(&self, from: u64, to: u64) -> bool {
         tokio::time::sleep(self.delay()).await;
         let drop = self.rates().drop;
@@ -455,7 +455,7 @@ impl World {
         if self.is_lost(from, to).await {
             return lost(response).await;
         }
-        // A connection may be given up at one end, while what it carried is still to be read at the other.
+        // The sender may close the connection before the receiver has read the request.
         let drop_early = self.rates().drop / 2;
         let response = if self.rng(|rng| rng.chance(drop_early)) {
             drop(response);
@@ -470,7 +470,7 @@ impl World {
         let Some(live) = self.live(to) else { return };
         let (served, serving) = oneshot::channel();
         let node = live.node.clone();
-        // The first node is of a version that grants no lease ahead, and doesn't support liveness probes.
+        // Node 1 emulates a version without prefetched leases or liveness probes.
         let is_unknown = to == 1 && matches!(request.first(), Some(6 | 7));
         live.context.spawn(async move {
             let response = match is_unknown {

@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-/// Seeds that run at the same time.
-const SIDE_BY_SIDE: usize = 2;
-/// Seeds of the short form.
-const FEW: u64 = 20;
+/// The number of seeds that run in parallel.
+const PARALLEL_SEEDS: usize = 2;
+/// The number of seeds in the short form.
+const SHORT_RUN_SEEDS: u64 = 20;
 /// After this many seeds, every third one has only the faults that lead to an uncovered pair of states.
-const UNGUIDED: u64 = 300;
+const UNGUIDED_SEEDS: u64 = 300;
 /// How long the long form runs.
 const LONG_RUN_DURATION: Duration = Duration::from_secs(600);
 
@@ -46,16 +46,16 @@ struct SeedResult {
     fingerprint: String,
     visits: String,
     combinations: Vec<u32>,
-    /// All that it has printed.
+    /// The process's standard output.
     text: String,
 }
 
-/// Runs a seed in a process of its own, with these faults at most; `verbose` for all that happens.
+/// Runs a seed in a process of its own, with at most `steps` faults. `verbose` prints the trace.
 fn run_seed(seed: u64, steps: Option<u64>, verbose: bool) -> SeedResult {
     run_seed_with(seed, steps, (&[], &[]), verbose)
 }
 
-/// The same without some rules, and with only some faults.
+/// Like `run_seed`, with the `broken` rules disabled and only the given `faults`.
 fn run_seed_with(
     seed: u64,
     steps: Option<u64>,
@@ -113,14 +113,14 @@ fn explain(seed: u64, faults: &[Fault]) -> String {
     format!("{text}\n{why}\n\nreplay: SEED={seed} STEPS={high} SIM_FAULTS={} {replay}", names(faults))
 }
 
-/// This process's own seed.
+/// Runs a seed in this process.
 fn replay(seed: u64) {
     let steps = variable("STEPS").unwrap_or(u64::MAX);
     let broken = Rule::named(&std::env::var("SIM_BROKEN").unwrap_or_default());
     let verbose = std::env::var_os("SIM_QUIET").is_none();
     let faults = Fault::named(&std::env::var("SIM_FAULTS").unwrap_or_default());
     if let Ok(filter) = std::env::var("SIM_LOG") {
-        // On another thread, as it draws random numbers, and those of this one decide the run.
+        // Initialize logging on another thread: it draws random numbers, and this thread's numbers determine the run.
         let init = move || {
             let targets: Targets = filter.parse().expect("a filter such as quire_node=debug");
             let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false);
@@ -131,7 +131,7 @@ fn replay(seed: u64) {
     let checks_at_end = variable("SIM_AT_END").is_some();
     let report = run(seed, &Options { steps, broken, faults, verbose, checks_at_end });
     let (sum, millis) = (report.sum, report.virtual_time.as_millis());
-    // On a line of its own: with one thread, the test harness has already begun one.
+    // Start a new line: with one thread, the test harness has already begun a line.
     println!(
         "\nSUM committed={} refused={} unknown={} dead={} entries={} steps={} millis={millis} fingerprint={:x} visits={} states={}",
         sum.committed,
@@ -168,11 +168,12 @@ fn seeds() {
     let work = || {
         while !ends.load(Ordering::Relaxed) {
             let seed = next.fetch_add(1, Ordering::Relaxed);
-            if time_limit.map_or(seed >= first + FEW, |time_limit| began.elapsed() >= time_limit) {
+            if time_limit.map_or(seed >= first + SHORT_RUN_SEEDS, |time_limit| began.elapsed() >= time_limit)
+            {
                 return;
             }
             let pairs = uncovered.lock().unwrap().clone();
-            let is_guided = seed >= first + UNGUIDED && seed.is_multiple_of(3);
+            let is_guided = seed >= first + UNGUIDED_SEEDS && seed.is_multiple_of(3);
             let target = pairs.get((seed / 3) as usize % pairs.len().max(1)).filter(|_| is_guided);
             let faults = target.map(|pair| Fault::leading_to(*pair)).unwrap_or_default();
             let result = run_seed_with(seed, None, (&[], &faults), false);
@@ -186,7 +187,7 @@ fn seeds() {
             all.lock().unwrap().push((seed, result));
         }
     };
-    std::thread::scope(|scope| (0..SIDE_BY_SIDE).for_each(|_| drop(scope.spawn(work))));
+    std::thread::scope(|scope| (0..PARALLEL_SEEDS).for_each(|_| drop(scope.spawn(work))));
     let all = all.into_inner().unwrap();
     let sum = |of: fn(&SeedResult) -> u64| all.iter().map(|(_, result)| of(result)).sum::<u64>();
     let (n, took, committed) = (all.len() as u64, began.elapsed(), sum(|result| result.committed));
@@ -211,7 +212,7 @@ fn seeds() {
         panic!("{seeds:?} failed. The first:\n{}", explain(*seed, faults));
     }
     assert!(committed > n, "hardly anything was written");
-    // The rarest are in about one seed of a thousand.
+    // The rarest situations occur in about one seed in a thousand.
     if n >= 5000 {
         assert!(visits.iter().all(|(_, n)| *n > 0), "{visits:?}");
         assert_eq!(
@@ -233,7 +234,8 @@ fn a_seed_repeats() {
     }
 }
 
-/// Demands that a seed with only these faults reaches a situation, and passes. `known` is tried first, as in [`notices`].
+/// Asserts that a seed with only these faults reaches a situation, and passes. `known` is tried first, as in
+/// [`notices`].
 fn reaches(known: u64, faults: &[Fault], visit: Visit) {
     for seed in candidates(known) {
         let result = run_seed_with(seed, None, (&[], faults), false);
@@ -249,7 +251,7 @@ fn candidates(known: u64) -> impl Iterator<Item = u64> {
     std::iter::once(known).chain((1..=1000).filter(move |seed| *seed != known))
 }
 
-/// All nodes end after the last commit. Until they have a leader again, they lack it alike: such a run isn't at its end.
+/// All nodes stop after the last commit. All lack that commit until they elect a leader, so the run hasn't settled.
 #[test]
 fn nodes_without_a_leader_are_not_checked() {
     reaches(179, &[Fault::Checkpoint], Visit::LackingAlike);
@@ -292,7 +294,7 @@ fn notices(known: u64, rules: &[Rule], expected: &[&str]) {
     notices_with(known, rules, (&[], None), expected);
 }
 
-/// The same with only these faults, and no more than so many.
+/// Like `notices`, with only the given `faults`, and at most `steps` of them.
 fn notices_with(known: u64, rules: &[Rule], (faults, steps): (&[Fault], Option<u64>), expected: &[&str]) {
     for seed in candidates(known) {
         if let Some(failure) = run_seed_with(seed, steps, (rules, faults), false).failure {

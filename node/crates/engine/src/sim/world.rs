@@ -34,12 +34,12 @@ pub(crate) struct FaultRates {
     pub(crate) twice: u64,
     pub(crate) slow: u64,
     pub(crate) slow_sync: u64,
-    /// That blocking work has to wait for a thread.
+    /// The probability that blocking work has to wait for a thread.
     pub(crate) slow_work: u64,
-    /// Of an app at each step of a commit: that it dies, or stalls.
+    /// The probabilities that an app dies or stalls, at each step of a commit.
     pub(crate) dies: u64,
     pub(crate) stalls: u64,
-    /// That a log is purged of what other nodes may still need.
+    /// The probability of purging log entries that other nodes may still need.
     pub(crate) early_purge: u64,
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    /// Whether it is getting a snapshot.
+    /// Whether the node is receiving a snapshot.
     pub(super) fn is_receiving(&self) -> bool {
         self.is_receiving.load(Ordering::Relaxed)
     }
@@ -63,7 +63,7 @@ impl Live {
 
 pub(super) struct Member {
     pub(super) replica: Replica,
-    /// Its log while it runs, and what is left of that while it doesn't.
+    /// The node's log while it runs; `disk` holds what survives a stop.
     pub(super) log: Option<Log>,
     pub(super) disk: Disk,
     pub(super) live: Option<Arc<Live>>,
@@ -73,9 +73,9 @@ pub(super) struct Member {
     pub(super) syncing: bool,
     /// The tasks of its previous incarnation are still ending.
     pub(super) is_ending: bool,
-    /// So many entries are durable in its databases.
+    /// The number of entries that are durable in the node's databases.
     pub(super) durable: u64,
-    /// It has got a snapshot with the effects of so many, of which its log may not know yet.
+    /// The number of entries covered by a received snapshot, which may be ahead of the node's log.
     pub(super) ahead: u64,
     /// A copy of its directory from an earlier stop.
     pub(super) backup: Option<Backup>,
@@ -103,7 +103,7 @@ pub(super) struct Inner {
 
 type Activity = (u64, &'static str, State);
 
-/// An app is in a rare state for as long as this is there.
+/// Marks an app as being in a rare state until this guard is dropped.
 pub(crate) struct Active(Arc<World>, Activity);
 
 impl Drop for Active {
@@ -129,7 +129,7 @@ impl Drop for Stopped {
 pub(crate) struct Profile {
     /// Whether the trace is printed.
     pub(crate) verbose: bool,
-    /// Writers give way to others after a while.
+    /// Whether a lease times out while other writers wait.
     pub(crate) is_limited: bool,
     /// Nodes have a change feed.
     pub(crate) has_feeds: bool,
@@ -137,9 +137,9 @@ pub(crate) struct Profile {
     pub(crate) has_archive: bool,
     /// Further apps pipeline their commits.
     pub(crate) has_pipelines: bool,
-    /// Of a thousand transactions, so many are sent in parts.
+    /// The share of transactions that are sent in parts, in thousandths.
     pub(crate) large: u64,
-    /// Of a thousand transactions, so many only set or clear a flag.
+    /// The share of transactions that only set or clear a flag, in thousandths.
     pub(crate) flags: u64,
     /// Replicas and outcomes are only checked at the end, which shows how far a fault spreads.
     pub(crate) checks_at_end: bool,
@@ -163,7 +163,7 @@ pub(crate) struct World {
     fingerprint: Mutex<u64>,
     failure: Mutex<Option<String>>,
     failed: watch::Sender<bool>,
-    /// Changes whenever the apps of a machine end, as by a power cut: which machine it was.
+    /// Announces the id of a machine whose apps end, as in a power cut.
     pub(super) power: watch::Sender<u64>,
     visits: Mutex<BTreeSet<Visit>>,
     inner: Mutex<Inner>,
@@ -270,7 +270,7 @@ impl World {
         }
     }
 
-    /// The trace's hash: of two runs of a seed it is the same.
+    /// The trace's hash, which is the same for every run of a seed.
     pub(crate) fn fingerprint(&self) -> u64 {
         *self.fingerprint.lock().unwrap()
     }
@@ -338,14 +338,14 @@ impl World {
         inner.committed.iter().map(|(at, _)| *at).zip(inner.commands.iter().cloned()).collect()
     }
 
-    /// Those of them from one on, up to another.
+    /// The committed entries from `from` to `to`, inclusive.
     pub(super) fn entries(&self, from: u64, to: u64) -> Vec<(LogPosition, Payload)> {
         let inner = self.inner();
         let all = inner.committed.iter().map(|(at, _)| *at).zip(inner.commands.iter().cloned());
         all.skip(from as usize).take((to + 1).saturating_sub(from) as usize).collect()
     }
 
-    /// The index of the last of these entries.
+    /// The index of the last committed entry.
     pub(crate) fn last_committed(&self) -> Option<u64> {
         self.inner().committed.last().map(|(at, _)| at.index)
     }
@@ -358,7 +358,7 @@ impl World {
         self.dir.join(format!("n{id}"))
     }
 
-    /// An app has a database open, or no longer.
+    /// Records that an app has opened or closed a database.
     pub(crate) fn attach(&self, inode: u64, is_open: bool) {
         let mut inner = self.inner();
         let count = inner.attached.entry(inode).or_default();

@@ -27,15 +27,16 @@ const OLD_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// What is known of a proposal when its request ends.
 #[derive(Debug)]
 pub(crate) enum ProposalFate {
-    /// It is in the log, which also shows its outcome.
+    /// The proposal is in the log, which also shows its outcome.
     Decided,
-    /// It is not in the log and never will be.
+    /// The proposal is not in the log and never will be.
     NotProposed(String),
-    /// It may be in the log, now or later.
+    /// The proposal may be in the log, now or later.
     Unknown(String),
 }
 
-/// On the leader: serves the proposal of another node's holder. `ahead` is a session that wants the next lease.
+/// On the leader: serves a proposal from a lease holder on another node. `ahead` is a session that wants the next
+/// lease.
 pub(super) async fn serve(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -50,8 +51,8 @@ pub(super) async fn serve(
         Ok(id) => id,
         Err(error) => return LeaseResponse::refused(error.to_string()),
     };
-    let (ours, known) = (node.clone(), database.clone());
-    let proposal = async move { propose_here(&ours, &known, id, command, None).await };
+    let (task_node, task_database) = (node.clone(), database.clone());
+    let proposal = async move { propose_locally(&task_node, &task_database, id, command, None).await };
     respond(node, proposal, || {
         let lease = ahead.filter(|_| node.disk_full().is_none()).and_then(|(session, ticket)| {
             database.write_path(|path| path.grant_prefetch(Who { node: from, session }, ticket))
@@ -69,8 +70,9 @@ pub(super) async fn serve_link(
     after: Option<TxnId>,
     command: Bytes,
 ) -> LeaseResponse {
-    let (ours, known) = (node.clone(), database.clone());
-    let proposal = async move { link_here(&ours, &known, holder, after, command).await };
+    let (task_node, task_database) = (node.clone(), database.clone());
+    let proposal =
+        async move { propose_link_locally(&task_node, &task_database, holder, after, command).await };
     respond(node, proposal, || {
         // Only a new request for the lease is checked against the state of the disk.
         let is_failing = node.disk_full().is_some() || node.disk_stalled().is_some();
@@ -96,7 +98,7 @@ async fn respond(
 }
 
 /// Proposes a transaction of a shared lease that this node has granted, once its predecessor is in the log.
-async fn link_here(
+async fn propose_link_locally(
     node: &Arc<Node>,
     database: &Arc<Database>,
     (from, token): (NodeId, u64),
@@ -120,7 +122,7 @@ async fn link_here(
     };
     let command = set_base(command, index, is_chained);
     let (appended, position) = oneshot::channel();
-    let mut proposal = std::pin::pin!(propose_here(node, database, header.id, command, Some(appended)));
+    let mut proposal = std::pin::pin!(propose_locally(node, database, header.id, command, Some(appended)));
     tokio::select! {
         biased;
         fate = &mut proposal => return fate,
@@ -129,8 +131,8 @@ async fn link_here(
     proposal.await
 }
 
-/// Proposes an entry that the lessor, this node, has let through.
-async fn propose_here(
+/// Proposes an entry that this node's lessor has accepted.
+async fn propose_locally(
     node: &Arc<Node>,
     database: &Arc<Database>,
     id: TxnId,
@@ -138,14 +140,14 @@ async fn propose_here(
     appended: Option<oneshot::Sender<LogPosition>>,
 ) -> ProposalFate {
     let proposal = database.write_path(|path| path.proposal_of(id));
-    // The leader's clock dates it for all nodes, and for the archive.
+    // The leader's clock timestamps the entry for all nodes, and for the archive.
     match node
         .consensus()
         .propose_observed(date(command, node.machine().commit_clock().now()), appended)
         .await
     {
         Ok(_) => {
-            // The entry has ended the proposal, unless it waits for the database's new files.
+            // The entry has ended the proposal, unless the entry waits for the database's new files.
             if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
                 database.write_path(|path| path.end_proposal(proposal));
             }
@@ -154,7 +156,7 @@ async fn propose_here(
         Err(ProposeError::Unknown { reason, .. }) => {
             if let Some(proposal) = proposal {
                 database.write_path(|path| path.mark_sent(proposal));
-                // No lease is granted until its fate is certain.
+                // No lease is granted until the proposal's fate is certain.
                 node.spawn(await_end(node.clone(), database.clone(), proposal));
             }
             ProposalFate::Unknown(reason)
@@ -196,7 +198,7 @@ pub(crate) async fn propose(
     writer: Option<(SessionId, Duration)>,
 ) -> ProposalFate {
     if route.lessor == node.id() {
-        return propose_here(node, database, id, command, None).await;
+        return propose_locally(node, database, id, command, None).await;
     }
     let ttl = prefetch::ttl(node.is_far(|id| id == route.lessor));
     let writer = writer.filter(|(_, idle_time)| *idle_time < ttl);
@@ -231,7 +233,7 @@ pub(crate) async fn propose_link(
     let LinkTo::Shared(after) = link else { return propose(node, database, route, id, command, None).await };
     let token = route.lease.token;
     if route.lessor == node.id() {
-        return link_here(node, database, (node.id(), token), after, command).await;
+        return propose_link_locally(node, database, (node.id(), token), after, command).await;
     }
     let request = LeaseRequest::ProposeLink { database: database.id, token, after, command: Bytes::new() };
     let response = send(node, route, request, &command).await;
@@ -241,7 +243,7 @@ pub(crate) async fn propose_link(
     fate(route, response)
 }
 
-/// Gives a transaction its outcome if its entry won't: it was not proposed, or may not have been.
+/// Resolves a transaction that was not proposed, or may not have been, so that no entry may ever report its outcome.
 pub(crate) async fn follow_up(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -253,7 +255,7 @@ pub(crate) async fn follow_up(
         ProposalFate::Decided => {}
         ProposalFate::Unknown(reason) => {
             warn!(database = database.name, transaction = %id, "fate of a proposal unknown: {reason}");
-            // Settling it ends the lease.
+            // Settling the transaction ends the lease.
             database.write_path(|path| path.close_shared_lease(route.lease.token));
             conclude(node, database, id, Some(route.lease.token)).await;
         }

@@ -32,7 +32,7 @@ pub(crate) struct Unpublished {
     pub(super) index: u64,
     /// The entry that it was written on.
     base: u64,
-    /// Size of the database before it, in pages.
+    /// Size of the database before the transaction, in pages.
     pub(super) old_size: u32,
     /// The transaction, or its last part.
     pub(super) body: Bytes,
@@ -40,7 +40,7 @@ pub(crate) struct Unpublished {
     pub(super) before: Vec<Arc<PartPages>>,
 }
 
-/// What is to be published of a commit: nothing if the replica is fenced, or has it in its files already.
+/// The transaction to publish; `None` if the replica is fenced, or has the transaction in its files already.
 pub(crate) type Advanced = Result<Option<Unpublished>, DbError>;
 
 impl Commit {
@@ -52,12 +52,13 @@ impl Commit {
         self.logged.position.index
     }
 
-    /// Bytes that it keeps in memory.
+    /// Bytes that the commit keeps in memory.
     pub(crate) fn bytes(&self) -> usize {
         self.logged.body.len() + self.before.iter().flatten().map(|part| part.bytes()).sum::<usize>()
     }
 
-    /// Verifies it against the applied state, and advances that. `known_delta` may have the hashes of its pages.
+    /// Verifies the commit against the applied state, and advances that state. `known_delta` may have the hashes of its
+    /// pages.
     pub(crate) fn apply_to(
         &self,
         applied: &mut Applied,
@@ -93,7 +94,7 @@ impl Commit {
         if !before.is_empty() {
             fault::point("run.admitted");
         }
-        // It may be in the files already; then only the hashes had to follow.
+        // If the transaction is in the files already, only the hashes needed updating.
         let is_new = !applied.is_published(index);
         Ok(is_new.then(|| Unpublished { id, index, base, old_size, body: body.clone(), before }))
     }

@@ -140,7 +140,7 @@ impl ApplyState {
         self.queue.push_first(work);
     }
 
-    /// Marks the entries up to this one as skipped: the worker doesn't apply them.
+    /// Marks the entries up to `index` as skipped: the worker doesn't apply them.
     pub(crate) fn skip(&mut self, index: u64) {
         self.extend_behind(index);
         self.queue.skip(index);
@@ -155,7 +155,7 @@ impl ApplyState {
         has_work && !std::mem::replace(&mut self.is_worker_running, true)
     }
 
-    /// The worker's next step. After one that stops it, another worker can be claimed.
+    /// The worker's next step. After `Yield` or `Drained`, another worker can be claimed.
     pub(crate) fn next_step(&mut self, is_fenced: bool) -> WorkerStep {
         let step = match &self.publishing {
             Some(it) if it.has_ended => WorkerStep::Complete(it.record, it.entry.clone()),
@@ -173,7 +173,7 @@ impl ApplyState {
         matches!(self.queue.iter().next(), Some(Work::Commit(next)) if next.is_mergeable)
     }
 
-    /// Dequeues the next work if it is such a transaction.
+    /// Dequeues the next work if it is a mergeable transaction.
     pub(crate) fn pop_mergeable(&mut self) -> Option<Commit> {
         match self.is_next_mergeable().then(|| self.queue.pop(false))? {
             Some(Work::Commit(next)) => Some(next),
@@ -188,7 +188,7 @@ impl ApplyState {
         self.head
     }
 
-    /// Sets the head after an entry that is not a commit, and forgets parts that it doesn't name.
+    /// Sets the head after an entry that is not a commit, and forgets parts outside the head's open run.
     pub(crate) fn set_head(&mut self, head: Option<HeadAt>) {
         self.head = head;
         if let Some(HeadAt { head, .. }) = head {
@@ -270,7 +270,7 @@ impl ApplyState {
 
 /// Stalled apps, and entries that wait for a repair or are discarded.
 impl ApplyState {
-    /// Records that the worker has been waiting for the gate lock since then.
+    /// Records that the worker has been waiting for the gate lock since `since`.
     pub(crate) fn begin_gate_wait(&mut self, since: Instant) {
         self.awaits_gate_since.get_or_insert(since);
     }
@@ -291,7 +291,7 @@ impl ApplyState {
         self.blocked_since().map(clock::since).filter(|blocked| *blocked > STALL_TIMEOUT)
     }
 
-    /// While the database is fenced, keeps the entries after this one for its repair.
+    /// While the database is fenced, keeps the entries after `index` for its repair.
     pub(crate) fn hold_after(&mut self, index: u64) {
         self.queue.hold = Some(index);
     }
@@ -321,7 +321,7 @@ impl ApplyState {
         }
     }
 
-    /// Records that a database that is behind lacks the entries up to this one, too.
+    /// Records that a database that is behind lacks the entries up to `last`, too.
     pub(crate) fn extend_behind(&mut self, last: u64) {
         if let Some(behind) = &mut self.behind {
             behind.last = behind.last.max(last);

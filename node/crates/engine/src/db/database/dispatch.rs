@@ -52,7 +52,7 @@ impl Database {
                 state.apply.push(Work::Verify { index, files, scrub });
             }
         }
-        // Others may have waited for it, here or on other nodes.
+        // Local or remote writers may have been waiting for this entry.
         self.step(state, |path| path.poll());
         self.wake(state);
     }
@@ -147,7 +147,8 @@ impl Database {
         self.state().apply.is_idle()
     }
 
-    /// Waits until readers see every entry that was dispatched to this database, or it is fenced for lack of one.
+    /// Waits until readers see every entry that was dispatched to this database, or it is fenced because an entry is
+    /// missing.
     pub async fn caught_up(self: &Arc<Self>) {
         {
             let mut state = self.state();
@@ -158,7 +159,8 @@ impl Database {
         self.settled().await;
     }
 
-    /// Records that everything up to an entry was processed. After an installed state, the entry may be replayed.
+    /// Records that everything up to an entry was processed. Never moves back: entries may be replayed after an
+    /// install.
     pub(super) fn mark_processed(&self, index: u64) {
         self.progress.send_if_modified(|at| std::mem::replace(at, index.max(*at)) < index);
     }

@@ -14,12 +14,12 @@ use crate::db::storage::side_file::Record;
 const MAX_BYTES: usize = 1 << 20;
 
 impl Worker {
-    /// Publishes a transaction together with those behind it. False: it has to be published by itself.
+    /// Publishes a transaction together with those queued behind it. Returns false if it must be published alone.
     pub(super) fn publish_merged(&self, first: &Commit) -> bool {
         let mut state = self.database.state();
-        let is_usual = !state.health.is_fenced() && state.applied.offline_change().is_none();
+        let is_healthy = !state.health.is_fenced() && state.applied.offline_change().is_none();
         let has_successor = first.is_mergeable && state.apply.is_next_mergeable();
-        if !(is_usual && has_successor && matches!(self.database.storage.try_lock_gate(), Ok(true))) {
+        if !(is_healthy && has_successor && matches!(self.database.storage.try_lock_gate(), Ok(true))) {
             return false;
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
@@ -49,7 +49,7 @@ impl Worker {
         true
     }
 
-    /// With the gate lock: writes the pages that the transactions leave into the WAL, and publishes them.
+    /// With the gate lock: writes the final image of each page into the WAL, and publishes them.
     fn apply_merged(&self, older: &[Unpublished], newest: &Unpublished) -> Result<Record, DbError> {
         let batch = self.database.applier().merge(older, newest)?;
         self.database.state().growth.add_merged_frames(batch.saved_frames());
@@ -95,7 +95,7 @@ mod tests {
             after.retain(|page, _| page.0 <= db_size);
             let mut checksum = hashes(&after.clone().into_iter().collect::<Vec<_>>()).checksum();
             checksum.0 ^= u64::from(wrong == Some(index));
-            // A base of 1 is old after the first transaction.
+            // A base of 1 is stale after the first transaction.
             if index == 2 || base > 1 {
                 all = after;
             }

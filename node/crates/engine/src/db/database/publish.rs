@@ -7,8 +7,8 @@
 //! | the worker, with others as one ([`super::merge`]) | several transactions wait that no app here would publish |
 //!
 //! Before that, the replica must have the transaction's base and parts, and reach the checksum that the log names. The gate lock
-//! keeps the two from publishing at the same time: an app has it until it has published, and the kernel releases it if
-//! the app dies.
+//! keeps the app and the worker from publishing at the same time: an app has it until it has published, and the kernel
+//! releases it if the app dies.
 //!
 //! In the common case, one app that waits for its own transaction, the caller's thread is enough:
 //! `Database::dispatch_commit` notifies the app, and `Database::confirm_publication` checks that it was published
@@ -39,7 +39,8 @@ const GATE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const GATE_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 impl Database {
-    /// Checks without a wait whether the app has published its transaction. False: the worker has to do it.
+    /// Checks without blocking whether the app has published its transaction. If this returns false, the worker must
+    /// check.
     pub(super) fn confirm_publication(self: &Arc<Self>, state: &mut State) -> bool {
         let Some((record, entry)) = state.apply.publishing() else { return false };
         let Some(mut files) = self.storage.try_files() else { return false };
@@ -59,8 +60,9 @@ impl Database {
         is_seen
     }
 
-    /// Publishes a small transaction on the caller's thread, unless that could block. False if the worker has to. This
-    /// saves a lone pipelined writer the worker's wake-up; with several, the worker merges their transactions.
+    /// Publishes a small transaction on the caller's thread, unless that could block. Returns false if the worker must
+    /// publish it. This saves a lone pipelined writer the worker's wake-up; with several, the worker merges their
+    /// transactions.
     pub(super) fn try_publish(self: &Arc<Self>, state: &mut State, commit: &Commit) -> bool {
         let is_ready = state.apply.is_idle() && !state.health.is_fenced() && state.applied.is_readable();
         let Some(files) = self.storage.try_files().filter(|_| is_ready && commit.bytes() <= MAX_INLINE_BYTES)
@@ -174,7 +176,7 @@ impl Worker {
         }
     }
 
-    /// Makes a transaction visible: by its app if that waits for it, else by the applier.
+    /// Makes a transaction visible: through its app if the app is waiting, otherwise through the applier.
     pub(super) fn publish(&self, entry: &Unpublished) {
         loop {
             if self.notify_if_awaited(entry) {
@@ -190,7 +192,7 @@ impl Worker {
         self.database.settle_applied(&mut self.database.state(), entry.index(), result);
     }
 
-    /// Publishes a transaction whose app has ended, unless the app did.
+    /// Publishes a transaction whose app has ended, unless the app has published it.
     pub(super) fn finish_publication(&self, record: Record, entry: &Unpublished) {
         self.lock_gate(None);
         let result = self.complete(&record, entry);
@@ -210,7 +212,7 @@ impl Worker {
         self.unhide_wal(applier.apply(entry)?).map(drop)
     }
 
-    /// Notifies the app, if one waits. Only then does it lock the files, and it does so before it locks the state, so
+    /// Notifies the app, if one waits. Locks the files only in that case, and before the state, so
     /// that a sync of the files doesn't block threads that need the state.
     fn notify_if_awaited(&self, entry: &Unpublished) -> bool {
         if !self.database.state().write.is_commit_pending(entry.id()) {

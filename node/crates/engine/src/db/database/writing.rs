@@ -124,8 +124,8 @@ impl Database {
         self.step(state, |path| path.prepare(session, route, (txn.id(), piece), after))
     }
 
-    /// The same for a pipelined transaction, which is written on the tip. Also returns the pages that need not be in
-    /// its entry.
+    /// Like `begin_commit`, for a pipelined transaction, which is written on the tip. Also returns the pages that need
+    /// not be in its entry.
     pub(crate) fn submit(
         self: &Arc<Self>,
         session: SessionId,
@@ -148,15 +148,15 @@ impl Database {
     /// Completes a turn with the wal-index header. The database's lock is held, so the header is at or after the last
     /// transaction that has left the chain.
     fn with_header(&self, turn: Turn) -> Result<Turn, Refusal> {
-        /// The worker may be between the header's two copies.
+        /// The worker may be between writing the header's two copies.
         const ATTEMPTS: usize = 1000;
         let header = (0..ATTEMPTS).find_map(|_| self.storage.index_header());
         let torn = || Refusal::new(RefusalCode::Busy, "the wal-index is being changed; try again");
         Ok(Turn { header: header.ok_or_else(torn)?, ..turn })
     }
 
-    /// What this node knows about a transaction on `base` or later. It is absent only if all entries since are
-    /// remembered.
+    /// What this node knows about a transaction on `base` or later. The result is `Absent` only if all later entries
+    /// are remembered.
     pub(crate) fn fate(&self, id: TxnId, base: u64) -> Option<Fate> {
         let published = self.state().apply.recent().find(|r| r.txn == id).map(|r| r.publication.index);
         published.map(Fate::Committed).or_else(|| self.context.proven_fate(self.id, id, base))
@@ -263,8 +263,8 @@ fn tip_size(state: &State) -> u32 {
     state.write.tip_size().unwrap_or(state.applied.pages())
 }
 
-/// Checks that a transaction has all its parts and pages, and returns their hashes. `delta` has those of a transaction
-/// without parts.
+/// Checks that a transaction has all its parts and pages, and returns their hashes. `delta` has the hashes of a
+/// transaction without parts.
 fn complete_delta(
     state: &State,
     route: Route,
