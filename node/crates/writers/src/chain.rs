@@ -17,7 +17,7 @@ pub(crate) const MAX_DEPTH: usize = 64;
 
 /// The unpublished transactions, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct Chain {
+pub(crate) struct UnpublishedChain {
     links: VecDeque<Link>,
     /// The last image of each page that these transactions have written.
     pages: BTreeMap<PageNo, WrittenPage>,
@@ -50,7 +50,7 @@ struct WrittenPage {
     image: Box<[u8]>,
 }
 
-impl Chain {
+impl UnpublishedChain {
     pub(crate) fn is_empty(&self) -> bool {
         self.links.is_empty()
     }

@@ -15,7 +15,7 @@
 //! queues for its next lease, which makes the lessor probe that turn's app as any other holder.
 
 use super::admission::{ADMISSION_GRACE_PERIOD, Recipient};
-use super::chain::Chain;
+use super::chain::UnpublishedChain;
 use super::prefetch::RESERVATION_TTL;
 use super::{ProposalError, Route, Transition, WriteAction};
 use quire_node_core::command::TransactionHead;
@@ -50,7 +50,7 @@ pub(crate) struct Pipeline {
     /// A leader whose version can't share a lease.
     old_lessor: Option<u64>,
     lease: Option<SharedLease>,
-    pub chain: Chain,
+    pub chain: UnpublishedChain,
     /// When the next poll is scheduled.
     timer: Option<Instant>,
 }
