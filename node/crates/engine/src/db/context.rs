@@ -88,7 +88,8 @@ pub struct Settings {
     pub(crate) checkpoint_bytes: u64,
     /// How long after its last commit a database is checkpointed. `None`: only as its WAL and the log require.
     pub(crate) checkpoint_idle: Option<Duration>,
-    /// Bounds on the bytes of waiting entries: in all databases together, and in one with a stalled app.
+    /// The limit on queued entries, in bytes. It applies to all databases together, and separately to each database
+    /// with a stalled app.
     pub(crate) queue_bytes: usize,
     /// How long a writer may block others.
     pub(crate) lease_timeout: LeaseTimeouts,
@@ -271,7 +272,7 @@ impl ClusterView for Context {
     }
 
     fn new_session(&self) -> SessionId {
-        // Without a running node, no request leaves this database.
+        // Without a running node, no lease request is sent, so the session number is irrelevant.
         self.leases().map_or(SessionId::MAX, |leases| leases.new_session())
     }
 

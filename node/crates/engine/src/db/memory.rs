@@ -1,7 +1,7 @@
 //! Limits the memory that reads use for long values.
 //!
 //! SQLite copies an entire value into memory before its reader gets the first byte. So concurrent requests that read
-//! long values are throttled: a thread that called [`take_turns`] waits inside SQLite's allocator until the long values
+//! long values are throttled: a thread that called [`throttle_long_values`] waits inside SQLite's allocator until the long values
 //! of this process fit into `BUDGET`. A thread that already holds a long value may allocate up to `MAX_HELD` without
 //! waiting; otherwise two threads could deadlock. One slow client delays other requests by at most
 //! `SLOW_CLIENT_TIMEOUT`, and a queue of clients by at most `MAX_WAIT`; after that, the limit rises to `CEILING`.
@@ -100,18 +100,18 @@ pub(crate) fn install() {
 
 /// A guard that throttles its thread's allocations of long values until it is dropped.
 #[derive(Debug)]
-pub struct Turns(());
+pub struct ThrottleGuard(());
 
 /// Makes this thread wait for its turn when SQLite needs memory for a long value. If the request has ended,
 /// its statement fails instead.
-pub fn take_turns(is_cancelled: impl Fn() -> bool + 'static) -> Turns {
+pub fn throttle_long_values(is_cancelled: impl Fn() -> bool + 'static) -> ThrottleGuard {
     IS_CANCELLED.set(Some(Box::new(is_cancelled)));
     // Reset the count, which still includes any allocation that another thread has freed.
     HELD.set(0);
-    Turns(())
+    ThrottleGuard(())
 }
 
-impl Drop for Turns {
+impl Drop for ThrottleGuard {
     fn drop(&mut self) {
         IS_CANCELLED.set(None);
     }

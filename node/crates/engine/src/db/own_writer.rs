@@ -61,7 +61,7 @@ pub(crate) struct WatchedGate {
 
 impl WatchedGate {
     /// Wraps a gate, and returns the log of its responses.
-    pub(crate) fn to(inner: Box<dyn Gate>) -> (WatchedGate, GateLog) {
+    pub(crate) fn wrap(inner: Box<dyn Gate>) -> (WatchedGate, GateLog) {
         let gate_log = GateLog::default();
         (WatchedGate { inner, gate_log: gate_log.clone() }, gate_log)
     }

@@ -76,7 +76,7 @@ impl FeedState<'_> {
         match self.database.storage.read_stored(PageNo(page), &mut image) {
             Ok(true) => Ok(image.into()),
             Ok(false) => Err(RowsError::Read(format!(
-                "page {page} of the database file is not as it was after entry {}",
+                "page {page} of the database file does not match its hash at entry {}",
                 self.before.durable
             ))),
             Err(error) => Err(RowsError::Read(error.to_string())),

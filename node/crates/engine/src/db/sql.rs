@@ -99,7 +99,7 @@ pub fn checkpointer(database: &Path) -> Result<Connection, DbError> {
 /// Opens a connection that writes through this gate, with a [`GateLog`] of the gate's responses. Use it only on threads
 /// that may block.
 pub fn writer(database: &Path, gate: Box<dyn Gate>) -> Result<(Connection, GateLog), DbError> {
-    let (gate, gate_log) = WatchedGate::to(gate);
+    let (gate, gate_log) = WatchedGate::wrap(gate);
     Ok((open(database, OpenFlags::SQLITE_OPEN_READ_WRITE, Box::new(gate))?, gate_log))
 }
 

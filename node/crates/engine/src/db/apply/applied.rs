@@ -123,7 +123,7 @@ impl Applied {
         self.offline_change.take()
     }
 
-    /// Forgets an offline change whose state the log has reached.
+    /// Forgets the offline change if the changed file equals the state after an applied entry.
     pub(crate) fn forget_known_change(&mut self) {
         self.offline_change.take_if(|change| change.is_known());
     }
@@ -134,7 +134,8 @@ impl Applied {
         Some((hashes.len(), hashes.checksum()))
     }
 
-    /// Decides what to do about an offline change. The caller holds the lease, so the last entry is the cluster's.
+    /// Decides what to do about an offline change. The caller holds the lease, so no other node has a later entry for
+    /// this database.
     pub(crate) fn decide_offline_change(&self) -> FileChange {
         let unresolved = self.offline_change.as_ref().filter(|change| !change.is_known());
         unresolved.map_or(FileChange::Known, |change| change.decide(self.last(), &self.hashes))
@@ -150,7 +151,7 @@ impl Applied {
 
     /// The checksum after the last entry, unless an interrupted checkpoint has left hashes of later entries.
     pub(crate) fn checksum(&self) -> Option<DbChecksum> {
-        self.lacks().is_none().then(|| self.hashes.checksum())
+        self.awaited_entry().is_none().then(|| self.hashes.checksum())
     }
 
     /// Returns, for each given page, whether its current hash equals the given hash.
@@ -175,14 +176,14 @@ impl Applied {
     /// Returns the pages of a transaction that the log can omit, as the database file already has the same images.
     /// Pages that no checkpoint has copied yet are never omitted: SQLite's checkpoint skips a page that is rewritten
     /// meanwhile, even if its content is unchanged.
-    pub(crate) fn known(&self, delta: &HashDelta) -> Vec<PageNo> {
+    pub(crate) fn omittable_pages(&self, delta: &HashDelta) -> Vec<PageNo> {
         let mut known = self.hashes.known(delta);
         known.retain(|page| !self.dirty.contains(page) && !self.copying.contains(page));
         known
     }
 
     /// The entry that must still be applied before the database can be read.
-    pub(crate) fn lacks(&self) -> Option<u64> {
+    pub(crate) fn awaited_entry(&self) -> Option<u64> {
         (self.last() < self.consistent_from).then_some(self.consistent_from)
     }
 
@@ -198,12 +199,12 @@ impl Applied {
 
     /// Whether the database may be read: the replay is complete, and the file is neither changed offline nor unproven.
     pub(crate) fn is_readable(&self) -> bool {
-        self.lacks().is_none() && self.offline_change.is_none() && self.unproven.is_none()
+        self.awaited_entry().is_none() && self.offline_change.is_none() && self.unproven.is_none()
     }
 
     /// Whether the files are expected to match the page hashes, so that a mismatch means corruption.
     pub(crate) fn is_comparable(&self) -> bool {
-        self.lacks().is_none() && self.offline_change.is_none() && self.published <= self.last()
+        self.awaited_entry().is_none() && self.offline_change.is_none() && self.published <= self.last()
     }
 
     /// Whether the files are known to match the page hashes.
@@ -234,8 +235,8 @@ impl Applied {
         if let Some(change) = &mut self.offline_change {
             change.follow(position.index, &self.hashes);
         }
-        mark(&mut self.dirty, delta.pages());
-        mark(&mut self.dirty, (old_size.min(delta.new_len())..delta.new_len()).map(|n| PageNo(n + 1)));
+        mark_dirty(&mut self.dirty, delta.pages());
+        mark_dirty(&mut self.dirty, (old_size.min(delta.new_len())..delta.new_len()).map(|n| PageNo(n + 1)));
         self.drop_dirty_beyond_end();
     }
 
@@ -243,11 +244,11 @@ impl Applied {
     pub(crate) fn install(&mut self, incoming: &Incoming) {
         self.position = incoming.target.position;
         let old = std::mem::replace(&mut self.hashes, incoming.hashes.clone());
-        mark(&mut self.dirty, incoming.pages().map(|(page, _)| page));
+        mark_dirty(&mut self.dirty, incoming.pages().map(|(page, _)| page));
         // Other pages may have changed, too: the WAL of a fenced database may have entries that it skipped.
         let all_pages = (1..=self.hashes.len()).map(PageNo);
         let changed: Vec<_> = all_pages.filter(|&page| old.get(page) != self.hashes.get(page)).collect();
-        mark(&mut self.dirty, changed.into_iter());
+        mark_dirty(&mut self.dirty, changed.into_iter());
         self.drop_dirty_beyond_end();
         self.installed = Some(incoming.clone());
         // The state's pages were selected against the file's actual content, so they overwrite any external change.
@@ -279,7 +280,7 @@ impl Applied {
 }
 
 /// Marks pages as dirty. They must be in ascending order; a bulk merge is much faster than inserting many one by one.
-fn mark(dirty: &mut BTreeSet<PageNo>, pages: impl ExactSizeIterator<Item = PageNo>) {
+fn mark_dirty(dirty: &mut BTreeSet<PageNo>, pages: impl ExactSizeIterator<Item = PageNo>) {
     if pages.len() > 1024.max(dirty.len() / 8) {
         dirty.append(&mut pages.collect());
     } else {

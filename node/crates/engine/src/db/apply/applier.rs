@@ -52,7 +52,7 @@ impl<'a> Applier<'a> {
         self.apply_with(self.storage.files(), entry)
     }
 
-    /// The same, with the files locked by the caller.
+    /// As `apply`, for a caller that has locked the files.
     pub(crate) fn apply_with(
         &self,
         mut files: LockedFiles<'_>,
@@ -123,7 +123,10 @@ impl<'a> Applier<'a> {
         let mut numbers: Vec<_> = entry.before.iter().flat_map(|part| part.numbers()).collect();
         numbers.extend(txn.pages().map(|(page, _)| page));
         files.prepare_from(numbers.into_iter(), txn.db_size(), |frame| {
-            entry.before.iter().try_for_each(|part| part.each(self.storage.path(), self.log, frame))?;
+            entry
+                .before
+                .iter()
+                .try_for_each(|part| part.for_each_page(self.storage.path(), self.log, frame))?;
             txn.pages().try_for_each(|(page, data)| frame(page, data))
         })
     }
@@ -133,7 +136,7 @@ impl<'a> Applier<'a> {
     fn fills_in_parts(&self, entry: &Unpublished) -> Result<Vec<PageNo>, DbError> {
         let mut fills = Vec::new();
         for part in entry.before.iter().filter(|part| part.has_fills()) {
-            part.each(self.storage.path(), self.log, &mut |page, data| {
+            part.for_each_page(self.storage.path(), self.log, &mut |page, data| {
                 if page.0 > entry.old_size && data.iter().all(|&byte| byte == 0) {
                     fills.push(page);
                 }

@@ -1,5 +1,5 @@
-//! A committed transaction on its way into the replica. Before it is published, the replica must have its base and its
-//! parts, and reach the checksum that the log names.
+//! Verifies a committed transaction before it is published. The replica must have the transaction's base entry and all
+//! its parts, and the resulting checksum must equal the one in the log.
 
 use super::applied::Applied;
 use super::entry::Logged;
@@ -30,7 +30,7 @@ pub(crate) struct Commit {
 pub(crate) struct Unpublished {
     pub(super) id: TxnId,
     pub(super) index: u64,
-    /// The entry that it was written on.
+    /// The index of the entry on which the transaction is based.
     base: u64,
     /// Size of the database before the transaction, in pages.
     pub(super) old_size: u32,
@@ -57,8 +57,8 @@ impl Commit {
         self.logged.body.len() + self.before.iter().flatten().map(|part| part.bytes()).sum::<usize>()
     }
 
-    /// Verifies the commit against the applied state, and advances that state. `known_delta` may have the hashes of its
-    /// pages.
+    /// Verifies the commit against the applied state, and advances that state. `known_delta` returns the hashes of the
+    /// transaction's pages if they were computed earlier.
     pub(crate) fn apply_to(
         &self,
         applied: &mut Applied,

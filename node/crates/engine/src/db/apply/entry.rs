@@ -42,7 +42,7 @@ pub(crate) enum Entry {
 }
 
 impl Entry {
-    /// Decides a transaction or a part against the heads. `txn` is its decoded body.
+    /// Accepts or rejects a transaction or a part, according to its database's head. `txn` is its decoded body.
     pub(crate) fn decide(heads: &mut Heads, logged: Logged, txn: &Transaction<'_>) -> Entry {
         let is_part = matches!(txn.piece(), Piece::Part { .. });
         match heads.decide(logged.position, &logged.head, txn) {

@@ -41,7 +41,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct ApplyState {
     /// The head after the last dispatched entry; `None` while a replay hasn't reached it.
     head: Option<HeadAt>,
-    /// The parts of the open run.
+    /// The parts of the unfinished large transaction (the open run).
     run: RunParts,
     queue: Queue,
     /// Whether the queue is registered as long in the node's backlog.
@@ -75,7 +75,7 @@ struct Publishing {
 /// The entries that a database has discarded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Behind {
-    /// The last discarded entry that this process knows.
+    /// The index of the last entry that this process has discarded; 0 if only an earlier process discarded entries.
     pub last: u64,
     /// Whether the file `NAME.db-behind` is on disk.
     pub is_recorded: bool,
@@ -127,7 +127,7 @@ impl ApplyState {
         self.queue.bytes()
     }
 
-    /// Records whether the queue counts as long. True if that has changed.
+    /// Records whether the queue counts as long. Returns true if the flag has changed.
     pub(crate) fn set_long(&mut self, is_long: bool) -> bool {
         std::mem::replace(&mut self.is_long, is_long) != is_long
     }
@@ -304,7 +304,7 @@ impl ApplyState {
         self.queue.hold = None;
     }
 
-    /// Releases the hold if too many bytes would wait for the repair with this transaction.
+    /// Stops keeping entries for the repair if this transaction would take them beyond their size limit.
     pub(crate) fn limit_hold(&mut self, commit: &Commit) {
         self.queue.limit_hold(commit.index(), commit.bytes());
     }

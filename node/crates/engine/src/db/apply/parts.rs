@@ -60,7 +60,7 @@ impl PartPages {
 
     /// Reads the pages back from the log, and checks them against their hashes. `database` is the path for error
     /// messages.
-    pub(super) fn each(
+    pub(super) fn for_each_page(
         &self,
         database: &Path,
         log: Option<&Commands>,
@@ -187,7 +187,7 @@ mod tests {
         let read = |index, numbers: &[u32]| {
             let (pages, mut found) =
                 (PartPages::new(index, &Transaction::decode(&part(numbers)).unwrap()), vec![]);
-            let read = pages.each(Path::new("a.db"), Some(&commands), &mut |page, data| {
+            let read = pages.for_each_page(Path::new("a.db"), Some(&commands), &mut |page, data| {
                 found.push((page.0, data[0]));
                 Ok(())
             });

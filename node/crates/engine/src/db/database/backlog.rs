@@ -190,7 +190,7 @@ mod tests {
         while next < 3 + MANY_TRANSACTIONS {
             next = dispatch_many(&context, &busy, next, next - 1, TEST_TIMEOUT).await;
         }
-        busy.settled().await;
+        busy.wait_until_applied().await;
         assert_eq!((busy.fenced(), busy.processed_index()), (None, next - 1));
         assert!(lock(&context.backlog.long).is_empty());
     }
@@ -205,7 +205,7 @@ mod tests {
         assert!(busy.fenced().is_some_and(|why| why.contains("has stopped in the middle")));
         let (head, body) = transaction(other.id, last, 2);
         other.dispatch(Entry::Transaction(Logged { position: at(last), head, body }), None);
-        timeout(TEST_TIMEOUT, other.settled()).await.unwrap();
+        timeout(TEST_TIMEOUT, other.wait_until_applied()).await.unwrap();
         assert_eq!((other.fenced(), other.processed_index()), (None, last));
     }
 
@@ -218,7 +218,7 @@ mod tests {
         let next = dispatch_many(&context, &busy, 3, 1, 3 * POLL_INTERVAL).await;
         others_continue(&context, &busy, &other, next).await;
         app.unlock().unwrap();
-        busy.settled().await;
+        busy.wait_until_applied().await;
     }
 
     /// An app was notified of its commit, and stopped before it published. No worker runs in that state, so the stall
@@ -244,7 +244,7 @@ mod tests {
         assert!(busy.status().lagging.is_some());
         // After the app disconnects, the node publishes its transaction.
         busy.disconnect(session);
-        busy.settled().await;
+        busy.wait_until_applied().await;
         assert!(!busy.is_blocked_by_app());
         let (published, queued) = {
             let state = busy.state();

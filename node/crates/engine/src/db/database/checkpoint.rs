@@ -83,7 +83,7 @@ impl Database {
         feed_timeout: Duration,
     ) -> Result<bool, DbError> {
         self.state().growth.begin_checkpoint();
-        if !self.durable().1 {
+        if !self.log_requirement().needs_later_entries {
             return Ok(true);
         }
         self.checkpoint_now(feed_timeout)
@@ -274,7 +274,7 @@ impl<'a> Checkpoint<'a> {
         let Durable { position, target: captured_target, .. } = self.durable;
         let index = position.index;
         let before = self.database.state().applied.durable();
-        // A repair clears the file's mark, even if it had no page to write.
+        // A repair clears the file's corruption mark, even if the repair changed no page.
         let clears_mark = before.stamp.mark.is_some() && self.has_installed;
         let finish = || if self.has_installed { self.remove_installed(index) } else { Ok(()) };
         if before.position == position && self.is_backfilled && !clears_mark {
@@ -377,7 +377,7 @@ mod tests {
         let (_registry, database) = created(dir.path()).await;
         let state = pages(database.path(), 10);
         dispatch_at(&database, 10, 1, &state);
-        database.settled().await;
+        database.wait_until_applied().await;
         let (shared, runtime, repaired) =
             (database.clone(), tokio::runtime::Handle::current(), state.clone());
         let checkpoints = move || {

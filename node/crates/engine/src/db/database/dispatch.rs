@@ -135,7 +135,7 @@ impl Database {
     }
 
     /// Waits until all current work in the queue is done, and the replica was compared with the head.
-    pub async fn settled(self: &Arc<Self>) {
+    pub async fn wait_until_applied(self: &Arc<Self>) {
         let (done, settled) = oneshot::channel();
         self.check_head(&mut self.state());
         self.enqueue(Work::Signal(done));
@@ -156,7 +156,7 @@ impl Database {
                 return self.check_head(&mut state);
             }
         }
-        self.settled().await;
+        self.wait_until_applied().await;
     }
 
     /// Records that everything up to an entry was processed. Never moves back: entries may be replayed after an

@@ -25,8 +25,8 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Database {
     /// Describes which file was removed, replaced or truncated; `None` if all files are intact.
-    pub(crate) fn displaced(&self) -> Option<String> {
-        self.storage.find_displaced(|| {
+    pub(crate) fn find_lost_file(&self) -> Option<String> {
+        self.storage.find_lost_file(|| {
             let state = self.state();
             let durable = state.applied.durable();
             let is_exact =
@@ -36,8 +36,8 @@ impl Database {
     }
 
     /// Writes new files with all entries up to `last`, and replaces the old ones. Returns a description of the first
-    /// missing page, if any. Missing entries are detected later, by the comparison with the head. Blocks; only the
-    /// caller may have the database opened meanwhile.
+    /// missing page, if any. Missing entries are detected later, by the comparison with the head. Blocks. The caller
+    /// must keep other threads from opening the database meanwhile.
     pub(in crate::db) fn rebuild(self: &Arc<Self>, last: u64) -> Result<Option<String>, DbError> {
         self.rebuild_by(last, clock::now() + DRAIN_TIMEOUT)
     }
@@ -102,7 +102,7 @@ impl Database {
         if self.is_dropped() || self.storage.retired().is_some() {
             return;
         }
-        if self.displaced().is_some() {
+        if self.find_lost_file().is_some() {
             return self.storage.request_repair();
         }
         if let Err(error) = remove_journal(self.path()) {

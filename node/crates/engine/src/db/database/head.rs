@@ -67,7 +67,7 @@ impl Database {
     }
 
     /// Waits until the head is verified and readers see every commit dispatched so far, or the database is fenced.
-    pub async fn fresh(self: &Arc<Self>) {
+    pub async fn wait_until_fresh(self: &Arc<Self>) {
         let is_in_doubt = || self.is_unverified() || self.is_unproven() && self.storage.retired().is_none();
         while is_in_doubt() && self.fenced().is_none() && !self.is_dropped() {
             tokio::time::sleep(VERIFIED_POLL_INTERVAL).await;
@@ -82,20 +82,20 @@ impl Database {
     }
 
     /// The replica's last entry and checksum, unless it is fenced or incomplete.
-    pub(crate) fn vote(&self) -> Option<(u64, DbChecksum)> {
+    pub(crate) fn last_index_and_checksum(&self) -> Option<(u64, DbChecksum)> {
         let state = self.state();
         Some((state.applied.last(), state.applied.checksum().filter(|_| !state.health.is_fenced())?))
     }
 
     /// Saves a copy of a replica that the other members have outvoted, before a repair overwrites it. Blocks.
-    pub(crate) fn keep_if_overruled(self: &Arc<Self>, view: &View) -> Result<(), DbError> {
+    pub(crate) fn save_copy_if_outvoted(self: &Arc<Self>, view: &View) -> Result<(), DbError> {
         let (last, checksum) = (view.position.index, view.checksum);
         let head = self.context.heads().get(self.id);
         let is_overruled = head.is_some_and(|head| {
             head.overruled == Some(last) && (head.last, head.checksum) != (last, Some(checksum))
         });
         let path = beside(self.path(), &format!(".found-{checksum}"));
-        // A replica that is behind never claimed to be current.
+        // A replica that is marked as behind is merely stale, so it isn't worth saving.
         if !is_overruled || !view.consistent || self.state().apply.behind().is_some() || path.exists() {
             return Ok(());
         }
@@ -183,7 +183,7 @@ mod tests {
             &database,
             logged(&database, 3, Piece::Last(Before { parts: 1, pages: 1, fills: 0 })),
         );
-        database.fresh().await;
+        database.wait_until_fresh().await;
         assert!(database.fenced().is_some_and(|why| why.contains("entry 3 commits a large transaction")));
     }
 
@@ -193,7 +193,7 @@ mod tests {
         let (registry, database) = created(dir.path()).await;
         decide_without_dispatch(&database, logged(&database, 2, Piece::Complete));
         registry.sync_head(database.id);
-        database.fresh().await;
+        database.wait_until_fresh().await;
         assert!(database.fenced().is_some_and(|why| why.contains("is 1 here, but 2 in the log")));
     }
 
@@ -238,12 +238,12 @@ mod tests {
         *database.context.heads() = Heads::new(1, table, 9);
         registry.sync_head(database.id);
         assert!(database.is_unverified());
-        let (_, checksum) = database.vote().unwrap();
+        let (_, checksum) = database.last_index_and_checksum().unwrap();
         assert!(database.context.heads().agree(database.id, 9, 5, DbChecksum(5)));
         registry.sync_head(database.id);
-        database.fresh().await;
+        database.wait_until_fresh().await;
         assert!(database.fenced().is_some());
-        let save = move || database.keep_if_overruled(&database.wait_view().unwrap()).unwrap();
+        let save = move || database.save_copy_if_outvoted(&database.wait_view().unwrap()).unwrap();
         tokio::task::spawn_blocking(save).await.unwrap();
         assert!(dir.path().join(format!("x.db.found-{checksum}")).exists());
     }

@@ -76,7 +76,7 @@ impl Worker {
         if as_of < processed {
             return Err(InstallError::Behind(processed));
         }
-        // No turn may combine undecided pages with the new state.
+        // End the shared lease, so that no pipelined writer combines uncommitted pages with the new state.
         self.database.step(&mut state, |path| path.end_shared_lease());
         drop(state);
         self.lock_gate(None);
@@ -89,7 +89,7 @@ impl Worker {
             index,
             pages = pages.0,
             of = pages.1,
-            "state of another node installed"
+            "installed a state from another node"
         );
         self.database.context.repair_stats.record_install(self.database.id, pages.0 as u64);
         self.adopt(&mut self.database.state(), incoming);
@@ -138,7 +138,7 @@ impl Worker {
         state.apply.resume_after_install();
         self.database.mark_processed(incoming.target.as_of.max(position.index));
         let _ = self.database.context.checkpoints.send(self.database.id);
-        if state.applied.lacks().is_none() {
+        if state.applied.awaited_entry().is_none() {
             self.database.storage.holder().admit_readers();
         }
         self.database.check_head(state);

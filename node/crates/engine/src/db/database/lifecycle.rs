@@ -22,7 +22,7 @@ pub(crate) struct DatabaseSummary {
 impl Database {
     /// Whether all commits are in the database file, and no work is in progress. The caller must hold the only
     /// reference to the database.
-    pub(in crate::db) fn is_at_rest(&self) -> bool {
+    pub(in crate::db) fn can_close(&self) -> bool {
         let Ok(_no_transfer) = self.transfers.try_lock() else { return false };
         let state = self.state();
         let is_idle = state.apply.is_idle() && state.write.is_idle();

@@ -1,5 +1,5 @@
-//! Publishes transactions that wait in the queue together, as one transaction of this node's WAL with the
-//! last image of each page. A follower gets commits in batches, whose transactions mostly write the same pages.
+//! Merges queued transactions into one WAL transaction, which has the last image of each page. A follower gets commits
+//! in batches, whose transactions mostly write the same pages.
 //!
 //! Each transaction is verified by itself; readers skip the states in between. The side file records the last
 //! one only. So a transaction that an app here could publish itself is never merged: the app may need that record to
@@ -10,7 +10,7 @@ use crate::db::DbError;
 use crate::db::apply::commit::{Commit, Unpublished};
 use crate::db::storage::side_file::Record;
 
-/// No further transaction joins once a batch has this many bytes: the database's state is locked while they are hashed.
+/// A batch ends once it has this many bytes, as the database's state stays locked while its pages are hashed.
 const MAX_BYTES: usize = 1 << 20;
 
 impl Worker {
@@ -41,10 +41,10 @@ impl Worker {
         self.database.storage.unlock_gate();
         let mut state = self.database.state();
         if let Some((index, written)) = written {
-            self.database.settle_applied(&mut state, index, written);
+            self.database.record_applier_result(&mut state, index, written);
         }
         if let Some((index, advanced)) = last {
-            self.database.settle_advanced(&mut state, index, advanced);
+            self.database.finish_unless_publishable(&mut state, index, advanced);
         }
         true
     }
@@ -110,7 +110,7 @@ mod tests {
             decide_and_dispatch(&database, Logged { position: at(index), head, body: body.into() });
         }
         drop(resume_worker);
-        database.settled().await;
+        database.wait_until_applied().await;
         (dir, database)
     }
 

@@ -94,6 +94,14 @@ impl State {
     }
 }
 
+/// Which entries the log must keep for a database.
+pub(crate) struct LogRequirement {
+    /// The position of the last entry in the database file.
+    pub(crate) durable: LogPosition,
+    /// Whether the log must keep the entries after `durable`, such as the parts of an unfinished large transaction.
+    pub(crate) needs_later_entries: bool,
+}
+
 /// An open database: this node's replica, its writers, and its queue of committed entries.
 #[derive(Debug)]
 pub struct Database {
@@ -153,14 +161,16 @@ impl Database {
         self.state().applied.pages()
     }
 
-    /// Returns the position of the last entry in the database file, and whether the log must keep later entries for
-    /// this database, including the parts of an unfinished large transaction.
-    pub(crate) fn durable(&self) -> (LogPosition, bool) {
+    /// Which entries the log must keep for this database.
+    pub(crate) fn log_requirement(&self) -> LogRequirement {
         let state = self.state();
         // A database that is marked as behind gets the missing entries from another node, not from the log.
         let is_left_behind =
             state.health.is_fenced() && state.apply.behind().is_some_and(|behind| behind.is_recorded);
-        (state.applied.durable().position, !is_left_behind && !state.is_durable())
+        LogRequirement {
+            durable: state.applied.durable().position,
+            needs_later_entries: !is_left_behind && !state.is_durable(),
+        }
     }
 
     /// Whether the database file contains all entries that were dispatched to the database.

@@ -181,7 +181,7 @@ impl Database {
         let mut applied =
             Applied::new(durable, hashes, published, served_index.max(durable.target).max(published));
         if let Some(incoming) = incoming {
-            // A snapshot may bring the state that the file has already.
+            // A Raft snapshot may contain the same state as the database file.
             let is_redundant =
                 incoming.pages().len() == 0 && incoming.hashes.checksum() == applied.hashes().checksum();
             if has_state {

@@ -53,7 +53,7 @@ impl Database {
         if is_seen {
             let index = entry.index();
             state.apply.clear_publishing();
-            self.settle(state, index, Ok(()));
+            self.record_publish_result(state, index, Ok(()));
             self.watch_wal(state);
             self.wake(state);
         }
@@ -79,8 +79,10 @@ impl Database {
         };
         self.storage.unlock_gate();
         match published {
-            Some(published) => self.settle_applied(state, commit.index(), published.map(|it| it.record)),
-            None => drop(self.settle_advanced(state, commit.index(), advanced)),
+            Some(published) => {
+                self.record_applier_result(state, commit.index(), published.map(|it| it.record))
+            }
+            None => drop(self.finish_unless_publishable(state, commit.index(), advanced)),
         }
         self.watch_wal(state);
         true
@@ -93,11 +95,11 @@ impl Database {
     /// Makes a transaction part of the database's state. Returns what is to be published.
     pub(super) fn advance(self: &Arc<Self>, state: &mut State, commit: &Commit) -> Option<Unpublished> {
         let advanced = state.advance_by(&self.storage, commit);
-        self.settle_advanced(state, commit.index(), advanced)
+        self.finish_unless_publishable(state, commit.index(), advanced)
     }
 
-    /// Ends the work on an entry, unless it is to be published.
-    pub(super) fn settle_advanced(
+    /// Returns the transaction if it must be published; otherwise records the result and finishes the entry.
+    pub(super) fn finish_unless_publishable(
         self: &Arc<Self>,
         state: &mut State,
         index: u64,
@@ -137,18 +139,18 @@ impl Database {
     }
 
     /// Records the result of publishing an entry by the applier.
-    pub(super) fn settle_applied(
+    pub(super) fn record_applier_result(
         self: &Arc<Self>,
         state: &mut State,
         index: u64,
         result: Result<Record, DbError>,
     ) {
         let result = result.map(|record| state.apply.record_publication(record));
-        self.settle(state, index, result);
+        self.record_publish_result(state, index, result);
     }
 
     /// Records the result of publishing an entry.
-    fn settle(self: &Arc<Self>, state: &mut State, index: u64, result: Result<(), DbError>) {
+    fn record_publish_result(self: &Arc<Self>, state: &mut State, index: u64, result: Result<(), DbError>) {
         match result {
             Ok(()) => {
                 state.applied.mark_published(index);
@@ -189,7 +191,7 @@ impl Worker {
         }
         let result = self.database.applier().apply(entry).and_then(|published| self.unhide_wal(published));
         self.database.storage.unlock_gate();
-        self.database.settle_applied(&mut self.database.state(), entry.index(), result);
+        self.database.record_applier_result(&mut self.database.state(), entry.index(), result);
     }
 
     /// Publishes a transaction whose app has ended, unless the app has published it.
@@ -199,7 +201,7 @@ impl Worker {
         self.database.storage.unlock_gate();
         let mut state = self.database.state();
         state.apply.clear_publishing();
-        self.database.settle(&mut state, entry.index(), result);
+        self.database.record_publish_result(&mut state, entry.index(), result);
     }
 
     /// With the gate lock: completes a publication that the app may have begun.
@@ -208,7 +210,7 @@ impl Worker {
         if applier.complete(record, entry)? {
             return Ok(());
         }
-        info!(database = name, transaction = %entry.id(), "its app did not publish; the applier does");
+        info!(database = name, transaction = %entry.id(), "the app did not publish its committed transaction; the node publishes it instead");
         self.unhide_wal(applier.apply(entry)?).map(drop)
     }
 
@@ -222,7 +224,8 @@ impl Worker {
         self.database.notify_committer(&mut self.database.state(), &mut files, entry)
     }
 
-    /// Takes the gate lock. With `unless`, returns false as soon as an app waits for that transaction.
+    /// Takes the gate lock. Gives up and returns false as soon as an app waits for the transaction `unless`, if one is
+    /// given.
     pub(super) fn lock_gate(&self, unless: Option<TxnId>) -> bool {
         let (began, mut has_warned) = (clock::now(), false);
         let mut state = self.database.state();

@@ -43,7 +43,7 @@ impl Database {
     /// The reason why the database can't be read, or `None` if it is readable.
     pub(crate) fn unreadable(&self) -> Option<String> {
         let state = self.state();
-        let incomplete = || match state.applied.lacks() {
+        let incomplete = || match state.applied.awaited_entry() {
             Some(needs) => {
                 let has = state.applied.last();
                 Some(format!("is incomplete after a start: it has entry {has}, and needs entry {needs}"))
@@ -63,7 +63,7 @@ impl Database {
     pub(crate) fn watch_recovery(self: &Arc<Self>, dispatched: u64) {
         let state = &mut *self.state();
         let is_waiting = state.apply.is_idle() && !state.health.is_fenced() && !self.is_dropped();
-        let needs = state.applied.lacks().filter(|needs| is_waiting && dispatched >= *needs);
+        let needs = state.applied.awaited_entry().filter(|needs| is_waiting && dispatched >= *needs);
         // Wait before fencing, as the entry may have been dispatched but not queued yet.
         if let (Some(needs), Some(waited)) =
             (needs, state.health.track_stranded(needs.is_some(), clock::now()))

@@ -187,7 +187,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
 
     database.storage.files().wal_mut().fail();
     dispatch(&database, 10, &new);
-    database.settled().await;
+    database.wait_until_applied().await;
     assert!(database.fenced().is_some());
     *database.storage.files().wal_mut() = Wal::open(&path, SIZE).unwrap();
     let shared = database.clone();
@@ -204,7 +204,7 @@ async fn a_failed_publication_leaves_no_installed_state_behind() {
     assert_eq!(database.fenced(), None);
     assert_eq!((database.processed_index(), database.with_applied(Applied::consistent_from)), (10, 20));
     dispatch(&database, 10, &new);
-    database.settled().await;
+    database.wait_until_applied().await;
     assert_eq!(database.fenced(), None);
     let view = tokio::task::spawn_blocking(move || database.wait_view()).await.unwrap().unwrap();
     assert_eq!(view.hashes, hashes(&new).as_slice());
@@ -257,7 +257,7 @@ async fn a_repair_that_waited_for_the_gate_accounts_for_entries_discarded_meanwh
     app.unlock().unwrap();
     let result = installed.await.unwrap();
     assert!(matches!(result, Err(InstallError::Behind(20))), "{result:?}");
-    database.settled().await;
+    database.wait_until_applied().await;
     assert!(database.fenced().is_some() && behind_path(&path).exists());
     assert_eq!(database.state().applied.position(), at(1));
 }
@@ -275,7 +275,7 @@ async fn an_older_state_does_not_cancel_at_a_start_that_the_database_is_behind()
     close(database).await;
     for start in 0..2 {
         let database = open(&path).unwrap();
-        assert_eq!(database.durable().0, at(10), "the state is completed");
+        assert_eq!(database.log_requirement().durable, at(10), "the state is completed");
         let why = database.fenced().unwrap_or_default();
         assert!(why.contains("missed commits"), "start {start}: {why}");
         let shared = database.clone();
@@ -294,7 +294,7 @@ async fn publications_are_voided_before_their_wal_is_discarded() {
     let (registry, database) = created(dir.path()).await;
     let path = database.path().to_owned();
     dispatch(&database, 1, &pages(&path, 20));
-    database.settled().await;
+    database.wait_until_applied().await;
     assert_eq!(database.fenced(), None);
     drop(registry);
     close(database).await;
@@ -331,7 +331,7 @@ async fn a_replayed_entry_does_not_move_the_processed_index_back() {
     let database = open(&path).unwrap();
     assert_eq!((database.processed_index(), database.with_applied(Applied::consistent_from)), (10, 10));
     dispatch_at(&database, 5, 1, &pages(&path, 5));
-    database.settled().await;
+    database.wait_until_applied().await;
     assert_eq!((database.fenced(), database.unreadable()), (None, None));
     assert!(
         database.processed_index() >= database.with_applied(Applied::consistent_from),
@@ -358,7 +358,7 @@ async fn the_node_itself_reads_a_database_from_which_readers_are_kept() {
     assert!(!view.consistent);
     drop(view);
     dispatch(&database, 1, &pages(&path, 20));
-    database.settled().await;
+    database.wait_until_applied().await;
     assert_eq!((database.fenced(), database.unreadable()), (None, None));
     stock().unwrap();
 }
@@ -419,7 +419,7 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     let path = database.path().to_owned();
     let new = pages(&path, 20);
     dispatch(&database, 1, &new);
-    database.settled().await;
+    database.wait_until_applied().await;
     crash_and_open_by_stock(database, registry, "PRAGMA user_version").await;
     assert_eq!(std::fs::read(&path).unwrap(), [new[0].1.as_slice(), &new[1].1].concat());
 
@@ -427,7 +427,7 @@ async fn a_stock_program_that_copied_the_wal_has_changed_nothing() {
     assert!(database.has_offline_change() && database.fenced().is_none());
     assert!(database.unreadable().is_some(), "the file is ahead of what has been applied");
     dispatch(&database, 1, &new);
-    database.settled().await;
+    database.wait_until_applied().await;
     assert_eq!((database.has_offline_change(), database.unreadable()), (false, None));
     let shared = database.clone();
     assert!(tokio::task::spawn_blocking(move || shared.checkpoint()).await.unwrap().unwrap());
@@ -448,13 +448,13 @@ async fn a_write_by_a_stock_program_is_an_offline_change() {
         head[0].1[31] = 1;
         if is_written_again {
             dispatch(&database, 1, &head);
-            database.settled().await;
+            database.wait_until_applied().await;
         }
         crash_and_open_by_stock(database, registry, "PRAGMA user_version = 77").await;
         let database = open(&path).unwrap();
         if is_written_again {
             dispatch(&database, 1, &head);
-            database.settled().await;
+            database.wait_until_applied().await;
         }
         assert!(database.has_offline_change() && database.unreadable().is_some());
         let kept = database.keep_offline_change().unwrap().unwrap();
@@ -471,9 +471,9 @@ async fn a_page_is_left_out_of_the_log_only_once_the_file_has_it() {
     let (_registry, database) = created(dir.path()).await;
     let pages = pages(database.path(), 10);
     dispatch_at(&database, 10, 1, &pages);
-    database.settled().await;
+    database.wait_until_applied().await;
     let delta = PageHashes::delta(2, pages.iter().map(|(page, image)| (*page, image.as_slice())));
-    let known = || database.state().applied.known(&delta).len();
+    let known = || database.state().applied.omittable_pages(&delta).len();
     assert_eq!(known(), 0, "the WAL alone has them");
     database.state().applied.begin_copying();
     assert_eq!(known(), 0, "a checkpoint is copying them");
@@ -492,14 +492,14 @@ async fn the_scrub_finds_corruption_in_the_file_while_the_wal_still_has_the_page
     let [first, second] = pages(database.path(), 10);
     let [newer, _] = pages(database.path(), 20);
     dispatch_at(&database, 10, 1, &[first, second.clone()]);
-    database.settled().await;
+    database.wait_until_applied().await;
     let shared = database.clone();
     let checkpoint = move || (shared.wait_view().unwrap(), shared.checkpoint().unwrap());
     // The reader keeps the WAL from restarting.
     let (reader, is_copied) = tokio::task::spawn_blocking(checkpoint).await.unwrap();
     assert!(is_copied);
     dispatch_some(&database, 20, 10, &[newer, second], 1);
-    database.settled().await;
+    database.wait_until_applied().await;
     drop(reader);
     let scrub = async || {
         scrub::piece(&database, PageNo(1)).await.unwrap();
@@ -508,7 +508,7 @@ async fn the_scrub_finds_corruption_in_the_file_while_the_wal_still_has_the_page
     assert_eq!(scrub().await, None);
     let file = File::options().write(true).open(database.path()).unwrap();
     file.write_all_at(b"rot", SIZE.bytes() as u64 + 100).unwrap();
-    assert!(scrub().await.is_some_and(|why| why.starts_with("page 2 is not what it was")));
+    assert!(scrub().await.is_some_and(|why| why.starts_with("page 2 does not match its hash")));
 }
 
 /// SQLite doesn't copy a page that was rewritten after the checkpoint's snapshot. The file then lacks the page, and
@@ -525,13 +525,13 @@ async fn a_checkpoint_beside_a_commit_has_that_commit_as_its_target() {
     let database = Database::open(context, &path, &described).unwrap();
     let (old, new) = (pages(&path, 10), pages(&path, 20));
     dispatch_at(&database, 10, 1, &old);
-    database.settled().await;
+    database.wait_until_applied().await;
     // The checkpoint waits for the log between its snapshot and the copy.
     let shared = database.clone();
     let checkpoint = tokio::task::spawn_blocking(move || shared.checkpoint());
     until("the checkpoint has its snapshot", || database.state().applied.dirty().is_empty()).await;
     dispatch_at(&database, 20, 10, &new);
-    database.settled().await;
+    database.wait_until_applied().await;
     flushed.send_replace(20);
     assert!(checkpoint.await.unwrap().unwrap());
     assert_eq!((database.stored().position, database.stored().target), (at(10), 20));
@@ -587,7 +587,7 @@ async fn a_snapshot_of_the_same_entry_replaces_an_offline_change_that_blocks_che
     edit_offline(&path);
     let database = open(&path).unwrap();
     dispatch_at(&database, 10, 1, &state);
-    database.settled().await;
+    database.wait_until_applied().await;
     assert!(database.has_offline_change());
     install_with(&database, &state, 10, true).await;
     assert_eq!(database.unreadable(), None);
@@ -605,7 +605,7 @@ async fn a_retired_index_is_not_repaired() {
     database.storage.retire("for a test");
     database.rebuild(1).unwrap();
     database.enqueue(Work::RepairIndex);
-    database.settled().await;
+    database.wait_until_applied().await;
     assert!(wal_index::is_retired(database.storage.holder().region(0).unwrap()));
     assert_eq!(database.fenced(), None);
 }
@@ -629,7 +629,7 @@ async fn a_checkpoint_waits_for_the_change_feed() {
     let context = database.context.clone();
     context.feed_watermark.set(FeedWatermark::new(vec!["x".into()])).unwrap();
     dispatch_at(&database, 10, 1, &pages(database.path(), 10));
-    database.settled().await;
+    database.wait_until_applied().await;
     let checkpoint = async || {
         let shared = database.clone();
         spawn_blocking(move || shared.checkpoint_with_feed_timeout(SHORT_FEED_TIMEOUT / 10))

@@ -31,7 +31,7 @@ impl Database {
         };
         if !view.comparable {
             let busy = io::Error::from(io::ErrorKind::ResourceBusy);
-            return Err(DbError::io(self.path(), "scrubbing it while the log is read again")(busy));
+            return Err(DbError::io(self.path(), "scrubbing it while the log is being replayed")(busy));
         }
         let last = from.0.saturating_add(count - 1).min(view.pages);
         let mut page = vec![0; self.page_size.bytes()];
@@ -81,8 +81,9 @@ impl Database {
         let mut state = self.state();
         state.applied.set_durable(durable);
         if !state.health.is_fenced() {
-            let why =
-                format!("page {page} is not what it was at entry {index}: it is changed or corrupt{kept}");
+            let why = format!(
+                "page {page} does not match its hash at entry {index}: it is changed or corrupt{kept}"
+            );
             self.fence(&mut state, why);
         }
     }

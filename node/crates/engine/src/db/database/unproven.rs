@@ -45,11 +45,13 @@ impl Database {
     /// Verifies all pages of an unproven replica, which is then either served or fenced.
     pub(crate) async fn prove(self: &Arc<Self>) {
         while self.is_unproven() && !self.is_dropped() && self.storage.retired().is_none() {
-            let is_replayed = self.state().applied.lacks().is_none();
+            let is_replayed = self.state().applied.awaited_entry().is_none();
             if is_replayed {
                 match self.try_prove().await {
                     Ok(()) => return,
-                    Err(error) => debug!(database = self.name, "not verified yet: {error}"),
+                    Err(error) => {
+                        debug!(database = self.name, "verifying its pages failed; retrying: {error}")
+                    }
                 }
             }
             tokio::time::sleep(RETRY_BACKOFF).await;

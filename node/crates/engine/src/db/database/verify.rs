@@ -66,13 +66,13 @@ impl Worker {
         if !try_until(clock::now() + CHECKPOINT_TIMEOUT, CHECKPOINT_RETRY_DELAY, || self.checkpoint_all())? {
             return Err(self.database.storage.error(
                 "checkpointing it for a verification",
-                "a reader of an old snapshot or another checkpoint is in the way",
+                "blocked by a reader of an old snapshot, or by another checkpoint",
             ));
         }
         let size = self.database.storage.holder().file_size()?;
         let expected = u64::from(self.database.pages()) * u64::from(self.database.page_size.get());
         if size != expected {
-            let why = format!("the file has {size} bytes, at entry {index} it should have {expected}");
+            let why = format!("the file has {size} bytes, but should have {expected} at entry {index}");
             return Err(self.database.storage.error("hashing it", &why));
         }
         Ok(())

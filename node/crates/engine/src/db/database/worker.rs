@@ -21,7 +21,7 @@ impl Worker {
         loop {
             let mut state = self.database.state();
             if state.write.has_chain() {
-                // Pipelined apps wait for what the last step has published.
+                // Pipelined writers may be waiting for the transactions that the last step published.
                 self.database.step(&mut state, |path| path.poll());
             }
             let is_fenced = state.health.is_fenced();

@@ -119,7 +119,7 @@ impl Database {
         let state = &mut *self.state();
         let route = self.step(state, |path| path.route(session, token, txn.page_size()))?;
         let delta = complete_delta(state, route, txn, delta)?;
-        let after = (state.applied.hashes().checksum_after(&delta), state.applied.known(&delta));
+        let after = (state.applied.hashes().checksum_after(&delta), state.applied.omittable_pages(&delta));
         let piece = PendingPiece::Commit { target, delta: Some(delta) };
         self.step(state, |path| path.prepare(session, route, (txn.id(), piece), after))
     }
@@ -139,13 +139,15 @@ impl Database {
         let (_, route) = self.step(state, |path| path.check_turn(session, token, txn.page_size()))?;
         let delta = complete_delta(state, route, txn, delta)?;
         let checksum = state.applied.hashes().checksum_after(&state.write.delta_to_tip(&delta));
-        let known = if state.write.has_chain() { Vec::new() } else { state.applied.known(&delta) };
-        // The undecided pages can't express that a database has shrunk.
+        let known = if state.write.has_chain() { Vec::new() } else { state.applied.omittable_pages(&delta) };
+        // A transaction that shrinks the database drains the pipeline, as the uncommitted pages that the next writer
+        // receives can't represent a truncation.
         let drains = drains || !is_complete || txn.db_size() < tip_size(state);
         Ok((self.step(state, |path| path.submit(route, txn, (delta, checksum), drains)), known))
     }
 
-    /// Completes a turn with the wal-index header. The database's lock is held, so the header is at or after the last
+    /// Adds the current wal-index header to a pipelined writer's turn. The database's lock is held, so the header is at
+    /// or after the last
     /// transaction that has left the chain.
     fn with_header(&self, turn: Turn) -> Result<Turn, Refusal> {
         /// The worker may be between writing the header's two copies.
@@ -155,14 +157,15 @@ impl Database {
         Ok(Turn { header: header.ok_or_else(torn)?, ..turn })
     }
 
-    /// What this node knows about a transaction on `base` or later. The result is `Absent` only if all later entries
+    /// The outcome of a transaction based on entry `base` or a later one, if this node knows it. The result is `Absent`
+    /// only if all later entries
     /// are remembered.
     pub(crate) fn fate(&self, id: TxnId, base: u64) -> Option<Fate> {
         let published = self.state().apply.recent().find(|r| r.txn == id).map(|r| r.publication.index);
         published.map(Fate::Committed).or_else(|| self.context.proven_fate(self.id, id, base))
     }
 
-    /// Prepares a part for proposal. Its outcome is "committed" once it is in the log and counts.
+    /// Prepares a part for proposal. Its outcome is "committed" once the part is in the log and has been accepted.
     pub(crate) fn begin_part(
         self: &Arc<Self>,
         session: SessionId,
@@ -183,7 +186,7 @@ impl Database {
         if bytes > max_bytes {
             return Err(ProposalError::TooLarge(max_bytes));
         }
-        let (piece, known) = (PendingPiece::Part(sequence), state.applied.known(&delta));
+        let (piece, known) = (PendingPiece::Part(sequence), state.applied.omittable_pages(&delta));
         self.step(state, |path| path.prepare(session, route, (txn.id(), piece), (DbChecksum(0), known)))
     }
 
@@ -218,7 +221,7 @@ impl Database {
         self.write_path(|path| path.end_proposal_of(id));
         if self.context.commit_index(self.id, id).is_some() {
             // The worker notifies the app.
-            self.settled().await;
+            self.wait_until_applied().await;
         }
         self.write_path(|path| path.conclude(id));
     }
@@ -252,7 +255,7 @@ impl Database {
             return Some(ProbeReply { pid, is_alive: !is_stopped });
         }
         let (is_stopped, ticks) = process::probe(process);
-        // An app that is stopped again and again, to limit its processor time, still makes progress.
+        // An app that a CPU limiter repeatedly stops and resumes still makes progress.
         let has_run = self.write_path(|path| path.record_cpu_time(ticks));
         Some(ProbeReply { pid, is_alive: !is_stopped || has_run })
     }

@@ -47,7 +47,7 @@ enum Files {
 impl Registry {
     /// Registers the databases that a snapshot names and this node lacks as arriving. Discards arriving databases that
     /// the snapshot doesn't name. Blocks.
-    pub(crate) fn expect(&self, named: &[Described]) -> Result<(), DbError> {
+    pub(crate) fn register_arrivals(&self, named: &[Described]) -> Result<(), DbError> {
         let ids: BTreeSet<_> = named.iter().map(|database| database.id).collect();
         let stale: Vec<_> = {
             let mut slots = self.wait_for_arriving_files(|_| true);

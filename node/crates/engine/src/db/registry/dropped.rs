@@ -207,7 +207,11 @@ mod tests {
 
     /// The ids that the manifest may name, and whether each holds the manifest's position back.
     fn named(registry: &Registry) -> Vec<(u64, bool)> {
-        registry.known().iter().map(|known| (known.database.id.0, known.lacks_after.is_some())).collect()
+        registry
+            .manifest_entries()
+            .iter()
+            .map(|known| (known.database.id.0, known.lacks_after.is_some()))
+            .collect()
     }
 
     /// Opening a database can block for as long as a stock writer has it locked. The thread that applies the log serves

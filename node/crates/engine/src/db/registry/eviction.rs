@@ -68,7 +68,7 @@ impl Registry {
             let Some(Slot::Open(open)) = slots.get(id) else { return };
             // The registry and this function each hold one reference.
             let is_used = Arc::strong_count(&database) > 2 || unused_since.is_some_and(|at| open.used > at);
-            if is_used || !Arc::ptr_eq(&open.database, &database) || !database.is_at_rest() {
+            if is_used || !Arc::ptr_eq(&open.database, &database) || !database.can_close() {
                 return;
             }
             drop(database);

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// A database in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct ManifestEntry {
     pub database: Described,
     /// The last entry up to which the database file is complete, if later entries were dispatched to the database.
     pub(crate) lacks_after: Option<LogPosition>,
@@ -39,8 +39,8 @@ struct Dispatched {
 }
 
 impl LogRetention {
-    /// Notes that the entry `last` was dispatched to a database. Its file is complete up to `before`, if that is
-    /// known.
+    /// Notes that the entry `last` was dispatched to a database. `before`, if given, is an entry up to which the
+    /// database file is complete.
     pub(super) fn record(&mut self, id: DbId, before: Option<LogPosition>, last: u64) {
         let complete = before.or_else(|| self.0.get(&id)?.complete);
         self.0.insert(id, Dispatched { complete, last });
@@ -124,12 +124,15 @@ impl Registry {
     }
 
     /// The manifest's entry for each database, by id.
-    pub fn known(&self) -> Vec<Known> {
+    pub fn manifest_entries(&self) -> Vec<ManifestEntry> {
         let slots = lock(&self.slots);
         let of = |id, slot: &Slot| {
             let (name, page_size) = slot.name_and_page_size()?;
             let (durable, is_dirty) = match slot {
-                Slot::Open(Open { database, .. }) => database.durable(),
+                Slot::Open(Open { database, .. }) => {
+                    let requirement = database.log_requirement();
+                    (requirement.durable, requirement.needs_later_entries)
+                }
                 // A database without files can't be listed, and needn't be: the manifest names its dropped predecessor,
                 // so a restart replays both the drop and the creation.
                 Slot::Moving(moving) if !moving.has_files() => return None,
@@ -137,7 +140,7 @@ impl Registry {
                 _ => (slot.unopened()?.durable.position, false),
             };
             let lacks_after = if is_dirty { slots.retention.after(id, durable) } else { None };
-            Some(Known { database: Described { id, name: name.to_owned(), page_size }, lacks_after })
+            Some(ManifestEntry { database: Described { id, name: name.to_owned(), page_size }, lacks_after })
         };
         let mut all: Vec<_> = slots.iter().filter_map(|(id, slot)| of(id, slot)).collect();
         for dropped in slots.dropped() {
@@ -145,7 +148,7 @@ impl Registry {
             if !all.iter().any(|known| known.database.name == dropped.database.name) {
                 // Hold the manifest's position back, so that a restart replays the drop.
                 let lacks_after = Some(dropped.durable.position);
-                all.push(Known { database: dropped.database.clone(), lacks_after });
+                all.push(ManifestEntry { database: dropped.database.clone(), lacks_after });
             }
         }
         all.sort_by_key(|known| known.database.id);

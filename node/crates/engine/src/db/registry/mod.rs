@@ -197,7 +197,8 @@ impl Registry {
         }
     }
 
-    /// Decides an entry, which follows `before` in the log, and dispatches it to its database, if the database exists.
+    /// Accepts or rejects an entry with `decide`, and dispatches it to its database, if that exists. `before` is the
+    /// position of the preceding log entry.
     /// Doesn't wait for file I/O.
     pub(crate) fn dispatch(
         self: &Arc<Self>,

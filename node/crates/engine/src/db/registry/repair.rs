@@ -35,8 +35,8 @@ impl Registry {
             opened => opened?,
         };
         // Apps that outlived the previous node process may use a WAL or wal-index that has since been replaced.
-        if let Some(why) = database.displaced() {
-            warn!(database = name, "{why}; it gets new files");
+        if let Some(why) = database.find_lost_file() {
+            warn!(database = name, "{why}; rebuilding its files");
             let old = database;
             old.storage.retire(&why);
             let lost = old.rebuild(0)?;
@@ -67,7 +67,7 @@ impl Registry {
     /// Gives a database new files if the old ones were removed or replaced. Blocks.
     pub(crate) fn rebuild(self: &Arc<Self>, id: DbId) {
         let Some(database) = self.get(id) else { return };
-        let Some(why) = database.displaced().filter(|_| !database.is_dropped()) else { return };
+        let Some(why) = database.find_lost_file().filter(|_| !database.is_dropped()) else { return };
         // From here on, entries and callers wait.
         let (last, described) = {
             let mut slots = lock(&self.slots);
@@ -81,7 +81,7 @@ impl Registry {
             slots.put(id, Slot::Moving(moving));
             (slots.retention.last(id), described)
         };
-        warn!(database = database.name, "{why}; it gets new files");
+        warn!(database = database.name, "{why}; rebuilding its files");
         database.poll_writers();
         let mut last_error = String::new();
         let missing = loop {

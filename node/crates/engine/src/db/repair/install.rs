@@ -21,7 +21,7 @@ pub(crate) enum InstallError {
     #[error("the received state is stale: it ends before entry {0}")]
     Behind(u64),
     /// The database was fenced after the request, so the hashes that selected the state's pages are unreliable.
-    #[error("the database was fenced meanwhile")]
+    #[error("the database was fenced during the transfer")]
     Fenced,
     #[error(transparent)]
     Db(#[from] DbError),
@@ -49,7 +49,7 @@ pub(crate) fn install_into_file(
     incoming: &Incoming,
 ) -> Result<Durable, DbError> {
     let position = incoming.target.position;
-    warn!(database = %holder.path().display(), index = position.index, "completing a state of another node");
+    warn!(database = %holder.path().display(), index = position.index, "resuming the installation of a state from another node");
     incoming.check()?;
     let (hashes, size) = (&incoming.hashes, incoming.hashes.page_size());
     // From now on the file may hold pages of either state.

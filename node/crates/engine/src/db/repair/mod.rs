@@ -6,7 +6,7 @@
 //! | `fence`, `stats` | why a replica isn't served; counters of fences and repairs |
 //! | `verification`, `compare` | the results of `quire verify`; compares a file with its stamp and hashes |
 //! | [`offline`], `external` | changes by other programs while the database is closed; while it is open |
-//! | `on_open`, `rebuild` | repairs what keeps a database from being opened; writes new files from the open ones |
+//! | `on_open`, `rebuild` | repairs files that prevent opening a database; writes new files from the open ones |
 //! | `install` | installs a state from another node |
 
 pub(crate) mod compare;

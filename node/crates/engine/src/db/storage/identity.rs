@@ -47,7 +47,7 @@ impl Identities {
 impl Storage {
     /// Describes the file that was removed, replaced or truncated, if any. `exact_size` gives the size that the
     /// database file must have, if that is known; no checkpoint runs during that call.
-    pub(in crate::db) fn find_displaced(&self, exact_size: impl FnOnce() -> Option<u64>) -> Option<String> {
+    pub(in crate::db) fn find_lost_file(&self, exact_size: impl FnOnce() -> Option<u64>) -> Option<String> {
         self.identities.missing(self.path(), &OPEN_SUFFIXES).or_else(|| self.find_truncated(exact_size))
     }
 

@@ -13,9 +13,9 @@
 //! Pages are staged as they arrive, so that an interrupted transfer can resume. Sealing syncs the file, which then
 //! stays until the database file has the state. If a page has two records, the later one counts.
 //!
-//! A page without a record is the same in two older states: this node's database *file* when no checkpoint had begun
-//! beyond entry `base`, and the state that readers saw at the database's last entry at that time. So applying the
-//! records to either state yields the new state.
+//! The records can be applied to either of two older states: this node's database *file*, as long as no checkpoint has
+//! begun beyond entry `base`, or the state that readers saw when the transfer was requested. Both yield the new state,
+//! as a page has no record only if it already has the right content in both.
 
 use super::side_file::{u32_at, u64_at};
 use crate::db::DbError;
@@ -50,7 +50,7 @@ pub(crate) struct Target {
     pub position: LogPosition,
     /// The log index up to which the state is current: no entry after `position` and up to here changed the database.
     pub as_of: u64,
-    /// The last entry whose pages may be in the state to which the records are added.
+    /// The last entry whose pages may be in the old state that the records are applied to.
     pub base: u64,
     pub checksum: DbChecksum,
 }

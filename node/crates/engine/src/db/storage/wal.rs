@@ -94,8 +94,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Empties the WAL, and resets the wal-index to match. Either no app may be attached, or readers must be locked
-    /// out.
+    /// Empties the WAL, and resets the wal-index to match. The caller ensures that no app is attached, or that readers
+    /// are locked out.
     pub(crate) fn reset(&mut self, holder: &Holder, db_size: u32) -> Result<(), DbError> {
         self.file.set_len(0).map_err(DbError::io(&self.path, "truncating it"))?;
         let region0 = holder.region(0)?;

@@ -49,7 +49,7 @@ fn open(path: &Path, size: PageSize) -> Result<Option<(File, WalHeader, Checksum
 
 /// Whether a WAL certainly ends with one of these publications. Reads at most two headers, however long the
 /// WAL is.
-pub(super) fn ends_on_record(
+pub(super) fn ends_at_publication(
     database: &Path,
     size: PageSize,
     publications: impl Iterator<Item = Publication>,
@@ -67,7 +67,7 @@ pub(super) fn ends_on_record(
 
 /// Whether a live wal-index ends with one of these publications. Only padding and fills, which have no record of
 /// their own, may follow it.
-pub(super) fn index_ends_on_record(
+pub(super) fn index_ends_at_publication(
     database: &Path,
     size: PageSize,
     index: &IndexHeader,

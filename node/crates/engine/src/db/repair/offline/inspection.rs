@@ -2,7 +2,7 @@
 //! there is evidence of who changed them. Records the result in the side file before anything modifies the files.
 
 use super::OfflineChange;
-use super::frames::{WalCommits, ends_on_record, index_ends_on_record};
+use super::frames::{WalCommits, ends_at_publication, index_ends_at_publication};
 use super::kept::{self, KeptFile};
 use crate::db::DbError;
 use crate::db::repair::compare::{first_difference, has_stamp};
@@ -64,7 +64,7 @@ impl Inspection<'_> {
         let Durable { position, target, stamp, .. } = *self.durable;
         let publications = publications(records);
         let is_unchanged = has_stamp(self.holder, size, &stamp)?;
-        if is_unchanged && ends_on_record(path, size, publications.clone())? {
+        if is_unchanged && ends_at_publication(path, size, publications.clone())? {
             return Ok(FileCondition::Unchanged);
         }
         let boot = self.boot;
@@ -93,7 +93,7 @@ impl Inspection<'_> {
         if !is_changed && foreign_wal.is_none() {
             return match corrupt {
                 _ if is_unchanged => Ok(FileCondition::Unchanged),
-                None if !is_settled => self.defer(),
+                None if !is_settled => self.defer_verification(),
                 corrupt => self.conclude(corrupt),
             };
         }
@@ -182,7 +182,7 @@ impl Inspection<'_> {
 
         let is_unchanged = stamp.mark.is_none() && has_stamp(self.holder, size, &stamp)?;
         if is_unchanged {
-            return if is_index_in_doubt { self.defer() } else { Ok(FileCondition::Unchanged) };
+            return if is_index_in_doubt { self.defer_verification() } else { Ok(FileCondition::Unchanged) };
         }
         // Raise the target only on proof of a write, as a target beyond the change feed's position causes a feed gap.
         let is_written = self.history()? == FileHistory::Written
@@ -192,7 +192,7 @@ impl Inspection<'_> {
         let may_be_ahead = is_written && self.boot.is_some_and(Boot::is_other);
         if stamp.mark.is_none() && (copied > position.index || may_be_ahead) {
             self.durable.target = copied;
-            return self.defer();
+            return self.defer_verification();
         }
         warn!(database = %path.display(), "its file was changed while the node was down; verifying all pages");
         let mut why = match target <= position.index {
@@ -205,9 +205,9 @@ impl Inspection<'_> {
         {
             *why = format!("{why}; {kept}");
         }
-        // The mark may stand for foreign commits in the WAL.
+        // The corruption mark may have been set because another program wrote commits to the WAL.
         if why.is_none() && (is_index_in_doubt || stamp.mark.is_some()) {
-            self.defer()
+            self.defer_verification()
         } else {
             self.conclude(why)
         }
@@ -227,7 +227,7 @@ impl Inspection<'_> {
         if is_lossy && !self.boot.is_some_and(|boot| boot.may_have_changed(&wal)) {
             return Ok(WalOrigin::Node);
         }
-        if index.max_frame.0 > 0 && !index_ends_on_record(path, size, index, publications(records))? {
+        if index.max_frame.0 > 0 && !index_ends_at_publication(path, size, index, publications(records))? {
             let why = self.keep_foreign_commits(index)?;
             if is_lossy && !self.boot.is_some_and(|boot| boot.was_written(&wal)) {
                 return Ok(WalOrigin::Node);
@@ -262,8 +262,9 @@ impl Inspection<'_> {
         Ok(why)
     }
 
-    /// Leaves the decision to a verification after the replay. The blank stamp makes a restart do the same.
-    fn defer(&mut self) -> Result<FileCondition, DbError> {
+    /// Postpones the check of the file until the log has been replayed. Records a blank stamp, so that the file is also
+    /// checked after a restart.
+    fn defer_verification(&mut self) -> Result<FileCondition, DbError> {
         let history = self.history()?;
         self.record(Stamp::default())?;
         Ok(FileCondition::Unproven(history))

@@ -42,7 +42,7 @@ impl KeptFile {
 
 impl fmt::Display for KeptFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "it is kept as {}; to replace the database by it, run `{}`", self.path, self.adopt)
+        write!(f, "it is kept as {}; to replace the database with it, run `{}`", self.path, self.adopt)
     }
 }
 

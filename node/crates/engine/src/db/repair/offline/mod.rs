@@ -47,7 +47,8 @@ impl OfflineChange {
     /// Compares the file with the state after the applied entry `index`, whose hashes are `log`.
     pub(crate) fn follow(&mut self, index: u64, log: &PageHashes) {
         if let Some(proposed) = self.proposed {
-            // The file was once in the proposed state, so matching an earlier state means a further change undid it.
+            // If the node has proposed a change, the file once had the proposed state. A match with an earlier state
+            // then means that another write has undone the change.
             if Some(index) <= self.base || log.checksum() != proposed {
                 return;
             }
@@ -82,9 +83,7 @@ impl OfflineChange {
         // Page contents can't prove that the file had a commit, but stale pages suggest that its WAL was removed.
         let is_stale = |page: &PageNo| self.hashes.get(*page) == self.checkpointed.get(*page);
         match self.base {
-            None => {
-                FileChange::Doubtful("nothing proves that a program wrote this to an intact, current replica")
-            }
+            None => FileChange::Doubtful("the change is not known to be based on an intact, current replica"),
             Some(base) if base != last && holds!(Proof) => {
                 FileChange::Doubtful("the database has commits that the file is not known to contain")
             }
