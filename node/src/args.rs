@@ -22,7 +22,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 pub use bench::{
-    BenchAllArgs, BenchArgs, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs, BenchWhat,
+    BenchAllArgs, BenchArgs, BenchCommand, BenchHttpArgs, BenchLargeArgs, BenchReadsArgs, BenchRecoveryArgs,
     BenchWritersArgs, DemoArgs, HostArgs,
 };
 pub use client::{ClientArgs, ConfigAction, LeaderArgs, RemoveArgs, ShellArgs, TxArgs, VerifyArgs};

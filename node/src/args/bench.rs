@@ -22,7 +22,7 @@ pub struct DemoArgs {
 #[command(args_conflicts_with_subcommands = true)]
 pub struct BenchArgs {
     #[command(subcommand)]
-    pub what: Option<BenchWhat>,
+    pub what: Option<BenchCommand>,
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_name = "N")]
     pub nodes: u32,
@@ -60,7 +60,7 @@ pub struct BenchAppArgs {
 }
 
 #[derive(Clone, Debug, Subcommand)]
-pub enum BenchWhat {
+pub enum BenchCommand {
     /// Measure one-row inserts or reads over HTTP, on any server with rqlite's API.
     Http(BenchHttpArgs),
     /// Measure writers on a leader and on a follower, both in turn, of several databases, or many of one.

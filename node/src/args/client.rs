@@ -26,7 +26,7 @@ pub struct ClientArgs {
 
 impl ClientArgs {
     /// Whether the user gave a node address other than the default.
-    pub(crate) fn names_node(&self) -> bool {
+    pub(crate) fn has_custom_address(&self) -> bool {
         self.http_addr != DEFAULT
     }
 }

@@ -85,7 +85,7 @@ pub(super) fn confirm_overwrite<'a>(
     args: ConfirmArgs,
     files: impl Iterator<Item = &'a PathBuf>,
 ) -> anyhow::Result<()> {
-    confirm::before_losing(args, || {
+    confirm::ask_if_destructive(args, || {
         let existing = files.filter_map(|file| {
             let size = indicatif::HumanBytes(file.metadata().ok().filter(Metadata::is_file)?.len());
             Some(format!("This overwrites the file {} ({size}).\n", file.display()))

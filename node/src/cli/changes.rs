@@ -14,7 +14,7 @@ use super::backup::{escape, tables};
 use super::client::Client;
 use crate::args::ChangesArgs;
 use anyhow::{Context as _, bail};
-use lines::{LineHead, Lines, TakeLine};
+use lines::{LineHead, LineSink, Lines};
 use live::Live;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nodes::FeedNodes;
@@ -76,7 +76,7 @@ fn print(args: &ChangesArgs, to: &str) -> anyhow::Result<()> {
 fn follow(args: &ChangesArgs) -> anyhow::Result<()> {
     exit_on_closed_output()?;
     let mut out = io::stdout().lock();
-    let take: TakeLine<'_> = &mut |_, line| Ok(out.write_all(line)?);
+    let take: LineSink<'_> = &mut |_, line| Ok(out.write_all(line)?);
     let mut live = live(args)?;
     begin(args, &mut live, take)?;
     live.follow(take)
@@ -86,7 +86,7 @@ fn follow(args: &ChangesArgs) -> anyhow::Result<()> {
 fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     if args.name == position::DATABASE {
         bail!(
-            "{} has the positions of webhooks: sending each of its changes would cause another change",
+            "{} stores the webhooks' positions, so it can't have a webhook: sending each of its changes would cause another change",
             args.name
         );
     }
@@ -105,14 +105,14 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
     let starts_over = position.at.is_none() && (args.snapshot || args.from.is_some());
     (live.epoch, live.webhook) = (position.epoch()?.filter(|_| !starts_over), Some(position.clone()));
     // The requested tables may exist only in the changes that are still to be sent.
-    let had_tables = std::mem::replace(&mut live.has_tables, true);
-    live.now()?;
-    (live.last, live.has_tables) = (position.at, had_tables);
+    let were_tables_validated = std::mem::replace(&mut live.tables_validated, true);
+    live.latest_index()?;
+    (live.last, live.tables_validated) = (position.at, were_tables_validated);
     let is_new = position.at.is_none();
     let (sender, lines) = sync_channel(MAX_QUEUED_LINES);
     let args = args.clone();
     let reader = std::thread::spawn(move || {
-        let take: TakeLine<'_> = &mut |head, line| Ok(sender.send((head.clone(), line.to_vec()))?);
+        let take: LineSink<'_> = &mut |head, line| Ok(sender.send((head.clone(), line.to_vec()))?);
         if is_new {
             begin(&args, &mut live, take)?;
         }
@@ -123,10 +123,10 @@ fn send(args: &ChangesArgs, url: Url) -> anyhow::Result<()> {
 }
 
 /// Delivers what precedes the live changes: all rows, or changes from the archive.
-fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Result<()> {
+fn begin(args: &ChangesArgs, live: &mut Live, take: LineSink<'_>) -> anyhow::Result<()> {
     if args.snapshot {
         // Open the feed first, so that the node retains all changes after the snapshot.
-        let now = live.now()?;
+        let now = live.latest_index()?;
         let index = snapshot::read(&mut live.nodes, args, take)?;
         live.last = Some(index.max(now));
         return Ok(());
@@ -134,7 +134,7 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Res
     match args.from.as_deref().map(|from| (from, from.parse())) {
         None | Some(("now", _)) => {
             // Fix the start position now, so that no change is missed if the node fails before the next line.
-            let now = live.now()?;
+            let now = live.latest_index()?;
             live.last = Some(now);
             take(&LineHead::mark(now), format!("{{\"index\":{now}}}\n").as_bytes())
         }
@@ -149,10 +149,10 @@ fn begin(args: &ChangesArgs, live: &mut Live, take: TakeLine<'_>) -> anyhow::Res
 fn live(args: &ChangesArgs) -> anyhow::Result<Live> {
     let advice = "start again with all rows (--snapshot)".into();
     Ok(Live {
-        nodes: FeedNodes::named(&args.client)?,
+        nodes: FeedNodes::from_args(&args.client)?,
         base_query: base_query(args),
         exact: args.exact,
-        has_tables: false,
+        tables_validated: false,
         last: None,
         epoch: None,
         webhook: None,

@@ -85,7 +85,7 @@ impl Client {
     }
 
     /// A client with the same settings and a new connection pool.
-    pub fn renewed(&self) -> Client {
+    pub fn with_new_pool(&self) -> Client {
         let agent = Agent::new_with_config(self.agent.config().clone());
         Client { agent, ..self.clone() }
     }

@@ -2,7 +2,7 @@
 //! invitation and the machine supply the rest. So neither the first node of a cluster nor a restarted node needs a
 //! flag.
 
-use super::named_directory;
+use super::directory_from_env;
 use anyhow::{Context as _, anyhow, bail};
 use quire_node_engine::config::Config;
 use quire_node_engine::config::args::NodeArgs;
@@ -23,20 +23,20 @@ const RAFT_ADDR_FILE: &str = "raft-addr";
 const SERVICE_DIR: &str = "/var/lib/quire";
 
 /// Default data directory of a node that a user starts.
-fn own_dir() -> anyhow::Result<PathBuf> {
-    let own =
-        named_directory("XDG_DATA_HOME").or_else(|| Some(named_directory("HOME")?.join(".local/share")));
+fn user_data_dir() -> anyhow::Result<PathBuf> {
+    let own = directory_from_env("XDG_DATA_HOME")
+        .or_else(|| Some(directory_from_env("HOME")?.join(".local/share")));
     Ok(own
         .context("there is no home directory; name a directory for the node with --data-dir")?
         .join("quire"))
 }
 
 /// Default data directory for apps: the service's if there is one and the user has no node, else the user's own.
-pub(super) fn serving_dir() -> anyhow::Result<PathBuf> {
-    own_or_service(own_dir(), Path::new(SERVICE_DIR))
+pub(super) fn default_app_data_dir() -> anyhow::Result<PathBuf> {
+    user_or_service_dir(user_data_dir(), Path::new(SERVICE_DIR))
 }
 
-fn own_or_service(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::Result<PathBuf> {
+fn user_or_service_dir(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::Result<PathBuf> {
     let has_node = own.as_ref().is_ok_and(|own| own.join("identity").exists());
     // A removed service leaves a directory that belongs to root.
     let has_service =
@@ -45,14 +45,14 @@ fn own_or_service(own: anyhow::Result<PathBuf>, service: &Path) -> anyhow::Resul
 }
 
 pub(super) fn configure(args: NodeArgs) -> anyhow::Result<Config> {
-    configure_in(args, own_dir)
+    configure_in(args, user_data_dir)
 }
 
 /// The settings of the node that serves an app. Flags for a cluster or an address select the user's own node
 /// rather than the system service.
 pub(super) fn configure_for_app(args: NodeArgs) -> anyhow::Result<Config> {
     let is_own = !args.join.is_empty() || args.join_file.is_some() || args.raft_addr.is_some();
-    configure_in(args, if is_own { own_dir } else { serving_dir })
+    configure_in(args, if is_own { user_data_dir } else { default_app_data_dir })
 }
 
 /// Merges the arguments with the configuration file, and fills in missing settings from the data directory and the
@@ -150,7 +150,7 @@ mod tests {
     fn apps_are_served_by_the_service_unless_their_user_has_a_node() {
         let dir = tempfile::tempdir().unwrap();
         let (own, service) = (dir.path().join("own"), dir.path().join("service"));
-        let chosen = || own_or_service(Ok(own.clone()), &service).unwrap();
+        let chosen = || user_or_service_dir(Ok(own.clone()), &service).unwrap();
         assert_eq!(chosen(), own);
         std::fs::create_dir_all(service.join("db")).unwrap();
         if geteuid().is_root() {
@@ -158,7 +158,7 @@ mod tests {
             chown(&service, Some(Uid::from_raw(1)), None).unwrap();
         }
         assert_eq!(chosen(), service);
-        assert_eq!(own_or_service(Err(anyhow!("no home")), &service).unwrap(), service);
+        assert_eq!(user_or_service_dir(Err(anyhow!("no home")), &service).unwrap(), service);
         std::fs::create_dir(&own).unwrap();
         std::fs::write(own.join("identity"), "").unwrap();
         assert_eq!(chosen(), own);

@@ -16,7 +16,10 @@ pub(super) fn is_needed(args: ConfirmArgs) -> bool {
 }
 
 /// Prompts for confirmation, if that is needed and `loss` returns something that would be lost.
-pub(super) fn before_losing(args: ConfirmArgs, loss: impl FnOnce() -> Option<String>) -> anyhow::Result<()> {
+pub(super) fn ask_if_destructive(
+    args: ConfirmArgs,
+    loss: impl FnOnce() -> Option<String>,
+) -> anyhow::Result<()> {
     is_needed(args).then(loss).flatten().map_or(Ok(()), |loss| ask(&loss, None))
 }
 

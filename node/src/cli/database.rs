@@ -39,7 +39,7 @@ pub(super) fn choose_to_load(
 }
 
 /// Like `choose`, for a command that takes several addresses. The first node that responds decides.
-pub(super) fn choose_on_any(args: &ClientArgs, given: Option<&str>) -> anyhow::Result<String> {
+pub(super) fn choose_on_any_node(args: &ClientArgs, given: Option<&str>) -> anyhow::Result<String> {
     let mut chosen = Err(anyhow!("no address is given"));
     for address in args.http_addr.split(',') {
         let args = ClientArgs { http_addr: address.trim().to_owned(), ..args.clone() };
@@ -79,7 +79,7 @@ pub(super) fn listed(names: &[String]) -> String {
 }
 
 /// Describes what overwriting or dropping a database would lose; `None` if it is known to be missing or empty.
-pub(super) fn content(client: &Client, name: &str) -> Option<String> {
+pub(super) fn describe_content(client: &Client, name: &str) -> Option<String> {
     let Ok(all) = databases(client) else { return Some(format!("the content of database {name}")) };
     let entry = all.iter().find(|database| database["name"] == name && database["pages"] != 1)?;
     let size = indicatif::HumanBytes(entry["bytes"].as_u64().unwrap_or_default());

@@ -28,7 +28,7 @@ pub fn run(what: &Db) -> anyhow::Result<ExitCode> {
                 bail!("{name} is not empty: {} bytes; drop it with --force", entry["bytes"]);
             }
             if confirm::is_needed(*confirm)
-                && let Some(content) = database::content(&client, name)
+                && let Some(content) = database::describe_content(&client, name)
             {
                 confirm::ask(&format!("This deletes {content} on all nodes."), Some(name))?;
             }

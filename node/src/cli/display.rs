@@ -39,7 +39,7 @@ impl Hint {
     pub(super) fn new(command: &str, database: &str, client: &ClientArgs) -> Hint {
         Hint(format!("quire {command}"))
             .with("--db", [database])
-            .with("--http-addr", client.names_node().then_some(&client.http_addr))
+            .with("--http-addr", client.has_custom_address().then_some(&client.http_addr))
             .with("--cacert", client.cacert.as_ref().map(|path| path.to_string_lossy()))
     }
 

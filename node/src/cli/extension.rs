@@ -4,7 +4,7 @@
 //! Files are unpacked into a directory named after their content. So a newer `quire` doesn't replace what running apps
 //! have loaded, and a corrupt or truncated file is detected and rewritten.
 
-use super::{libc, named_directory};
+use super::{directory_from_env, libc};
 use crate::args::{ExtensionArgs, Libc};
 use anyhow::{Context as _, bail};
 use nix::unistd::{User, geteuid};
@@ -54,10 +54,12 @@ fn content(libc: Libc) -> anyhow::Result<&'static [u8]> {
 /// The user's cache directory: `XDG_CACHE_HOME`, the service's `CACHE_DIRECTORY` from systemd, or `.cache` in the home
 /// directory.
 fn cache() -> anyhow::Result<PathBuf> {
-    if let Some(cache) = named_directory("XDG_CACHE_HOME").or_else(|| named_directory("CACHE_DIRECTORY")) {
+    if let Some(cache) =
+        directory_from_env("XDG_CACHE_HOME").or_else(|| directory_from_env("CACHE_DIRECTORY"))
+    {
         return Ok(cache.join("quire"));
     }
-    let home = named_directory("HOME").or_else(|| Some(User::from_uid(geteuid()).ok()??.dir));
+    let home = directory_from_env("HOME").or_else(|| Some(User::from_uid(geteuid()).ok()??.dir));
     Ok(home.context("this user has no home directory; name a directory with --dir")?.join(".cache/quire"))
 }
 

@@ -58,7 +58,7 @@ impl History<'_> {
     }
 
     /// Like `hint`, with the selected tables and row.
-    fn hint_for_rows(&self, command: &str) -> Hint {
+    fn command_for_rows(&self, command: &str) -> Hint {
         self.hint(command).with("--table", &self.args.rows.tables).with("--key", &self.args.rows.key)
     }
 
@@ -75,7 +75,7 @@ impl History<'_> {
             time::local_of(&commit["to"]["time"]),
             diff::describe(&commit)
         );
-        println!("To undo it: {}", self.hint_for_rows(&format!("undo {index}")));
+        println!("To undo it: {}", self.command_for_rows(&format!("undo {index}")));
         Ok(())
     }
 
@@ -191,7 +191,7 @@ impl History<'_> {
         if let Some(older) = older {
             let kinds =
                 args.kind.iter().filter_map(|kind| Some(kind.to_possible_value()?.get_name().to_owned()));
-            let hint = self.hint_for_rows(&format!("history --to {older}")).with("--kind", kinds);
+            let hint = self.command_for_rows(&format!("history --to {older}")).with("--kind", kinds);
             let hint = hint
                 .with("--min-rows", args.min_rows.map(|rows| rows.to_string()))
                 .with("--from", &self.from);
@@ -211,7 +211,7 @@ impl History<'_> {
         // The list shows all tables of a commit, unless `--key` selects one row.
         let hint = |verb: &str| {
             let command = format!("{verb} {index}");
-            if args.rows.key.is_empty() { self.hint(&command) } else { self.hint_for_rows(&command) }
+            if args.rows.key.is_empty() { self.hint(&command) } else { self.command_for_rows(&command) }
         };
         println!("Show its rows:    {}\nUndo a commit:    {}", hint("history"), hint("undo"));
     }

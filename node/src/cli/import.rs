@@ -97,7 +97,7 @@ fn table(args: &ImportArgs, input: &Input, encoding: Option<&'static Encoding>) 
         if exists { import::columns(&mut session, &options.table).map_err(failed)? } else { Vec::new() };
     let plan = Plan::new(&|| session.should_continue(), input, &options, &existing_columns)?;
     if args.force && !existing_columns.is_empty() {
-        confirm::before_losing(args.confirm, || {
+        confirm::ask_if_destructive(args.confirm, || {
             let sql = format!("SELECT count(*) FROM {}", quoted(&options.table));
             let response =
                 client.post_json(&format!("/db/query?db={name}"), &json!([sql])).unwrap_or_default();

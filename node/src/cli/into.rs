@@ -55,10 +55,10 @@ impl ArchiveSource {
         let has_content = |database: &Value| database["name"] == name && database["pages"].as_u64() > Some(1);
         if databases(client)?.iter().any(has_content) {
             if self.has_state(client, name)? {
-                eprintln!("{name} has that state already");
+                eprintln!("{name} is already in the requested state");
                 return Ok(None);
             }
-            ensure!(args.force, "{name} has other content, and is left as it is; replace that with --force");
+            ensure!(args.force, "{name} has other content, and was not restored; overwrite it with --force");
         }
         let file = directory.join(format!("{name}.db"));
         self.restore_one(name, &file).map_err(|why| match why.downcast_ref() {

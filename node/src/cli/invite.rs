@@ -20,7 +20,7 @@ const SECRET_WARNING: &str = "quire: this is a secret: anyone who has it can rea
                       the flags.";
 
 pub fn run(args: &InviteArgs) -> anyhow::Result<ExitCode> {
-    let directory = args.data_dir.clone().map_or_else(super::configure::serving_dir, Ok)?;
+    let directory = args.data_dir.clone().map_or_else(super::configure::default_app_data_dir, Ok)?;
     let path = args.cluster_key.clone().unwrap_or_else(|| directory.join(KEY_FILE));
     let key = ClusterKey::load(&path).with_context(|| {
         "the cluster's key is needed: run this on the machine of a node and as its user, with the node's --data-dir or \

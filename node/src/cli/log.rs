@@ -16,7 +16,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum size of the queued lines, in bytes.
 const MAX_QUEUED: usize = 1 << 20;
 
-pub(super) fn begin(filter: &str, as_json: bool) -> anyhow::Result<()> {
+pub(super) fn init(filter: &str, as_json: bool) -> anyhow::Result<()> {
     let parsed = EnvFilter::try_new(with_crate_targets(filter))
         .map_err(|why| anyhow!("--log {filter:?}: {why}; give a level, such as info, or TARGET=LEVEL"))?;
     let has_colours = io::stderr().is_terminal();

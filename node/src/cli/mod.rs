@@ -47,7 +47,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// The directory that an environment variable names, if the path is absolute.
-fn named_directory(variable: &str) -> Option<PathBuf> {
+fn directory_from_env(variable: &str) -> Option<PathBuf> {
     std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }
 
@@ -90,13 +90,13 @@ fn resolve_changes(mut args: ChangesArgs) -> anyhow::Result<ChangesArgs> {
     if let Some(to) = args.to.as_mut().filter(|to| !to.contains("://")) {
         *to = time::resolve("--to", to)?;
     }
-    args.name = database::choose_on_any(&args.client, args.database.given())?;
+    args.name = database::choose_on_any_node(&args.client, args.database.given())?;
     Ok(args)
 }
 
 /// Runs a command.
 pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
-    let logging = || log::begin(&cli.log, cli.log_json);
+    let logging = || log::init(&cli.log, cli.log_json);
     // These commands may die of SIGPIPE. The others must stop their child processes first, or write to sockets that may
     // be closed.
     let is_output_only = |command: &CliCommand| {
@@ -130,7 +130,7 @@ pub fn run(cli: Cli) -> anyhow::Result<ExitCode> {
             node::node(*args)
         }
         CliCommand::Run(args) => run::run(&args),
-        CliCommand::App { app } => run::become_app(&app),
+        CliCommand::App { app } => run::exec_app(&app),
         CliCommand::Invite(args) => invite::run(&args),
         CliCommand::Extension(args) => extension::run(&args),
         CliCommand::Demo(args) => handle_broken_pipe(demo::run(&args)),

@@ -86,7 +86,7 @@ fn abort_on_panic() {
     std::panic::set_hook(Box::new(move |info| {
         report(info);
         if std::thread::current().name() != Some(HTTP_THREAD) {
-            error!("a bug: {info}; the node aborts, and can be restarted");
+            error!("aborting because of a bug: {info}; the node can be restarted");
             std::process::abort();
         }
     }));

@@ -92,8 +92,8 @@ pub(super) fn confirm_replace<'a>(
     client: &Client,
     names: impl Iterator<Item = &'a String>,
 ) -> anyhow::Result<()> {
-    confirm::before_losing(args, || {
-        let contents = names.filter_map(|name| database::content(client, name));
+    confirm::ask_if_destructive(args, || {
+        let contents = names.filter_map(|name| database::describe_content(client, name));
         Some(contents.map(|content| format!("This replaces {content}.\n")).collect::<String>())
             .filter(|loss| !loss.is_empty())
     })

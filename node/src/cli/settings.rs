@@ -20,7 +20,7 @@ pub fn run(args: &ConfigAction) -> anyhow::Result<ExitCode> {
             client.get("/config")?
         }
         ConfigAction::Set { key, value, confirm, .. } => {
-            super::confirm::before_losing(*confirm, || {
+            super::confirm::ask_if_destructive(*confirm, || {
                 (key == "archive-keep-days")
                     .then(|| format!("This deletes the archive's history older than {value} days."))
             })?;

@@ -17,8 +17,11 @@ const ARCHIVE_FAILS: u8 = 3;
 /// Below this lag in milliseconds, an archive counts as up to date.
 const MAX_ARCHIVE_LAG_MS: u64 = 5000;
 
-/// Prints the status. Fails if there is no leader; if a node is unreachable, can't serve a database, has a full disk or
-/// was removed; or if an app is down or crash-looping. Exits with `ARCHIVE_FAILS` if only the archive fails.
+/// Prints the status. Exits with `ARCHIVE_FAILS` if only the archive fails, and with a failure if:
+///
+/// - there is no leader;
+/// - a node is unreachable, can't serve a database, has a full disk or was removed;
+/// - an app is down or crash-looping.
 pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
     let client = Client::with(args)?;
     let status = client.get("/status")?;
@@ -96,7 +99,7 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
         println!("{name:<20} {pages:>10} {index:>10} {durable:>10}  {:<16} {state}", text(&db["checksum"]));
     }
     for name in list(&store["awaited"]) {
-        println!("{:<20} has yet to come from another node", text(name));
+        println!("{:<20} is waiting for a snapshot from another node", text(name));
     }
     if let Some(why) = store["disk_full"].as_str() {
         println!("the disk is full: {why}");
@@ -136,8 +139,8 @@ pub fn run(args: &ClientArgs) -> anyhow::Result<ExitCode> {
 fn faults_of(report: &Value) -> Vec<String> {
     let full = report["disk_full"].as_str().map(|why| format!("the disk is full: {why}"));
     let stalled = report["disk_stalled"].as_str().map(|why| format!("the disk is stalled: {why}"));
-    let awaited =
-        list(&report["awaited"]).map(|name| format!("{} has yet to come from another node", text(name)));
+    let awaited = list(&report["awaited"])
+        .map(|name| format!("{} is waiting for a snapshot from another node", text(name)));
     let databases = list(&report["databases"]).filter_map(|db| {
         let why = db["fenced"].as_str().or(db["unreadable"].as_str())?;
         Some(format!("{}: {why}", text(&db["name"])))

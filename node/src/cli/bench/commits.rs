@@ -33,7 +33,7 @@ struct Row {
 struct Cost {
     /// The leader's [`COUNTERS`].
     leader: [f64; 4],
-    /// Those of all nodes together.
+    /// The [`COUNTERS`], summed over all nodes.
     all: [f64; 4],
     usage: ClusterUsage,
 }
@@ -60,7 +60,7 @@ impl Cost {
         Ok(Cost { leader, all, usage: ClusterUsage::so_far(testbed)? })
     }
 
-    /// The cost of each commit since then.
+    /// The cost per commit since `before`.
     fn since(&self, before: &Cost, commits: f64) -> Cost {
         Cost {
             leader: from_fn(|n| (self.leader[n] - before.leader[n]) / commits),

@@ -137,7 +137,7 @@ impl Floor {
     pub(super) fn commit(&mut self) -> anyhow::Result<()> {
         const ENTRIES: [u8; ENTRY_BYTES] = [7; ENTRY_BYTES];
         self.0.write_all(&ENTRIES)?;
-        self.0.read_exact(&mut [0]).context("a member of the floor has failed")
+        self.0.read_exact(&mut [0]).context("a simulated node of the quorum baseline has failed")
     }
 }
 

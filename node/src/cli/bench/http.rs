@@ -48,7 +48,7 @@ pub(super) fn measure(args: &BenchHttpArgs, kinds: &[Option<&str>]) -> anyhow::R
         anyhow::Ok(server)
     };
     let server = connect(url.context("no server")?)?;
-    let other = args.beside.as_ref().map(|url| match Postgres::is_named_by(url) {
+    let other = args.beside.as_ref().map(|url| match Postgres::is_postgres_url(url) {
         true => Postgres::connect(url).map(Other::Postgres),
         false => connect(url).map(Other::Http),
     });
@@ -75,7 +75,7 @@ pub(super) fn measure(args: &BenchHttpArgs, kinds: &[Option<&str>]) -> anyhow::R
     Ok(json!({ "url": server.target.url, "runs": runs }))
 }
 
-/// What `--beside` names.
+/// The server that `--beside` selects for comparison.
 enum Other {
     Http(Server),
     /// `Postgres` drops its own table.
@@ -168,7 +168,7 @@ fn statements(plain: &Connection, reads: bool, length: Duration) -> anyhow::Resu
 /// The server, and the user of the requests.
 struct Server {
     target: ServerAddress,
-    /// The value of the header.
+    /// The value of the `Authorization` header.
     user: Option<String>,
 }
 

@@ -60,7 +60,7 @@ fn seconds(app: &Connection, sql: &str) -> anyhow::Result<f64> {
 fn await_checkpoints(testbed: &Testbed) -> anyhow::Result<()> {
     let last = testbed.cluster.node(testbed.leader)?.database_status(DATABASE)["index"].as_u64();
     let is_done = |node: &LocalNode| {
-        // A checkpoint that purges nothing. It is refused while another one runs.
+        // Request a checkpoint that purges no log entries. The node refuses it while another checkpoint runs.
         let _ = node.client().post(&format!("/snapshot?trailing_logs={}", u64::MAX));
         node.database_status(DATABASE)["durable_index"].as_u64() >= last
     };

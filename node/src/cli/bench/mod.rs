@@ -20,7 +20,7 @@ mod writers;
 
 use super::local::{LocalCluster, find_extension};
 use super::{client, host, print_line};
-use crate::args::{BenchArgs, BenchWhat};
+use crate::args::{BenchArgs, BenchCommand};
 use anyhow::anyhow;
 use nix::sys::signal::Signal;
 use relay::DelayRelay;
@@ -52,15 +52,15 @@ pub fn run(args: &BenchArgs) -> anyhow::Result<ExitCode> {
     let (figures, json) = match &args.what {
         None if args.trace => (commits::trace(args)?, args.app.json),
         None => (commits::measure(args)?, args.app.json),
-        Some(BenchWhat::Http(args)) => (http::measure(args, &[args.read.as_deref()])?, args.json),
-        Some(BenchWhat::Writers(args)) => match args.workers {
+        Some(BenchCommand::Http(args)) => (http::measure(args, &[args.read.as_deref()])?, args.json),
+        Some(BenchCommand::Writers(args)) => match args.workers {
             Some(count) => (workers::measure(args, count.into())?, args.app.json),
             None => (writers::measure(args)?, args.app.json),
         },
-        Some(BenchWhat::Reads(args)) => (reads::measure(args)?, args.app.json),
-        Some(BenchWhat::Large(args)) => (large::measure(args)?, args.app.json),
-        Some(BenchWhat::Recovery(args)) => (recovery::measure(args)?, args.app.json),
-        Some(BenchWhat::All(args)) => (all::measure(args)?, args.app.json),
+        Some(BenchCommand::Reads(args)) => (reads::measure(args)?, args.app.json),
+        Some(BenchCommand::Large(args)) => (large::measure(args)?, args.app.json),
+        Some(BenchCommand::Recovery(args)) => (recovery::measure(args)?, args.app.json),
+        Some(BenchCommand::All(args)) => (all::measure(args)?, args.app.json),
     };
     if json {
         print_line!("{figures}");

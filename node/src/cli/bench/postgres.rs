@@ -18,8 +18,8 @@ pub(super) struct Postgres {
 }
 
 impl Postgres {
-    /// Whether a URL names one.
-    pub(super) fn is_named_by(url: &str) -> bool {
+    /// Whether `url` has a PostgreSQL scheme.
+    pub(super) fn is_postgres_url(url: &str) -> bool {
         url.starts_with("postgres://") || url.starts_with("postgresql://")
     }
 
@@ -44,7 +44,7 @@ impl Postgres {
         std::fs::write(&file, script)?;
         let mut pgbench = Command::new("pgbench");
         pgbench.arg("--no-vacuum").args(flags).arg("--file").arg(file).arg(&self.url).stdin(Stdio::null());
-        let output = pgbench.output().context("pgbench, which comes with PostgreSQL")?;
+        let output = pgbench.output().context("can't run pgbench; it is part of PostgreSQL")?;
         ensure!(output.status.success(), "pgbench: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }

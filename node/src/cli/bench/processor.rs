@@ -15,7 +15,7 @@ struct CpuUsage {
 }
 
 impl CpuUsage {
-    /// Of one process since its start.
+    /// The usage of one process since its start.
     fn by(pid: u32) -> anyhow::Result<CpuUsage> {
         let read = |path: String| std::fs::read_to_string(&path).context(path);
         let stat = read(format!("/proc/{pid}/stat"))?;
@@ -76,7 +76,7 @@ impl ClusterUsage {
         }
     }
 
-    /// Milliseconds and switches of all together.
+    /// CPU milliseconds and context switches, summed over the app and all nodes.
     pub(super) fn total(&self) -> (f64, f64) {
         let all = self.app.plus(self.leader).plus(self.followers);
         (all.milliseconds, all.switches)

@@ -14,7 +14,7 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
 
 const BY_ID: &str = "SELECT body FROM t WHERE id BETWEEN ?1 AND ?2";
 
-/// The reads: a name, the statement, and how many rows after the first it returns.
+/// The kinds of read: a name, the statement, and the number of rows that it reads beyond the first.
 const KINDS: [(&str, &str, u32); 2] = [
     ("a row by its id", BY_ID, 0),
     ("1,000 rows in order", "SELECT sum(length(body)) FROM t WHERE id BETWEEN ?1 AND ?2", 999),
@@ -93,10 +93,10 @@ fn reads(
 
 /// Moves all pages from both logs to the files.
 fn checkpoint(plain: &Connection, testbed: &Testbed) -> anyhow::Result<()> {
-    let (left, log, moved) = plain.query_row("PRAGMA wal_checkpoint", [], |row| {
+    let (busy, log, moved) = plain.query_row("PRAGMA wal_checkpoint", [], |row| {
         Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, i64>(2)?))
     })?;
-    ensure!(left == 0 && log == moved, "plain SQLite moved {moved} of {log} pages");
+    ensure!(busy == 0 && log == moved, "plain SQLite moved {moved} of {log} pages");
     let node = testbed.cluster.node(testbed.leader)?;
     let response =
         node.client().send("/snapshot", "", CHECKPOINT_TIMEOUT).context("the node's checkpoint")?;

@@ -43,8 +43,8 @@ pub(super) fn measure(args: &BenchRecoveryArgs) -> anyhow::Result<Value> {
         let catch_up = began.elapsed();
         print_line_unless!(
             args.app.json,
-            "after the leader's end an app on another node writes in {:.0} ms; started again, the node responds in \
-             {:.0} ms, and has {} MB more in {:.0} ms",
+            "leader killed: an app on another node writes after {:.0} ms; the restarted node responds after \
+             {:.0} ms, and catches up on {} MB after {:.0} ms",
             millis(failover),
             millis(start),
             args.megabytes,

@@ -17,7 +17,7 @@ use std::time::Duration;
 /// A server's address and TLS configuration.
 #[derive(Clone, Debug)]
 pub(super) struct ServerAddress {
-    /// With its scheme.
+    /// The URL, including its scheme.
     pub(super) url: String,
     /// `HOST:PORT`.
     pub(super) address: String,
@@ -25,7 +25,7 @@ pub(super) struct ServerAddress {
 }
 
 impl ServerAddress {
-    /// From a URL, `http://HOST:PORT` or `https://HOST:PORT`; without a scheme it is the former.
+    /// Parses `http://HOST:PORT` or `https://HOST:PORT`. The default scheme is `http`.
     pub(super) fn new(url: &str, cacert: Option<&Path>, insecure: bool) -> anyhow::Result<ServerAddress> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
         let address = rest.trim_end_matches('/');
@@ -36,7 +36,7 @@ impl ServerAddress {
             ("http", _) => None,
             (_, None) if !insecure => {
                 bail!(
-                    "--url {url}: name the certificate of the CA with --cacert, or trust anybody with --insecure"
+                    "--url {url}: name the certificate of the CA with --cacert, or skip verification with --insecure"
                 )
             }
             (_, cacert) => Some(Arc::new(config(cacert.filter(|_| !insecure))?)),

@@ -34,7 +34,7 @@ struct Figures {
 pub(super) fn measure(args: &BenchWritersArgs) -> anyhow::Result<Value> {
     let round_trip = Duration::from_millis(args.round_trip_ms);
     let testbed = Testbed::with_round_trip(args.app.extension.as_deref(), args.nodes, &[], round_trip)?;
-    let (leader, follower) = (testbed.leader, testbed.follower().context("--nodes must be 2 at least")?);
+    let (leader, follower) = (testbed.leader, testbed.follower().context("--nodes must be at least 2")?);
     let on_leader = testbed.open(leader, "bench")?;
     let on_follower = testbed.open(follower, "bench")?;
     let mut many = Vec::new();
@@ -100,7 +100,7 @@ fn alternating(one: &Connection, other: &Connection, length: Duration) -> anyhow
     Round::measure(length, || writers.next().map_or(Ok(()), commit))
 }
 
-/// Commits per second of all together.
+/// The total commits per second of all writers.
 fn concurrently(writers: &mut [Connection], length: Duration) -> anyhow::Result<f64> {
     let began = Instant::now();
     let count: usize = concurrent_commits(writers, length)?.iter().map(|round| round.latencies.len()).sum();

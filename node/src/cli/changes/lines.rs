@@ -44,7 +44,7 @@ impl LineHead {
 }
 
 /// A callback that receives a line's parsed fields, and the line including its newline.
-pub(super) type TakeLine<'a> = &'a mut dyn FnMut(&LineHead, &[u8]) -> anyhow::Result<()>;
+pub(super) type LineSink<'a> = &'a mut dyn FnMut(&LineHead, &[u8]) -> anyhow::Result<()>;
 
 pub(super) struct Lines<R> {
     from: BufReader<R>,

@@ -5,7 +5,7 @@
 //! large transaction in a file until the last part has arrived. Transactions that the nodes have deleted are read from
 //! the archive, if there is one.
 
-use super::lines::{LineHead, Lines, TakeLine};
+use super::lines::{LineHead, LineSink, Lines};
 use super::nodes::{FeedNodes, FollowError, check_exact, check_response};
 use super::position::Position;
 use crate::cli::backup::escape;
@@ -38,7 +38,7 @@ pub(super) struct Live {
     /// Whether `base_query` requests exact values.
     pub(super) exact: bool,
     /// Whether a node has accepted the requested tables. After that, a migration may drop them for a while.
-    pub(super) has_tables: bool,
+    pub(super) tables_validated: bool,
     /// The index of the last entry that was delivered. If `None`, the reader starts with the next transaction.
     pub(super) last: Option<u64>,
     /// The epoch of the history in which `last` was read, once it is known.
@@ -66,7 +66,7 @@ enum StreamEnd {
 
 impl Live {
     /// Delivers all changes until the database is dropped.
-    pub(super) fn follow(&mut self, take: TakeLine<'_>) -> anyhow::Result<()> {
+    pub(super) fn follow(&mut self, take: LineSink<'_>) -> anyhow::Result<()> {
         loop {
             let before = self.last;
             let opened = self.open();
@@ -101,13 +101,13 @@ impl Live {
     }
 
     /// The index of the newest committed entry, or a slightly earlier index.
-    pub(super) fn now(&mut self) -> anyhow::Result<u64> {
+    pub(super) fn latest_index(&mut self) -> anyhow::Result<u64> {
         loop {
             let mut lines = Lines::new(self.open()?);
             match lines.next() {
                 // The events of this line weren't delivered, so the position is just before it.
                 Ok(Some((head, _))) if head.error.is_none() => {
-                    self.has_tables = true;
+                    self.tables_validated = true;
                     return Ok(head.index.saturating_sub(u64::from(!head.is_mark())));
                 }
                 _ => self.nodes.next_node(),
@@ -117,7 +117,7 @@ impl Live {
     }
 
     /// Delivers the archived changes since a point in time.
-    pub(super) fn read_archive(&mut self, from: &str, take: TakeLine<'_>) -> anyhow::Result<()> {
+    pub(super) fn read_archive(&mut self, from: &str, take: LineSink<'_>) -> anyhow::Result<()> {
         let mut from = escape(from);
         loop {
             let path = format!("/db/changes?{}&from={from}&to=now&timeout=10m", self.query());
@@ -136,7 +136,7 @@ impl Live {
 
     fn query(&self) -> String {
         let epoch = self.epoch.as_deref().map(|epoch| format!("&epoch={}", escape(epoch)));
-        let allow_missing = if self.has_tables { "&allow_missing" } else { "" };
+        let allow_missing = if self.tables_validated { "&allow_missing" } else { "" };
         format!("{}{}{allow_missing}", self.base_query, epoch.unwrap_or_default())
     }
 
@@ -177,7 +177,7 @@ impl Live {
     fn read(
         &mut self,
         stream: impl Read,
-        take: TakeLine<'_>,
+        take: LineSink<'_>,
         mut check_end: impl FnMut(&mut FeedNodes, &LineHead) -> Option<StreamEnd>,
     ) -> anyhow::Result<StreamEnd> {
         let mut lines = Lines::new(stream);
@@ -198,7 +198,7 @@ impl Live {
                 });
             }
             // A node checks the tables before its first mark.
-            self.has_tables |= head.is_mark();
+            self.tables_validated |= head.is_mark();
             // Skip what was delivered already. A mark may repeat the last index.
             if self.last.is_some_and(|last| head.index < last + u64::from(!head.is_mark())) {
                 continue;

@@ -43,7 +43,7 @@ pub(super) struct FeedNodes {
     addresses: Vec<String>,
     /// How many addresses at the start of `addresses` were given by the user.
     named: usize,
-    at: usize,
+    current: usize,
     discovered_at: Option<Instant>,
     checked_at: Option<Instant>,
     /// Whether the warning about waiting was printed.
@@ -52,7 +52,7 @@ pub(super) struct FeedNodes {
 
 impl FeedNodes {
     /// Parses the comma-separated node addresses of `--http-addr`.
-    pub(super) fn named(args: &ClientArgs) -> anyhow::Result<FeedNodes> {
+    pub(super) fn from_args(args: &ClientArgs) -> anyhow::Result<FeedNodes> {
         let mut named = args.http_addr.split(',');
         let first = named.next().unwrap_or_default().to_owned();
         let client = Client::with(&ClientArgs { http_addr: first, ..args.clone() })?;
@@ -66,7 +66,7 @@ impl FeedNodes {
             client,
             addresses,
             named,
-            at: 0,
+            current: 0,
             discovered_at: None,
             checked_at: None,
             has_warned: false,
@@ -104,8 +104,8 @@ impl FeedNodes {
 
     /// Switches to the next node.
     pub(super) fn next_node(&mut self) {
-        self.at = (self.at + 1) % self.addresses.len();
-        self.client = self.client.at(&self.addresses[self.at]);
+        self.current = (self.current + 1) % self.addresses.len();
+        self.client = self.client.at(&self.addresses[self.current]);
     }
 
     pub(super) fn address(&self) -> &str {
@@ -139,7 +139,7 @@ impl FeedNodes {
                 self.addresses.push(address);
             }
         }
-        self.at = self.addresses.iter().position(|address| address == current).unwrap_or(0);
+        self.current = self.addresses.iter().position(|address| address == current).unwrap_or(0);
     }
 
     /// Id of the node that gets the next request, if the user has the permission to read it.

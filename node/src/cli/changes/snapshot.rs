@@ -3,7 +3,7 @@
 //! A response header gives the backup's log index. The command keeps the backup in an unlinked file, which the kernel
 //! removes when the command ends.
 
-use super::lines::{LineHead, TakeLine};
+use super::lines::{LineHead, LineSink};
 use super::nodes::{FeedNodes, FollowError, check_response};
 use crate::args::ChangesArgs;
 use crate::cli::client::Client;
@@ -48,7 +48,7 @@ impl Pages for Snapshot {
 }
 
 /// Passes all rows of a database, or of the selected tables, to `take`, and returns the log index of that state.
-pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: TakeLine<'_>) -> anyhow::Result<u64> {
+pub(super) fn read(nodes: &mut FeedNodes, args: &ChangesArgs, take: LineSink<'_>) -> anyhow::Result<u64> {
     let (name, selected) = (&args.name, &args.tables);
     let values = ValueFormat { exact: args.exact, blob_array: args.exact };
     let snapshot = nodes.request(|client| download(client, name))??;
@@ -150,7 +150,7 @@ struct Lines<'a> {
     time: u64,
     line: Option<Json>,
     values: ValueFormat,
-    take: TakeLine<'a>,
+    take: LineSink<'a>,
 }
 
 impl Lines<'_> {

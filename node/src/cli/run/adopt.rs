@@ -54,7 +54,7 @@ use std::time::{Duration, Instant};
 /// How long an import waits for the checkpoint that puts its content into the database file.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 /// SQLite's code for a read whose level the node can't currently guarantee (`SQLITE_IOERR_SHMLOCK`).
-const UNCONFIRMED: i32 = 5130;
+const READ_UNCONFIRMED: i32 = 5130;
 /// How often a locked database, or a pending checkpoint, is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -141,7 +141,7 @@ impl Databases {
     }
 
     /// Whether the cluster has a database.
-    pub(super) fn knows(&self, database: &Path) -> anyhow::Result<bool> {
+    pub(super) fn exists_in_cluster(&self, database: &Path) -> anyhow::Result<bool> {
         match self.gate(database, true) {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(refusal)) if refusal.code == RefusalCode::NotFound => Ok(false),
@@ -192,7 +192,7 @@ impl Databases {
             ),
             Some(_) => {}
             None => {
-                if let Some(other) = is_new.then(|| target.other()).flatten() {
+                if let Some(other) = is_new.then(|| target.other_linked_path()).flatten() {
                     note!(
                         "{shown} links to the database {found}, as {} does. To give this app its own database, \
                          remove this link, and use --name",
@@ -224,7 +224,7 @@ impl Databases {
                 self.warn_if_shared(&link, &database, name);
                 // Check the file first: a database that another app creates meanwhile is then known to the node.
                 let found = database.metadata();
-                let is_new = has_extension && !self.knows(&database)?;
+                let is_new = has_extension && !self.exists_in_cluster(&database)?;
                 match found {
                     Ok(found) if is_new && found.len() > 0 && !side_path(&database).exists() => {
                         creation::remove_guard(&database)?;
@@ -247,7 +247,7 @@ impl Databases {
         name::check(&name)?;
         let target = LinkTarget { directory: &self.directory, name: &name, file: &file };
         if !may_share {
-            target.check_free()?;
+            target.check_not_shared()?;
         }
         let shown = file.display();
         match file.metadata() {
@@ -261,7 +261,7 @@ impl Databases {
             }
             found => {
                 let database = target.database();
-                let app_creates_it = found.is_err() && has_extension && !self.knows(&database)?;
+                let app_creates_it = found.is_err() && has_extension && !self.exists_in_cluster(&database)?;
                 let has_content = !app_creates_it && {
                     let found = self.open_or_create(&database, PageSize::DEFAULT)?;
                     has_content(&found)?
@@ -270,9 +270,9 @@ impl Databases {
                 if app_creates_it {
                     self.guard(&database)?;
                 }
-                let claimed = target.claim(may_share)?;
+                let reservation = target.reserve(may_share)?;
                 link(&database, &file)?;
-                drop(claimed);
+                drop(reservation);
                 if app_creates_it {
                     note!(
                         "{shown} links to the database {name}, which the app creates when it opens that file"
@@ -306,14 +306,14 @@ impl Databases {
     pub(super) fn guard(&self, database: &Path) -> anyhow::Result<()> {
         creation::guard(database).with_context(|| database.display().to_string())?;
         // The node may have begun to create the database for another app.
-        if self.knows(database)? {
+        if self.exists_in_cluster(database)? {
             creation::remove_guard(database)?;
         }
         Ok(())
     }
 
     /// Copies a file's content into a database, unless the database has that content already. The file stays in place.
-    pub(super) fn fill(
+    pub(super) fn copy_into(
         &self,
         source: &mut ImportSource,
         file: &Path,
@@ -382,12 +382,12 @@ impl Databases {
         if importing.metadata().is_ok_and(|found| procfs::is_same(&found, &source.file)) {
             remove_if_there(&importing)?;
         }
-        let claimed = target.claim(may_share)?;
+        let reservation = target.reserve(may_share)?;
         std::fs::hard_link(file, &importing)
             .with_context(|| format!("can't create {}", importing.display()))?;
         let dangling = Path::new(importing.file_name().unwrap_or_default()).join(name);
         let moved = link(&dangling, file).and_then(|()| {
-            drop(claimed);
+            drop(reservation);
             check_unused(&source.file, None)?;
             if let Some(empty) = &empty {
                 self.copy(source, empty, database, stop)?;
@@ -446,7 +446,7 @@ impl Databases {
             let found = self.open(database, None, ReadLevel::Linearizable)?;
             match has_content(&found) {
                 Ok(_) => return Ok(found),
-                Err(error) if error.sqlite_extended_error_code() == Some(UNCONFIRMED) => {
+                Err(error) if error.sqlite_extended_error_code() == Some(READ_UNCONFIRMED) => {
                     if !std::mem::replace(&mut is_reported, true) {
                         note!("{}", super::node_process::NO_MAJORITY);
                     }
@@ -473,7 +473,7 @@ impl Databases {
             }
         };
         self.check_same_node(&database)?;
-        if !self.knows(&database)? {
+        if !self.exists_in_cluster(&database)? {
             check_import_not_lost(&link, false)?;
             creation::remove_guard(&database)?;
             std::fs::remove_file(&link)?;
@@ -599,7 +599,7 @@ fn check_import_not_lost(file: &Path, has_content: bool) -> anyhow::Result<()> {
     if original_path.exists() && !has_content {
         let (original_path, file) = (original_path.display(), file.display());
         bail!(
-            "the database is empty, and {original_path} has what was imported once. To use that: \
+            "the database is empty, but {original_path} has the data of an earlier import. To import it again: \
              mv {original_path} {file}"
         );
     }

@@ -5,7 +5,7 @@ use super::claim::ClaimRequest;
 use super::launcher::Launcher;
 use super::node_process::{MAX_RESTART_BACKOFF, MIN_RESTART_BACKOFF, NodeProcess};
 use super::orphans::Orphans;
-use super::report::{self, Summaries};
+use super::report::{self, SummaryReceiver};
 use super::signals::{Signals, is_from_terminal};
 use super::state::{RunState, exit_code};
 use super::unreplicated::FileMonitor;
@@ -60,9 +60,9 @@ pub(super) struct Restarts {
 }
 
 /// Waits until the claim is lost, and returns the reason. Never returns if the app has no claim.
-async fn lost(claim: &mut Option<&mut ClaimRequest>) -> String {
+async fn wait_claim_lost(claim: &mut Option<&mut ClaimRequest>) -> String {
     match claim {
-        Some(claim) => claim.lost().await,
+        Some(claim) => claim.wait_lost().await,
         None => std::future::pending().await,
     }
 }
@@ -99,7 +99,7 @@ impl<'a> App<'a> {
     }
 
     /// Prints the banner, and reports the app's state to the node from now on.
-    pub(super) async fn start_reporting(&self, args: &RunArgs, config: &Config) -> Summaries {
+    pub(super) async fn start_reporting(&self, args: &RunArgs, config: &Config) -> SummaryReceiver {
         let socket = config.data_dir.join("db").join(SOCKET);
         report::start(socket, self.report.subscribe(), Banner::new(args, &config.data_dir)).await
     }
@@ -122,7 +122,7 @@ impl<'a> App<'a> {
             };
             let (status, state, uptime) = self.files.observe(&self.report, Box::pin(run)).await?;
             let was_stopped = state.stop_request(self.stop_timeout).is_some();
-            if let Some(fault) = state.fault {
+            if let Some(fault) = state.node_error {
                 return Err(fault);
             }
             let record = |failed, reason| {
@@ -130,7 +130,7 @@ impl<'a> App<'a> {
                     ExitRecord { time: unix_millis(), uptime_ms: uptime.as_millis() as u64, failed, reason };
                 self.report.send_modify(|report| report.record_exit(exit));
             };
-            if let Some(why) = state.moved.filter(|_| !was_stopped) {
+            if let Some(why) = state.claim_loss.filter(|_| !was_stopped) {
                 record(false, format!("lost its claim: {why}"));
                 return Ok(AppExit::Moved(why));
             }
@@ -153,7 +153,7 @@ impl<'a> App<'a> {
             tokio::select! {
                 signal = signals.next_stop() => return Ok(AppExit::Ended(128 + signal as u8)),
                 why = node.keep_running() => return Err(why),
-                why = lost(&mut claim) => return Ok(AppExit::Moved(why)),
+                why = wait_claim_lost(&mut claim) => return Ok(AppExit::Moved(why)),
                 () = sleep(*backoff) => {}
             }
             if claim.is_some() {
@@ -197,13 +197,13 @@ impl<'a> App<'a> {
                         state.set_deadline(self.stop_timeout);
                     }
                 }
-                why = node.keep_running(), if state.fault.is_none() => {
-                    state.fault = Some(why);
+                why = node.keep_running(), if state.node_error.is_none() => {
+                    state.node_error = Some(why);
                     signal_app(Signal::SIGTERM);
                     state.set_deadline(self.stop_timeout);
                 }
-                why = lost(claim), if state.moved.is_none() => {
-                    state.moved = Some(why);
+                why = wait_claim_lost(claim), if state.claim_loss.is_none() => {
+                    state.claim_loss = Some(why);
                     signal_app(Signal::SIGTERM);
                     state.set_deadline(self.stop_timeout);
                 }
@@ -216,8 +216,8 @@ impl<'a> App<'a> {
                     }
                     state.deadline = None;
                 }
-                () = sleep_until_some(state.hint) => {
-                    state.hint = None;
+                () = sleep_until_some(state.orphan_notice_at) => {
+                    state.orphan_notice_at = None;
                     note!(
                         "the app has ended, and has left {} in the background. The node stays until that has ended, too; SIGTERM \
                          or Ctrl-C ends all",
@@ -239,7 +239,7 @@ impl<'a> App<'a> {
                 orphans.signal_new(signal, is_from_terminal(signal));
                 // A process that ignores SIGHUP is meant to keep running.
                 if signal != Signal::SIGHUP {
-                    state.hint = None;
+                    state.orphan_notice_at = None;
                     state.set_deadline(self.stop_timeout);
                 }
             }

@@ -15,7 +15,7 @@ pub(super) struct ClaimRequest {
 }
 
 impl ClaimRequest {
-    /// Requests the claim to run an app from the node at a socket.
+    /// Connects to the node at `socket`, and requests the claim: the exclusive right to run `app` in the cluster.
     pub(super) async fn send(socket: &Path, app: &str, address: &str) -> io::Result<ClaimRequest> {
         let request = Request::Claim { app: app.to_owned(), address: address.to_owned() };
         Ok(ClaimRequest { channel: GateChannel::open(socket, &request).await?, number: 0 })
@@ -40,7 +40,7 @@ impl ClaimRequest {
     }
 
     /// Waits until the claim is lost, and returns the reason.
-    pub(super) async fn lost(&mut self) -> String {
+    pub(super) async fn wait_lost(&mut self) -> String {
         loop {
             match self.next().await {
                 Ok(ClaimState::Holds(_)) => {}

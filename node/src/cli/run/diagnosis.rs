@@ -23,7 +23,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The databases and the extension that an app is expected to use.
 #[derive(Clone, Debug)]
-pub(super) struct Expectation {
+pub(super) struct ExpectedSetup {
     /// The directory of the node's databases.
     pub databases: PathBuf,
     /// The app's own databases in that directory.
@@ -45,7 +45,7 @@ impl AsRawFd for Events {
 /// The diagnosis of one run of the app.
 pub(super) struct Diagnosis {
     /// `None` if there is nothing to diagnose, or the problem was reported.
-    expectation: Option<Expectation>,
+    expectation: Option<ExpectedSetup>,
     /// Reports opened files. `None` if inotify is unavailable; inspections are then periodic.
     events: Option<AsyncFd<Events>>,
     /// The files of the app's databases that were opened, by any process.
@@ -55,7 +55,7 @@ pub(super) struct Diagnosis {
 }
 
 impl Diagnosis {
-    pub(super) fn new(expectation: Option<Expectation>) -> Diagnosis {
+    pub(super) fn new(expectation: Option<ExpectedSetup>) -> Diagnosis {
         let events = expectation.as_ref().and_then(|expectation| {
             let inotify = Inotify::init(InitFlags::IN_CLOEXEC | InitFlags::IN_NONBLOCK).ok()?;
             inotify.add_watch(&expectation.databases, AddWatchFlags::IN_OPEN).ok()?;
@@ -151,17 +151,17 @@ impl Diagnosis {
     }
 
     fn report(&mut self, found: &str) {
-        let Some(Expectation { remedy, .. }) = self.expectation.take() else { return };
+        let Some(ExpectedSetup { remedy, .. }) = self.expectation.take() else { return };
         self.events = None;
         note!("{found} writes fail with \"database is locked\" or \"disk I/O error\". {remedy}");
     }
 }
 
-impl Expectation {
+impl ExpectedSetup {
     /// Whether a process with these mappings has opened a database through the extension.
     fn is_opened_with_extension(&self, maps: &str, database: &Path) -> bool {
         let own = self.extension.to_string_lossy();
-        // A copy of the extension that the app bundles may be too old to leave marks.
+        // The app may bundle its own copy of the extension, which may be too old to leave marks.
         is_marked_in(maps, database)
             || maps.lines().any(|line| line.contains("libquire_vfs") && !line.contains(&*own))
     }

@@ -85,19 +85,19 @@ impl AppDirectory {
         let excluded = args.db.iter().filter_map(|file| locate(file)).chain([data_dir.clone()]).collect();
         let (ignored, databases) = (Ignored::new(&args.ignore)?, Databases::new(&data_dir)?);
         let directory = AppDirectory { root, name, ignored, excluded, databases, links: Mutex::default() };
-        directory.record_use(may_share)?;
+        directory.reserve_name(may_share)?;
         Ok(directory)
     }
 
     /// Keeps two apps on one machine, whose directories are both called `data`, from sharing their databases by
     /// accident. `DIR/db/.NAME.dir-of` is a link to the directory that owns the name.
-    fn record_use(&self, may_share: bool) -> anyhow::Result<()> {
+    fn reserve_name(&self, may_share: bool) -> anyhow::Result<()> {
         let record = self.databases.directory().join(format!(".{}.dir-of", self.name));
         match record.canonicalize() {
             Ok(other) => ensure!(
                 other == self.root || may_share,
-                "the name {0} is that of {1}. Give this directory its own with --name, on all machines; or, if both are \
-                 to have the same databases, add --name {0}. Leave out --db, as --name would be for that file",
+                "the name {0} is already used by {1}. Give this directory another name with --name, on all machines. To \
+                 share the databases instead, add --name {0}. Leave out --db, or --name applies to that file",
                 self.name,
                 other.display()
             ),
@@ -189,13 +189,13 @@ impl AppDirectory {
         let name = self.databases.resume(link, database, stop)?;
         if catalog.has(&name)? {
             // If the database was dropped, the app will create it again.
-            if !side_path(database).exists() && !self.databases.knows(database)? {
+            if !side_path(database).exists() && !self.databases.exists_in_cluster(database)? {
                 self.databases.guard(database)?;
             }
             return Ok(Some(name));
         }
         // An earlier run with `--db` has created the link.
-        if self.databases.knows(database)? {
+        if self.databases.exists_in_cluster(database)? {
             let path = self.relative(link);
             let added = catalog.write(|| Ok(catalog.set(&name, Some(path))?));
             return added.map(|()| Some(name)).context("the cluster has another database at this path");
@@ -307,7 +307,7 @@ impl AppDirectory {
                 };
                 ensure!(
                     is_free,
-                    "another file is where the link to the database {name} belongs; move it away, and restart quire run"
+                    "another file occupies the path of the link to the database {name}; move it away, and restart quire run"
                 );
                 create_parents(path)?;
                 adopt::link(&database, path)
@@ -321,7 +321,7 @@ impl AppDirectory {
         let base = base_name(&self.name, self.relative(path));
         let mut name = base.clone();
         for number in 2.. {
-            if !catalog.has(&name)? && !self.databases.knows(&self.databases.path(&name))? {
+            if !catalog.has(&name)? && !self.databases.exists_in_cluster(&self.databases.path(&name))? {
                 break;
             }
             name = format!("{base}.{number}");
@@ -358,11 +358,11 @@ impl AppDirectory {
         ImportSource::with(file, |source| {
             let existing_name = catalog.layout()?.remove(self.relative(file));
             let own = existing_name.map_or_else(|| catalog.write(|| self.add(catalog, file)), Ok)?;
-            databases.fill(source, file, &own, stop)?;
+            databases.copy_into(source, file, &own, stop)?;
             let name = self.publish(catalog, file, || Ok(own.clone()))?;
             // Another machine has published this path first, perhaps with the same file.
             if name != own {
-                databases.fill(source, file, &name, stop)?;
+                databases.copy_into(source, file, &name, stop)?;
             }
             databases.replace(source, file, &name, keeps_original)
         })
@@ -438,7 +438,7 @@ impl AppDirectory {
         ImportSource::with(from, |source| {
             let (databases, name) =
                 (self.databases.with_claim(claim), catalog.write(|| self.add(&catalog, to))?);
-            databases.fill(source, from, &name, &Stop::after(super::IMPORT_TIMEOUT))?;
+            databases.copy_into(source, from, &name, &Stop::after(super::IMPORT_TIMEOUT))?;
             let mut replace = || {
                 operation().and_then(|()| adopt::link(&databases.path(&name), to).map_err(io::Error::other))
             };

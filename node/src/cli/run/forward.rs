@@ -5,7 +5,7 @@
 mod hop;
 mod http;
 
-use super::report::Summaries;
+use super::report::SummaryReceiver;
 use crate::args::ClientAddress;
 use anyhow::{Context as _, bail};
 use hop::{Endpoints, Nonce, PREAMBLE_1, PREAMBLE_2};
@@ -49,7 +49,7 @@ struct Target {
     app: String,
     mode: ClientAddress,
     location: watch::Receiver<AppLocation>,
-    summaries: Summaries,
+    summaries: SummaryReceiver,
     /// The address that the app sees its connections come from, for messages.
     seen_as: &'static str,
 }
@@ -68,7 +68,7 @@ impl Forwarder {
         listen: SocketAddr,
         (app, mode): (String, ClientAddress),
         location: watch::Receiver<AppLocation>,
-        summaries: Summaries,
+        summaries: SummaryReceiver,
     ) -> anyhow::Result<Forwarder> {
         let listener = TcpListener::bind(listen).await.with_context(|| format!("--listen {listen}"))?;
         let bound = listener.local_addr()?;
@@ -146,9 +146,9 @@ impl Target {
         };
         tokio::select! {
             relayed = relay => relayed,
-            // A machine without power closes no connection. So close this side when the app moves, and the client can
+            // A machine that loses power doesn't close its connections. So close this side when the app moves, and the client can
             // reconnect.
-            () = self.moved(&location) => Ok(()),
+            () = self.wait_moved(&location) => Ok(()),
         }
     }
 
@@ -172,7 +172,7 @@ impl Target {
     }
 
     /// Returns once the app runs elsewhere.
-    async fn moved(&self, last: &AppLocation) {
+    async fn wait_moved(&self, last: &AppLocation) {
         let mut location = self.location.clone();
         if location.wait_for(|now| now != last && *now != AppLocation::Nowhere).await.is_err() {
             std::future::pending().await
@@ -200,7 +200,7 @@ impl Target {
                 stream = attempt => if let Ok(stream) = stream {
                     return (stream, location);
                 },
-                () = self.moved(&location) => {}
+                () = self.wait_moved(&location) => {}
             }
         }
     }

@@ -44,7 +44,7 @@ pub(super) fn variables(extension: &Path) -> Vec<Variable> {
     vec![
         ("QUIRE_EXTENSION", extension.into()),
         ("QUIRE_DEFAULT_VFS", "1".into()),
-        // Drivers hide why something failed. A value that the user has set stays, even an empty one.
+        // Drivers hide the cause of an error, so make the extension print it. Keep the user's own value, even if empty.
         (report::VARIABLE, std::env::var_os(report::VARIABLE).unwrap_or_else(|| "stderr".into())),
     ]
 }
@@ -171,7 +171,7 @@ pub(super) fn write_mode(program: &Path, is_single: bool) -> WriteMode {
         return WriteMode::Direct;
     }
     if is_32_bit(&executable) {
-        return WriteMode::Extension("quire run can't follow the writes of programs of 32 bits".to_owned());
+        return WriteMode::Extension("quire run can't intercept the writes of 32-bit programs".to_owned());
     }
     supervisor::check().map_or_else(|why| WriteMode::Extension(why.to_string()), |()| WriteMode::Supervisor)
 }
@@ -187,7 +187,7 @@ pub(super) fn supervised(flag: &str, needs_own: bool) -> anyhow::Result<WriteMod
 }
 
 /// Whether a program contains a SQLite that no hook reaches.
-pub(super) fn is_out_of_reach(program: &Path) -> bool {
+pub(super) fn has_unhooked_sqlite(program: &Path) -> bool {
     executable(program).is_some_and(|program| !is_runtime(&program) && has_sqlite(&program))
 }
 
@@ -199,7 +199,7 @@ fn is_runtime(program: &Path) -> bool {
     has_runtime_name(program) || program.canonicalize().is_ok_and(|real| has_runtime_name(&real))
 }
 
-/// The fifth byte of an ELF file is its class.
+/// Whether a program is a 32-bit ELF file, according to its fifth byte (`EI_CLASS`).
 fn is_32_bit(program: &Path) -> bool {
     let mut head = [0; 5];
     File::open(program).and_then(|mut file| file.read_exact(&mut head)).is_ok() && head == *b"\x7fELF\x01"
@@ -280,13 +280,13 @@ mod tests {
         // The marker spans two chunks.
         let built_in = [vec![b'x'; (1 << 20) - 5], SQLITE_MARKERS[0].to_vec()].concat();
         let app = program("app", &built_in);
-        assert!(is_out_of_reach(&app));
-        assert!(!is_out_of_reach(&program("python3.13", &built_in)));
-        assert!(!is_out_of_reach(&program("tool", b"\x7fELF nothing")));
+        assert!(has_unhooked_sqlite(&app));
+        assert!(!has_unhooked_sqlite(&program("python3.13", &built_in)));
+        assert!(!has_unhooked_sqlite(&program("tool", b"\x7fELF nothing")));
         let script = format!("#!{} -x\nSQLite format 3\0", app.display());
-        assert!(is_out_of_reach(&program("script", script.as_bytes())));
-        assert!(!is_out_of_reach(&program("shell", b"#!/bin/sh\nSQLite format 3\0")));
-        assert!(!is_out_of_reach(&dir.path().join("missing")));
+        assert!(has_unhooked_sqlite(&program("script", script.as_bytes())));
+        assert!(!has_unhooked_sqlite(&program("shell", b"#!/bin/sh\nSQLite format 3\0")));
+        assert!(!has_unhooked_sqlite(&dir.path().join("missing")));
         let old = program("old", b"\x7fELF\x01");
         assert!(matches!(write_mode(&old, false), WriteMode::Extension(why) if why.contains("32 bits")));
         for runtime_name in ["python3.13", "java", "Rscript"] {

@@ -1,7 +1,7 @@
 //! Starts the app's process, with the extension's hooks or a supervisor.
 
 use super::super::node::PARENT;
-use super::diagnosis::{Diagnosis, Expectation};
+use super::diagnosis::{Diagnosis, ExpectedSetup};
 use super::directory::AppDirectory;
 use super::hooks::{self, WriteMode};
 use super::paths::{AppPath, follow};
@@ -31,7 +31,7 @@ pub(super) struct Launcher<'a> {
     links: Vec<PathBuf>,
     environment: Vec<(&'static str, OsString)>,
     directory: Option<Arc<AppDirectory>>,
-    expectation: Expectation,
+    expectation: ExpectedSetup,
 }
 
 impl<'a> Launcher<'a> {
@@ -67,7 +67,7 @@ impl<'a> Launcher<'a> {
             WriteMode::Supervisor | WriteMode::Extension(_) => how_to_load(&extension),
         };
         match &write_mode {
-            WriteMode::Extension(why) if hooks::is_out_of_reach(&program) => {
+            WriteMode::Extension(why) if hooks::has_unhooked_sqlite(&program) => {
                 note!(
                     "{shown} has a SQLite that only the app itself can load the extension into: {why}. {remedy}"
                 );
@@ -79,7 +79,7 @@ impl<'a> Launcher<'a> {
             _ => {}
         }
         let databases = config.data_dir.join("db").canonicalize()?;
-        let expectation = Expectation { databases, own, extension: unpacked.canonicalize()?, remedy };
+        let expectation = ExpectedSetup { databases, own, extension: unpacked.canonicalize()?, remedy };
         Ok(Launcher { args, program, write_mode, links, environment, directory, expectation })
     }
 
@@ -88,7 +88,7 @@ impl<'a> Launcher<'a> {
         self.environment.push(variable);
     }
 
-    /// Starts the app, through [`super::become_app`].
+    /// Starts the app, through [`super::exec_app`].
     pub(super) fn spawn(&self, claim: Option<u64>) -> anyhow::Result<Child> {
         let mut command = Command::new("/proc/self/exe");
         command.args(["app", "--"]).args(&self.args.app).envs(self.environment.iter().cloned());

@@ -88,14 +88,14 @@ pub fn run(args: &RunArgs) -> anyhow::Result<ExitCode> {
     ensure!(args.name.is_none() || args.db.len() <= 1, "--name can't be used with more than one --db");
     ignore::Ignored::new(&args.ignore)?;
     let runtime = Builder::new_current_thread().enable_all().build()?;
-    let code = runtime.block_on(Box::pin(on_node(args, &config, program)));
+    let code = runtime.block_on(Box::pin(run_with_node(args, &config, program)));
     runtime.shutdown_timeout(ROLLBACK_TIMEOUT);
     code.map(ExitCode::from)
 }
 
 /// Executes the app so that it dies with `quire run`, however `quire run` exits. So the app never runs beside the next
 /// instance that a service manager starts.
-pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
+pub fn exec_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     // An app with a claim must not outlive `quire run`, even if it ignores SIGTERM.
     let is_single = std::env::var_os(CLAIM_VARIABLE).is_some();
     // A supervised app can't run without its supervisor.
@@ -111,7 +111,7 @@ pub fn become_app(app: &[OsString]) -> anyhow::Result<ExitCode> {
     Err(error).with_context(|| program.display().to_string())
 }
 
-async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> anyhow::Result<u8> {
+async fn run_with_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> anyhow::Result<u8> {
     let mut signals = Signals::new()?;
     let mut node = NodeProcess::new(config, args.restart, args.raw.env.clone());
     // An app that can't load the extension must find a database that it can't write, rather than create a file.
@@ -122,7 +122,7 @@ async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> a
     };
     let write_mode = program.as_deref().map(write_mode).transpose()?;
     let has_extension = match (&write_mode, &program) {
-        (Some(WriteMode::Extension(_)), Some(program)) => !hooks::is_out_of_reach(program),
+        (Some(WriteMode::Extension(_)), Some(program)) => !hooks::has_unhooked_sqlite(program),
         (write_mode, _) => write_mode.is_some(),
     };
     let prepared = tokio::select! {
@@ -145,8 +145,8 @@ async fn on_node(args: &RunArgs, config: &Config, program: Option<PathBuf>) -> a
         && let Some((process, database)) = procfs::foreign_process(&databases)
     {
         note!(
-            "the node ends, and {process}, which this command hasn't started, has {} open: it can read, and write only while a node \
-             runs here. Start it by quire run, or keep a node running: quire node",
+            "stopping the node, but {process} still has {} open. That process can keep reading, but can't write until \
+             a node runs here. Start it by quire run, or keep a node running: quire node",
             database.display()
         );
     }

@@ -104,7 +104,7 @@ pub(super) struct LinkTarget<'a> {
 
 impl LinkTarget<'_> {
     /// Another path on this machine that links to the database.
-    pub(super) fn other(&self) -> Option<PathBuf> {
+    pub(super) fn other_linked_path(&self) -> Option<PathBuf> {
         let mut recorded = self.recorded();
         if recorded.is_empty() {
             recorded = self.sibling_files();
@@ -153,24 +153,24 @@ impl LinkTarget<'_> {
     }
 
     /// Fails if another app on this machine uses the database.
-    pub(super) fn check_free(&self) -> anyhow::Result<()> {
-        let Some(other) = self.other() else { return Ok(()) };
+    pub(super) fn check_not_shared(&self) -> anyhow::Result<()> {
+        let Some(other) = self.other_linked_path() else { return Ok(()) };
         let app = self.file.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
         let own = Some(sanitize(&app)).filter(|own| own != self.name && name::check(own).is_ok());
         let (name, own) = (self.name, own.unwrap_or_else(|| "NAME".to_owned()));
         bail!(
-            "the database {name} is that of {}. Give this file one of its own with --name {own}, on all machines; or, if \
-             both are to share one, add --name {name}",
+            "the database {name} is already used by {}. Give this file its own database with --name {own}, on all \
+             machines. To share the database instead, add --name {name}",
             other.display()
         )
     }
 
     /// Records that the file links to the database. Until the result is dropped, no other `quire run` can do so, so
     /// two apps that start at the same time don't both find the name free.
-    pub(super) fn claim(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
+    pub(super) fn reserve(&self, may_share: bool) -> anyhow::Result<Option<Flock<File>>> {
         let lock = self.lock();
         if !may_share {
-            self.check_free()?;
+            self.check_not_shared()?;
         }
         self.record();
         Ok(lock)
@@ -215,27 +215,27 @@ mod tests {
         std::fs::write(directory.join(MARKER), "").unwrap();
         let (shop, blog) = (root.join("apps/shop/db.sqlite3"), root.join("apps/blog/db.sqlite3"));
         let target = |file| LinkTarget { directory: &directory, name: "db", file };
-        assert_eq!(target(&blog).other(), None);
+        assert_eq!(target(&blog).other_linked_path(), None);
 
         // A link made by a version without records.
         symlink(directory.join("db.db"), &shop).unwrap();
-        assert_eq!(target(&blog).other(), Some(shop.clone()));
-        assert_eq!(target(&shop).other(), None);
-        assert_eq!(LinkTarget { name: "d", ..target(&blog) }.other(), None);
+        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
+        assert_eq!(target(&shop).other_linked_path(), None);
+        assert_eq!(LinkTarget { name: "d", ..target(&blog) }.other_linked_path(), None);
         assert!(target(&shop).record() && !target(&shop).record());
-        assert_eq!(target(&blog).other(), Some(shop.clone()));
-        let message = target(&blog).check_free().unwrap_err().to_string();
+        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
+        let message = target(&blog).check_not_shared().unwrap_err().to_string();
         assert!(message.contains("--name blog,") && message.contains("--name db"), "{message}");
-        assert!(target(&blog).claim(false).is_err());
+        assert!(target(&blog).reserve(false).is_err());
 
         // The shop's file is being imported.
         std::fs::remove_file(&shop).unwrap();
         symlink("db.sqlite3.quire-import/db", &shop).unwrap();
-        assert_eq!(target(&blog).other(), Some(shop.clone()));
+        assert_eq!(target(&blog).other_linked_path(), Some(shop.clone()));
         // The shop's file is an ordinary file again.
         std::fs::remove_file(&shop).unwrap();
         std::fs::write(&shop, "").unwrap();
-        assert_eq!(target(&blog).other(), None);
-        drop(target(&blog).claim(false).unwrap());
+        assert_eq!(target(&blog).other_linked_path(), None);
+        drop(target(&blog).reserve(false).unwrap());
     }
 }

@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The node's last summary, if it has sent one.
-pub(super) type Summaries = watch::Receiver<Option<NodeSummary>>;
+pub(super) type SummaryReceiver = watch::Receiver<Option<NodeSummary>>;
 
 struct Reporter {
     socket: PathBuf,
@@ -25,8 +25,12 @@ struct Reporter {
     banner: Banner,
 }
 
-/// Reports to the node at a socket until the report's sender is dropped.
-pub(super) async fn start(socket: PathBuf, report: watch::Receiver<RunReport>, banner: Banner) -> Summaries {
+/// Sends `report` to the node at `socket`, until the sending half of `report` is dropped.
+pub(super) async fn start(
+    socket: PathBuf,
+    report: watch::Receiver<RunReport>,
+    banner: Banner,
+) -> SummaryReceiver {
     let (summary, mut summaries) = watch::channel(None);
     tokio::spawn(Reporter { socket, report, summary, banner }.run());
     let _ = timeout(START_TIMEOUT, summaries.changed()).await;

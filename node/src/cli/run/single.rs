@@ -10,7 +10,7 @@ use super::app::{App, AppExit, HANDOVER_DELAY, Restarts};
 use super::claim::ClaimRequest;
 use super::forward::{AppLocation, Forwarder};
 use super::node_process::NodeProcess;
-use super::report::Summaries;
+use super::report::SummaryReceiver;
 use super::signals::Signals;
 use super::systemd;
 use crate::args::RunArgs;
@@ -46,7 +46,7 @@ pub(super) async fn run(
     args: &RunArgs,
     config: &Config,
     app: &App<'_>,
-    summaries: Summaries,
+    summaries: SummaryReceiver,
     node: &mut NodeProcess,
     signals: &mut Signals,
 ) -> anyhow::Result<u8> {

@@ -29,13 +29,13 @@ pub(super) struct RunState {
     /// The app's exit status, once it has ended.
     pub status: Option<ExitStatus>,
     /// Why the node can't run.
-    pub fault: Option<anyhow::Error>,
+    pub node_error: Option<anyhow::Error>,
     /// Why the claim is lost.
-    pub moved: Option<String>,
+    pub claim_loss: Option<String>,
     /// When the remaining processes are killed.
     pub deadline: Option<Instant>,
     /// When the remaining processes are reported to the user.
-    pub hint: Option<Instant>,
+    pub orphan_notice_at: Option<Instant>,
     stop_request: Option<StopRequest>,
 }
 
@@ -53,7 +53,7 @@ impl RunState {
     pub(super) fn record_exit(&mut self, status: ExitStatus) {
         self.status = Some(status);
         self.deadline = None;
-        self.hint = Some(Instant::now() + ORPHAN_NOTICE_DELAY);
+        self.orphan_notice_at = Some(Instant::now() + ORPHAN_NOTICE_DELAY);
     }
 
     /// Sets the deadline for killing the processes, unless there is one.
@@ -72,7 +72,7 @@ impl RunState {
     /// The signal for the orphans, if they must stop.
     pub(super) fn orphan_signal(&self, timeout: Duration, is_at_terminal: bool) -> Option<Signal> {
         let has_failed = !self.status?.success() && !is_at_terminal;
-        let must_stop = has_failed || self.fault.is_some() || self.moved.is_some();
+        let must_stop = has_failed || self.node_error.is_some() || self.claim_loss.is_some();
         self.stop_request(timeout).or(must_stop.then_some(Signal::SIGTERM))
     }
 }
@@ -101,7 +101,7 @@ mod tests {
         assert_eq!(ended(0).orphan_signal(STOP_TIMEOUT, false), None);
         assert_eq!(ended(3).orphan_signal(STOP_TIMEOUT, false), Some(Signal::SIGTERM));
         assert_eq!(ended(3).orphan_signal(STOP_TIMEOUT, true), None);
-        let moved = RunState { moved: Some("another node runs it".into()), ..ended(0) };
+        let moved = RunState { claim_loss: Some("another node runs it".into()), ..ended(0) };
         assert_eq!(moved.orphan_signal(STOP_TIMEOUT, true), Some(Signal::SIGTERM));
         let mut stopped = ended(0);
         assert!(

@@ -110,7 +110,7 @@ pub(super) struct Relay {
 impl Relay {
     /// Creates a relay, if there is a service manager.
     pub(super) fn new() -> anyhow::Result<Option<Relay>> {
-        // Virtual machines use other kinds of addresses.
+        // Only Unix sockets are relayed; a virtual machine may have another kind of address.
         let is_local = |to: &OsString| matches!(to.as_bytes().first(), Some(b'/' | b'@'));
         let Some(to) = std::env::var_os(NOTIFY_SOCKET).filter(is_local) else { return Ok(None) };
         let relay = || -> io::Result<Relay> {

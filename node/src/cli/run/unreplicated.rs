@@ -257,7 +257,7 @@ impl Scanner {
         let owner = owner.map(|owner| Path::new(std::ffi::OsStr::from_bytes(owner)));
         let file = owner.filter(|owner| owner.symlink_metadata().is_ok()).unwrap_or(path);
         let own_root = self.roots.iter().rfind(|root| file.starts_with(root)).unwrap_or(&self.cwd);
-        // A link leads to a replicated database, and a new database is empty until its first commit.
+        // Skip links, which lead to replicated databases, and new databases, which are empty until their first commit.
         let has_content = file.symlink_metadata().is_ok_and(|found| found.is_file() && found.len() > 0);
         // Readers change the wal-index, too.
         if file != path && bytes.ends_with(b"-shm") || !has_content || self.is_skipped(own_root, file) {

@@ -59,11 +59,11 @@ macro_rules! commands {
 pub(super) const COMMANDS: &[DotCommand] = commands! {
     Files, ["backup"], "[--force] FILE", 2, "Save the database as a SQLite file", dot_files::backup;
     Statements, ["bail"], "on|off", 1, "End the shell at the first error", |shell, args| {
-        shell.has_bail = is_on(args)?;
+        shell.bails_on_error = is_on(args)?;
         Ok(())
     };
     Results, ["changes"], "on|off", 1, "Print how many rows each statement changed", |shell, args| {
-        shell.has_changes = is_on(args)?;
+        shell.prints_changes = is_on(args)?;
         Ok(())
     };
     Inspect, ["db"], "[NAME]", 1, "Switch to another database; without NAME, show this one", dot_schema::db;
@@ -258,8 +258,8 @@ fn show(shell: &mut Shell, _: &[String]) -> Result<(), ShellError> {
     let all = [
         ("address", shell.session.nodes.client().address().to_owned()),
         ("at", shell.session.point_in_time().unwrap_or("now").to_owned()),
-        ("bail", flag(shell.has_bail)),
-        ("changes", flag(shell.has_changes)),
+        ("bail", flag(shell.bails_on_error)),
+        ("changes", flag(shell.prints_changes)),
         ("db", shell.session.chosen_database().unwrap_or("(the default)").to_owned()),
         ("headers", shell.style.headers.map_or_else(|| "(the mode's default)".into(), flag)),
         ("level", shell.session.level.clone()),

@@ -37,7 +37,7 @@ fn fetch(shell: &mut Shell, parameters: &str, file: &str, is_forced: bool) -> Re
         BackupTarget::new(Path::new(file), is_forced).map_err(|why| ShellError::message(why.to_string()))?;
     // Flush first, as the backup may go to standard output too.
     shell.output.flush()?;
-    let state = shell.session.state()?;
+    let state = shell.session.database_parameters()?;
     let client = shell.session.nodes.reachable_client()?;
     let name = shell.session.database()?;
     let done = backup::download(&client, &format!("/db/backup?{state}&{parameters}"), &name, true, &target);
@@ -56,7 +56,7 @@ pub(super) fn dump(shell: &mut Shell, args: &[String]) -> Result<(), ShellError>
         Some(file) if file != "-" => return fetch(shell, &parameters, file, is_forced),
         _ => {}
     }
-    let state = shell.session.state()?;
+    let state = shell.session.database_parameters()?;
     let client = shell.session.nodes.reachable_client()?;
     let path = format!("/db/backup?{state}&{parameters}");
     let response = backup::fetch(&client, &path).map_err(|error| interrupted(shell, error))?;
@@ -92,7 +92,7 @@ pub(super) fn restore(shell: &mut Shell, args: &[String]) -> Result<(), ShellErr
     let client = shell.session.nodes.reachable_client()?;
     if should_replace
         && shell.may_ask()
-        && let Some(content) = database::content(&client, &name)
+        && let Some(content) = database::describe_content(&client, &name)
     {
         confirm::ask(&format!("This replaces {content} with {file}."), Some(&name))?;
     }

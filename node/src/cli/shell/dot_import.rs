@@ -50,7 +50,7 @@ pub(super) fn import(shell: &mut Shell, args: &[String]) -> Result<(), ShellErro
     for warning in &plan.warnings {
         eprintln!("quire: {}", visible(warning));
     }
-    if shell.has_changes {
+    if shell.prints_changes {
         shell.output.line(&format!("changes: {count}"))?;
     }
     Ok(())

@@ -3,7 +3,7 @@
 
 use super::Shell;
 use super::complete::{Completions, Names, offer};
-use crate::cli::named_directory;
+use crate::cli::directory_from_env;
 use anyhow::Context as _;
 use rustyline::completion::{Completer, FilenameCompleter, Pair};
 use rustyline::config::Behavior;
@@ -82,7 +82,7 @@ fn history_file() -> Option<PathBuf> {
     if let Some(path) = std::env::var_os("QUIRE_HISTORY") {
         return Some(PathBuf::from(path)).filter(|path| !path.as_os_str().is_empty());
     }
-    let state = named_directory("XDG_STATE_HOME");
+    let state = directory_from_env("XDG_STATE_HOME");
     let home = || Some(PathBuf::from(std::env::var_os("HOME")?).join(".local/state"));
     Some(state.or_else(home)?.join("quire/history"))
 }

@@ -75,8 +75,8 @@ impl InputBuffer {
 
     /// The delimiter that must be closed before a semicolon can end the statement: a quote, or the end of a
     /// comment.
-    pub(super) fn awaits(&self) -> &'static str {
-        self.splitter.awaits()
+    pub(super) fn pending_delimiter(&self) -> &'static str {
+        self.splitter.pending_delimiter()
     }
 
     /// Takes the unterminated statement at the end of the input.
@@ -133,9 +133,9 @@ mod tests {
         assert_eq!(buffer.take("  SELECT"), []);
         assert!(buffer.is_open());
         assert_eq!(buffer.take(".tables"), [], "not a dot command within a statement");
-        assert_eq!(buffer.awaits(), "");
+        assert_eq!(buffer.pending_delimiter(), "");
         assert_eq!(buffer.take("';"), []);
-        assert_eq!(buffer.awaits(), "'");
+        assert_eq!(buffer.pending_delimiter(), "'");
         assert_eq!(buffer.take("';  SELECT 3"), [sql("SELECT\n.tables\n';\n';", 2)]);
         assert_eq!(buffer.rest(), Some(sql("SELECT 3\n", 5)));
         assert_eq!(buffer.rest(), None);

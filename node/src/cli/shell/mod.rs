@@ -76,8 +76,8 @@ struct Shell {
     /// Whether the shell reads from a terminal.
     is_interactive: bool,
     /// Whether an error ends the shell.
-    has_bail: bool,
-    has_changes: bool,
+    bails_on_error: bool,
+    prints_changes: bool,
     has_failed: bool,
     /// Cached names for completion; cleared when the schema may have changed.
     names: Option<Names>,
@@ -154,7 +154,7 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
     // The history entry: all lines of a statement.
     let mut entry = String::new();
     loop {
-        let prompt = shell.borrow().prompt(buffer.is_open().then(|| buffer.awaits()));
+        let prompt = shell.borrow().prompt(buffer.is_open().then(|| buffer.pending_delimiter()));
         match editor.line(&prompt, &buffer.text) {
             // Ctrl-D.
             Err(ReadlineError::Eof) => return Ok(Flow::Continue),
@@ -166,7 +166,10 @@ fn at_prompt(shell: &Rc<RefCell<Shell>>) -> anyhow::Result<Flow> {
             Ok(line) => {
                 let command = shell.borrow().command(&line);
                 if buffer.is_open() && matches!(command.as_deref(), Some(".quit" | ".help")) {
-                    eprintln!("quire: a statement is open: {}; ends it, Ctrl-C discards it", buffer.awaits());
+                    eprintln!(
+                        "quire: a statement is open: {}; ends it, Ctrl-C discards it",
+                        buffer.pending_delimiter()
+                    );
                 }
                 let line = command.filter(|_| !buffer.is_open()).unwrap_or(line);
                 shell.borrow_mut().style.max_width = editor.width();
@@ -238,8 +241,8 @@ impl Shell {
             },
             output,
             is_interactive,
-            has_bail: args.bail,
-            has_changes: is_interactive,
+            bails_on_error: args.bail,
+            prints_changes: is_interactive,
             has_failed: false,
             names: None,
             scripts: Vec::new(),
@@ -271,7 +274,7 @@ impl Shell {
     fn prompt(&self, awaits: Option<&str>) -> String {
         let pinned = self.session.point_in_time().map(|pinned| format!("@{pinned}")).unwrap_or_default();
         let database = self.session.chosen_database().map(|name| format!(":{name}")).unwrap_or_default();
-        let prompt = format!("quire{database}{pinned}{}> ", self.session.mark());
+        let prompt = format!("quire{database}{pinned}{}> ", self.session.prompt_marker());
         match awaits {
             Some(awaits) => format!("{:>width$}", format!("{awaits}...> "), width = prompt.len()),
             None => prompt,
@@ -333,7 +336,7 @@ impl Shell {
         eprintln!("Error{location}: {}", visible(&error.to_string()));
         self.has_failed = true;
         match error {
-            _ if self.has_bail => Flow::Quit(1),
+            _ if self.bails_on_error => Flow::Quit(1),
             ShellError::Interrupted(_) => Flow::Stop,
             _ => Flow::Continue,
         }
@@ -357,11 +360,13 @@ impl Shell {
         })?;
         ended?;
         if let Some(what) = statement::connection_scoped(sql)
-            && self.session.has_own_connections()
+            && self.session.uses_connection_per_statement()
         {
-            eprintln!("quire: {what} lasts as long as its statement, which has a connection to itself");
+            eprintln!(
+                "quire: {what} lasts as long as its statement, because each statement uses a new connection"
+            );
         }
-        if self.has_changes && kind == StatementKind::Write && summary.rows == 0 {
+        if self.prints_changes && kind == StatementKind::Write && summary.rows == 0 {
             let (changes, id) = (summary.rows_affected, summary.last_insert_id);
             self.output.line(&format!("changes: {changes}   last_insert_rowid: {id}"))?;
         }

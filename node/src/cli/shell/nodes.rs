@@ -35,7 +35,7 @@ pub(super) struct Nodes {
     /// The client of the node that responded last. It owns the connection pool.
     client: Client,
     addresses: Vec<String>,
-    at: usize,
+    current: usize,
     pub(super) server: Server,
     has_discovered: bool,
     interrupt: Arc<Interrupt>,
@@ -47,7 +47,7 @@ pub(super) struct NodeRequest<'a> {
     /// JSON for POST; `None` for GET.
     pub(super) body: Option<&'a str>,
     /// Whether the request is idempotent.
-    pub(super) is_repeatable: bool,
+    pub(super) is_idempotent: bool,
     /// Timeout for the first byte of the response.
     pub(super) timeout: Duration,
 }
@@ -58,7 +58,7 @@ impl Nodes {
         let addresses = std::iter::once(client.address().to_owned());
         let addresses =
             addresses.chain(others.iter().map(|other| client.at(other).address().to_owned())).collect();
-        Nodes { client, addresses, at: 0, server: Server::Unknown, has_discovered: false, interrupt }
+        Nodes { client, addresses, current: 0, server: Server::Unknown, has_discovered: false, interrupt }
     }
 
     /// A client of the node that responded last. Ctrl-C aborts its requests.
@@ -70,7 +70,7 @@ impl Nodes {
     /// Like `client`, but fails over first if that node is unreachable.
     pub(super) fn reachable_client(&mut self) -> Result<Client, ShellError> {
         let request =
-            NodeRequest { path: "/readyz?noleader", body: None, is_repeatable: true, timeout: PROBE_TIMEOUT };
+            NodeRequest { path: "/readyz?noleader", body: None, is_idempotent: true, timeout: PROBE_TIMEOUT };
         match self.send(request) {
             Err(error) if self.server == Server::Unknown || self.was_interrupted() => Err(error),
             // Any other error is left to the caller's own request.
@@ -85,7 +85,7 @@ impl Nodes {
     /// Resumes after Ctrl-C.
     pub(super) fn resume(&mut self) {
         if self.interrupt.was_pressed() {
-            self.client = self.client.renewed();
+            self.client = self.client.with_new_pool();
             self.interrupt.clear();
         }
     }
@@ -100,7 +100,7 @@ impl Nodes {
     /// Sends a request, failing over to other nodes.
     pub(super) fn send(&mut self, request: NodeRequest<'_>) -> Result<Response<Body>, ShellError> {
         let deadline = Instant::now() + FAILOVER_TIMEOUT;
-        let (first, mut tries) = (self.at, 0);
+        let (first, mut tries) = (self.current, 0);
         loop {
             if self.was_interrupted() {
                 return Err(ShellError::Interrupted(""));
@@ -108,7 +108,7 @@ impl Nodes {
             let client = self.client();
             let why = match self.attempt(&client, request) {
                 Ok(response) => {
-                    if self.at != first {
+                    if self.current != first {
                         eprintln!("quire: now at {}", client.address());
                         self.discover();
                     }
@@ -146,8 +146,8 @@ impl Nodes {
 
     /// Selects the next node for subsequent requests.
     fn next_node(&mut self) {
-        self.at = (self.at + 1) % self.addresses.len();
-        self.client = self.client.at(&self.addresses[self.at]);
+        self.current = (self.current + 1) % self.addresses.len();
+        self.client = self.client.at(&self.addresses[self.current]);
     }
 
     fn attempt(&mut self, client: &Client, request: NodeRequest<'_>) -> Result<Response<Body>, AttemptError> {
@@ -161,8 +161,8 @@ impl Nodes {
                 self.identify_server(&response);
                 match response.status().as_u16() {
                     503 => Err(AttemptError::Retryable(format!("{at}: {}", error_message(response)))),
-                    401 => match request.path.strip_prefix("/db/request").filter(|_| request.is_repeatable) {
-                        // Users who may only read use another path.
+                    401 => match request.path.strip_prefix("/db/request").filter(|_| request.is_idempotent) {
+                        // A read-only user may not use `/db/request`, so retry the read with `/db/query`.
                         Some(rest) => {
                             self.attempt(client, NodeRequest { path: &format!("/db/query{rest}"), ..request })
                         }
@@ -172,7 +172,7 @@ impl Nodes {
                 }
             }
             Err(_) if self.interrupt.was_pressed() => {
-                let suffix = if request.is_repeatable {
+                let suffix = if request.is_idempotent {
                     ""
                 } else {
                     "; the statement may or may not have been executed"
@@ -185,10 +185,10 @@ impl Nodes {
             Err(error) if is_tls_error(&error) => {
                 Err(AttemptError::Final(ShellError::message(format!("{at}: {error}"))))
             }
-            Err(ureq::Error::Timeout(_)) if request.is_repeatable => Err(AttemptError::TimedOut(
+            Err(ureq::Error::Timeout(_)) if request.is_idempotent => Err(AttemptError::TimedOut(
                 ShellError::message(format!("{at} took longer than {:?}", request.timeout)),
             )),
-            Err(error) if request.is_repeatable => {
+            Err(error) if request.is_idempotent => {
                 Err(AttemptError::Retryable(format!("{at} is not responding ({})", describe_error(&error))))
             }
             Err(error) => {
@@ -287,8 +287,8 @@ mod tests {
         let [first, second] = [&stalled, &other].map(|listener| listener.local_addr().unwrap().to_string());
         let mut nodes = Nodes::new(Client::new(&first), &[&second], Arc::default());
         let timeout = Duration::from_millis(500);
-        for (is_repeatable, why) in [(true, "took longer"), (false, "outcome unknown")] {
-            let request = NodeRequest { path: "/db/request", body: Some("[]"), is_repeatable, timeout };
+        for (is_idempotent, why) in [(true, "took longer"), (false, "outcome unknown")] {
+            let request = NodeRequest { path: "/db/request", body: Some("[]"), is_idempotent, timeout };
             assert_eq!(nodes.client().address(), format!("http://{first}"));
             let error = nodes.send(request).unwrap_err().to_string();
             assert!(error.contains(why) && error.contains(&first), "{error}");

@@ -91,7 +91,7 @@ impl ShellSession {
     /// The cluster's databases; none if the user may not list them, or the server is rqlite.
     fn database_names(&mut self) -> Result<Vec<String>, ShellError> {
         let request =
-            NodeRequest { path: "/db/list", body: None, is_repeatable: true, timeout: RESPONSE_MARGIN };
+            NodeRequest { path: "/db/list", body: None, is_idempotent: true, timeout: RESPONSE_MARGIN };
         let mut response = match self.nodes.send(request) {
             Err(ShellError::Message(why)) if why == unauthorized_message(self.nodes.client().address()) => {
                 return Ok(Vec::new());
@@ -110,7 +110,7 @@ impl ShellSession {
     }
 
     /// The transaction's mark in the prompt.
-    pub(super) fn mark(&self) -> &'static str {
+    pub(super) fn prompt_marker(&self) -> &'static str {
         match self.transaction {
             Transaction::None => "",
             Transaction::Open { .. } => "*",
@@ -128,7 +128,7 @@ impl ShellSession {
     }
 
     /// Whether each statement runs on its own connection.
-    pub(super) fn has_own_connections(&self) -> bool {
+    pub(super) fn uses_connection_per_statement(&self) -> bool {
         matches!(self.transaction, Transaction::None) && self.nodes.server == Server::Quire
     }
 
@@ -219,12 +219,12 @@ impl ShellSession {
         &mut self,
         parameters: &str,
         body: &str,
-        is_repeatable: bool,
+        is_idempotent: bool,
     ) -> Result<Response<Body>, ShellError> {
         let (database, timeout) = (&self.database, self.timeout.as_millis());
         let path = format!("/db/request?{parameters}&db={database}{}&timeout={timeout}ms", self.at());
         let timeout = self.timeout + RESPONSE_MARGIN;
-        self.nodes.send(NodeRequest { path: &path, body: Some(body), is_repeatable, timeout })
+        self.nodes.send(NodeRequest { path: &path, body: Some(body), is_idempotent, timeout })
     }
 
     /// The `at` parameter, or nothing for the current state.
@@ -234,7 +234,7 @@ impl ShellSession {
     }
 
     /// The parameters that name the database and the point in time, if any.
-    pub(super) fn state(&mut self) -> Result<String, ShellError> {
+    pub(super) fn database_parameters(&mut self) -> Result<String, ShellError> {
         self.resolve()?;
         Ok(format!("db={}{}", self.database, self.at()))
     }
@@ -367,7 +367,7 @@ impl ShellSession {
         self.check_not_historical("BEGIN")?;
         if let Server::Other(server) = self.nodes.detect_server()? {
             return Err(ShellError::message(format!(
-                "BEGIN: {server} has no transactions over several statements; Quire's nodes have"
+                "BEGIN: {server} has no transactions over several statements; they need a Quire node"
             )));
         }
         let path = format!("/tx?db={}&{TRANSACTION_LIMITS}", self.database()?);
@@ -375,7 +375,7 @@ impl ShellSession {
         let request = NodeRequest {
             path: &path,
             body: Some(""),
-            is_repeatable: true,
+            is_idempotent: true,
             timeout: self.timeout + RESPONSE_MARGIN,
         };
         let mut response = self.nodes.send(request)?;

@@ -49,10 +49,10 @@ pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
     let words: Vec<Word<'_>> = words(sql).take(6).collect();
     let is = |at: usize, keywords: &[&str]| words.get(at).is_some_and(|word| is_any(*word, keywords));
     if is(0, &["create"]) && is(1, &["temp", "temporary"]) {
-        return Some("what is temporary");
+        return Some("a temporary object");
     }
     let at = if words.get(2) == Some(&Word::Symbol(b'.')) { 3 } else { 1 };
-    // Off is the default.
+    // Turning a setting off needs no warning, as off is the default.
     let sets = is(0, &["pragma"])
         && matches!(words.get(at + 1), Some(Word::Symbol(b'=' | b'(')))
         && !is(at + 2, &["off", "no", "false", "0"]);
@@ -103,7 +103,7 @@ mod tests {
         {
             assert_eq!(connection_scoped(sql), Some("a setting"), "{sql}");
         }
-        assert_eq!(connection_scoped("CREATE /**/ TEMP TABLE t(a);"), Some("what is temporary"));
+        assert_eq!(connection_scoped("CREATE /**/ TEMP TABLE t(a);"), Some("a temporary object"));
         for sql in [
             "PRAGMA foreign_keys;",
             "PRAGMA foreign_keys=OFF;",

@@ -52,7 +52,7 @@ struct Figures {
     per_second: f64,
     p50_ms: f64,
     p99_ms: f64,
-    /// Of the nodes with connections, the share of the one that completed the fewest statements.
+    /// The smallest fraction of all statements that one node completed. Nodes without connections don't count.
     smallest_node_share: f64,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn measure(args: &BenchWritersArgs, workers: usize) -> anyhow::Result
     let other = args.beside.as_deref().map(Postgres::connect).transpose()?;
     let round_trip = Duration::from_millis(args.round_trip_ms);
     let testbed = Testbed::with_round_trip(args.app.extension.as_deref(), args.nodes, &[], round_trip)?;
-    let (leader, follower) = (testbed.leader, testbed.follower().context("--nodes must be 2 at least")?);
+    let (leader, follower) = (testbed.leader, testbed.follower().context("--nodes must be at least 2")?);
     let setup = testbed.open(leader, DATABASE)?;
     setup.execute_batch(CREATE)?;
     reads::fill(&setup, ROWS)?;
@@ -110,7 +110,7 @@ pub(super) fn measure(args: &BenchWritersArgs, workers: usize) -> anyhow::Result
     report::summarize(args, workers, &turns)
 }
 
-/// Commits of one writer for each element of `nodes`, on that node.
+/// Measures concurrent commits, with one writer on each entry of `nodes`.
 fn write(testbed: &Testbed, nodes: &[u64], pipeline: &str, length: Duration) -> anyhow::Result<Figures> {
     let writers = nodes.iter().map(|&node| open(testbed, node, pipeline));
     let mut writers = writers.collect::<anyhow::Result<Vec<_>>>()?;

@@ -14,9 +14,9 @@ struct Summary {
     #[serde(flatten)]
     medians: Modes<Figures>,
     on_to_off: f64,
-    /// For several writers: their rate to that of one writer in the same mode.
+    /// For several writers: their rate divided by the rate of one writer in the same mode.
     many_to_one: Option<Modes<f64>>,
-    /// For several writers: their rate to that of the `--beside` server.
+    /// For several writers: their rate divided by the rate of the `--beside` server.
     to_beside: Option<Modes<f64>>,
 }
 

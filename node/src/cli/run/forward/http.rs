@@ -94,7 +94,7 @@ impl Upstream {
 
 /// Replaces whatever the client claims about its address.
 fn set_client(headers: &mut HeaderMap, source: IpAddr) -> io::Result<()> {
-    // CGI and WSGI give `_` and `-` the same name.
+    // CGI and WSGI treat `_` and `-` in a header name as the same character.
     let is_address = |name: &str| {
         let name = name.trim().replace('_', "-");
         [FORWARDED, X_FORWARDED_FOR, X_REAL_IP].iter().any(|ours| name.eq_ignore_ascii_case(ours.as_str()))
@@ -103,8 +103,8 @@ fn set_client(headers: &mut HeaderMap, source: IpAddr) -> io::Result<()> {
     for name in claimed {
         headers.remove(name);
     }
-    // A proxy in the app would drop the headers that `Connection` names, `Trailer` would add them after the body, and
-    // the requests after an upgrade to HTTP/2 would pass unchecked.
+    // These headers could defeat the address headers. `Connection` can make a proxy in the app drop them. `Trailer`
+    // can add forged ones after the body. After an `Upgrade` to HTTP/2, requests would pass unchecked.
     for name in [CONNECTION, TRAILER, UPGRADE] {
         let is_unsafe =
             |token: &str| is_address(token) || token.trim().to_ascii_lowercase().starts_with("h2");
