@@ -76,7 +76,7 @@ impl InputBuffer {
     /// The delimiter that must be closed before a semicolon can end the statement: a quote, or the end of a
     /// comment.
     pub(super) fn pending_delimiter(&self) -> &'static str {
-        self.splitter.pending_delimiter()
+        self.splitter.awaits()
     }
 
     /// Takes the unterminated statement at the end of the input.
