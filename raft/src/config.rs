@@ -111,10 +111,16 @@ impl RaftConfig {
         if self.heartbeat < Duration::from_millis(10) {
             return invalid(format!("heartbeat {:?} is below 10 ms", self.heartbeat));
         }
-        if self.election_min < self.heartbeat * 3 || self.election_max <= self.election_min {
+        if self.election_min < self.heartbeat * 3 {
             return invalid(format!(
-                "election timeout {:?}..{:?} must start at three heartbeats ({:?} each) or more and not be empty",
-                self.election_min, self.election_max, self.heartbeat
+                "the election timeout {:?} must be at least three heartbeats ({:?} each)",
+                self.election_min, self.heartbeat
+            ));
+        }
+        if self.election_max <= self.election_min {
+            return invalid(format!(
+                "the maximum election timeout {:?} must exceed the minimum {:?}",
+                self.election_max, self.election_min
             ));
         }
         if !(64 << 10..=1 << 30).contains(&self.segment_bytes) {

@@ -10,9 +10,10 @@
 //! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses the pre-vote. So a
 //!   false alarm costs only a message, and a leader that reaches a majority keeps its leadership.
 //! - **Slots**: voters campaign one after the other, in id order, each with enough time to win, so that they don't
-//!   split the vote. They back off after each attempt. A term without a leader means that some candidate won a
-//!   pre-vote, so that candidate gets a full round of slots. A voter whose log is shorter than this node's, such as a
-//!   spare member (`majority.rs`), can't get this node's vote, so this node doesn't wait for its slot to end.
+//!   split the vote. They back off after each attempt. If the current term has no leader, a candidate has won a
+//!   pre-vote and may still win the election, so the voters wait for a full round of slots. A voter whose log is
+//!   shorter than this node's, such as a spare member (`majority.rs`), can't get this node's vote, so this node doesn't
+//!   wait for its slot to end.
 //!
 //! openraft refuses to campaign or vote during the lease that the leader's last message granted. That lease only
 //! prevents needless elections: no read or write relies on it. A node whose leader is down ends the lease early
@@ -74,9 +75,9 @@ struct LeaderContact {
     forfeited_slots: u32,
     /// When this node last led with a quorum; initially, when it started.
     last_led: Instant,
-    /// When the timer last ticked; `awake_since` is when the last stall ended. Silence during a stall doesn't show that
-    /// the leader is down.
+    /// When the timer last ticked. A long gap means that this process was stalled, and could not hear from the leader.
     last_tick: Instant,
+    /// When the last stall ended.
     awake_since: Instant,
 }
 

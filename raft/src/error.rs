@@ -187,7 +187,7 @@ pub enum RequestError {
     KeyMismatch(String),
     /// Not sent: the node speaks an older protocol version, which lacks this request.
     #[error("it runs an earlier version of Quire, which can't do this; upgrade it")]
-    Older,
+    PeerTooOld,
     /// Sent, at least in part, and the connection was lost: the request may or may not have been handled.
     #[error("connection lost: {0}")]
     Lost(String),

@@ -84,26 +84,27 @@ impl History {
     }
 
     /// The last entry that this node has acknowledged, if a rollback has removed it from the log.
-    pub(crate) fn lost(&self) -> Option<LogPosition> {
+    pub(crate) fn lost_entry(&self) -> Option<LogPosition> {
         let acknowledged = self.record().acknowledged?;
         (self.log.last() < Some(acknowledged)).then_some(acknowledged)
     }
 
     pub(crate) fn may_campaign(&self) -> bool {
-        self.diverged.get().is_none() && self.lost().is_none()
+        self.diverged.get().is_none() && self.lost_entry().is_none()
     }
 
-    /// Whether a candidate whose log ends at `last` can have the entries that this node has lost or knows to be
-    /// committed. Raft prefers a higher term to a longer log, which is only correct within one history.
+    /// Whether this node may vote for a candidate whose log ends at `last`. That log must be long enough to hold the
+    /// entries that this node has lost or knows to be committed. Raft prefers a higher term to a longer log, which is
+    /// only correct within one history.
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
         let last = last.map(position);
         let is_long_enough = self.committed().is_none_or(|committed| {
             last.is_some_and(|last| last.index >= committed.index && are_compatible(last, committed))
         });
-        is_long_enough && last >= self.lost()
+        is_long_enough && last >= self.lost_entry()
     }
 
-    /// Whether this node has voted for a later leader.
+    /// Whether `leader` is deposed, because this node has voted for a later leader.
     pub(crate) fn is_deposed(&self, leader: &Vote) -> bool {
         let id = |vote: &Vote| (vote.leader_id().term, vote.leader_id().node_id);
         self.log.vote().is_some_and(|local| id(&local) > id(leader))
@@ -141,7 +142,7 @@ impl History {
             || self.committed().is_some_and(|committed| committed.index >= acknowledged.index);
         // Check the log before the vote: a later leader may have truncated the entry.
         if !has_entry && !self.is_deposed(leader) {
-            if self.lost().is_none() {
+            if self.lost_entry().is_none() {
                 tracing::warn!(
                     %acknowledged,
                     last = self.log.last().map(|last| last.index),

@@ -22,7 +22,7 @@ pub struct SegmentInfo {
     /// The sequence number in the file's name.
     pub sequence: u64,
     /// The decoded header, or the error from decoding it.
-    pub header: Result<SegmentHead, HeaderError>,
+    pub header: Result<HeaderInfo, HeaderError>,
 }
 
 /// A segment header or a vote slot can't be decoded.
@@ -37,7 +37,7 @@ pub struct HeaderError {
 
 /// A segment's header.
 #[derive(Clone, Debug)]
-pub struct SegmentHead {
+pub struct HeaderInfo {
     /// Cluster that the file belongs to.
     pub cluster_id: [u8; 16],
     /// Node that the file belongs to.
@@ -105,7 +105,7 @@ pub fn segments(dir: impl AsRef<Path>) -> io::Result<Vec<SegmentInfo>> {
         file.read_exact_at(&mut head, 0)?;
         let header = SegmentHeader::decode(&head, None)
             .map_err(|f| HeaderError { offset: f.offset, reason: f.reason });
-        let header = header.map(|h| SegmentHead {
+        let header = header.map(|h| HeaderInfo {
             cluster_id: h.owner.cluster,
             node_id: h.owner.node,
             next_index: h.next_index,

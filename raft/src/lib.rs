@@ -243,8 +243,8 @@ pub trait StateMachine: Send + Sync + 'static {
     /// thread and must be quick (queue the work). An error is fatal for the node.
     fn apply(&self, batch: Vec<Committed>) -> std::io::Result<()>;
 
-    /// Shortens a long command for a member that has most of its content already. Returns `None` if the member needs
-    /// the full command. Called on a runtime thread.
+    /// Shortens a long command by omitting content that the receiving member already has. Returns `None` if the member
+    /// needs the full command. Called on a runtime thread.
     fn abridge(&self, command: &Bytes) -> Option<Bytes> {
         let _ = command;
         None
@@ -253,7 +253,7 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Restores a command, of at most `max` bytes, that another node has shortened by [`StateMachine::abridge`].
     /// Returns `None` if this node lacks some of the omitted content. The caller verifies the result against a digest.
     /// Called on a blocking thread.
-    fn complete(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
+    fn restore_abridged(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
         let _ = (abridged, max);
         None
     }
@@ -297,11 +297,11 @@ pub trait StateMachine: Send + Sync + 'static {
 pub trait RequestHandler: Send + Sync + 'static {
     /// Handles one request. `from` is the id in the sender's certificate; the sender holds the cluster key, but need
     /// not be a member yet. The future is dropped after two minutes. If the caller gives up earlier, the future keeps
-    /// running, unless [`RequestHandler::ends_with_caller`] says otherwise.
+    /// running, unless [`RequestHandler::is_cancellable`] says otherwise.
     fn handle(&self, from: NodeId, request: Bytes) -> BoxFuture<'static, Bytes>;
 
     /// Whether to drop a request's future as soon as the caller gives up or disconnects.
-    fn ends_with_caller(&self, request: &[u8]) -> bool {
+    fn is_cancellable(&self, request: &[u8]) -> bool {
         let _ = request;
         false
     }

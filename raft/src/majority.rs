@@ -112,7 +112,7 @@ impl Majority {
         }
     }
 
-    /// Whether openraft counts a member as having the entry at `index`.
+    /// Whether openraft has recorded that `member` has the entry at `index`.
     pub(crate) fn is_matched(&self, member: NodeId, index: u64) -> bool {
         let Some(metrics) = self.core.get().map(Core::metrics) else { return false };
         let metrics = metrics.borrow_watched();

@@ -69,7 +69,7 @@ impl Raft {
 
     /// Records that a member has announced an address that differs from the membership's. Connections try both
     /// addresses from now on, and verify the member's certificate. [`Raft::add_learner`] changes the membership.
-    pub fn peer_moved(&self, id: NodeId, raft_addr: &str) {
+    pub fn record_peer_address(&self, id: NodeId, raft_addr: &str) {
         if self.status().peers.contains_key(&id) {
             self.inner.links.record_move(id, raft_addr);
         }
@@ -78,7 +78,7 @@ impl Raft {
     /// Whether a node is a member, confirmed by a quorum. Leader only. During a change, members of the old and the new
     /// configuration count, as the change may be undone.
     pub async fn confirm_member(&self, id: NodeId) -> Result<bool, RaftError> {
-        self.wait_leading().await?;
+        self.wait_first_commit().await?;
         let is_member = read_core_state(&self.inner.core, move |state| {
             let memberships = [state.membership_state.effective(), state.membership_state.committed()];
             memberships.iter().any(|m| m.membership().get_node(&id).is_some())
@@ -87,7 +87,7 @@ impl Raft {
     }
 
     /// The time since this node last heard from its leader; `None` if no leader is known.
-    pub async fn leader_heard(&self) -> Option<Duration> {
+    pub async fn time_since_leader_message(&self) -> Option<Duration> {
         let silence = read_core_state(&self.inner.core, |state| {
             let vote = state.vote_ref();
             vote.is_committed().then(|| state.vote_last_modified().map(|at| at.elapsed())).flatten()
@@ -107,7 +107,7 @@ impl Raft {
     }
 
     /// Sets whether this node campaigns when it has no leader. True at start.
-    pub fn stand_for_election(&self, stand: bool) {
+    pub fn set_may_campaign(&self, stand: bool) {
         self.inner.core.runtime_config().elect(stand);
         self.inner.elections.set_may_campaign(stand);
     }

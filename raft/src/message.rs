@@ -6,7 +6,7 @@ use bytes::Bytes;
 #[derive(Clone, Debug)]
 pub struct Message {
     /// The protocol version that introduced this request. Sending it to an older node fails with
-    /// [`crate::RequestError::Older`].
+    /// [`crate::RequestError::PeerTooOld`].
     pub since: u8,
     /// The body, in chunks.
     pub body: Vec<Bytes>,

@@ -368,8 +368,8 @@ impl Raft {
             let _guard = self.inner.admin.lock().await;
             // Give the new address to the links first, as the quorum for this change may need the member that has
             // moved. openraft itself keeps using the connections that it has.
-            self.peer_moved(id, &peer.raft_addr);
-            self.wait_leading().await?;
+            self.record_peer_address(id, &peer.raft_addr);
+            self.wait_first_commit().await?;
             let now = self.status();
             if !now.peers.contains_key(&id) && now.peers.len() >= MAX_MEMBERS {
                 return Err(RaftError::Refused(format!("more than {MAX_MEMBERS} members")));
@@ -379,7 +379,7 @@ impl Raft {
                 Some(_) => self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, peer)]))).await?,
                 None => {
                     let added = self.inner.core.add_learner(id, peer, false);
-                    self.changed(timed(ADMIN_TIMEOUT, "add a learner", added).await?)?;
+                    self.membership_result(timed(ADMIN_TIMEOUT, "adding a learner", added).await?)?;
                 }
             }
         }
@@ -389,7 +389,7 @@ impl Raft {
     /// Promotes a caught-up learner to a voter. Leader only.
     pub async fn promote(&self, id: NodeId) -> RaftResult<()> {
         let _guard = self.inner.admin.lock().await;
-        self.wait_leading().await?;
+        self.wait_first_commit().await?;
         let now = self.status();
         if now.voters.contains(&id) {
             return Ok(());
@@ -404,7 +404,7 @@ impl Raft {
     /// Demotes a voter to a learner. Leader only.
     pub async fn demote(&self, id: NodeId) -> RaftResult<()> {
         let _guard = self.inner.admin.lock().await;
-        self.wait_leading().await?;
+        self.wait_first_commit().await?;
         match self.status().voters.contains(&id) {
             true => self.change_membership(ChangeMembers::RemoveVoters(BTreeSet::from([id])), true).await,
             false => Ok(()),
@@ -414,7 +414,7 @@ impl Raft {
     /// Removes a member, voter or learner. Leader only. Its id must never be used again.
     pub async fn remove(&self, id: NodeId) -> RaftResult<()> {
         let _guard = self.inner.admin.lock().await;
-        self.wait_leading().await?;
+        self.wait_first_commit().await?;
         let now = self.status();
         if now.voters.contains(&id) {
             self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await
@@ -441,7 +441,7 @@ impl Raft {
     /// stays a learner, as the log doesn't say whether the change was a removal or a demotion.
     pub async fn leave_joint(&self) -> RaftResult<Option<BTreeSet<NodeId>>> {
         let _guard = self.inner.admin.lock().await;
-        self.wait_leading().await?;
+        self.wait_first_commit().await?;
         // The metrics may still show a change that has just ended.
         let groups = read_core_state(&self.inner.core, |state| {
             state.membership_state.effective().membership().get_joint_config().clone()
@@ -495,8 +495,9 @@ impl Raft {
 
     /// Describes the missing entries, while this node's log ends before an entry that it had acknowledged. The node
     /// catches up by itself, and is not ready until then.
-    pub fn rolled_back(&self) -> Option<String> {
-        let (lost, last) = (self.inner.history.lost()?.index, self.inner.log.last().map_or(0, |at| at.index));
+    pub fn rollback_reason(&self) -> Option<String> {
+        let (lost, last) =
+            (self.inner.history.lost_entry()?.index, self.inner.log.last().map_or(0, |at| at.index));
         Some(format!(
             "was rolled back: it ends at entry {last}, but this node had acknowledged entry {lost}. The node is \
              catching up; if the leader runs an earlier version of Quire, let a third node lead (`quire leader --to ID`)"
@@ -524,8 +525,8 @@ impl Raft {
     }
 
     /// A warning with the remedy, if a voter is too far away for this node's timeouts.
-    pub fn too_far(&self) -> Option<String> {
-        self.inner.timing.too_far()
+    pub fn distance_warning(&self) -> Option<String> {
+        self.inner.timing.distance_warning()
     }
 
     /// Returns the live leader, or how long this node has been without one. In contrast, [`RaftStatus::leader`] keeps
@@ -535,7 +536,7 @@ impl Raft {
     }
 
     /// How long ago this node last heard from a leader, or voted. `None` if it never did, or the core doesn't respond.
-    pub async fn leader_contact(&self) -> Option<Duration> {
+    pub async fn time_since_leader_or_vote(&self) -> Option<Duration> {
         let modified = read_core_state(&self.inner.core, |state| state.vote_last_modified());
         let modified = timed(CORE_CALL_TIMEOUT, "leader contact", modified).await.ok()?.ok()??;
         Some(openraft::Instant::elapsed(&modified))
@@ -606,10 +607,10 @@ impl Raft {
         self.inner.log.syncs()
     }
 
-    /// Identifies the batch that the log is writing now, unless the disk is full. If the value doesn't change, the disk
-    /// is stalled.
-    pub fn log_batch(&self) -> Option<u64> {
-        self.inner.log.batch()
+    /// The number of the batch that the log is writing now; `None` if the log is idle or the disk is full. If the same
+    /// number persists, the disk is stalled.
+    pub fn log_batch_in_flight(&self) -> Option<u64> {
+        self.inner.log.batch_in_flight()
     }
 
     /// Bytes in the UDP packets that this node has sent to other nodes since it started.
@@ -636,8 +637,8 @@ impl Raft {
         self.inner.log.bytes_after(index)
     }
 
-    /// The index for [`Raft::purge`] that frees as much disk as possible, while `retain_bytes` bytes of
-    /// records (as in [`Raft::bytes_after`]) stay after it and all entries above [`Raft::purgeable`] stay.
+    /// The index for [`Raft::purge`] that frees the most disk space. The purge keeps at least `retain_bytes` bytes of
+    /// records (as in [`Raft::bytes_after`]), and all entries above [`Raft::purgeable`].
     ///
     /// Space is freed in whole segments. So the result is the entry just before a segment's first entry, and any higher
     /// index within the bounds would free nothing more. `None` when not even one segment would be freed. Does no I/O.
@@ -782,10 +783,10 @@ impl Raft {
     /// Changes the membership. With `retain`, a voter that is removed stays as a learner.
     async fn change_membership(&self, change: ChangeMembers<NodeId, Peer>, retain: bool) -> RaftResult<()> {
         let changing = self.inner.core.change_membership(change, retain);
-        self.changed(timed(ADMIN_TIMEOUT, "change of membership", changing).await?)
+        self.membership_result(timed(ADMIN_TIMEOUT, "change of membership", changing).await?)
     }
 
-    fn changed<T>(
+    fn membership_result<T>(
         &self,
         r: Result<T, openraft::errors::RaftError<C, ClientWriteError<C>>>,
     ) -> RaftResult<()> {
@@ -807,7 +808,7 @@ impl Raft {
 
     /// Waits until this node, if it leads, has committed an entry of its own term: before that openraft refuses
     /// changes of membership.
-    pub(crate) async fn wait_leading(&self) -> RaftResult<()> {
+    pub(crate) async fn wait_first_commit(&self) -> RaftResult<()> {
         if self.status().state != ServerState::Leader {
             return Err(self.not_leader());
         }
@@ -907,7 +908,9 @@ pub(crate) fn stopped(e: Fatal<C>) -> RaftError {
 }
 
 pub(crate) async fn timed<T>(limit: Duration, what: &str, f: impl Future<Output = T>) -> RaftResult<T> {
-    tokio::time::timeout(limit, f).await.map_err(|_| RaftError::TimedOut(format!("{what}: {limit:?}")))
+    tokio::time::timeout(limit, f)
+        .await
+        .map_err(|_| RaftError::TimedOut(format!("{what} took longer than {limit:?}")))
 }
 
 fn check_peer(peer: &Peer) -> RaftResult<()> {

@@ -51,11 +51,11 @@ impl AnnouncedCommit {
 }
 
 impl Raft {
-    /// Confirms with a quorum that this node leads, and returns the index up to which a caller must have applied to
-    /// read everything that was committed before this call (Raft's ReadIndex; no clock is trusted).
+    /// Confirms with a quorum that this node leads, and returns a log index. Once the caller has applied that index, it
+    /// can read everything that was committed before this call. This is Raft's ReadIndex, which relies on no clock.
     pub async fn read_barrier(&self, deadline: Duration) -> RaftResult<u64> {
-        let Some((lead, committed)) = self.lead() else { return Err(self.not_leader()) };
-        let Some(committed) = committed else { return self.first_barrier(deadline).await };
+        let Some((lead, committed)) = self.leader_view() else { return Err(self.not_leader()) };
+        let Some(committed) = committed else { return self.barrier_through_core(deadline).await };
         // A leader that has lost its quorum waits no longer than the liveness timeout.
         let timeout = deadline.min(self.inner.timing.liveness_timeout());
         match tokio::time::timeout(timeout, self.confirm_quorum(lead)).await {
@@ -75,7 +75,7 @@ impl Raft {
 
     /// Returns the leader's view and its announced commit index; `None` if this node doesn't lead. The index is `None`
     /// until an entry of the leader's own term is committed, as the leader may not know all commits before that.
-    fn lead(&self) -> Option<(LeaderView, Option<u64>)> {
+    fn leader_view(&self) -> Option<(LeaderView, Option<u64>)> {
         // Read this first: entries that are committed later needn't be included.
         let announced = self.announced_commit();
         let lead = LeaderView::of(&self.inner.core, &self.inner.log)?;
@@ -131,7 +131,7 @@ impl Raft {
     }
 
     /// The read barrier, through openraft, for a leader that hasn't committed an entry of its term yet.
-    async fn first_barrier(&self, deadline: Duration) -> RaftResult<u64> {
+    async fn barrier_through_core(&self, deadline: Duration) -> RaftResult<u64> {
         let barrier = self.inner.core.get_read_log_id(ReadPolicy::ReadIndex);
         match timed(deadline, "read barrier", barrier).await? {
             Ok((read, _)) => Ok(read.log_id().index()),

@@ -16,12 +16,12 @@
 //! becomes that of a cluster of its own. The divergence and rollback markers are cleared last; after a crash before
 //! that, run the recovery again.
 //!
-//! # Members that come back
-//! A majority of the *old* members would elect a leader among themselves. That leader would still count this node as a
-//! member, and send it entries, under a higher term sooner or later; and a Raft node follows the leader of a higher
-//! term, whether it knows the sender or not. No choice of terms prevents that. Therefore a recovered node ignores all
-//! Raft messages from the abandoned ids (`net/server.rs`), permanently, as no id is ever used again. The old members
-//! don't know nodes that join later. Other requests are served, so that an old member learns that it was removed.
+//! # Members that come back A majority of the *old* members would elect a leader among themselves. That leader would
+//! still count this node as a member, and send it entries. Its term would eventually exceed any term that the recovery
+//! could choose, and a Raft node follows any leader with a higher term, even an unknown one. Therefore a recovered node
+//! ignores all Raft messages from the abandoned ids (`net/server.rs`), permanently, as no id is ever used again. The
+//! old members don't know nodes that join later. Other requests are served, so that an old member learns that it was
+//! removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -280,7 +280,7 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
     }
     if !applied.ahead && applied.position.map(|p| p.index) > last.map(|p| p.index) {
         return Err(StartError::StateMachine(format!(
-            "it is durable up to {}, but the log ends at {}: the log is not the one that state came from; \
+            "it is durable up to {}, but the log ends at {}: the state was not built from this log; \
              remove the member and join again under a new node id",
             describe(applied.position),
             describe(last)
@@ -289,7 +289,7 @@ pub(crate) fn check_applied(applied: &AppliedState, log: &LogStore) -> Result<()
     let in_log = applied.position.and_then(|at| log.position_at(at.index));
     if !applied.ahead && in_log.is_some() && in_log != applied.position {
         return Err(StartError::StateMachine(format!(
-            "it is durable up to {}, but the log has {} there: the log is not the one that state came from; \
+            "it is durable up to {}, but the log has {} there: the state was not built from this log; \
              remove the member and join again under a new node id",
             describe(applied.position),
             describe(in_log)

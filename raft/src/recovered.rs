@@ -45,7 +45,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Vec<RecoveryRecord>, Fault> {
     match version {
         Some(VERSION) => {}
         Some(other) => {
-            return Err(Fault { offset: 0, ..Fault::version("file of recoveries", other, VERSION) });
+            return Err(Fault { offset: 0, ..Fault::version("recovery file", other, VERSION) });
         }
         None => return Err(Fault::corrupt(0, format!("the first line is not \"{HEAD}{VERSION}\""))),
     }

@@ -116,7 +116,7 @@ impl Timing {
     }
 
     /// Which voter is too far away for this node's timeouts, and what to do about it.
-    pub(crate) fn too_far(&self) -> Option<String> {
+    pub(crate) fn distance_warning(&self) -> Option<String> {
         let measured = self.measured();
         let (id, longest) = measured.round_trips.iter().max_by_key(|(_, round_trip)| **round_trip)?;
         let (ms, min_election_ms) = (longest.as_millis(), (*longest * ELECTION_ROUND_TRIPS).as_millis());
@@ -164,13 +164,13 @@ mod tests {
         for (round_trip, election) in [(0, 500), (20, 500), (140, 500), (300, 900), (500, 1500)] {
             timing.measure([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter());
             assert_eq!((timing.election(), timing.liveness_timeout()), (ms(election), ms(2 * election)));
-            assert_eq!(timing.too_far(), None, "{round_trip} ms");
+            assert_eq!(timing.distance_warning(), None, "{round_trip} ms");
             let core = timing.core();
             assert!(core.heartbeat * 3 / 4 > ms(round_trip), "a response arrives in time");
             assert!(core.election_min >= timing.election() && core.election_max >= timing.liveness_timeout());
         }
         timing.measure([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter());
-        let why = timing.too_far().unwrap();
+        let why = timing.distance_warning().unwrap();
         assert!(why.contains("node 3 takes 800 ms") && why.contains("--heartbeat-ms 800"), "{why}");
     }
 
@@ -179,13 +179,13 @@ mod tests {
         let explicit = timing(|config| config.adapts = false);
         explicit.measure([(2, Some(ms(300)))].into_iter());
         assert_eq!((explicit.election(), explicit.liveness_timeout()), (ms(500), ms(1000)));
-        assert!(explicit.too_far().unwrap().contains("at least 900"));
+        assert!(explicit.distance_warning().unwrap().contains("at least 900"));
         let far = timing(|config| {
             (config.adapts, config.heartbeat) = (false, ms(1000));
             (config.election_min, config.election_max) = (ms(5000), ms(10_000));
         });
         far.measure([(2, Some(ms(900)))].into_iter());
-        assert_eq!(far.too_far(), None);
+        assert_eq!(far.distance_warning(), None);
         assert_eq!(
             far.core(),
             CoreTimes { heartbeat: ms(2000), election_min: ms(5000), election_max: ms(10_000) }

@@ -23,9 +23,10 @@
 //! - It wasn't this frame's page: the page is not written yet.
 //! - It was this frame's page, and the frame had no header yet: the page is written, as only a frame that has a header
 //!   is overwritten in place.
-//! - It was this frame's page, and the frame had a header: both orders are possible. The page is stale if it was
-//!   overwritten in place and `ROLLBACK TO` then went back to the frame. But a SQLite library uses one order
-//!   throughout, which its first frame reveals. A transaction that mixes both orders is refused.
+//! - It was this frame's page, and the frame had a header: both orders are possible. The page may be the new one, or a
+//!   stale one that was overwritten in place before `ROLLBACK TO` went back to the frame. A SQLite library always
+//!   writes in the same order, so the order of the first frame settles this case. A transaction that mixes both orders
+//!   is refused.
 
 use crate::format::wal::{self, FRAME_HEADER_SIZE, FrameHeader, HEADER_SIZE, Salts};
 use crate::format::{FrameNo, PageNo, PageSize};

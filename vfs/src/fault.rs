@@ -1,25 +1,34 @@
-//! Named points at which a process can be made to kill itself, for crash tests. Without the feature
-//! `fault-points` they compile to nothing.
+//! Fault points for crash tests: named steps at which a process kills itself. Without the feature `fault-points`, they
+//! compile to nothing.
 //!
-//! `QUIRE_FAULT=name` kills the process the first time that the point is reached, and `QUIRE_FAULT=name:n` the n-th
-//! time. It uses SIGKILL, so that the process cleans nothing up. During a commit, an app's points are, in order:
-//! `commit.begin` `part.sent` `part.taken` (both once for each part of a large transaction) `commit.sent`
-//! `commit.decided` `commit.framed` `release.published` `release.unlocked`; and a node's are `part.hashed`
-//! `part.validated` `run.admitted` (a large transaction has committed, and nothing is in the WAL yet) `apply.framed`
-//! `apply.indexed` `apply.published` `gate.decided`. A node has more points
+//! `QUIRE_FAULT=name` kills the process the first time that it reaches the point, and `QUIRE_FAULT=name:n` the n-th
+//! time. The signal is SIGKILL, so the process cleans nothing up.
 //!
-//! - in a checkpoint `checkpoint.begun`, where the database file is about to get pages of later entries;
-//! - in the transfer of a state from another node `transfer.staged` (each frame of pages) `install.prepared`
-//!   `install.published` `install.stored`;
-//! - in the admission to a cluster `admission.stored`;
-//! - when an offline change is committed, and not yet recorded as resolved `takeover.published`;
-//! - in the rebuild of deleted or replaced database files `rebuild.written` `rebuild.begun`.
+//! | process | operation | points |
+//! |---|---|---|
+//! | app | sending a transaction | `commit.begin`, `commit.sent` |
+//! | app | sending each part of a large transaction | `part.sent`, `part.taken` |
+//! | app | finishing a commit | `commit.decided`, `commit.framed`, `release.published`, `release.unlocked` |
+//! | node | processing a large transaction | `part.hashed`, `part.validated`, `run.admitted` |
+//! | node | applying a commit | `apply.framed`, `apply.indexed`, `apply.published`, `gate.decided` |
+//! | node | checkpointing | `checkpoint.begun`, `checkpoint.fed` |
+//! | node | transferring a snapshot | `transfer.sent`, `transfer.staged` |
+//! | node | installing a snapshot | `install.prepared`, `install.published`, `install.stored` |
+//! | node | joining a cluster | `admission.stored` |
+//! | node | committing an offline change | `takeover.published` |
+//! | node | rebuilding deleted or replaced files | `rebuild.written`, `rebuild.begun` |
+//! | node | serving the change feed | `feed.read`, `feed.synced`, `feed.sent` |
+//! | node | restoring a cluster from its archive | `restore.claimed`, `restore.appended`, `restore.recorded` |
 //!
-//! The same feature enables these test switches. `QUIRE_AS_EARLIER=1` limits a node to the first version of the peer
-//! protocol. `QUIRE_NO_CLIENT_TIMEOUTS=1` disables timeouts for slow clients, since every client is slow on a busy machine.
-//! `QUIRE_LINGERS=1` delays a node's shutdown after it has lent its vote. `QUIRE_OLD_KERNEL=1` limits `quire run` to
-//! the features of Linux 5.9. `QUIRE_BOOTED=MICROSECONDS` overrides the system's boot time (since 1970), to simulate a
-//! power cut.
+//! The same feature enables these test switches:
+//!
+//! | variable | effect |
+//! |---|---|
+//! | `QUIRE_AS_EARLIER=1` | limits a node to the first version of the peer protocol |
+//! | `QUIRE_NO_CLIENT_TIMEOUTS=1` | disables timeouts for slow clients, since every client is slow on a busy machine |
+//! | `QUIRE_LINGERS=1` | delays a node's shutdown after it has lent its vote |
+//! | `QUIRE_OLD_KERNEL=1` | limits `quire run` to the features of Linux 5.9 |
+//! | `QUIRE_BOOTED=MICROSECONDS` | overrides the system's boot time (since 1970), to simulate a power cut |
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -80,7 +89,7 @@ pub fn is_on_old_kernel() -> bool {
 }
 
 /// The system's boot time, if the environment overrides it.
-pub fn booted() -> Option<SystemTime> {
+pub fn boot_time_override() -> Option<SystemTime> {
     if !ENABLED {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Holds a database for the node: one file object of SQLite's default VFS, through which the node keeps the locks that
-//! no other process may take, maps the wal-index, and reads the database file.
+//! Keeps a database open for the node, as one file object of SQLite's default VFS. Through that object the node holds
+//! its reserved locks, maps the wal-index, and reads the database file.
 //!
 //! POSIX locks belong to the process: closing *any* descriptor of a file drops all of the process's locks on it. So the
 //! node must not open `NAME.db` or `NAME.db-shm` by any other means while it holds the database; the unix VFS tracks
@@ -77,9 +77,9 @@ fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<
     Ok(region.l_type != libc::F_UNLCK as libc::c_short)
 }
 
-/// Whether other processes have a database file open, and whether they have its wal-index mapped. Except for short
-/// intervals, a SQLite connection has both or neither. This process must have neither file open, as the check would
-/// drop its locks.
+/// Returns `(has_file_open, has_index_mapped)`: whether other processes have a database file open, and whether they
+/// have its wal-index mapped. Except for short intervals, a SQLite connection has both or neither. This process must
+/// have neither file open, as the check would drop its locks.
 pub fn used_by_others(database: &Path) -> std::io::Result<(bool, bool)> {
     let open = |path: &Path| std::fs::OpenOptions::new().read(true).write(true).open(path);
     let is_in_use = |path: &Path, bytes| match open(path) {

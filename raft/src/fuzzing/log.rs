@@ -148,7 +148,7 @@ fn build_and_open(log: &Log) {
     {
         disk.corrupt(name, |file| file.truncate(usize::from(cut)));
     }
-    disk.sync_names().expect("the simulated disk doesn't fail");
+    disk.sync_directory().expect("the simulated disk doesn't fail");
     check_open(&disk, &model);
 }
 

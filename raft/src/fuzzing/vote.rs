@@ -62,7 +62,7 @@ fn vote(&(term, node, committed): &(u64, u64, bool)) -> Vote {
 fn file(votes: &Votes) {
     let disk = SimDisk::default();
     let file = disk.create(FILE_NAME, FILE_BYTES).expect("the disk has space");
-    disk.sync_names().expect("the simulated disk doesn't fail");
+    disk.sync_directory().expect("the simulated disk doesn't fail");
     let mut open = VoteFile::init(file, OWNER).expect("a new vote file is initialized");
     for saved in votes.saved.iter().take(6) {
         open.save(Some(vote(saved))).expect("the simulated disk doesn't fail");

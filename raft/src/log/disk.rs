@@ -4,7 +4,7 @@
 //! remembers what was synced and can lose the rest.
 //!
 //! Contract: data is durable after `sync`; directory changes (creation, rename, removal) are durable after
-//! `sync_names`.
+//! `sync_directory`.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io;
@@ -26,7 +26,7 @@ pub(crate) trait Disk: Send + Sync + 'static {
     /// Removes a file.
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Syncs the directory, which makes creations, renames and removals durable.
-    fn sync_names(&self) -> io::Result<()>;
+    fn sync_directory(&self) -> io::Result<()>;
     /// The full path of a name, for messages.
     fn path(&self, name: &str) -> PathBuf;
 }
@@ -110,7 +110,7 @@ impl Disk for RealDisk {
         std::fs::remove_file(self.root.join(name))
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         File::open(&self.root)?.sync_all()
     }
 

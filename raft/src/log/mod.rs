@@ -70,7 +70,7 @@ pub(crate) struct Shared {
     cache_bytes: usize,
     segment_bytes: u64,
     /// Free bytes in the active segment, as of the last batch.
-    tail: AtomicU64,
+    free_bytes: AtomicU64,
     /// The latency of each write to the active segment, including its sync.
     syncs: Latencies,
     /// Incremented at the start and the end of each batch, so it is odd while a batch is being written.
@@ -85,8 +85,8 @@ impl Shared {
         self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    fn set_tail(&self, bytes: u64) {
-        self.tail.store(bytes, Ordering::Relaxed);
+    fn set_free_bytes(&self, bytes: u64) {
+        self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
     fn check(&self) -> io::Result<()> {
@@ -104,12 +104,12 @@ impl Shared {
 
     /// Checks that `bytes` of proposals, including those in flight, fit even if the log can't grow.
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), NoSpace> {
-        let Some(why) = self.pool.full() else { return Ok(()) };
+        let Some(why) = self.pool.growth_error() else { return Ok(()) };
         if self.pool.is_waiting() {
             return Err(NoSpace(why));
         }
         let available =
-            self.tail.load(Ordering::Relaxed).saturating_sub(self.segment_bytes / RESERVE_DIVISOR);
+            self.free_bytes.load(Ordering::Relaxed).saturating_sub(self.segment_bytes / RESERVE_DIVISOR);
         if bytes <= available { Ok(()) } else { Err(NoSpace(why)) }
     }
 }

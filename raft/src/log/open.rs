@@ -88,7 +88,7 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         let path = disk.path(name);
         move |source| LogError::Io { path, source }
     };
-    disk.sync_names().map_err(io_of(""))?;
+    disk.sync_directory().map_err(io_of(""))?;
     let mut names = disk.list().map_err(io_of(""))?;
     names.sort();
     for name in names.iter().filter(|n| n.ends_with(".tmp")) {
@@ -104,8 +104,11 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         [] => create_first(&disk, options)?,
         sequences => replay(&disk, sequences, options.owner)?,
     };
-    let active =
-        replay.segments.back().cloned().ok_or_else(|| fault(&disk, "", Fault::corrupt(0, "no segment")))?;
+    let active = replay
+        .segments
+        .back()
+        .cloned()
+        .ok_or_else(|| fault(&disk, "", Fault::corrupt(0, "the log has no segments")))?;
 
     let next = replay.locations.next();
     let committed = replay.committed_position();
@@ -130,7 +133,7 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         segment_bytes: options.segment_bytes,
         syncs: Default::default(),
         batches: Default::default(),
-        tail: (active.bytes - replay.end).into(),
+        free_bytes: (active.bytes - replay.end).into(),
         closed: watch::Sender::new(false),
     });
 
@@ -178,7 +181,7 @@ fn open_votes(
     }
     let file = disk.create("vote.tmp", vote::FILE_BYTES).map_err(io)?;
     let votes = VoteFile::init(file, owner).map_err(io)?;
-    disk.rename("vote.tmp", vote::FILE_NAME).and_then(|()| disk.sync_names()).map_err(io)?;
+    disk.rename("vote.tmp", vote::FILE_NAME).and_then(|()| disk.sync_directory()).map_err(io)?;
     Ok(votes)
 }
 
@@ -199,7 +202,7 @@ fn create_first(disk: &Arc<dyn Disk>, options: &LogOptions) -> Result<Replay, Lo
         file.write_at(&header.encode(), 0)?;
         file.sync()?;
         disk.rename("first.tmp", &name)?;
-        disk.sync_names()?;
+        disk.sync_directory()?;
         Ok(Segment::new(&header, file, 0))
     };
     let segment = make().map_err(|source| LogError::Io { path: disk.path(&name), source })?;
@@ -223,7 +226,7 @@ struct Replay {
     end: u64,
     /// The offset at which the last write began.
     last_write: u64,
-    /// The last record isn't a mark, so no later record proves that it was durable.
+    /// Whether the log ends without a mark record, so that nothing proves that its last record was durable.
     unmarked: bool,
 }
 

@@ -8,7 +8,7 @@
 //!   the remaining sequences are contiguous.
 //! - A file is reused only after its `.free` name is durable, and only if it has no readers; otherwise it is removed,
 //!   and its readers keep their open file.
-//! - [`Pool::full`] is set from the first failure to prepare a spare until the next success. While the disk is full,
+//! - [`Pool::growth_error`] is set from the first failure to prepare a spare until the next success. While the disk is full,
 //!   the log writer waits for a segment until space is freed or the log is closed. After any other failure, the writer
 //!   fails if it needs a segment and none is available or being recycled.
 //! - A purge wakes a waiting writer ([`Pool::notify_purge`]), as it may free space. If the writer needs a file larger
@@ -129,7 +129,7 @@ impl Pool {
     }
 
     /// The error that currently keeps the log from growing, if any.
-    pub(crate) fn full(&self) -> Option<String> {
+    pub(crate) fn growth_error(&self) -> Option<String> {
         let s = self.lock();
         let full = s.full.as_ref().filter(|_| s.spares.is_empty()).map(|(_, why)| why.clone());
         s.waiting.clone().or(full)
@@ -152,7 +152,7 @@ impl Pool {
     }
 
     /// Whether a spare is available. Only the writer takes spares, so the result stays true until the writer takes one.
-    pub(crate) fn ready(&self) -> bool {
+    pub(crate) fn has_spare(&self) -> bool {
         !self.lock().spares.is_empty()
     }
 
@@ -413,7 +413,7 @@ impl Pool {
             let _ = self.disk.remove(&tmp);
             return Err(StepError::Retryable(e));
         }
-        self.disk.sync_names().map_err(StepError::Fatal)?;
+        self.disk.sync_directory().map_err(StepError::Fatal)?;
         Ok(Spare { name, file, bytes: self.segment_bytes })
     }
 
@@ -423,7 +423,7 @@ impl Pool {
         let unused = Arc::get_mut(segment).is_some();
         if !(keep && unused && segment.bytes == self.segment_bytes) {
             self.disk.remove(&old).map_err(StepError::Retryable)?;
-            self.disk.sync_names().map_err(StepError::Fatal)?;
+            self.disk.sync_directory().map_err(StepError::Fatal)?;
             return Ok(None);
         }
         let number = {
@@ -433,7 +433,7 @@ impl Pool {
         };
         let name = format!("{number:016}.free");
         self.disk.rename(&old, &name).map_err(StepError::Retryable)?;
-        self.disk.sync_names().map_err(StepError::Fatal)?;
+        self.disk.sync_directory().map_err(StepError::Fatal)?;
         Ok(Some(Spare { name, file: segment.file.clone(), bytes: segment.bytes }))
     }
 }

@@ -1,7 +1,7 @@
 //! Computes the log's size and the space that a purge would free, for size-based compaction.
 //!
 //! Bytes are counted along the *record stream*: the records of all segments, one after the other, without the headers
-//! of segments and the unused space at their ends. Each segment knows where in the stream it starts
+//! of segments and the unused space at their ends. Each segment records where in the stream it starts
 //! ([`start`](super::state::Segment::start)), so that every result is exact to the record and costs at most two binary
 //! searches in memory. Records that carry no entry (truncations, purge and other marks) and entries that were truncated
 //! are counted, as they take space; entries that aren't on disk yet are not.

@@ -1,7 +1,7 @@
 //! Simulates a disk in memory: it knows what was synced, can fail any operation, and rebuilds what a power cut may
 //! leave.
 //!
-//! Data becomes durable by `sync` of its file, and directory changes by `sync_names`. At a crash every 512-byte sector
+//! Data becomes durable by `sync` of its file, and directory changes by `sync_directory`. At a crash every 512-byte sector
 //! written since the last sync survives or not, independently; a prefix of the directory changes survives, as in a file
 //! system with a journal.
 //!
@@ -415,7 +415,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_directory(&self) -> io::Result<()> {
         let mut s = self.lock();
         s.trip(Site::SyncNames)?;
         s.change(Change::SyncNames);

@@ -236,7 +236,7 @@ pub(crate) struct State {
     pub(crate) committed: Option<LogPosition>,
     pub(crate) purged: Option<LogPosition>,
     pub(crate) last: Option<LogPosition>,
-    /// Index of the newest membership that was appended since the start.
+    /// Index of the newest membership entry that this process has appended.
     pub(crate) membership: Option<u64>,
     pub(crate) terms: Terms,
     pub(crate) cache: Cache,

@@ -67,10 +67,10 @@ impl LogStore {
         &self.shared.syncs
     }
 
-    /// See [`crate::Raft::log_batch`].
-    pub(crate) fn batch(&self) -> Option<u64> {
+    /// See [`crate::Raft::log_batch_in_flight`].
+    pub(crate) fn batch_in_flight(&self) -> Option<u64> {
         let batch = self.shared.batches.load(Ordering::Relaxed);
-        (batch % 2 == 1 && self.shared.pool.full().is_none()).then_some(batch)
+        (batch % 2 == 1 && self.shared.pool.growth_error().is_none()).then_some(batch)
     }
 
     /// Why the log failed, if it has.
@@ -125,7 +125,7 @@ impl LogStore {
         entries.last().is_some_and(|last| position(&last.log_id) == upto).then_some(entries)
     }
 
-    /// Index of the newest membership that was appended since the start.
+    /// Index of the newest membership entry that this process has appended.
     pub(crate) fn last_membership(&self) -> Option<u64> {
         self.shared.state().membership
     }
@@ -228,7 +228,7 @@ impl LogStore {
     /// Whether the preparer will create no more files: it has exited, or has a spare ready.
     #[cfg(test)]
     pub(crate) fn is_preparer_done(&self) -> bool {
-        self.shared.pool.ended() || self.shared.pool.ready()
+        self.shared.pool.ended() || self.shared.pool.has_spare()
     }
 
     fn submit(&self, op: Op) -> io::Result<()> {

@@ -311,7 +311,7 @@ impl Writer {
 
     fn mark(&mut self) -> io::Result<()> {
         let fits = self.synced + record::size(0) as u64 + PURGE_RESERVE_BYTES <= self.active.bytes;
-        if !fits && !self.shared.pool.ready() {
+        if !fits && !self.shared.pool.has_spare() {
             // The mark can wait: it must not make the log fail on a full disk.
             return Ok(());
         }
@@ -406,7 +406,7 @@ impl Writer {
         spare.file.write_at(&header.encode(), 0)?;
         spare.file.sync()?;
         self.shared.disk.rename(&spare.name, &segment::file_name(header.sequence))?;
-        self.shared.disk.sync_names()?;
+        self.shared.disk.sync_directory()?;
         tracing::debug!(segment = header.sequence, index = header.next_index, "log segment started");
         self.active = Arc::new(Segment::new(&header, spare.file, self.active.stream_end()));
         self.synced = DATA_START;
@@ -447,7 +447,7 @@ impl Writer {
 
     /// Completes all operations of the batch with its result.
     fn complete_batch(&mut self, result: io::Result<()>) {
-        self.shared.set_tail(self.active.bytes.saturating_sub(self.synced));
+        self.shared.set_free_bytes(self.active.bytes.saturating_sub(self.synced));
         if let Err(e) = &result {
             self.fail(e);
         } else {

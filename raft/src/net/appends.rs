@@ -116,8 +116,8 @@ struct PendingRequest {
 enum Origin {
     /// openraft sent this request.
     Core,
-    /// openraft sent this request, and its preceding commit notice was merged into the request. The log id is what the
-    /// response to that notice would have confirmed.
+    /// openraft sent a commit notice and then this request, and both were merged into one. openraft still expects a
+    /// response to the notice, which confirms this log id.
     MergedNotice(Option<LogId>),
     /// This module sent a commit notice, and openraft expects no response.
     OwnNotice,
@@ -354,7 +354,8 @@ impl AppendStream {
             self.member.majority.record_match(self.member.id, at);
         }
         // Hide this conflict from openraft, which would resend the log at once. The member must first learn from a
-        // heartbeat what it has lost (`history.rs`), so only a heartbeat's response may reset its progress.
+        // heartbeat which entries it has lost (`history.rs`). So only the response to a heartbeat may reset the
+        // member's replication progress.
         if let Err(StreamAppendError::Conflict(at)) = &result
             && self.member.majority.is_matched(self.member.id, at.index())
         {

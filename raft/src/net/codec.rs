@@ -161,7 +161,7 @@ pub(crate) fn read_append(body: Bytes) -> Result<AppendEntriesRequest<C>, Malfor
     for _ in 0..n {
         let at = r.position()?;
         if expect.is_some_and(|i| i != at.index) || at.index == u64::MAX {
-            return Err(Malformed("append: entries don't follow each other"));
+            return Err(Malformed("append: entry indexes are not consecutive"));
         }
         expect = Some(at.index + 1);
         let kind = r.u8()?;

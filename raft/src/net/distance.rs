@@ -35,7 +35,7 @@ pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: 
             (*id, connection.ok().and_then(Result::ok).map(|connection| connection.rtt()))
         }));
         timing.measure(measured.await.into_iter());
-        let too_far = timing.too_far();
+        let too_far = timing.distance_warning();
         differing_samples = if too_far.is_some() == is_reported { 0 } else { differing_samples + 1 };
         if differing_samples == SAMPLES_BEFORE_REPORT {
             match &too_far {

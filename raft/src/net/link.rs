@@ -381,7 +381,7 @@ impl Link {
         let Message { since, body } = message;
         let connection = self.connection().await?;
         if since > 1 && tls::version(&connection) < since {
-            return Err(RequestError::Older);
+            return Err(RequestError::PeerTooOld);
         }
         let (mut send, mut recv) = self.open_on(&connection, kind).await?;
         let lost = |e: FrameError| RequestError::Lost(e.to_string());

@@ -4,8 +4,8 @@
 //! - Each stream names its opener, and each vote request, heartbeat and append names its sender. These ids must match
 //!   the certificate.
 //! - A member that a recovery has abandoned may send requests, but no Raft messages.
-//! - That restriction applies to every peer while this node is not admitted (`admission.rs`), and while it is the only
-//!   voter. A sole voter is the only possible leader, so a peer that claims to lead belongs to another cluster, in
+//! - This node accepts no Raft messages from any peer while it is not admitted (`admission.rs`), or while it is the
+//!   only voter. A sole voter is the only possible leader, so a peer that claims to lead belongs to another cluster, in
 //!   which a node with this id lost its disk.
 //! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves
 //!   nothing.
@@ -119,7 +119,7 @@ impl Server {
             }
             // The peer has exited meanwhile, or this node is shutting down.
             Ok(Err(e)) => return tracing::debug!(%addr, error = %e, "handshake aborted"),
-            Err(_) => return tracing::warn!(%addr, "connection refused: no handshake in time"),
+            Err(_) => return tracing::warn!(%addr, "connection refused: the handshake timed out"),
         };
         let Some(peer) = peer_id(&connection) else {
             tracing::warn!(%addr, "connection refused: the certificate names no node");
@@ -265,8 +265,8 @@ impl Server {
             && self.log.follows(&notice.vote)
             && has_entry(last)
             && committed.index() <= self.log.durable()
-            // Not while a snapshot is being received: openraft doesn't know of entries that were applied early, and
-            // would install an older snapshot.
+            // Skip this while a snapshot is being received: openraft doesn't know of entries that were applied early,
+            // and would install an older snapshot.
             && self.receiving.try_lock().is_ok()
         {
             self.applier.apply_early(&self.log, position(committed));
@@ -404,7 +404,7 @@ impl Server {
             permits.lock().unwrap_or_else(|e| e.into_inner()).pop_front();
             if let Ok(Err(StreamAppendError::Conflict(at))) = &result {
                 tracing::debug!(peer, at = at.index(), "append conflicts with the local log");
-                if self.history.lost().is_some_and(|lost| lost.index <= at.index()) {
+                if self.history.lost_entry().is_some_and(|lost| lost.index <= at.index()) {
                     tokio::time::sleep(ROLLBACK_BACKOFF).await;
                 }
             }
@@ -440,7 +440,7 @@ impl Server {
         };
         let machine = self.machine.clone();
         let completing = tokio::task::spawn_blocking(move || {
-            abridged.complete(|command, max| machine.complete(command, max))
+            abridged.complete(|command, max| machine.restore_abridged(command, max))
         });
         completing.await.map_err(gone)?.ok_or(FrameError::MissingContent)
     }
@@ -457,11 +457,11 @@ impl Server {
             Ok((reserve, recv.one(self.request_bytes).await?))
         };
         let (_permit, body) = with_timeout(TRANSFER_TIMEOUT, read).await?;
-        let ends_with_caller = self.handler.ends_with_caller(&body);
+        let is_cancellable = self.handler.is_cancellable(&body);
         let handled = tokio::select! {
             biased;
             handled = tokio::time::timeout(HANDLER_TIMEOUT, self.handler.handle(peer, body)) => handled,
-            _ = send.stopped(), if ends_with_caller => return Ok(()),
+            _ = send.stopped(), if is_cancellable => return Ok(()),
         };
         let response = handled.map_err(|_| gone("the request took too long"))?;
         if response.len() > self.request_bytes {

@@ -46,8 +46,8 @@ enum ReceiveError {
     Task(#[from] tokio::task::JoinError),
 }
 
-/// The last indexes of the snapshots that members are receiving from this node. Those members will need the subsequent
-/// entries next, and openraft doesn't retain them.
+/// The last indexes of the snapshots that members are receiving from this node. Purges must keep the entries after
+/// those indexes: the members need them next, and openraft doesn't retain them.
 #[derive(Default)]
 pub(crate) struct Offers(Mutex<Vec<Weak<u64>>>);
 

@@ -93,7 +93,7 @@ impl PageHashes {
     }
 
     /// The pages that a transaction rewrites with identical content.
-    pub fn known(&self, delta: &HashDelta) -> Vec<PageNo> {
+    pub fn unchanged_pages(&self, delta: &HashDelta) -> Vec<PageNo> {
         let known = delta.pages.iter().filter(|(page, hash)| self.get(*page) == Some(*hash));
         known.map(|(page, _)| *page).collect()
     }

@@ -46,12 +46,12 @@ pub enum Piece {
         sequence: u32,
     },
     /// The last part, which closes the transaction.
-    Last(Before),
+    Last(PartTotals),
 }
 
 /// Totals of the parts that precede the last one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Before {
+pub struct PartTotals {
     /// Number of parts, at least 1.
     pub parts: u32,
     /// Number of pages in those parts, including fills.
@@ -209,12 +209,15 @@ impl<'a> Transaction<'a> {
             0 if word == 0 => Piece::Complete,
             1 => Piece::Part { sequence: word },
             2 if bytes.len() >= LAST_HEADER_SIZE => {
-                Piece::Last(Before { parts: word, pages: le32(bytes, 40), fills: le32(bytes, 44) })
+                Piece::Last(PartTotals { parts: word, pages: le32(bytes, 40), fills: le32(bytes, 44) })
             }
-            0 | 2 => {
-                return Err(err(20, "the header is too short, or a field that must be zero is not".into()));
+            0 => return Err(err(20, format!("a single-piece transaction has sequence {word}, expected 0"))),
+            2 => {
+                let reason =
+                    format!("a last part has {} bytes, expected at least {LAST_HEADER_SIZE}", bytes.len());
+                return Err(err(20, reason));
             }
-            kind => return Err(err(1, format!("unknown piece {kind}"))),
+            kind => return Err(err(1, format!("unknown piece kind {kind}"))),
         };
         if bytes[2..4] != [0; 2] {
             return Err(err(2, "reserved bytes are not zero".into()));
@@ -223,16 +226,22 @@ impl<'a> Transaction<'a> {
             .ok_or_else(|| err(4, format!("{} is not a valid page size", le32(bytes, 4))))?;
         let (db_size, count, fills) = (le32(bytes, 8), le32(bytes, 12), le32(bytes, 16));
         if db_size == 0 {
-            return Err(err(8, "a database has at least one page".into()));
+            return Err(err(8, "the database size is 0 pages".into()));
         }
         if count == 0 || count > db_size || fills > count {
-            return Err(err(12, format!("{count} pages, {fills} fills, database of {db_size}")));
+            return Err(err(
+                12,
+                format!("invalid counts: {count} pages and {fills} fills in a database of {db_size} pages"),
+            ));
         }
         if let Piece::Last(before) = piece {
             let fits = u64::from(before.pages) + u64::from(count) <= u64::from(db_size);
             let is_valid = before.parts > 0 && before.pages >= before.parts && before.fills <= before.pages;
             if !fits || !is_valid {
-                return Err(err(40, format!("{before:?}, then {count} pages, database of {db_size}")));
+                return Err(err(
+                    40,
+                    format!("invalid {before:?} before {count} more pages in a database of {db_size} pages"),
+                ));
             }
         }
         let header = piece.header_size();
@@ -249,7 +258,7 @@ impl<'a> Transaction<'a> {
             if page <= last || page > db_size {
                 return Err(err(
                     header + 4 * i,
-                    format!("page {page} after page {last}, database of {db_size}"),
+                    format!("page {page} must be above page {last} and at most {db_size}"),
                 ));
             }
             last = page;
@@ -268,10 +277,10 @@ impl<'a> Transaction<'a> {
     }
 
     /// Totals of the preceding parts; zero for a single-piece transaction.
-    pub fn before(&self) -> Before {
+    pub fn before(&self) -> PartTotals {
         match self.piece {
             Piece::Last(before) => before,
-            Piece::Complete | Piece::Part { .. } => Before::default(),
+            Piece::Complete | Piece::Part { .. } => PartTotals::default(),
         }
     }
 
@@ -343,7 +352,7 @@ mod tests {
 
     #[test]
     fn pieces_round_trip_and_invalid_ones_are_refused() {
-        let before = Before { parts: 2, pages: 3, fills: 1 };
+        let before = PartTotals { parts: 2, pages: 3, fills: 1 };
         for piece in
             [Piece::Complete, Piece::Part { sequence: 0 }, Piece::Part { sequence: 9 }, Piece::Last(before)]
         {
@@ -361,11 +370,11 @@ mod tests {
             }
         }
         for wrong in [
-            Before { parts: 0, ..before },
-            Before { parts: 4, ..before },
-            Before { fills: 4, ..before },
-            Before { pages: 8, ..before },
-            Before { pages: u32::MAX, ..before },
+            PartTotals { parts: 0, ..before },
+            PartTotals { parts: 4, ..before },
+            PartTotals { fills: 4, ..before },
+            PartTotals { pages: 8, ..before },
+            PartTotals { pages: u32::MAX, ..before },
         ] {
             assert!(Transaction::decode(&encode_as(Piece::Last(wrong), 9, &[4, 7])).is_err(), "{wrong:?}");
         }
@@ -403,7 +412,7 @@ mod tests {
         ) {
             let size = PageSize::new(512).unwrap();
             let numbers: Vec<_> = pages.keys().map(|&page| PageNo(page)).collect();
-            let piece = if is_last { Piece::Last(Before { parts: 1, pages: 9, fills: 2 }) } else { Piece::Complete };
+            let piece = if is_last { Piece::Last(PartTotals { parts: 1, pages: 9, fills: 2 }) } else { Piece::Complete };
             let mut bytes = vec![];
             encode_piece(&mut bytes, piece, TxnId([3; 16]), size, 60, &numbers, 0);
             pages.values().for_each(|&fill| bytes.extend([fill; 512]));
@@ -421,7 +430,7 @@ mod tests {
             if is_last {
                 subtract_omitted_pages(&mut bytes, 4);
                 let txn = Transaction::decode(&bytes[..length]).unwrap();
-                prop_assert_eq!(txn.before(), Before { parts: 1, pages: 5, fills: 2 });
+                prop_assert_eq!(txn.before(), PartTotals { parts: 1, pages: 5, fills: 2 });
             }
         }
 

@@ -272,7 +272,7 @@ pub fn set_read_mark(region0: &Region, slot: usize, frame: FrameNo) {
 }
 
 /// The frame up to which the running checkpoint, or else the last one, tries to copy (`nBackfillAttempted`).
-pub fn attempted(region0: &Region) -> FrameNo {
+pub fn backfill_attempted(region0: &Region) -> FrameNo {
     FrameNo(region0[BACKFILL_ATTEMPTED].load(Ordering::Acquire))
 }
 

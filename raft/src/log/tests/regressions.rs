@@ -399,7 +399,7 @@ fn a_missing_first_segment_is_detected() {
     run(async { close(filled(&disk, 20).await).await });
     let first = *segments(&disk).iter().min().unwrap();
     disk.remove(&segment::file_name(first)).unwrap();
-    disk.sync_names().unwrap();
+    disk.sync_directory().unwrap();
     let refused = open_small(&disk).map(drop).unwrap_err();
     assert!(matches!(refused, LogError::Corrupt { .. }), "{refused}");
 }
