@@ -48,7 +48,7 @@ fn golden_change_feed() {
         let mut from = &stored[segment::HEADER as usize..];
         for record in records {
             let left = from.len() as u64;
-            assert_eq!(store::next(&mut from, left).unwrap().map(|(found, _)| found), Some(record));
+            assert_eq!(store::read_record(&mut from, left).unwrap().map(|(found, _)| found), Some(record));
         }
     }
 }

@@ -200,7 +200,7 @@ pub async fn start(config: Config, http: Http) -> Result<Arc<Node>, NodeError> {
 fn start_feeds(node: &Arc<Node>) -> Arc<Feeds> {
     let config = node.config();
     if node.context().feed_watermark.get().is_none() {
-        store::remove(&config.data_dir);
+        store::remove_all(&config.data_dir);
     }
     let feeds = Arc::new(Feeds::new(&config.data_dir, config.changes_bytes));
     tokio::spawn(feed::reader::run(node.clone(), feeds.clone()));
@@ -251,7 +251,10 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
     Access::close(&dir)?;
     let _lock = lock(&dir.join("lock"))?;
     let key = cluster_key(&config)?;
-    identity(&dir.join("identity"), Identity { cluster: key.cluster_id(), node: config.node_id })?;
+    check_or_create_identity(
+        &dir.join("identity"),
+        Identity { cluster: key.cluster_id(), node: config.node_id },
+    )?;
     quire_raft::refuse_diverged(&dir.join("raft"))?;
     sql::register()?;
 
@@ -356,7 +359,7 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
                     "--non-voter needs --join: a cluster's first node votes".into(),
                 ));
             }
-            _ => start_alone(node).await,
+            _ => start_single_node_cluster(node).await,
         };
         entered?;
     }
@@ -372,7 +375,7 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     Ok(())
 }
 
-async fn start_alone(node: &Arc<Node>) -> Result<(), EnterError> {
+async fn start_single_node_cluster(node: &Arc<Node>) -> Result<(), EnterError> {
     info!("starting a cluster of one");
     let started = start_cluster(node, [(node.id(), node.peer.clone())].into(), node.archive().url()).await;
     started.map_err(|error| EnterError::Start(error.into()))?;
@@ -427,7 +430,7 @@ pub async fn stop(node: &Arc<Node>) {
     })
     .await;
     let _ = timeout(STOP_PURGE_TIMEOUT, checkpointer::purge_log(node)).await;
-    // Apps could open their databases until now; from now on they wait for the next start.
+    // Remove the socket only now, so that apps could still open databases during the checkpoints.
     let _ = std::fs::remove_file(node.socket_path());
     parting::lend_vote(node).await;
     let last = shutdown::last_node(node, until).await;
@@ -515,7 +518,7 @@ fn find_key(config: &Config) -> Result<ClusterKey, NodeError> {
 }
 
 /// Checks that the directory belongs to this node of this cluster; a new directory gets its identity file.
-fn identity(path: &Path, expected: Identity) -> Result<(), NodeError> {
+fn check_or_create_identity(path: &Path, expected: Identity) -> Result<(), NodeError> {
     let io = |error| NodeError::Io { path: path.to_owned(), error };
     let bad = |reason: String| NodeError::Identity { path: path.to_owned(), reason };
     let found = match std::fs::read_to_string(path) {

@@ -1,4 +1,5 @@
-//! Why a transaction, or a part of one, is not proposed. Each is a definite refusal, whose text the app gets.
+//! The reasons why a transaction, or a part of one, is not proposed to Raft. Each means that the transaction has
+//! certainly not committed. The message is sent to the app.
 
 use quire_node_core::lease::LeaseTimeouts;
 use quire_vfs::format::{FormatError, PageSize};
@@ -16,36 +17,38 @@ pub enum ProposalError {
     NotAPart,
     #[error("the entry belongs to another database")]
     WrongDatabase,
-    #[error("pages of {found} bytes, the database has {expected}")]
+    #[error("the transaction has pages of {found} bytes, but the database's page size is {expected}")]
     WrongPageSize { found: PageSize, expected: PageSize },
-    #[error("it grows the database to {0} pages, but lacks the new pages")]
+    #[error("the transaction grows the database to {0} pages, but lacks the new pages")]
     MissingPages(u32),
-    #[error("its pages take more than {0} bytes")]
+    #[error("the transaction's pages exceed the limit of {0} bytes")]
     TooLarge(u64),
-    #[error("the parts before it are void: the leader has changed")]
-    RunInterrupted,
-    #[error("the parts before its last one are void")]
-    RunIncomplete,
+    #[error(
+        "a part of a large transaction is refused: the leader has changed, so the parts before it are void"
+    )]
+    LargeTxnInterrupted,
+    #[error("the large transaction is incomplete: the parts before its last one are void")]
+    LargeTxnIncomplete,
     /// The replica can't be written, or this node can't act as the lessor.
     #[error("{}", .0.message)]
     Unavailable(Refusal),
     #[error(
-        "the lease has expired: {} while others waited, or its node was out of the leader's reach",
+        "the lease has expired: {} while others waited, or the leader could not reach the app's node",
         expiry_cause(.0)
     )]
     LeaseExpired(LeaseTimeouts),
     #[error(
-        "its turn has ended: the leader has changed, a transaction before it has failed, or {} while others waited",
+        "the transaction has lost its turn to write: the leader has changed, a preceding transaction has failed, or {} while others waited",
         expiry_cause(.0)
     )]
     TurnRevoked(LeaseTimeouts),
-    #[error("the transaction that it was written on has not committed")]
+    #[error("the preceding transaction, on which this one depends, has not committed")]
     PredecessorMissing,
     #[error("the leader has changed since the transaction began")]
     LeaderChanged,
     #[error("the lease is from term {lease}, but the leader's term is {leader}")]
     WrongTerm { lease: u64, leader: u64 },
-    #[error("it reached the leader after its outcome had been reported as refused")]
+    #[error("the transaction reached the leader after its outcome had been reported as refused")]
     Barred,
     #[error("another transaction is in progress under this lease")]
     InProgress,

@@ -1,12 +1,13 @@
 //! The lessor: serves all writers of a database on the leader, whichever node they are on. It grants the lease
 //! ([`quire_node_core::lease`]), and accepts the proposals of its holder for Raft.
 //!
-//! The lessor doesn't wait for this node's own replica: it grants leases by the log's last entry
-//! ([`quire_node_core::head`]). A proposal is in *flight* from when the lessor accepts it until its entry
-//! is dispatched, or will certainly never be. Meanwhile no lease is granted, as its writer would only collide. Only a
-//! shared lease has several proposals in flight (`sequencer`).
+//! The lessor doesn't wait for this node's own replica: it bases each lease on the database's last entry in the log
+//! ([`quire_node_core::head`]). A proposal is *in flight* from when the lessor accepts it until its entry is
+//! dispatched, or will certainly never be. Meanwhile no lease is granted, as the new holder's transaction would
+//! conflict with that proposal. Only a shared lease has several proposals in flight (`sequencer`).
 //!
-//! Any other lease ends when its transaction is decided. The next writer gets its turn while the app is still publishing.
+//! A lease that isn't shared ends when its transaction is decided, so the next writer can start while the previous
+//! writer is still publishing its commit.
 
 use super::liveness::ProbedHolder;
 use super::sequencer::{BaseReply, SharedProposal};
@@ -42,12 +43,13 @@ pub(crate) struct Lessor {
     pub unsequenced: Vec<(SharedProposal, BaseReply)>,
     /// The last proposal that has committed, and its entry.
     pub last_commit: Option<(TxnId, u64)>,
-    last_proposal: u64,
-    /// The token of the lease under which the last part was written.
-    run_token: Option<u64>,
+    /// The number of proposals accepted so far; the source of `Proposal::number`.
+    proposal_counter: u64,
+    /// The token of the lease under which the latest part of a large transaction was written.
+    large_txn_token: Option<u64>,
 }
 
-/// A proposal whose fate is not known yet.
+/// A proposal whose outcome is not known yet.
 #[derive(Debug)]
 pub(crate) struct Proposal {
     /// Identifies the proposal. `id` can't, because each part of a large transaction is a proposal.
@@ -73,9 +75,9 @@ pub(crate) enum LoggedAs {
     Skipped,
 }
 
-/// The writer of an open run, as the lessor knows it.
+/// The state of the writer of an unfinished large transaction, as the lessor knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RunWriter {
+pub enum LargeTxnWriterState {
     /// The writer's lease has ended.
     Gone,
     /// The writer's next entry is in flight, or the writer holds the lease on this node.
@@ -89,7 +91,7 @@ pub enum RunWriter {
 pub struct ProposalHeader {
     /// The transaction's id.
     pub id: TxnId,
-    /// The entry that the transaction was written on.
+    /// The index of the last entry that the transaction has seen.
     pub(crate) base: u64,
     pub(crate) term: u64,
     /// The node on which the transaction was written.
@@ -126,7 +128,7 @@ impl Lessor {
             && self.leases.waiting() == 0
     }
 
-    /// Handles the first entry of a term: older proposals that aren't in the log never will be.
+    /// Ends the proposals of earlier terms. Once the first entry of `term` is dispatched, they can no longer commit.
     pub(crate) fn end_proposals_before(&mut self, term: u64) {
         self.in_flight.retain(|proposal| proposal.term >= term);
     }
@@ -143,7 +145,7 @@ impl Lessor {
         self.in_flight.remove(self.in_flight.iter().position(matches)?)
     }
 
-    /// Ends the leases and requests of a node's earlier processes, whose sessions are below its `incarnation`.
+    /// Ends the leases and requests of a node's earlier processes, whose session ids are below `incarnation`.
     fn forget_before(&mut self, node: u64, incarnation: u64) {
         for who in self.leases.forget(|who| who.node == node && who.session < incarnation) {
             self.remote_waiters.remove(&who);
@@ -285,8 +287,8 @@ impl Transition<'_> {
         let ProposalHeader { id, term, origin, .. } = header;
         self.lessor.leases.progress(token, self.now);
         trace!(database = self.database.name, from = origin, transaction = %id, "proposal accepted");
-        self.lessor.last_proposal += 1;
-        let (number, index, is_sent, watchers) = (self.lessor.last_proposal, None, false, Vec::new());
+        self.lessor.proposal_counter += 1;
+        let (number, index, is_sent, watchers) = (self.lessor.proposal_counter, None, false, Vec::new());
         self.lessor.in_flight.push_back(Proposal {
             number,
             id,
@@ -311,7 +313,7 @@ impl Transition<'_> {
     }
 
     /// The number that identifies the in-flight proposal of this transaction, or of one of its parts.
-    pub fn proposal_of(&self, id: TxnId) -> Option<u64> {
+    pub fn proposal_number(&self, id: TxnId) -> Option<u64> {
         self.lessor.in_flight.iter().find(|proposal| proposal.id == id).map(|proposal| proposal.number)
     }
 
@@ -341,22 +343,28 @@ impl Transition<'_> {
 
     /// Ends a transaction's proposal, as every entry that could contain it was dispatched.
     pub fn end_proposal_of(&mut self, id: TxnId) {
-        if let Some(number) = self.proposal_of(id) {
+        if let Some(number) = self.proposal_number(id) {
             self.end_proposal(number);
         }
     }
 
-    /// The state of the writer of the open run.
-    pub fn run_writer(&self) -> RunWriter {
-        match self.lessor.leases.holder().filter(|(_, lease)| Some(lease.token) == self.lessor.run_token) {
-            _ if !self.lessor.in_flight.is_empty() => RunWriter::Active,
-            None => RunWriter::Gone,
-            Some((who, _)) if who.node == self.node => RunWriter::Active,
-            Some((who, lease)) => RunWriter::Remote(who, lease.token),
+    /// The state of the writer of the unfinished large transaction, if there is one.
+    pub fn large_txn_writer_state(&self) -> LargeTxnWriterState {
+        match self
+            .lessor
+            .leases
+            .holder()
+            .filter(|(_, lease)| Some(lease.token) == self.lessor.large_txn_token)
+        {
+            _ if !self.lessor.in_flight.is_empty() => LargeTxnWriterState::Active,
+            None => LargeTxnWriterState::Gone,
+            Some((who, _)) if who.node == self.node => LargeTxnWriterState::Active,
+            Some((who, lease)) => LargeTxnWriterState::Remote(who, lease.token),
         }
     }
 
-    /// Completes the proposal whose entry was dispatched. A commit ends an ordinary lease, and a rejection a shared one.
+    /// Completes the proposal whose entry was dispatched. An ordinary lease ends if the entry has committed. A shared
+    /// lease ends if the entry was skipped.
     pub(crate) fn complete_proposal(&mut self, id: TxnId, logged: LoggedAs) {
         let Some(Proposal { token, is_shared, .. }) = self.lessor.take_proposal(|it| it.id == id) else {
             return;
@@ -365,7 +373,7 @@ impl Transition<'_> {
         self.lessor.leases.progress(token, self.now);
         match logged {
             LoggedAs::Commit(index) if is_shared => self.lessor.last_commit = Some((id, index)),
-            LoggedAs::Part => self.lessor.run_token = Some(token),
+            LoggedAs::Part => self.lessor.large_txn_token = Some(token),
             LoggedAs::Skipped if !is_shared => {}
             LoggedAs::Commit(_) | LoggedAs::Skipped => _ = self.lessor.leases.release(token, false, self.now),
         }
@@ -386,14 +394,14 @@ impl Transition<'_> {
             return Err(Refusal::new(RefusalCode::NotFound, format!("{name} was dropped")));
         }
         if self.replica.retired.is_some() {
-            let why = format!("{name} gets new files on the leader; try again");
+            let why = format!("the leader is replacing its files of {name}; try again");
             return Err(Refusal::new(RefusalCode::Unavailable, why));
         }
         let term = self.cluster.leader_term()?;
         let why = match self.replica.head {
             Some(at) if at.head.is_verified() => return Ok(GrantCondition { term, head: at.head.last }),
             Some(_) => format!("on the leader, {name} {UNVERIFIED}; try again"),
-            None => format!("the leader lacks entries of {name} and is getting them; try again"),
+            None => format!("the leader lacks entries of {name} and is fetching them; try again"),
         };
         Err(Refusal::new(RefusalCode::Unavailable, why))
     }
@@ -436,7 +444,7 @@ impl Transition<'_> {
             }
         }
         self.start_probing();
-        // Other writers get their turn if the lingering writer isn't back in time.
+        // Set a timer, so that other writers get the lease if the previous holder doesn't request it again in time.
         let until = self.lessor.leases.lingers_until().filter(|_| self.lessor.leases.waiting() > 0);
         if let Some(until) = until.filter(|_| until != self.lessor.linger_timer) {
             self.lessor.linger_timer = Some(until);
@@ -444,7 +452,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Empties the lease table, as this node can't grant leases. Its own sessions turn to the next leader.
+    /// Empties the lease table, as this node can't grant leases. This node's sessions request the lease again, from the
+    /// next leader.
     fn step_down(&mut self, refusal: &Refusal) {
         for who in self.lessor.leases.close() {
             if who.node == self.node {
@@ -471,7 +480,7 @@ impl Transition<'_> {
             }
             Action::Expire(who) => {
                 if let Some(reply) = self.lessor.remote_waiters.remove(&who) {
-                    self.actions.push(WriteAction::SendLease(reply, Err(self.busy())));
+                    self.actions.push(WriteAction::SendLease(reply, Err(self.busy_refusal())));
                 }
             }
             Action::Revoked(who) => {
@@ -479,8 +488,8 @@ impl Transition<'_> {
                     database = self.database.name,
                     node = who.node,
                     session = who.session,
-                    "an app that has a transaction open is stopped, out of reach or at its limit, and others \
-                     wait; its lease has ended, and its COMMIT will be refused"
+                    "revoked the lease of an app that blocked other writers, so its COMMIT will be refused; the app \
+                     is stopped, is unreachable, or has exceeded --lease-timeout-ms"
                 );
                 if who.node == self.node {
                     self.writers.revoke(who.session);

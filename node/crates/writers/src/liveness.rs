@@ -6,11 +6,11 @@
 //!         └──◄────────────── reply: process id, is it running ────────┘
 //! ```
 //!
-//! A stopped app fails the probe, and so does one whose lease was lost with a message. It loses the lease after a
-//! while ([`quire_node_core::lease::LeaseTimeouts`]). So does an app on a node of an earlier version, which doesn't know
-//! the request. When an app ends, its connection ends, too.
+//! The probe fails if the app is stopped, if the message that granted or returned its lease was lost, or if its node
+//! runs an earlier version that doesn't support probes. The app then loses the lease after a timeout
+//! ([`quire_node_core::lease::LeaseTimeouts`]). An app that exits needs no probe, as its connection closes.
 //!
-//! Waiting apps and `/status` show the writer.
+//! The lease holder is reported to waiting apps and in `/status`.
 
 use super::{Transition, WriteAction};
 use chrono::{DateTime, SecondsFormat};
@@ -99,8 +99,9 @@ impl Transition<'_> {
 
 /// Responding to probes, on the holder's node.
 impl Transition<'_> {
-    /// The process id to report for the session with this lease, and the process to inspect, if any: until the
-    /// session is admitted, it only waits for this node. `None` if it doesn't have the lease.
+    /// Returns the process id to report for a session, and the process to inspect, if any. A session that isn't
+    /// admitted yet is waiting for this node, so its process is not inspected. Returns `None` if the session doesn't
+    /// hold the lease with this token.
     pub fn probe_target(&self, session: SessionId, token: u64) -> Option<(u32, Option<u32>)> {
         let is_admitted = self.is_admitted(session, token)?;
         let visible = self.writers.processes.get(&session).and_then(|app| app.visible);
@@ -114,8 +115,8 @@ impl Transition<'_> {
 }
 
 impl Transition<'_> {
-    /// The writer that has held its lease for a while: on the leader that of any node, otherwise only an app
-    /// of this node.
+    /// The writer that has held its lease for a long time, if any. The leader knows the writers of all nodes; a
+    /// follower knows only its own.
     pub fn long_writer(&self) -> Option<LongWriter> {
         let (Who { node, session }, since, probed) = match self.lessor.leases.holder() {
             Some((who, lease)) if self.grant_condition().is_ok_and(|it| it.term == lease.term) => {
@@ -144,7 +145,7 @@ impl Transition<'_> {
     }
 
     /// The refusal for a writer that has timed out, which names the current lease holder.
-    pub(crate) fn busy(&self) -> Refusal {
+    pub(crate) fn busy_refusal(&self) -> Refusal {
         let token = self.lessor.leases.holder().map(|(_, lease)| lease.token);
         let probed = self.lessor.probed.filter(|probed| Some(probed.token) == token);
         let who = probed.map_or_else(String::new, |probed| format!(": {}", probed.writer));

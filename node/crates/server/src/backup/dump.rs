@@ -24,7 +24,7 @@ pub enum DumpError {
 }
 
 /// The first of these names that is not a table or view of the database.
-pub(crate) fn missing<'a>(
+pub(crate) fn first_missing_table<'a>(
     connection: &Connection,
     tables: &'a [String],
 ) -> rusqlite::Result<Option<&'a String>> {
@@ -344,8 +344,8 @@ mod tests {
         from.execute_batch(SCHEMA).unwrap();
         let mut sql = Vec::new();
         let tables = ["Plain".to_owned()];
-        assert_eq!(missing(&from, &tables).unwrap(), None);
-        assert_eq!(missing(&from, &["none".to_owned()]).unwrap(), Some(&"none".to_owned()));
+        assert_eq!(first_missing_table(&from, &tables).unwrap(), None);
+        assert_eq!(first_missing_table(&from, &["none".to_owned()]).unwrap(), Some(&"none".to_owned()));
         dump(&from, &tables, &mut sql).unwrap();
         let sql = String::from_utf8(sql).unwrap();
         assert!(sql.contains("INSERT INTO \"plain\" VALUES('three',4.25);\n"), "{sql}");

@@ -6,9 +6,9 @@
 //! 2. `prepare`: a SQLite file is validated (header, length, `PRAGMA quick_check`). A script that is to
 //!    replace a database is run into an empty file first. A file whose pages have another size than the
 //!    database's is rewritten by `VACUUM INTO`.
-//! 3. `replace` or `add`: through a connection like an app's, with SQLite's own backup API or the script's
-//!    statements. A large transaction travels in parts, as any app's does; readers see one switch, and whatever fails
-//!    before the end leaves nothing.
+//! 3. `replace` or `apply_script`: an ordinary connection writes the data, with SQLite's backup API or the script's
+//!    statements. A large transaction is replicated in parts, but readers see it commit atomically. A failure
+//!    before the commit changes nothing.
 //!
 //! A [`Stop`] can cancel steps 2 and 3 until the commit.
 
@@ -103,7 +103,7 @@ pub enum LoadError {
 }
 
 /// Creates the directory for staged uploads, and removes files that an earlier process left in it.
-pub(crate) fn staging(data_dir: &Path) -> io::Result<PathBuf> {
+pub(crate) fn reset_staging_dir(data_dir: &Path) -> io::Result<PathBuf> {
     let path = data_dir.join("staging");
     match std::fs::remove_dir_all(&path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -459,7 +459,11 @@ pub fn copy_if(
 }
 
 /// Runs the script on the existing database, in one transaction.
-pub(crate) fn add(staged: &Staged, at: &WriteTarget, stop: &Stop) -> Result<ScriptResult, LoadError> {
+pub(crate) fn apply_script(
+    staged: &Staged,
+    at: &WriteTarget,
+    stop: &Stop,
+) -> Result<ScriptResult, LoadError> {
     let (mut to, gate_log) = at.connect()?;
     to.busy_timeout(WRITE_LOCK_TIMEOUT).map_err(sqlite("beginning to write"))?;
     let script: BufReader<Box<dyn Read>> = BufReader::new(Box::new(File::open(&staged.path)?));
@@ -502,7 +506,7 @@ mod tests {
     fn the_staging_directory_is_private() {
         use std::os::unix::fs::PermissionsExt as _;
         let dir = tempfile::tempdir().unwrap();
-        let mode = std::fs::metadata(staging(dir.path()).unwrap()).unwrap().permissions().mode();
+        let mode = std::fs::metadata(reset_staging_dir(dir.path()).unwrap()).unwrap().permissions().mode();
         assert_eq!(mode & 0o7777, 0o700);
     }
 

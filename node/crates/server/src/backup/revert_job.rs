@@ -55,7 +55,7 @@ impl RevertJob {
 }
 
 /// Records the commits since the earlier state in `history`. Blocks, and holds no lock of the database.
-pub(crate) fn read_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
+pub(crate) fn read_key_history(changes: &Changes, history: &mut KeyHistory, staging: &Path, stop: &Stop) {
     let filter = ChangeFilter { tables: history.tables(), ..ChangeFilter::default() };
     let check_cancelled = || stop.check_cancelled();
     let read = changes.read(&filter, staging, &check_cancelled, &mut |_, event| {

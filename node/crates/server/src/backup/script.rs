@@ -1,9 +1,9 @@
 //! Runs an SQL script of any size as one transaction, statement by statement as it is read.
 //!
 //! [`Splitter`] finds the ends of statements. The script's own transactions are nested in the enclosing transaction,
-//! with the same effect as in SQLite's shell (`nesting`). A script that ends inside one of its transactions is refused
-//! as truncated. Statements that access anything outside the database are refused too. A [`Stop`] can cancel the script
-//! at any time, even within a statement.
+//! and have the same effect as in SQLite's shell (see the `nesting` module). A script that ends inside one of its
+//! transactions is refused as truncated. Statements that access anything outside the database are refused too. A
+//! [`Stop`] can cancel the script at any time, even within a statement.
 //!
 //! Text may be in any encoding that SQLite's shell accepts without conversion, and in UTF-16 with a byte-order mark
 //! ([`quire_node_util::text`]).

@@ -31,7 +31,7 @@ impl Stop {
         if self.cancellation.is_cancelled() {
             return Some("the client is gone");
         }
-        (Instant::now() >= self.deadline).then_some("it takes longer than its timeout")
+        (Instant::now() >= self.deadline).then_some("the timeout has expired")
     }
 
     /// Fails if the work was cancelled or has timed out.

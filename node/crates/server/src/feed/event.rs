@@ -39,15 +39,15 @@ pub(crate) fn row(line: &mut Json, pair: &Pair, change: &Change) {
         _ => "UPDATE",
     };
     begin(line, op, pair);
-    side(line, ("old_row_id", "before"), &pair.old, &change.before);
-    side(line, ("new_row_id", "after"), &pair.new, &change.after);
+    write_row_image(line, ("old_row_id", "before"), &pair.old, &change.before);
+    write_row_image(line, ("new_row_id", "after"), &pair.new, &change.after);
     line.end_object();
 }
 
 /// Writes the event for an existing row, for clients that start with a snapshot.
 pub fn read(line: &mut Json, pair: &Pair, row: &Change) {
     begin(line, "READ", pair);
-    side(line, ("new_row_id", "after"), &pair.new, &row.after);
+    write_row_image(line, ("new_row_id", "after"), &pair.new, &row.after);
     line.end_object();
 }
 
@@ -65,8 +65,8 @@ pub fn schema(line: &mut Json, pair: &Pair) {
         line.key("renamed_from");
         line.string(old);
     }
-    definition(line, "old_schema", pair.old.as_deref(), |_, _| {});
-    definition(line, "new_schema", pair.new.as_deref(), |line, at| {
+    write_definition(line, "old_schema", pair.old.as_deref(), |_, _| {});
+    write_definition(line, "new_schema", pair.new.as_deref(), |line, at| {
         let (Some(old), Some(new)) = (&pair.old, &pair.new) else { return };
         match pair.sources[at].map(|source| &old.columns[source].name) {
             None => {
@@ -84,7 +84,7 @@ pub fn schema(line: &mut Json, pair: &Pair) {
 }
 
 /// Writes the columns of a table. For each column, `origin` adds the source of its values.
-fn definition(line: &mut Json, key: &str, table: Option<&Table>, origin: impl Fn(&mut Json, usize)) {
+fn write_definition(line: &mut Json, key: &str, table: Option<&Table>, origin: impl Fn(&mut Json, usize)) {
     line.key(key);
     let Some(table) = table else { return line.null() };
     line.begin_object();
@@ -118,7 +118,12 @@ fn begin(line: &mut Json, op: &str, pair: &Pair) {
     line.string(name(pair));
 }
 
-fn side(line: &mut Json, (id, values): (&str, &str), table: &Option<Arc<Table>>, row: &Option<Row>) {
+fn write_row_image(
+    line: &mut Json,
+    (id, values): (&str, &str),
+    table: &Option<Arc<Table>>,
+    row: &Option<Row>,
+) {
     let Some((table, row)) = table.as_ref().zip(row.as_ref()) else { return };
     if table.order.is_none() {
         line.key(id);

@@ -22,7 +22,7 @@
 
 use super::error::TailError;
 use super::segment::{self, FeedRecord};
-use super::store::{Feeds, next};
+use super::store::{Feeds, read_record};
 use super::tail::{Bookmark, Tail, TailItem};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::select_ok;
@@ -117,7 +117,7 @@ pub(crate) fn is_request(frame: &[u8]) -> bool {
     frame.first() == Some(&REQUEST)
 }
 
-fn number(frame: &[u8], at: usize) -> Option<u64> {
+fn read_u64(frame: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_le_bytes(*frame.get(at..)?.first_chunk()?))
 }
 
@@ -134,11 +134,11 @@ impl FetchRequest {
 
     fn decode(frame: &[u8]) -> Option<FetchRequest> {
         let [REQUEST, VERSION, records, ..] = *frame else { return None };
-        let bookmark = Bookmark { file: number(frame, 32)?, offset: number(frame, 40)? };
+        let bookmark = Bookmark { file: read_u64(frame, 32)?, offset: read_u64(frame, 40)? };
         Some(FetchRequest {
-            database: DbId(number(frame, 8)?),
-            after: number(frame, 16)?,
-            upto: number(frame, 24)?,
+            database: DbId(read_u64(frame, 8)?),
+            after: read_u64(frame, 16)?,
+            upto: read_u64(frame, 24)?,
             bookmark,
             records,
         })
@@ -151,15 +151,15 @@ impl FetchRequest {
         stream.send(vec![self.encode()]).await?;
         let mut records = Vec::new();
         loop {
-            let frame = stream.recv().await?.ok_or(FetchError::Malformed("end"))?;
+            let frame = stream.recv().await?.ok_or(FetchError::Malformed("end frame"))?;
             match frame.first() {
                 Some(&RECORDS) => records.extend_from_slice(&frame[1..]),
                 Some(&REFUSED) => {
                     return Err(FetchError::Refused(String::from_utf8_lossy(&frame[1..]).into_owned()));
                 }
                 Some(&END) => {
-                    let bookmark = number(&frame, 8).zip(number(&frame, 16));
-                    let (file, offset) = bookmark.ok_or(FetchError::Malformed("end"))?;
+                    let bookmark = read_u64(&frame, 8).zip(read_u64(&frame, 16));
+                    let (file, offset) = bookmark.ok_or(FetchError::Malformed("end frame"))?;
                     let more = (frame[1] != 0).then_some(Bookmark { file, offset });
                     return Ok((to, Chunk { records, more }));
                 }
@@ -208,7 +208,8 @@ impl PeerFeed {
         let (mut rest, mut records) = (chunk.records.as_slice(), Vec::new());
         while !rest.is_empty() {
             let left = rest.len() as u64;
-            let (record, _) = next(&mut rest, left)?.ok_or_else(|| lost(FetchError::Malformed("record")))?;
+            let (record, _) =
+                read_record(&mut rest, left)?.ok_or_else(|| lost(FetchError::Malformed("record")))?;
             if !record.more {
                 self.request.after = record.index;
             }

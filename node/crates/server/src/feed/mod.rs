@@ -1,7 +1,7 @@
 //! The change feed: the rows that each transaction has changed, with their values before and after.
 //!
-//! Each node computes the changes from its own Raft log and stores them in files. The output is the same on all
-//! nodes, so a client can resume on any node after the last entry that it received. Nothing waits for clients.
+//! Each node computes the changes from its own Raft log and stores them in files. The output is the same on all nodes,
+//! so a client can resume on any node after the last entry that it received. A slow client never delays the node.
 //!
 //! ```text
 //! before = database file + log entries after its durable one, up to the last one that was read

@@ -84,7 +84,7 @@ impl FeedProducer {
         let mut events = Events::new(index, *time);
         let feeds = writer.feeds.clone();
         let pages = next.pages();
-        events.compare(changed, (&old, &new, &pages), || feeds.view_limit(), &mut |record| {
+        events.compare(changed, (&old, &new, &pages), || feeds.rename_view_limit(), &mut |record| {
             writer.add(record)
         })?;
         events.end(&mut |record| writer.add(record)).map_err(FeedError::Write)?;

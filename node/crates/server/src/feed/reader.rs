@@ -2,7 +2,7 @@
 //! checkpoints do ([`quire_node_engine::db::storage::feed_watermark`]).
 //!
 //! Like the replay after a restart, the reader starts at the durable position, and skips changes that are already
-//! stored. A feed with a gap ends, and after a backoff the reader restarts for all feeds.
+//! stored. If a feed has a gap, that feed ends. After a backoff, the reader then restarts for all feeds.
 
 use super::error::FeedError;
 use super::producer::FeedProducer;
@@ -111,7 +111,7 @@ impl Reader {
         // received databases that are ahead of the feed.
         let read = Some(*feeds.position().borrow()).filter(|read| *read > 0);
         let next = read.map_or(durable, |read| read.min(durable)) + 1;
-        feeds.retry();
+        feeds.allow_restarts();
         Reader {
             node,
             feeds,
@@ -235,7 +235,7 @@ impl Reader {
                     // The feed's readers may still receive the buffered changes.
                     let _ = producer.writer.flush();
                 }
-                self.feeds.dropped(database, position.index);
+                self.feeds.remove_dropped(database, position.index);
             }
             Command::CreateDatabase { .. }
             | Command::Configure(_)
@@ -270,7 +270,7 @@ impl Reader {
         warn!(database = name, "the change feed has a gap, and will restart: {why}");
         self.producers.remove(&id);
         self.disabled.insert(id);
-        self.feeds.gap(id, why);
+        self.feeds.end_with_gap(id, why);
         self.restart_at.get_or_insert(Instant::now() + self.backoff);
     }
 
@@ -313,7 +313,7 @@ impl Reader {
         let images = match self.images.get(&database.page_size) {
             Some(images) => images.clone(),
             None => {
-                let images = self.feeds.images().map_err(FeedError::Write)?;
+                let images = self.feeds.create_spill_file().map_err(FeedError::Write)?;
                 let images = Arc::new(Mutex::new(Pool::new(images, MAX_MEMORY_BYTES)));
                 self.images.insert(database.page_size, images.clone());
                 images
@@ -326,7 +326,7 @@ impl Reader {
     /// Syncs all changes, advances the watermark for checkpoints, and evicts old pages.
     fn sync(&mut self) {
         let registry = self.node.registry().clone();
-        self.feeds.lost().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
+        self.feeds.ended_feeds().into_iter().for_each(|id| self.end_with_gap(id, GAP_MESSAGE));
         self.for_each_producer(|producer| producer.writer.sync());
         fault::point("feed.synced");
         self.node

@@ -1,8 +1,8 @@
 //! Collects the events of a transaction in records.
 //!
-//! A reader that follows only one of the two names of a renamed table sees it dropped, or created with all its rows.
-//! The feed can't read those rows later, so each rename is also stored in both forms, as a drop and as a creation (its
-//! "views").
+//! When a table is renamed, a reader that follows only the old name sees the table dropped. A reader that follows only
+//! the new name sees it created with all its rows. The feed can't read those rows later, so each rename is also stored
+//! in both forms, as a drop and as a creation. These records are called *rename views*.
 
 use super::event;
 use super::segment::{FeedRecord, RecordKind};
@@ -16,7 +16,7 @@ use std::io;
 /// Approximate bytes of events in a record.
 const RECORD_BYTES: usize = 1 << 20;
 
-pub(crate) type TakeRecord<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()>;
+pub(crate) type RecordSink<'a> = &'a mut dyn FnMut(&FeedRecord) -> io::Result<()>;
 
 /// The records of one transaction.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub(crate) struct Events {
     delivered: usize,
 }
 
-fn events() -> Json {
+fn new_event_array() -> Json {
     let mut events = Json::new(false);
     events.begin_array();
     events
@@ -37,7 +37,11 @@ fn events() -> Json {
 impl Events {
     /// Starts the records of the transaction in entry `index`.
     pub(crate) fn new(index: u64, time: u64) -> Events {
-        Events { record: FeedRecord { index, time, ..FeedRecord::default() }, events: events(), delivered: 0 }
+        Events {
+            record: FeedRecord { index, time, ..FeedRecord::default() },
+            events: new_event_array(),
+            delivered: 0,
+        }
     }
 
     pub(crate) fn index(&self) -> u64 {
@@ -45,13 +49,13 @@ impl Events {
     }
 
     /// Adds all changes of a transaction that has written these pages. The rows of renamed tables may take about
-    /// `view_limit()` bytes; it is called only if a table was renamed.
+    /// `rename_view_limit()` bytes; it is called only if a table was renamed.
     pub(super) fn compare(
         &mut self,
         changed: &mut ChangeTracker,
         (before, after, written): (&dyn Pages, &dyn Pages, &[u32]),
-        view_limit: impl FnOnce() -> usize,
-        sink: TakeRecord<'_>,
+        rename_view_limit: impl FnOnce() -> usize,
+        sink: RecordSink<'_>,
     ) -> Result<(), RowsError> {
         let mut renamed = Vec::new();
         changed.compare((before, after), written, &mut schema::tables, &mut |pair, change| {
@@ -65,23 +69,23 @@ impl Events {
         if renamed.is_empty() {
             return Ok(());
         }
-        let (side, limit) = (Side::new(after)?, self.size() + view_limit());
+        let (side, limit) = (Side::new(after)?, self.size() + rename_view_limit());
         for pair in renamed {
             let (Some(old), Some(new)) = (pair.old, pair.new) else { continue };
             let dropped = Pair::new(Some(old.clone()), None);
-            event::schema(self.next(RecordKind::View, &old.name, &new.name, sink)?, &dropped);
+            event::schema(self.buffer_for(RecordKind::View, &old.name, &new.name, sink)?, &dropped);
             let created = Pair::new(None, Some(new.clone()));
-            event::schema(self.next(RecordKind::View, &new.name, &old.name, sink)?, &created);
+            event::schema(self.buffer_for(RecordKind::View, &new.name, &old.name, sink)?, &created);
             let read = side.rows(&new, |row| {
                 if self.size() + row.size() > limit {
                     return Ok(ScanControl::Stop);
                 }
-                let events = self.next(RecordKind::View, &new.name, &old.name, sink)?;
+                let events = self.buffer_for(RecordKind::View, &new.name, &old.name, sink)?;
                 event::row(events, &created, &Change { before: None, after: Some(row) });
                 Ok(ScanControl::Continue)
             })?;
             if read == ScanControl::Stop {
-                self.next(RecordKind::Truncated, &new.name, &old.name, sink)?;
+                self.buffer_for(RecordKind::Truncated, &new.name, &old.name, sink)?;
             }
         }
         Ok(())
@@ -92,11 +96,11 @@ impl Events {
         &mut self,
         pair: &Pair,
         change: Option<&Change>,
-        sink: TakeRecord<'_>,
+        sink: RecordSink<'_>,
     ) -> io::Result<()> {
         let events = match pair.renamed_from() {
-            Some(old) => self.next(RecordKind::Renamed, name(pair), old, sink)?,
-            None => self.next(RecordKind::Changes, name(pair), "", sink)?,
+            Some(old) => self.buffer_for(RecordKind::Renamed, name(pair), old, sink)?,
+            None => self.buffer_for(RecordKind::Changes, name(pair), "", sink)?,
         };
         match change {
             Some(change) => event::row(events, pair, change),
@@ -106,7 +110,7 @@ impl Events {
     }
 
     /// Ends the transaction.
-    pub(crate) fn end(mut self, sink: TakeRecord<'_>) -> io::Result<()> {
+    pub(crate) fn end(mut self, sink: RecordSink<'_>) -> io::Result<()> {
         self.deliver(false, sink)
     }
 
@@ -115,12 +119,12 @@ impl Events {
     }
 
     /// The buffer for the next event, in a record of this kind.
-    fn next(
+    fn buffer_for(
         &mut self,
         kind: RecordKind,
         table: &str,
         other: &str,
-        sink: TakeRecord<'_>,
+        sink: RecordSink<'_>,
     ) -> io::Result<&mut Json> {
         let record = &self.record;
         if (record.kind, &*record.table, &*record.other) != (kind, table, other)
@@ -135,8 +139,8 @@ impl Events {
         Ok(&mut self.events)
     }
 
-    fn deliver(&mut self, more: bool, sink: TakeRecord<'_>) -> io::Result<()> {
-        self.record.events = std::mem::replace(&mut self.events, events()).out;
+    fn deliver(&mut self, more: bool, sink: RecordSink<'_>) -> io::Result<()> {
+        self.record.events = std::mem::replace(&mut self.events, new_event_array()).out;
         self.record.events.remove(0);
         self.record.more = more;
         self.delivered += self.record.events.len();

@@ -99,7 +99,7 @@ impl FeedRecord {
         }
         let length = FIXED_FIELDS_LEN + names.len() + self.events.len();
         if length > MAX_RECORD_BYTES {
-            return Err(invalid("a row is too long"));
+            return Err(invalid("a row is too large for a change feed record"));
         }
         let start = out.len();
         out.extend_from_slice(&(length as u32).to_le_bytes());

@@ -5,7 +5,7 @@
 mod log;
 mod writer;
 
-pub(crate) use self::log::{EndReason, FeedEnd, FeedLog, next};
+pub(crate) use self::log::{EndReason, FeedEnd, FeedLog, read_record};
 pub(super) use self::log::{FeedLookup, Segment};
 use super::error::FeedGap;
 use quire_node_archive::history::spill::SpillFile;
@@ -28,14 +28,16 @@ pub(super) use writer::FeedWriter;
 /// Bounds of the size at which a new segment file is started.
 const MIN_SEGMENT_BYTES: u64 = 64 << 10;
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
-/// On a nearly full disk, the feeds keep at most this fraction of the free space, as databases have priority.
+/// With less free space than this, the disk counts as nearly full.
 const LOW_DISK_BYTES: u64 = 256 << 20;
+/// On a nearly full disk, the feeds' size limit is the free space divided by this, as databases have priority.
 const LOW_DISK_DIVISOR: u64 = 16;
-/// Limit for the rows of renamed tables that one transaction stores, as checkpoints wait while they are read.
+/// The maximum size of the rows that the feed copies from the tables that one transaction renames (see
+/// [`super::records`]). Checkpoints wait while these rows are read.
 const MAX_VIEW_BYTES: u64 = 64 << 20;
 
 /// The segment size for a total size limit.
-fn segment(capacity: u64) -> u64 {
+fn segment_bytes(capacity: u64) -> u64 {
     (capacity / 8).clamp(MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES)
 }
 
@@ -48,7 +50,7 @@ fn directory(data_dir: &Path) -> PathBuf {
 }
 
 /// Removes the files of a node that has no feed any more.
-pub(crate) fn remove(data_dir: &Path) {
+pub(crate) fn remove_all(data_dir: &Path) {
     let directory = directory(data_dir);
     if directory.exists() {
         info!("{}: removed, as no database has a change feed", directory.display());
@@ -115,7 +117,7 @@ impl Feeds {
     /// Creates the feeds of a data directory, with a total size limit of `max_bytes`.
     pub(crate) fn new(data_dir: &Path, max_bytes: u64) -> Feeds {
         let (all, position) = (Mutex::default(), watch::Sender::default());
-        let segment = AtomicU64::new(segment(max_bytes));
+        let segment = AtomicU64::new(segment_bytes(max_bytes));
         Feeds { directory: directory(data_dir), max_bytes, segment, free: limits::free, all, position }
     }
 
@@ -183,8 +185,8 @@ impl Feeds {
         Ok(log)
     }
 
-    /// Ends the feed of a database after a gap, until [`Feeds::retry`].
-    pub(super) fn gap(&self, id: DbId, why: &str) {
+    /// Ends the feed of a database after a gap, until [`Feeds::allow_restarts`].
+    pub(super) fn end_with_gap(&self, id: DbId, why: &str) {
         let mut all = lock(&self.all);
         *all.gaps.entry(id).or_default() += 1;
         all.errors.insert(id, why.to_owned());
@@ -205,7 +207,7 @@ impl Feeds {
     }
 
     /// Feeds that have ended because their files were removed or corrupted.
-    pub(super) fn lost(&self) -> Vec<DbId> {
+    pub(super) fn ended_feeds(&self) -> Vec<DbId> {
         let all = lock(&self.all);
         all.logs.iter().filter(|(_, log)| log.end().reason.is_some()).map(|(id, _)| *id).collect()
     }
@@ -224,12 +226,12 @@ impl Feeds {
     }
 
     /// Allows ended feeds to restart.
-    pub(super) fn retry(&self) {
+    pub(super) fn allow_restarts(&self) {
         lock(&self.all).errors.clear();
     }
 
     /// Ends and removes the feed of a database that entry `index` has dropped.
-    pub(super) fn dropped(&self, id: DbId, index: u64) {
+    pub(super) fn remove_dropped(&self, id: DbId, index: u64) {
         let mut all = lock(&self.all);
         all.errors.remove(&id);
         all.last_read.remove(&id);
@@ -255,7 +257,7 @@ impl Feeds {
     }
 
     /// Creates a spill file for page images.
-    pub(super) fn images(&self) -> io::Result<SpillFile> {
+    pub(super) fn create_spill_file(&self) -> io::Result<SpillFile> {
         create_dir_all(&self.directory)?;
         SpillFile::new(&self.directory)
     }
@@ -278,7 +280,7 @@ impl Feeds {
 
     /// The size limit for the rows of the tables that a transaction renames. These rows must not displace most of the
     /// stored changes.
-    pub(super) fn view_limit(&self) -> usize {
+    pub(super) fn rename_view_limit(&self) -> usize {
         (self.capacity() / 4).min(MAX_VIEW_BYTES) as usize
     }
 
@@ -296,7 +298,7 @@ impl Feeds {
         let is_spared = |log: &FeedLog| writing_database == Some(log.id) && lock(&log.files).all.len() < 2;
         loop {
             let capacity = self.capacity();
-            self.segment.store(segment(capacity), Ordering::Relaxed);
+            self.segment.store(segment_bytes(capacity), Ordering::Relaxed);
             let size: u64 = all.iter().map(|log| log.bytes()).sum();
             if size + unfinished <= capacity {
                 return true;
@@ -401,7 +403,7 @@ mod tests {
         // The database has a transaction that the feed never saw.
         let last = feeds();
         let log = last.open(ID, &stored(11)).unwrap();
-        assert_eq!(Tail::new(log.clone(), 10).gone(), Some(11));
+        assert_eq!(Tail::new(log.clone(), 10).oldest_if_trimmed(), Some(11));
         assert_eq!(read(&mut Tail::new(log, 11)), (vec![], TailItem::Wait));
     }
 
@@ -446,7 +448,7 @@ mod tests {
         assert_eq!((a.bytes(), a.oldest()), (0, a.end().index));
         write(&mut writers[0], 60, 10);
         assert_eq!(read(&mut Tail::new(a.clone(), a.oldest())).0, [60]);
-        feeds.dropped(ID, 61);
+        feeds.remove_dropped(ID, 61);
         assert_eq!(read(&mut Tail::new(a, 60)).1, TailItem::Ended(EndReason::Dropped(61)));
     }
 
@@ -466,15 +468,19 @@ mod tests {
         // While nothing is written, a reader is the first to notice.
         assert_eq!(read(&mut Tail::new(log.clone(), 4)).1, TailItem::Ended(EndReason::Gap));
         assert!(writer.sync().is_err() && feeds.open(ID, &stored(4)).is_err());
-        assert_eq!(feeds.lost(), [ID]);
+        assert_eq!(feeds.ended_feeds(), [ID]);
         feeds.record_read(ID, 8);
         // A transaction of another database is not a gap for this feed's readers.
         feeds.record_read(DbId(5), 9);
         feeds.advance_to(9);
-        feeds.gap(ID, GAP_MESSAGE);
-        feeds.retry();
+        feeds.end_with_gap(ID, GAP_MESSAGE);
+        feeds.allow_restarts();
         let log = feeds.open(ID, &stored(4)).unwrap();
-        assert_eq!((log.oldest(), feeds.lost()), (8, vec![]), "others may have been read, and are lost");
+        assert_eq!(
+            (log.oldest(), feeds.ended_feeds()),
+            (8, vec![]),
+            "others may have been read, and are lost"
+        );
         write(&mut FeedWriter::new(log.clone(), &feeds), 10, 10);
         assert_eq!(read(&mut Tail::new(log, 8)), (vec![10], TailItem::Wait));
     }
@@ -492,9 +498,9 @@ mod tests {
             let all = feeds.status(&registry).databases;
             all.into_iter().map(|feed| (feed.gaps, feed.trouble)).collect::<Vec<_>>()
         };
-        feeds.gap(ID, GAP_MESSAGE);
+        feeds.end_with_gap(ID, GAP_MESSAGE);
         assert_eq!(status(), [(1, Some(GAP_MESSAGE.to_owned()))]);
-        feeds.retry();
+        feeds.allow_restarts();
         assert_eq!(status(), [(1, None)]);
         feeds.open(ID, &stored(4)).unwrap();
         assert_eq!(status(), [(1, None)]);

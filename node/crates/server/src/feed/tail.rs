@@ -3,7 +3,7 @@
 
 use super::error::TailError;
 use super::segment::{FeedRecord, HEADER};
-use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, next};
+use super::store::{EndReason, FeedEnd, FeedLog, FeedLookup, Feeds, Segment, read_record};
 use quire_node_core::command::DbId;
 use quire_node_engine::node::Node;
 use std::fs::File;
@@ -85,7 +85,7 @@ impl Tail {
     }
 
     /// If the requested changes were removed, returns the entry after which the stored ones begin.
-    pub(crate) fn gone(&self) -> Option<u64> {
+    pub(crate) fn oldest_if_trimmed(&self) -> Option<u64> {
         match self.log.after(self.index) {
             FeedLookup::Gone(oldest) => Some(oldest),
             _ => None,
@@ -105,7 +105,7 @@ impl Tail {
             }
             let (segment, is_last) = match self.log.after(self.index) {
                 FeedLookup::In(segment, is_last) => (segment, is_last),
-                FeedLookup::Nowhere => return Ok(TailItem::Wait),
+                FeedLookup::Empty => return Ok(TailItem::Wait),
                 FeedLookup::Gone(oldest) => return Ok(TailItem::Gone(oldest)),
             };
             let from = match &mut self.file {
@@ -133,7 +133,7 @@ impl Tail {
                 self.log.discard_through(segment.first, &"the next file was removed");
                 continue;
             }
-            let (record, length) = match next(from, segment.bytes - self.at) {
+            let (record, length) = match read_record(from, segment.bytes - self.at) {
                 Ok(Some(next)) => next,
                 Ok(None) => {
                     self.log.discard_through(segment.first, &"it is corrupt");

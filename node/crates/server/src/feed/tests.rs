@@ -8,7 +8,7 @@ use super::event;
 use super::records::Events;
 use super::segment::{FeedRecord, RecordKind};
 use super::select::{FeedFilter, SelectError};
-use super::store::next;
+use super::store::read_record;
 use super::values::ValueFormat;
 use crate::sql::json::Json;
 use bytes::Bytes;
@@ -56,7 +56,7 @@ struct Followed {
     feed: ChangeTracker,
     history: ChangeTracker,
     models: [Model; 3],
-    view_limit: usize,
+    rename_view_limit: usize,
 }
 
 impl Followed {
@@ -75,7 +75,7 @@ impl Followed {
             feed,
             history,
             models: Default::default(),
-            view_limit: 1 << 30,
+            rename_view_limit: 1 << 30,
         }
     }
 
@@ -89,11 +89,11 @@ impl Followed {
 
         let (mut events, mut bytes) = (Events::new(1, 1), Vec::new());
         let store = &mut |record: &FeedRecord| record.encode(&mut bytes);
-        events.compare(&mut self.feed, (old, new, &written), || self.view_limit, store).unwrap();
+        events.compare(&mut self.feed, (old, new, &written), || self.rename_view_limit, store).unwrap();
         events.end(store).unwrap();
         let (mut rest, mut records) = (&bytes[..], Vec::new());
         while let left @ 1.. = rest.len() as u64 {
-            records.push(next(&mut rest, left).unwrap().unwrap().0);
+            records.push(read_record(&mut rest, left).unwrap().unwrap().0);
         }
 
         let (wanted, mut line) = (ChangeFilter { tables: vec!["a".into()], key: vec![] }, Json::new(false));
@@ -238,7 +238,7 @@ fn a_filter_follows_a_migration_or_fails() {
     ] {
         followed.run(sql);
     }
-    followed.view_limit = 0;
+    followed.rename_view_limit = 0;
     followed.db.execute_batch("ALTER TABLE old RENAME TO a").unwrap();
     let (records, _) = followed.commit();
     let why = select(&records, &filter(&["a"], EXACT)).unwrap_err().to_string();

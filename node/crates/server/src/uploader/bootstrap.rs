@@ -134,7 +134,7 @@ async fn restore_with_retries(
         let mut attempt = spawn_blocking(move || {
             let runtime = Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| ArchiveError::Node(error.to_string()))?;
-            runtime.block_on(attempt(&owned_node, &owned_source))
+            runtime.block_on(try_restore(&owned_node, &owned_source))
         });
         let done = match timeout(REPORT_WAIT_AFTER, &mut attempt).await {
             Ok(done) => done,
@@ -162,7 +162,7 @@ async fn restore_with_retries(
     }
 }
 
-async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
+async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>, ArchiveError> {
     let &Source { ref url, takes_over, voters } = source;
     let archive = Archive::open(url, takes_over)?;
     let stored_manifest = archive.manifest().await?;
@@ -172,7 +172,7 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
     let Some(last) = last else { return Ok(None) };
     let old = stored_manifest.clone().unwrap_or_default();
     if takes_over {
-        check_current(url, &old)?;
+        check_not_superseded(url, &old)?;
         check_lease(node, &old, voters)?;
     }
     // Check that every database is restorable before writing anything.
@@ -182,7 +182,7 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
 
     let first = (last / EPOCH_SPAN + 1).saturating_mul(EPOCH_SPAN);
     let mut epochs = if takes_over { old.epochs.clone() } else { Vec::new() };
-    // An attempt that has appended nothing leaves no epoch.
+    // Drop the epoch of an earlier attempt that failed before it appended anything.
     epochs.retain(|epoch| epoch.first < first);
     epochs.push(Epoch {
         id: epoch_id().map_err(|error| ArchiveError::Node(error.to_string()))?,
@@ -237,8 +237,8 @@ async fn attempt(node: &Node, source: &Source) -> Result<Option<Restoration>, Ar
     Ok(Some(Restoration { epochs, position, databases }))
 }
 
-/// Fails if the cluster has left the archive, which then lacks its later commits.
-fn check_current(url: &str, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
+/// Fails if the cluster has stopped using this archive, which therefore lacks the cluster's later commits.
+fn check_not_superseded(url: &str, manifest: &ArchiveManifest) -> Result<(), ArchiveError> {
     let Some(successor) = &manifest.successor else { return Ok(()) };
     let why = match successor.as_str() {
         "" => "turned it off".to_owned(),

@@ -135,7 +135,7 @@ pub(super) fn check_manifest(node: &Node, manifest: &ArchiveManifest) -> Result<
     }
 }
 
-/// Whether historical reads may use the archive: not until the cluster has continued it in its current epoch. Fails if
+/// Whether historical reads may use the archive. They may once the archive has the cluster's current epoch. Fails if
 /// the archive has another history.
 pub(super) async fn is_readable(node: &Node, archive: &Archive) -> Result<bool, ArchiveError> {
     if node.archive().status().is_some_and(|status| status.foreign) {
@@ -180,8 +180,8 @@ fn check_writer(node: &Node, manifest: &ArchiveManifest) -> Result<(), ArchiveEr
     match manifest.writer.as_ref().filter(is_other_process) {
         Some(other) if is_only_voter && now() < manifest.lease_end() && !node.config().archive_takeover => {
             Err(ArchiveError::Node(format!(
-                "{other} has written it from another directory or before a reboot. Uploads resume at {}, unless it is \
-                 written again: then this node is a clone, and needs an archive of its own",
+                "{other} has written the archive from another directory or before a reboot. Uploads resume at {}. If the archive is \
+                 written again before then, this node is a clone, and needs an archive of its own",
                 rfc3339(manifest.lease_end())
             )))
         }

@@ -13,7 +13,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-/// The interval between surveys: of a directory, and of an object store, which may charge for listings.
+/// The interval between surveys, which list and check the archive's files. It is longer for an object store, which may
+/// charge for listings.
 const DIRECTORY_SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 const STORE_SURVEY_INTERVAL: Duration = Duration::from_secs(300);
 /// The survey interval is at least this multiple of the last survey's duration.
@@ -32,8 +33,8 @@ impl Uploader<'_> {
         self.maintained_at = Instant::now();
         self.poll_snapshot_uploads().await?;
         // Without a database's snapshot, its later files are useless.
-        let index = self.states.values().all(|state| state.has_base).then(|| self.first_missing() - 1);
-        let oldest = self.oldest();
+        let index = self.states.values().all(|state| state.has_base).then(|| self.first_unarchived() - 1);
+        let oldest = self.oldest_pending_time();
         let delayed =
             self.delayed.values().next().map(|delayed| format!("{}: {}", delayed.name, delayed.why));
         self.node.archive().update(|status| {
@@ -53,12 +54,12 @@ impl Uploader<'_> {
     }
 
     /// The first entry that may not be fully archived.
-    pub(super) fn first_missing(&self) -> u64 {
+    pub(super) fn first_unarchived(&self) -> u64 {
         self.waiting.first_key_value().map_or(self.next, |(first, _)| *first)
     }
 
     /// Commit time of the oldest transaction that isn't uploaded yet.
-    pub(super) fn oldest(&self) -> Option<u64> {
+    pub(super) fn oldest_pending_time(&self) -> Option<u64> {
         self.waiting.first_key_value().map(|(_, waiting)| waiting.time)
     }
 
@@ -105,10 +106,10 @@ impl Uploader<'_> {
         let dispatched = self.node.dispatched_index();
         // The next leader must reread an unfinished large transaction from its first part.
         let needed = self.states.values().filter_map(|state| state.cursor.needs()).min();
-        let missing = self.first_missing();
+        let missing = self.first_unarchived();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
         let unread = (self.next <= dispatched).then(|| self.node.machine().commit_clock().time(self.next));
-        let time = self.oldest().into_iter().chain(unread).min().unwrap_or(now);
+        let time = self.oldest_pending_time().into_iter().chain(unread).min().unwrap_or(now);
         let with_snapshot = self.states.iter().filter(|(_, state)| state.has_base);
         let databases = with_snapshot
             .map(|(id, state)| (id.0, Archived { name: state.name.clone(), last: state.archived }))
@@ -251,7 +252,10 @@ impl Uploader<'_> {
             if !found.is_restorable {
                 unrestorable.push(*id);
             } else if state.holes.replace(found.holes).is_some_and(|before| before < found.holes) {
-                warn!(database = state.name, "files of the archive are gone; some states can't be restored");
+                warn!(
+                    database = state.name,
+                    "files are missing from the archive; some states can't be restored"
+                );
                 self.node.archive().update(|status| status.gaps += 1);
             }
         }
@@ -259,7 +263,7 @@ impl Uploader<'_> {
             if let Some(state) = self.states.get(&id) {
                 warn!(
                     database = state.name,
-                    "files of the archive are gone; continuing with a full snapshot, and some earlier states can't be restored"
+                    "files are missing from the archive; continuing with a full snapshot, and some earlier states can't be restored"
                 );
             }
             self.snapshot_after_gap(id).await?;

@@ -130,7 +130,7 @@ struct DatabaseState {
     /// archive.
     is_uploading: bool,
     /// Whether the archive was checked for uploads by an earlier leader that the manifest doesn't list.
-    is_checked: bool,
+    has_listed_files: bool,
     /// Whether the database's first snapshot is in the archive; false while it is still being uploaded.
     has_base: bool,
     /// Whether a new snapshot is due, and whether one is being uploaded.
@@ -186,7 +186,7 @@ impl DatabaseState {
             archived,
             sent: archived,
             is_uploading: false,
-            is_checked: true,
+            has_listed_files: true,
             has_base: true,
             needs_snapshot: false,
             is_uploading_snapshot: false,
@@ -198,12 +198,12 @@ impl DatabaseState {
     }
 
     /// The timestamp to archive for an entry: `time`, adjusted so that timestamps never decrease.
-    fn time(&self, index: u64, time: u64) -> u64 {
+    fn monotonic_time(&self, index: u64, time: u64) -> u64 {
         if index == self.newest.0 { self.newest.1 } else { time.max(self.newest.1) }
     }
 
     /// Takes the queued transactions for an upload.
-    fn batch(&mut self) -> Option<Batch> {
+    fn take_batch(&mut self) -> Option<Batch> {
         let transactions = std::mem::take(&mut self.queued);
         let max = transactions.last()?.0.index;
         let min = std::mem::replace(&mut self.sent, max) + 1;
@@ -242,7 +242,7 @@ impl<'a> Uploader<'a> {
                 observe(node, None)?;
                 // The archive may have files without a manifest.
                 lineage::verify_files(node, archive).await?;
-                // A log that was never purged has everything.
+                // If the log was never purged, the archive can be built from it without snapshots.
                 let has_entire_log = node.raft().term_at(0).is_some();
                 if has_entire_log {
                     uploader.next = 1;
@@ -276,7 +276,7 @@ impl<'a> Uploader<'a> {
                 manifest.uncertain.iter().for_each(|period| period.add_to(&mut node.archive().uncertain()));
                 for (id, archived) in manifest.databases {
                     let state = DatabaseState {
-                        is_checked: false,
+                        has_listed_files: false,
                         // Before a database's first transaction, its last entry is its creation.
                         ..DatabaseState::new(&archived.name, archived.last.max(id), archived.last)
                     };
@@ -364,7 +364,7 @@ impl<'a> Uploader<'a> {
                 match state.cursor.transaction(node.decision(position.index), position, &head, &txn) {
                     Effect::Nothing => {}
                     Effect::Change(parts) => {
-                        state.newest = (position.index, state.time(position.index, time));
+                        state.newest = (position.index, state.monotonic_time(position.index, time));
                         let record = journal::JournalRecord {
                             index: position.index,
                             time: state.newest.1,
@@ -417,7 +417,9 @@ impl<'a> Uploader<'a> {
 
     /// Finds a database's files that an earlier leader uploaded after its last write of the manifest.
     async fn find_unrecorded_files(&mut self, id: DbId) -> Result<(), ArchiveError> {
-        let Some(state) = self.states.get_mut(&id).filter(|state| !state.is_checked) else { return Ok(()) };
+        let Some(state) = self.states.get_mut(&id).filter(|state| !state.has_listed_files) else {
+            return Ok(());
+        };
         let folder = self.archive.of(&state.name);
         let mut files = folder.list().await?;
         if self.archive.is_directory() {
@@ -431,7 +433,7 @@ impl<'a> Uploader<'a> {
             state.cursor = Cursor::new(complete);
             (state.archived, state.sent) = (complete, complete);
         }
-        state.is_checked = true;
+        state.has_listed_files = true;
         // Files after a gap can't be used.
         let last = files.ltx.iter().rfind(|file| file.max <= newest && state.archived > 0);
         if let Some(last) = last {
@@ -439,7 +441,10 @@ impl<'a> Uploader<'a> {
             self.node.archive().update(|status| status.newest_time = status.newest_time.max(state.newest.1));
         }
         if newest < state.archived {
-            warn!(database = state.name, "files of the archive are gone; continuing with a full snapshot");
+            warn!(
+                database = state.name,
+                "files are missing from the archive; continuing with a full snapshot"
+            );
             self.snapshot_after_gap(id).await?;
         }
         Ok(())

@@ -21,7 +21,7 @@ use tracing::warn;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a voter that has the needed entries to reach the archive. After an outage, that voter may be in its
 /// longest backoff.
-const READER_TIMEOUT: Duration = Duration::from_secs(30);
+const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The clock counts as set back if a commit's time is this far ahead of it, in milliseconds. Clocks of nodes differ by less.
 const CLOCK_SETBACK_THRESHOLD_MS: u64 = 2000;
 
@@ -98,12 +98,12 @@ fn check_clock(node: &Node, since_last: Duration) {
     }
 }
 
-/// Transfers leadership if this node can't read the manifest, both before and after another voter could. An outage of
-/// the store therefore causes no leader change.
+/// Transfers leadership if only this node is cut off from the archive: another voter has read the manifest since this
+/// node began to fail, and this node still can't read it. An outage of the store itself causes no leader change.
 async fn hand_over_if_cut_off(node: &Arc<Node>) {
     let Some(status) = node.archive().status() else { return };
     let Some(since) = status.failing_since().filter(|_| is_leading(node)) else { return };
-    let (failing_for, readers) = (since.elapsed(), readers(node, u64::MAX).await);
+    let (failing_for, readers) = (since.elapsed(), upload_candidates(node, u64::MAX).await);
     let Some(&(successor, _)) = readers.iter().find(|(_, age)| age.is_some_and(|age| age < failing_for))
     else {
         return;
@@ -116,9 +116,9 @@ async fn hand_over_if_cut_off(node: &Arc<Node>) {
     if matches!(probed, Ok(Ok(Some(_)))) {
         return;
     }
-    transfer(node, successor, "can read the archive").await;
+    transfer_leadership(node, successor, "can read the archive").await;
     if probed.is_err() {
-        // A hung file system blocks a thread for each probe.
+        // Wait for this probe before starting another, as each one blocks a thread on a hung file system.
         let _ = probe.await;
     }
 }
@@ -126,12 +126,12 @@ async fn hand_over_if_cut_off(node: &Arc<Node>) {
 /// Transfers leadership to a voter whose log has entry `next`, which the archive needs and this node lacks because
 /// it was initialized from a snapshot. Returns false if there is no such voter; the archive then gets a gap.
 pub(super) async fn hand_over_to_longer_log(node: &Arc<Node>, next: u64) -> bool {
-    let deadline = Instant::now() + READER_TIMEOUT;
+    let deadline = Instant::now() + CANDIDATE_TIMEOUT;
     while is_leading(node) && Instant::now() < deadline {
-        let readers = readers(node, next).await;
+        let readers = upload_candidates(node, next).await;
         match readers.iter().find(|(_, age)| age.is_some()) {
             Some(&(successor, _))
-                if transfer(node, successor, "has entries that the archive needs").await =>
+                if transfer_leadership(node, successor, "has entries that the archive needs").await =>
             {
                 return true;
             }
@@ -146,7 +146,7 @@ fn is_leading(node: &Node) -> bool {
     node.raft_status().state == ServerState::Leader && node.archive().ending() == Ending::No
 }
 
-async fn transfer(node: &Node, to: NodeId, why: &str) -> bool {
+async fn transfer_leadership(node: &Node, to: NodeId, why: &str) -> bool {
     warn!("transferring the leadership: unlike this node, node {to} {why}");
     let done = node.raft().transfer_leader(to).await;
     done.inspect_err(|why| warn!("the leadership was not transferred: {why}")).is_ok()
@@ -154,7 +154,7 @@ async fn transfer(node: &Node, to: NodeId, why: &str) -> bool {
 
 /// The other voters that could upload from this entry on, each with the time since it last read the manifest; the time
 /// is `None` if that voter can't read the manifest now.
-async fn readers(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
+async fn upload_candidates(node: &Arc<Node>, from: u64) -> Vec<(NodeId, Option<Duration>)> {
     let others = node.raft_status().voters.into_iter().filter(|id| *id != node.id());
     let responses = others.map(async |id| {
         match call(node, id, &PeerRequest::ReadsArchive { from }, MANIFEST_INTERVAL).await {

@@ -62,7 +62,7 @@ impl Uploader<'_> {
                 next = next.or(Some(due));
                 continue;
             }
-            let Some(batch) = state.batch() else { continue };
+            let Some(batch) = state.take_batch() else { continue };
             state.is_uploading = true;
             let (archive, first) = (self.archive.clone(), *first);
             self.uploads.spawn(async move {
@@ -84,7 +84,7 @@ impl Uploader<'_> {
         if let Some(state) = waited.as_ref().and_then(|waited| self.states.get_mut(&waited.database)) {
             (state.archived, state.is_uploading) = (done.last, false);
         }
-        let oldest = self.oldest();
+        let oldest = self.oldest_pending_time();
         self.node.archive().update(|status| {
             status.uploaded(done.files);
             status.waits_since = oldest;

@@ -210,7 +210,7 @@ async fn last_needed_entry(
                     String::new()
                 };
                 return Err(ArchiveError::Missing(format!(
-                    "entry {index} is yet to come: the newest one is {newest}{time}"
+                    "entry {index} does not exist yet: the newest one is {newest}{time}"
                 )));
             }
             index
@@ -270,6 +270,7 @@ async fn await_archived(node: &Arc<Node>, index: u64, deadline: Instant) -> Resu
     if is_archived {
         return Ok(());
     }
-    let why = node.archive().status().and_then(|status| status.error).unwrap_or_default();
-    Err(ArchiveError::Missing(format!("the archive has yet to get entry {index} {why}")))
+    let why = node.archive().status().and_then(|status| status.error);
+    let why = why.map(|why| format!(": {why}")).unwrap_or_default();
+    Err(ArchiveError::Missing(format!("the archive does not have entry {index} yet{why}")))
 }

@@ -21,7 +21,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff between attempts to read a database.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
-/// The retry delay if the archive is complete without the snapshot.
+/// The retry delay for a failed snapshot of a database that can be restored without it.
 const OPTIONAL_SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// Why a database can't be read for a snapshot.
@@ -98,8 +98,8 @@ impl Uploader<'_> {
         self.delayed.insert(id, DeferredSnapshot { name: name.to_owned(), retry_at, backoff, why });
     }
 
-    /// Opens a database, and waits until it has published all its entries, so that later entries follow
-    /// without a gap. `None`: it was dropped.
+    /// Opens a database, and waits until it has published all its entries, so that later entries follow without a gap.
+    /// Returns `None` if the database was dropped.
     async fn view(&self, id: DbId) -> Result<Option<(Arc<Database>, View)>, UnreadableError> {
         let ready = async {
             let database =
@@ -135,7 +135,7 @@ impl Uploader<'_> {
             has_base: false,
             ..DatabaseState::new(&database.name, last, last)
         });
-        let time = state.time(last, time);
+        let time = state.monotonic_time(last, time);
         if !state.has_base {
             // Later transactions get a later time.
             state.newest = (last, time);

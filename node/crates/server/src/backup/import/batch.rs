@@ -1,7 +1,7 @@
 //! Inserts rows in batches. Many rows share one INSERT, as each statement has an overhead and other writers wait until
 //! the import ends.
 
-use super::{ImportTarget, failed};
+use super::{ImportTarget, line_error};
 use crate::backup::input::Input;
 use serde_json::Value;
 
@@ -12,7 +12,8 @@ const MAX_ROWS: usize = 5000;
 /// A request is sent once it has this many bytes of text.
 const MAX_BYTES: usize = 1 << 20;
 
-/// Escapes a string that the node would otherwise convert to a BLOB: prepends a character, which the statement removes.
+/// Escapes a string that looks like a BLOB literal, which the node would convert to a BLOB. The string gets a prefix
+/// character that the INSERT removes again, and is wrapped in an array to mark it as escaped.
 pub(super) fn escape_blob_literal(text: &str) -> Value {
     Value::from(vec![format!("-{text}")])
 }
@@ -76,7 +77,7 @@ impl RowBatch {
                 rows.iter().map(|row| self.statement(std::slice::from_ref(row))).collect();
             let (at, why) = target.run(&single_rows)?.unwrap_or((0, why));
             let line = rows.get(at).map_or(0, |(line, _)| *line);
-            return Err(failed(input, line, &why).into());
+            return Err(line_error(input, line, &why).into());
         }
         let count = self.rows.len() as u64;
         self.rows.clear();

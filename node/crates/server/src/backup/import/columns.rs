@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ValueStats {
     /// Whether any value was non-empty.
-    pub(super) is_used: bool,
+    pub(super) has_values: bool,
     has_texts: bool,
     /// Whether any number has a decimal point.
     has_reals: bool,
@@ -31,8 +31,8 @@ impl ValueStats {
         if text.is_empty() {
             return;
         }
-        let is_first = !self.is_used;
-        self.is_used = true;
+        let is_first = !self.has_values;
+        self.has_values = true;
         if self.has_texts {
             return;
         }
@@ -54,7 +54,7 @@ impl ValueStats {
     /// The type to declare for a column with these values.
     pub(super) fn declared(&self) -> &'static str {
         match (self.has_integers, self.has_reals) {
-            _ if self.has_texts || !self.is_used => "TEXT",
+            _ if self.has_texts || !self.has_values => "TEXT",
             (_, false) => "INTEGER",
             (false, true) if !self.is_padded || self.decimals.is_some() => "REAL",
             (true, true) if !self.is_padded && !self.has_integral_real => "NUMERIC",

@@ -30,11 +30,11 @@ pub(super) struct TextSample {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Separator {
     /// Only this separator gives all rows the same number of columns.
-    Sure(u8),
+    Certain(u8),
     /// No separator fits all rows; this separator fits the most.
     Likely(u8),
     /// Both separators give all rows the same number of columns.
-    Either(u8, u8),
+    Ambiguous(u8, u8),
     /// There is one column.
     None,
 }
@@ -83,8 +83,8 @@ impl TextSample {
             likely = likely.max((rows, columns, separator));
         }
         match (&sure[..], likely) {
-            (&[one], _) => Separator::Sure(one),
-            (&[one, other, ..], _) => Separator::Either(one, other),
+            (&[one], _) => Separator::Certain(one),
+            (&[one, other, ..], _) => Separator::Ambiguous(one, other),
             ([], (0, ..)) => Separator::None,
             ([], (.., separator)) => Separator::Likely(separator),
         }
@@ -128,15 +128,15 @@ mod tests {
 
     #[test]
     fn separators_are_detected() {
-        use Separator::{Either, Likely, None, Sure};
+        use Separator::{Ambiguous, Certain, Likely, None};
         for (text, found) in [
-            ("id,name\n1,a\n2,b\n", Sure(b',')),
-            ("Name;Preis\nTee;4,50\nKaffee;3,20\n", Sure(b';')),
-            ("a\tb c\n1,5\t2\n", Sure(b'\t')),
-            ("a|b\r1|2\r", Sure(b'|')),
-            ("id,note\n1,\"a;b\"\n2,c;d\n\n", Sure(b',')),
-            ("\"a\",\"b;c\"\n\"1\",\"2;3\"\n", Sure(b',')),
-            ("1,5;2,5\n3,5;4,5\n", Either(b',', b';')),
+            ("id,name\n1,a\n2,b\n", Certain(b',')),
+            ("Name;Preis\nTee;4,50\nKaffee;3,20\n", Certain(b';')),
+            ("a\tb c\n1,5\t2\n", Certain(b'\t')),
+            ("a|b\r1|2\r", Certain(b'|')),
+            ("id,note\n1,\"a;b\"\n2,c;d\n\n", Certain(b',')),
+            ("\"a\",\"b;c\"\n\"1\",\"2;3\"\n", Certain(b',')),
+            ("1,5;2,5\n3,5;4,5\n", Ambiguous(b',', b';')),
             ("Sales\n\nid;name\n1;a, b\n2;b\n", Likely(b';')),
             ("one\ntwo\n", None),
             ("", None),
@@ -144,8 +144,8 @@ mod tests {
             assert_eq!(sample(text).separator(0), found, "{text}");
         }
         let cut = TextSample { text: b"a;b;c\n1;2;3\n4;".into(), is_complete: false };
-        assert_eq!(cut.separator(0), Sure(b';'));
-        assert_eq!(sample("Sales 2024, all\na;b\n1;2\n").separator(1), Sure(b';'));
+        assert_eq!(cut.separator(0), Certain(b';'));
+        assert_eq!(sample("Sales 2024, all\na;b\n1;2\n").separator(1), Certain(b';'));
     }
 
     #[test]

@@ -122,11 +122,11 @@ impl ImportColumn {
     }
 }
 
-fn failed(input: &Input, line: u64, why: &dyn std::fmt::Display) -> ImportError {
+fn line_error(input: &Input, line: u64, why: &dyn std::fmt::Display) -> ImportError {
     ImportError::invalid(format!("{}: line {line}: {why}; nothing is imported", input.name))
 }
 
-fn next(input: &Input, rows: &mut TextRows<impl BufRead>) -> Result<Option<TextRow>, ImportError> {
+fn next_row(input: &Input, rows: &mut TextRows<impl BufRead>) -> Result<Option<TextRow>, ImportError> {
     rows.next().map_err(|error| ImportError::invalid(format!("{}: {error}", input.name)))
 }
 
@@ -160,15 +160,15 @@ impl Plan<'_> {
             |error: std::io::Error| ImportError::invalid(format!("{}: {error}", self.input.name));
         let mut rows = TextRows::new(self.input.text(self.encoding).map_err(read_error)?, self.dialect);
         for _ in 0..self.leading_rows {
-            next(self.input, &mut rows)?;
+            next_row(self.input, &mut rows)?;
         }
         let mut count = 0;
         loop {
-            let row = next(self.input, &mut rows)?;
+            let row = next_row(self.input, &mut rows)?;
             let is_end = row.is_none();
             if let Some(row) = row.filter(|row| !self.width.skips(row)) {
                 // The file may have changed since the first pass.
-                self.width.check(&row).map_err(|why| failed(self.input, row.line, &why))?;
+                self.width.check(&row).map_err(|why| line_error(self.input, row.line, &why))?;
                 batch.push(row.line, self.values(row));
             }
             if is_end || batch.is_full() {

@@ -91,11 +91,11 @@ impl NumberStats {
 
     /// Whether the column uses this notation. If the user chose it (`is_explicit`), ambiguous numbers count
     /// too.
-    pub(super) fn are_used(&self, is_explicit: bool) -> bool {
+    pub(super) fn is_notation_used(&self, is_explicit: bool) -> bool {
         // Without thousands separators, a number with a decimal point needs no conversion.
         let needs_conversion = self.has_groups || self.commas == Commas::Decimal;
         !self.has_non_numbers
-            && self.values.is_used
+            && self.values.has_values
             && needs_conversion
             && (self.is_unambiguous || is_explicit)
     }
@@ -181,7 +181,7 @@ mod tests {
         let of = |commas: Commas, values: &[&str]| {
             let mut numbers = NumberStats::new(commas);
             values.iter().for_each(|value| numbers.observe(value));
-            (numbers.are_used(false), numbers.are_used(true), numbers.values.declared())
+            (numbers.is_notation_used(false), numbers.is_notation_used(true), numbers.values.declared())
         };
         let decimal = |values: &[&str]| of(Commas::Decimal, values);
         assert_eq!(decimal(&["12,50", "1.234,50", ""]), (true, true, "REAL"));

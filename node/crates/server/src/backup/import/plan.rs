@@ -5,7 +5,7 @@ use super::columns::{ValueStats, heading, names};
 use super::dialect::{Separator, TextDialect, TextSample};
 use super::numbers::{Commas, NumberStats, Outliers};
 use super::rows::{Field, TextRow, TextRows};
-use super::{ImportColumn, ImportError, ImportOptions, failed, next};
+use super::{ImportColumn, ImportError, ImportOptions, line_error, next_row};
 use crate::backup::input::Input;
 use crate::sql::words::{Word, words};
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
@@ -60,7 +60,7 @@ pub struct Plan<'a> {
     pub warnings: Vec<String>,
 }
 
-/// Formatting that applies to all fields of a file, and therefore has no meaning.
+/// Formatting that applies to all fields of a file, and therefore says nothing about a single value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FieldStyle {
     /// All fields are quoted.
@@ -106,7 +106,7 @@ impl ColumnStats {
             None => numbers.commas == Commas::Thousands || separator != b',',
         };
         let mut candidates = self.numbers.iter().filter(is_candidate);
-        candidates.find(|numbers| numbers.are_used(options.commas.is_some()))
+        candidates.find(|numbers| numbers.is_notation_used(options.commas.is_some()))
     }
 
     /// Warnings about the values of a column that looks like numbers.
@@ -116,10 +116,10 @@ impl ColumnStats {
         }
         let name = &column.name;
         let may_be_numbers =
-            |numbers: &NumberStats| numbers.are_used(true) && numbers.values.declared() != "TEXT";
+            |numbers: &NumberStats| numbers.is_notation_used(true) && numbers.values.declared() != "TEXT";
         if self.values.declared() == "TEXT" && self.numbers.iter().any(may_be_numbers) {
             return Some(format!(
-                "texts in {name} may be numbers: --decimal-comma reads 1,234 as 1.234, --thousands-comma as 1234"
+                "text values in {name} may be numbers: --decimal-comma reads 1,234 as 1.234, --thousands-comma as 1234"
             ));
         }
         let (line, text) = self.outliers.first()?;
@@ -169,27 +169,29 @@ impl<'a> Plan<'a> {
         let encoding = match options.encoding {
             Some(encoding) => encoding,
             None if options.is_literal => UTF_8,
-            None => detect_encoding(&head(input.bytes().map_err(read_error)?).map_err(read_error)?.text),
+            None => {
+                detect_encoding(&read_sample(input.bytes().map_err(read_error)?).map_err(read_error)?.text)
+            }
         };
-        let sample = head(input.text(encoding).map_err(read_error)?).map_err(read_error)?;
+        let sample = read_sample(input.text(encoding).map_err(read_error)?).map_err(read_error)?;
         let declared = sample.declared();
         let mut leading_rows = options.skip.saturating_add(declared.is_some().into());
         let separator = match options.separator.or(declared) {
             Some(separator) => separator,
-            None => separator(input, &sample, options)?,
+            None => detect_separator(input, &sample, options)?,
         };
         let dialect = TextDialect { separator, end: sample.end() };
 
         let mut rows = TextRows::new(input.text(encoding).map_err(read_error)?, dialect);
         for _ in 0..leading_rows {
-            if next(input, &mut rows)?.is_none() {
+            if next_row(input, &mut rows)?.is_none() {
                 break;
             }
         }
-        let mut first = next(input, &mut rows)?;
+        let mut first = next_row(input, &mut rows)?;
         while table_columns.len() != 1 && first.as_ref().is_some_and(TextRow::is_blank) {
             leading_rows += 1;
-            first = next(input, &mut rows)?;
+            first = next_row(input, &mut rows)?;
         }
         let Some(first) = first else {
             // An empty file may come from a failed export, and must not replace a table's rows.
@@ -217,9 +219,8 @@ impl<'a> Plan<'a> {
         };
         let has_header = match options.has_header {
             Some(has_header) => has_header,
-            None => {
-                has_header(&first, options, table_columns).map_err(|why| failed(input, first.line, &why))?
-            }
+            None => has_header(&first, options, table_columns)
+                .map_err(|why| line_error(input, first.line, &why))?,
         };
         let max =
             if has_header || table_columns.is_empty() { first.fields.len() } else { table_columns.len() };
@@ -234,10 +235,10 @@ impl<'a> Plan<'a> {
         let mut style = FieldStyle { quotes: !options.is_literal, spaces: !options.is_literal };
         style.observe(&first);
         let header = has_header.then(|| first.clone());
-        let mut row = if has_header { next(input, &mut rows)? } else { Some(first) };
+        let mut row = if has_header { next_row(input, &mut rows)? } else { Some(first) };
         while let Some(this) = row {
             if !width.skips(&this) {
-                width.check(&this).map_err(|why| failed(input, this.line, &why))?;
+                width.check(&this).map_err(|why| line_error(input, this.line, &why))?;
                 style.observe(&this);
                 for (stats, field) in values.iter_mut().zip(&this.fields) {
                     stats.observe(this.line, &field.text);
@@ -247,7 +248,7 @@ impl<'a> Plan<'a> {
             if count % CANCEL_CHECK_ROWS == 0 && !should_continue() {
                 return Err(ImportError::Interrupted);
             }
-            row = next(input, &mut rows)?;
+            row = next_row(input, &mut rows)?;
         }
         let mut columns = match &header {
             Some(header) => {
@@ -256,7 +257,7 @@ impl<'a> Plan<'a> {
                     [] => new_columns(header, &values, options),
                     table_columns => match_columns(header, &values, options, table_columns),
                 };
-                columns.map_err(|why| failed(input, header.line, &why))?
+                columns.map_err(|why| line_error(input, header.line, &why))?
             }
             None if table_columns.is_empty() => {
                 let column = |(at, values)| (at, column(format!("column_{}", at + 1), values, options));
@@ -271,7 +272,7 @@ impl<'a> Plan<'a> {
                 Some(_) if options.is_literal && (table_columns.is_empty() || column.is_number()) => {
                     let name = &column.name;
                     warnings.push(format!(
-                        "{name} has numbers with commas, which SQL treats as text; quire db import reads them"
+                        "{name} has numbers with commas, which SQL treats as text; quire db import converts them to numbers"
                     ));
                 }
                 Some(numbers) if !options.is_literal => {
@@ -305,11 +306,11 @@ impl<'a> Plan<'a> {
 pub fn looks_like_rows(input: &Input, encoding: Option<&'static Encoding>) -> std::io::Result<bool> {
     let encoding = match encoding {
         Some(encoding) => encoding,
-        None => detect_encoding(&head(input.bytes()?)?.text),
+        None => detect_encoding(&read_sample(input.bytes()?)?.text),
     };
-    let Ok(sample) = head(input.text(encoding)?) else { return Ok(false) };
+    let Ok(sample) = read_sample(input.text(encoding)?) else { return Ok(false) };
     let is_text = !sample.text.contains(&0) && !is_script(&String::from_utf8_lossy(&sample.text));
-    Ok(is_text && (sample.declared().is_some() || matches!(sample.separator(0), Separator::Sure(_))))
+    Ok(is_text && (sample.declared().is_some() || matches!(sample.separator(0), Separator::Certain(_))))
 }
 
 /// Whether a text begins like a script, or is empty.
@@ -321,7 +322,7 @@ fn is_script(text: &str) -> bool {
 }
 
 /// Reads a sample from the beginning of a text.
-fn head(from: impl Read) -> std::io::Result<TextSample> {
+fn read_sample(from: impl Read) -> std::io::Result<TextSample> {
     let mut text = Vec::new();
     from.take(SAMPLE_BYTES).read_to_end(&mut text)?;
     let is_complete = (text.len() as u64) < SAMPLE_BYTES;
@@ -338,12 +339,12 @@ fn detect_encoding(head: &[u8]) -> &'static Encoding {
     }
 }
 
-fn separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Result<u8, ImportError> {
+fn detect_separator(input: &Input, sample: &TextSample, options: &ImportOptions) -> Result<u8, ImportError> {
     match sample.separator(options.skip) {
-        Separator::Sure(separator) | Separator::Likely(separator) => Ok(separator),
+        Separator::Certain(separator) | Separator::Likely(separator) => Ok(separator),
         Separator::None => Ok(b','),
-        Separator::Either(b',', _) if options.is_literal => Ok(b','),
-        Separator::Either(one, other) => Err(ImportError::invalid(format!(
+        Separator::Ambiguous(b',', _) if options.is_literal => Ok(b','),
+        Separator::Ambiguous(one, other) => Err(ImportError::invalid(format!(
             "{}: {:?} or {:?} may separate its columns; choose one, such as --separator {:?}",
             input.name,
             char::from(one),
@@ -401,12 +402,12 @@ fn new_columns(
 ) -> Result<Vec<(usize, ImportColumn)>, RowError> {
     let has_heading = |at: usize| !heading(&header.fields[at].text).is_empty();
     // The first column needs no heading, as it may hold row labels.
-    let nameless = (1..values.len()).find(|at| !has_heading(*at) && values[*at].values.is_used);
+    let nameless = (1..values.len()).find(|at| !has_heading(*at) && values[*at].values.has_values);
     if let Some(at) = nameless.filter(|_| !options.is_literal && options.has_header.is_none()) {
         return Err(RowError::MissingHeading(at + 1));
     }
     let all = names(header).into_iter().zip(values).enumerate();
-    let kept = all.filter(|(at, (_, values))| has_heading(*at) || values.values.is_used);
+    let kept = all.filter(|(at, (_, values))| has_heading(*at) || values.values.has_values);
     Ok(kept.map(|(at, (name, values))| (at, column(name, values, options))).collect())
 }
 
@@ -422,7 +423,7 @@ fn match_columns(
         let text = heading(&header.fields[at].text);
         match position_of(table_columns, &name) {
             Some(index) => matched.push((at, table_columns[index].clone())),
-            None if text.is_empty() && !values[at].values.is_used => {}
+            None if text.is_empty() && !values[at].values.has_values => {}
             None => {
                 let names: Vec<_> = table_columns.iter().map(|column| column.name.as_str()).collect();
                 let (table, columns) = (options.table.clone(), names.join(", "));

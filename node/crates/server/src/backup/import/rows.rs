@@ -81,7 +81,7 @@ impl<R: BufRead> TextRows<R> {
                 let remaining = (MAX_STATEMENT + 1).saturating_sub(bytes.len()) as u64;
                 if self.input.by_ref().take(remaining).read_until(self.dialect.end, &mut bytes)? == 0 {
                     if let FieldState::Quoted(_) = field {
-                        return Err(bad("the quote that begins there is never closed"));
+                        return Err(bad("a quoted field has no closing quote"));
                     }
                     if bytes.is_empty() {
                         return Ok(None);
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn malformed_rows_are_rejected() {
         for (text, why) in [
-            ("a\n\"b\nc", "line 2: the quote that begins there is never closed"),
+            ("a\n\"b\nc", "line 2: a quoted field has no closing quote"),
             ("\"a\"b,c\n", "line 1: unexpected text after"),
             ("\"a\" \"\n", "line 1: unexpected text after"),
             ("\"a\"b\"\n", "line 1: unexpected text after"),

@@ -1,5 +1,4 @@
-//! Imports the rows of a file that a node has received, through a connection like an app's, in one
-//! transaction.
+//! Imports the rows of a file that a node has received, in one transaction on an ordinary connection.
 
 use super::{ImportColumn, ImportError, ImportOptions, ImportTarget, Plan};
 use crate::backup::load::{LoadError, Staged, WRITE_LOCK_TIMEOUT, sqlite, write_failure};
@@ -35,7 +34,7 @@ impl From<ImportError> for LoadError {
     fn from(error: ImportError) -> LoadError {
         match error {
             ImportError::Invalid(why) => LoadError::Rows(why),
-            ImportError::Interrupted => LoadError::Stopped("it takes longer than its timeout".into()),
+            ImportError::Interrupted => LoadError::Stopped("the timeout has expired".into()),
         }
     }
 }

@@ -5,11 +5,12 @@
 //!
 //! **Reused keys.** A key may name different rows in the earlier state and now: user 1 was deleted, and a new user got
 //! the id. Rows from one state must then not refer to the parent from the other state. The two states alone can't
-//! distinguish such reuse from an update of the parent, so the check takes three steps, each for fewer keys:
+//! distinguish such reuse from an update of the parent, so the check narrows down the suspect keys in three steps:
 //!
 //! 1. the keys whose parent rows differ between the states,
 //! 2. of those, the keys whose children after the change aren't the children that this version of the parent had,
-//! 3. of those, the keys that some commit since the earlier state has vacated ([`KeyHistory`]).
+//! 3. of those, the keys that some commit since the earlier state has vacated, by deleting or changing them
+//!    ([`KeyHistory`]).
 
 use super::catalog::{self, Columns, TableNames, column_list, display_key, is_sql_error, values};
 use super::{EARLIER, MAIN, RevertError};
@@ -221,7 +222,7 @@ impl ForeignKey {
         }
     }
 
-    fn unknown(&self, key: String, why: &str) -> RevertError {
+    fn unknown_key_error(&self, key: String, why: &str) -> RevertError {
         let (child, parent) = (self.child.clone(), self.parent.table.clone());
         RevertError::UnknownKey { child, parent, key, why: why.to_owned() }
     }
@@ -283,7 +284,7 @@ impl References {
             });
             changed.map_err(|error| foreign_key.error(error))?;
             if let Some(key) = excess {
-                return Err(foreign_key.unknown(display_key(&key), "too many rows have changed"));
+                return Err(foreign_key.unknown_key_error(display_key(&key), "too many rows have changed"));
             }
             if !keys.is_empty() {
                 let children =
@@ -337,7 +338,7 @@ impl References {
                 _ if mismatched.is_empty() => {}
                 None => missing.push(foreign_key.parent.clone()),
                 Some(Vacated::Unknown(why)) => {
-                    return Err(foreign_key.unknown(suspects.example(db, &mismatched)?, why));
+                    return Err(foreign_key.unknown_key_error(suspects.example(db, &mismatched)?, why));
                 }
                 Some(Vacated::Known(vacated)) => {
                     let (child, parent) = (foreign_key.child.clone(), foreign_key.parent.table.clone());

@@ -96,7 +96,7 @@ pub(crate) enum RevertError {
     #[error("the virtual table {0} has changed since, and can't be rebuilt; revert or fork the database")]
     VirtualTableChanged(String),
     #[error(
-        "{0} was altered in that time; limit the undo to other tables, or revert the table, which discards its later changes"
+        "{0} was altered by the commits to undo; limit the undo to other tables, or revert the table, which discards its later changes"
     )]
     Altered(String),
     #[error(

@@ -251,8 +251,8 @@ impl UndoTarget {
         Ok(Ok(match (step, before) {
             (UndoStep::Compare, _) if change.after.is_none() => UndoStep::Insert,
             (UndoStep::Compare, _) => match self.find(db, last)? {
-                Some(now) if !self.is_row(&now, last) => {
-                    let is_undone = before.is_some_and(|before| self.is_row(&now, before));
+                Some(now) if !self.matches_row(&now, last) => {
+                    let is_undone = before.is_some_and(|before| self.matches_row(&now, before));
                     return Ok(Err(if is_undone { SkipReason::AlreadyUndone } else { SkipReason::Changed }));
                 }
                 Some(_) if self.has_triggers && before.is_some() => UndoStep::Update,
@@ -264,7 +264,7 @@ impl UndoTarget {
                 let sql = format!("{} WHERE {condition}", self.sql.delete);
                 // A trigger may have deleted the row already.
                 if self.write(db, "delete", &sql, key, last)? == 0 && self.find(db, last)?.is_some() {
-                    return Err(self.prevented(last));
+                    return Err(self.prevented_error(last));
                 }
                 if before.is_some() { UndoStep::Insert } else { UndoStep::Done }
             }
@@ -276,7 +276,7 @@ impl UndoTarget {
             (UndoStep::Insert, Some(before)) => {
                 let is_deleted = change.after.is_none();
                 match self.find(db, before)? {
-                    Some(now) if is_deleted && self.is_row(&now, before) => {
+                    Some(now) if is_deleted && self.matches_row(&now, before) => {
                         return Ok(Err(SkipReason::AlreadyUndone));
                     }
                     Some(_) if is_deleted && self.primary_key(before).is_some() => {
@@ -319,7 +319,7 @@ impl UndoTarget {
         row: &Row,
     ) -> Result<UndoStep, RevertError> {
         if self.write(db, action, sql, values, row)? == 0 {
-            Err(self.prevented(row))
+            Err(self.prevented_error(row))
         } else {
             Ok(UndoStep::Done)
         }
@@ -362,7 +362,7 @@ impl UndoTarget {
             .is_some_and(|(hasher, hashes)| hashes.remove(&hasher.hash_one((action, key))))
     }
 
-    fn prevented(&self, row: &Row) -> RevertError {
+    fn prevented_error(&self, row: &Row) -> RevertError {
         RevertError::Prevented { table: self.table.name.clone(), key: display_key(&self.key(row)) }
     }
 
@@ -407,7 +407,7 @@ impl UndoTarget {
     }
 
     /// Compares values and their types; in SQL, 1 equals 1.0.
-    fn is_row(&self, values: &[Value], row: &Row) -> bool {
+    fn matches_row(&self, values: &[Value], row: &Row) -> bool {
         values.iter().eq(self.columns.iter().map(|at| &row.values[*at]))
     }
 }

@@ -1,7 +1,7 @@
 //! Undoes the changes between two states, and keeps later changes.
 //!
-//! **Triggers.** An undo of entire commits includes what their triggers did, so none fires. An undo of selected
-//! tables or rows fires them as any write does, and reports the rows that they change.
+//! **Triggers.** An undo of entire commits also reverses what their triggers wrote, so no trigger fires. An undo of
+//! selected tables or rows fires them as any write does, and reports the rows that they change.
 //!
 //! **The schema.** Dropped tables are restored with their rows, and dropped or changed indexes, views and triggers with
 //! their definitions. Newly created objects stay. An altered table can only be reverted.
@@ -173,8 +173,9 @@ pub(crate) fn undo(
 }
 
 /// Refuses to undo half of a move. A moved row, or a row whose key changed, appears as an unrelated deletion and
-/// insertion. So no insertion is undone if a deleted row can't be restored. Nor is a deleted row restored if an
-/// inserted row has been changed since, or has been deleted from the same table.
+/// insertion. Undoing only the insertion would lose the row, so that is refused if any deleted row can't be restored.
+/// Undoing only the deletion would duplicate the row, so that is refused if an inserted row has been changed since, or
+/// has been deleted from the same table.
 fn check_moved_rows(targets: &[&UndoTarget]) -> Result<(), RevertError> {
     let removes_rows = targets.iter().any(|target| target.insertions.is_any_undone);
     let restores_rows = targets.iter().any(|target| target.deletions.is_any_undone);

@@ -66,7 +66,7 @@ pub(in crate::feed) enum FeedLookup {
     /// The changes begin in this file. The flag is true if it is the feed's last file.
     In(Segment, bool),
     /// No changes are stored yet.
-    Nowhere,
+    Empty,
     /// The changes were removed. The oldest stored changes are those after this entry.
     Gone(u64),
 }
@@ -175,7 +175,7 @@ impl FeedLog {
         match files.all.iter().rposition(|segment| segment.first <= index) {
             _ if index < files.oldest => FeedLookup::Gone(files.oldest),
             Some(at) => FeedLookup::In(files.all[at], at + 1 == files.all.len()),
-            None => FeedLookup::Nowhere,
+            None => FeedLookup::Empty,
         }
     }
 
@@ -213,11 +213,12 @@ fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> 
         file.write_all_at(&header(id.0, first), 0)?;
         file.sync_data()?;
     } else if head != header(id.0, first) {
-        let why = "it is corrupt, or another version of Quire wrote it";
+        let why =
+            "invalid header in the feed's last file: it is corrupt, or another version of Quire wrote it";
         return Err(io::Error::new(io::ErrorKind::InvalidData, why));
     }
     let mut at = HEADER;
-    while let Some((record, length)) = next(&mut from, length - at)? {
+    while let Some((record, length)) = read_record(&mut from, length - at)? {
         at += length;
         if !record.more {
             end = (FeedEnd { index: record.index, time: record.time, reason: None }, at);
@@ -228,7 +229,7 @@ fn repair_tail(path: &Path, id: DbId, first: u64) -> io::Result<(FeedEnd, u64)> 
 }
 
 /// The next record and its length, if it is complete; `left` is the number of remaining bytes.
-pub(crate) fn next(from: &mut impl io::Read, left: u64) -> io::Result<Option<(FeedRecord, u64)>> {
+pub(crate) fn read_record(from: &mut impl io::Read, left: u64) -> io::Result<Option<(FeedRecord, u64)>> {
     let mut prefix = [0; PREFIX];
     if left < PREFIX as u64 {
         return Ok(None);

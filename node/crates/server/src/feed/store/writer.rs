@@ -1,7 +1,7 @@
 //! Writes the files of a feed, and detects when another process removes or replaces them.
 
 use super::log::{FeedLog, Segment, path};
-use super::{Feeds, GAP_MESSAGE, segment};
+use super::{Feeds, GAP_MESSAGE, segment_bytes};
 use crate::feed::segment::{FeedRecord, HEADER, header};
 use quire_node_util::files::sync_dir;
 use quire_node_util::lock::lock;
@@ -40,7 +40,7 @@ impl FeedWriter {
             feeds: feeds.clone(),
             file: None,
             buffer: Vec::new(),
-            flush_threshold: WRITE_BUFFER_BYTES.min(segment(feeds.max_bytes) as usize),
+            flush_threshold: WRITE_BUFFER_BYTES.min(segment_bytes(feeds.max_bytes) as usize),
             last: None,
             at: 0,
             committed: 0,
@@ -66,7 +66,7 @@ impl FeedWriter {
         if self.buffer.is_empty() && self.last.is_none() {
             return Ok(());
         }
-        self.check()?;
+        self.check_not_ended()?;
         // A new file can begin only at a transaction boundary.
         if self.at == self.committed {
             let (last, segment) = (self.last_file(), self.feeds.segment.load(Ordering::Relaxed));
@@ -104,7 +104,7 @@ impl FeedWriter {
     }
 
     /// Fails if the feed has ended, as a new feed's files may have replaced this writer's.
-    fn check(&self) -> io::Result<()> {
+    fn check_not_ended(&self) -> io::Result<()> {
         match self.log.end().reason {
             Some(_) => Err(io::Error::other(GAP_MESSAGE)),
             None => Ok(()),
@@ -141,7 +141,7 @@ impl FeedWriter {
 
     /// Syncs everything that was written.
     pub(in crate::feed) fn sync(&mut self) -> io::Result<()> {
-        self.check()?;
+        self.check_not_ended()?;
         let Some((first, file)) = self.file.as_ref().filter(|_| self.is_dirty || self.is_new) else {
             return Ok(());
         };
