@@ -62,7 +62,8 @@ pub struct Unreplicated {
     pub truncated: bool,
 }
 
-/// A claim as its node sees it. It locates apps whose `quire run` or node is too old to send a [`RunReport`].
+/// A claim as its node sees it. It shows where an app runs if its `quire run` or node is too old to send a
+/// [`RunReport`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClaimReport {

@@ -84,7 +84,7 @@ impl ClaimTable {
         }
     }
 
-    /// Whether holders of the last term may still renew their claims.
+    /// Whether holders from the previous term may still renew their claims.
     fn is_early(&self, now: Instant) -> bool {
         self.term.is_none_or(|(_, grace_end)| now < grace_end)
     }

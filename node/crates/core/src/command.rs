@@ -69,7 +69,7 @@ impl std::fmt::Display for DbId {
 
 /// The properties that a database gets at its creation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Described {
+pub struct DbDescriptor {
     /// The index of the entry that created it.
     pub id: DbId,
     /// Its name.
@@ -167,7 +167,7 @@ impl TransactionHead {
 }
 
 impl Command {
-    /// Encodes the command. A transaction's time is left 0, for [`date`] to set.
+    /// Encodes the command. A transaction's time is left 0, for [`set_timestamp`] to set.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         match self {
@@ -294,11 +294,12 @@ impl Command {
 
 /// Adds the time to a transaction's entry before it is proposed. This copies the pages only if there is
 /// another reference to the bytes.
-pub fn date(command: Bytes, millis: u64) -> Bytes {
+pub fn set_timestamp(command: Bytes, millis: u64) -> Bytes {
     edit_transaction(command, |head| head[TIME].copy_from_slice(&millis.to_le_bytes()[..TIME.len()]))
 }
 
-/// Sets the base of a pipelined transaction, which only the leader knows. May copy the pages, as [`date`] does.
+/// Sets the base of a pipelined transaction, which only the leader knows. May copy the pages, as [`set_timestamp`]
+/// does.
 pub fn set_base(command: Bytes, base: u64, is_chained: bool) -> Bytes {
     edit_transaction(command, |head| {
         head[0] = if is_chained { CHAINED } else { TRANSACTION };
@@ -318,7 +319,7 @@ fn edit_transaction(command: Bytes, edit: impl FnOnce(&mut [u8])) -> Bytes {
 
 /// When the leader proposed a transaction, in milliseconds since 1970; `None` if the leader's version didn't record the
 /// time.
-pub fn date_of(command: &[u8]) -> Option<u64> {
+pub fn timestamp_of(command: &[u8]) -> Option<u64> {
     let (&kind, time) = (command.first()?, command.get(TIME)?);
     let mut millis = [0; 8];
     millis[..TIME.len()].copy_from_slice(time);
@@ -446,14 +447,17 @@ mod tests {
         };
         let command = Command::Transaction { head, body: body(Piece::Complete) };
         let (bytes, time) = (command.encode(), 1_777_630_830_123);
-        assert_eq!(date_of(&bytes), None);
+        assert_eq!(timestamp_of(&bytes), None);
         for others in [None, Some(bytes.clone())] {
-            let dated = date(bytes.clone(), time);
-            assert_eq!((date_of(&dated), Command::decode(&dated).unwrap()), (Some(time), command.clone()));
-            assert!(others.is_none_or(|others| date_of(&others).is_none()));
+            let dated = set_timestamp(bytes.clone(), time);
+            assert_eq!(
+                (timestamp_of(&dated), Command::decode(&dated).unwrap()),
+                (Some(time), command.clone())
+            );
+            assert!(others.is_none_or(|others| timestamp_of(&others).is_none()));
         }
         let barrier = Command::Barrier { nonce: 7 }.encode();
-        assert_eq!((date(barrier.clone(), time), date_of(&barrier)), (barrier, None));
+        assert_eq!((set_timestamp(barrier.clone(), time), timestamp_of(&barrier)), (barrier, None));
     }
 
     #[test]

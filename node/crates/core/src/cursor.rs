@@ -41,7 +41,7 @@ impl Cursor {
     }
 
     /// The first entry of an unfinished large transaction, which will be needed again.
-    pub fn needs(&self) -> Option<u64> {
+    pub fn first_needed_index(&self) -> Option<u64> {
         self.unfinished.as_ref()?.entries.first().copied()
     }
 
@@ -133,9 +133,9 @@ mod tests {
             for sequence in first..2 {
                 take(&mut cursor, Decision::Accepted, 6 + u64::from(sequence), 5, Piece::Part { sequence });
             }
-            assert_eq!(cursor.needs(), (first == 0).then_some(6));
+            assert_eq!(cursor.first_needed_index(), (first == 0).then_some(6));
             assert_eq!(take(&mut cursor, Decision::Accepted, 8, 5, LAST), effect);
-            assert_eq!(cursor.needs(), None);
+            assert_eq!(cursor.first_needed_index(), None);
         }
     }
 

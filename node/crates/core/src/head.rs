@@ -38,7 +38,7 @@ pub enum Rejection {
     #[error("the leader changed after it was written")]
     LateTerm,
     /// The entry is a part of a large transaction that doesn't continue the open run.
-    #[error("the parts before it are void, or it does not continue them")]
+    #[error("it doesn't continue the large transaction in progress")]
     BrokenRun,
 }
 
@@ -84,8 +84,8 @@ impl Head {
         self.source != HeadSource::Replica
     }
 
-    /// Decides the next entry: a transaction that results in `checksum`, or its `last` part. An entry that this node
-    /// appended (`is_own`) proves nothing about the other members' heads.
+    /// Decides the next entry, which is a transaction or the `last` part of a large one. `checksum` is the database's
+    /// checksum after it. An entry that this node appended (`is_own`) proves nothing about the other members' heads.
     pub(crate) fn transaction(
         &mut self,
         entry: &Candidate,
@@ -122,7 +122,7 @@ impl Head {
     }
 
     /// Adopts the state that the members' replicas agree on.
-    pub(crate) fn agree(&mut self, last: u64, checksum: DbChecksum) {
+    pub(crate) fn verify_against_replicas(&mut self, last: u64, checksum: DbChecksum) {
         if last != self.last || self.checksum.is_some_and(|own_checksum| own_checksum != checksum) {
             self.overrule(last);
         }
@@ -136,8 +136,9 @@ impl Head {
             Verdict::Known => Err(Decision::Unknown),
             Verdict::LateTerm => Err(Decision::Rejected(Rejection::LateTerm)),
             Verdict::Conflict => Err(self.reject(Rejection::Conflict)),
-            // A leader grants leases on committed entries only, so the seed was stale, or the leader is of a version
-            // without heads. The other members follow the leader either way.
+            // The entry's base is after this head. A leader grants leases only on committed entries, so either this
+            // head was seeded from a stale replica, or the leader runs a version without heads. In both cases the other
+            // members follow the leader, so this node does too.
             Verdict::Missing => {
                 self.overrule(entry.base);
                 Ok(())
@@ -227,7 +228,7 @@ mod tests {
         assert_eq!((head.last, head.source, head.overruled), (9, HeadSource::Log, Some(5)));
 
         let mut head = Head::seeded(5);
-        head.agree(7, SUM);
+        head.verify_against_replicas(7, SUM);
         assert_eq!((head.last, head.source, head.overruled), (7, HeadSource::Quorum, Some(5)));
     }
 
@@ -235,7 +236,7 @@ mod tests {
     #[test]
     fn an_entry_that_contradicts_an_agreed_head_makes_it_unverified() {
         let mut head = Head::seeded(5);
-        head.agree(5, SUM);
+        head.verify_against_replicas(5, SUM);
         assert_eq!((head.is_verified(), head.overruled), (true, None));
         assert_eq!(head.transaction(&entry(9, 5), Some(&orphan()), SUM, false), Decision::Unknown);
         assert!(!head.is_verified());

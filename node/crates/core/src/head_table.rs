@@ -160,7 +160,7 @@ impl HeadTable {
         let before = Before { parts: 2, pages: 300, fills: 1 };
         let run = Run { id: TxnId([0xa1; 16]), base: 76, term: 3, db_size: 900, last: PageNo(412), before };
         let mut agreed = Head::seeded(40);
-        agreed.agree(41, DbChecksum(0x89ab));
+        agreed.verify_against_replicas(41, DbChecksum(0x89ab));
         let heads = [
             (DbId(4), Head { runs: Runs::from(Some(run)), ..Head::created(76, DbChecksum(0x0123_4567)) }),
             (DbId(9), Head::seeded(12)),

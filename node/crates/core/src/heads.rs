@@ -27,7 +27,8 @@ pub enum Fate {
     Committed(u64),
     /// The transaction is in the log at this index, but has no effect.
     Refused(u64),
-    /// The transaction is not in the log from this index on. Earlier entries are unknown; with `None`, all entries are.
+    /// No entry at or after this index has the transaction. Nothing is known about earlier entries, or about any entry
+    /// if the index is `None`.
     Absent(Option<u64>),
 }
 
@@ -51,7 +52,7 @@ struct Decided {
 /// The transactions of one database that this process remembers.
 #[derive(Debug, Default)]
 struct Recent {
-    /// Every transaction from the entry `since` on, oldest first.
+    /// Every transaction at or after the entry `since`, oldest first.
     decided: VecDeque<Decided>,
     since: Option<u64>,
     /// All commits after this entry are remembered.
@@ -86,7 +87,7 @@ pub struct Heads {
 }
 
 impl Heads {
-    /// Restores the heads from a table. The log is read on from the entry after `dispatched`.
+    /// Restores the heads from a table. Reading the log resumes at the entry after `dispatched`.
     pub fn new(node: NodeId, table: HeadTable, dispatched: u64) -> Heads {
         let recent =
             |head: &Head| Recent { commits_known_after: head.last.min(dispatched), ..Recent::default() };
@@ -164,7 +165,8 @@ impl Heads {
         let Some(recent) = self.recent.get_mut(&head.database) else { return decision };
         recent.last_write_index = at.index;
         if last == Some(head.base) && before.is_some_and(|before| before.last < head.base) {
-            // The entry has moved a stale seed past commits that this node never saw.
+            // The head was seeded from a stale replica, and the entry has advanced it past commits that this node never
+            // saw.
             recent.commits_known_after = head.base;
         }
         if part.is_some() {
@@ -229,10 +231,10 @@ impl Heads {
         self.recent.get(&id).is_some_and(|recent| recent.last_write_index > index)
     }
 
-    /// Verifies a head with the state that the members' replicas had from the entry `since` on. Returns false if the
-    /// head is missing or already verified, a later entry may have changed the database, or the log hasn't reached that
-    /// state yet.
-    pub fn agree(&mut self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
+    /// Marks a head as verified, and sets it to the state (`last`, `checksum`) that the members' replicas have had
+    /// since the entry `since`. Returns false if the head is missing or already verified, a later entry may have
+    /// changed the database, or the log hasn't reached that state yet.
+    pub fn verify_against_replicas(&mut self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
         let is_written = self.is_written_after(id, since);
         let Some((head, recent)) = self.table.heads.get_mut(&id).zip(self.recent.get_mut(&id)) else {
             return false;
@@ -243,7 +245,7 @@ impl Heads {
         if head.last != last {
             recent.commits_known_after = last;
         }
-        head.agree(last, checksum);
+        head.verify_against_replicas(last, checksum);
         true
     }
 
@@ -262,7 +264,7 @@ impl Heads {
     }
 
     /// Whether the recent transactions reach back far enough to include any commit whose base is the entry `base`.
-    pub fn reaches(&self, id: DbId, base: u64) -> bool {
+    pub fn remembers_commits_on(&self, id: DbId, base: u64) -> bool {
         // An earlier base belongs to a dropped database of the same name.
         base >= id.0
             && self.get(id).is_some_and(|head| head.is_verified())

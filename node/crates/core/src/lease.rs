@@ -8,7 +8,7 @@
 //! - The table grants only while it is *open*: this node leads, and no proposal of the database is in flight. A lease
 //!   names its *head*, the database's last entry at that time. The writer begins once its own node has that entry.
 //! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader sends
-//!   liveness probes to the holder's node ([`LeaseTable::suspect`]). The holder loses the lease if no probe succeeds
+//!   liveness probes to the holder's node ([`LeaseTable::holder_to_probe`]). The holder loses the lease if no probe succeeds
 //!   within a timeout, as when its app is stopped, or sooner if its node is dead. Where a limit is set
 //!   ([`LeaseTimeouts::progress`]), only progress counts. If a former holder still sends its transaction, its token is
 //!   refused.
@@ -127,7 +127,7 @@ pub enum Action {
         /// The new lease.
         lease: Lease,
     },
-    /// The writer's attempt has timed out.
+    /// The writer's attempt to get the lease has timed out.
     Expire(Who),
     /// The writer has lost the lease because it is stopped, unreachable or too slow.
     Revoked(Who),
@@ -201,7 +201,7 @@ impl LeaseTable {
 
     /// The holder and its token, if a liveness probe is due: the holder is slow while others wait, or was probed
     /// before.
-    pub fn suspect(&mut self, now: Instant) -> Option<(Who, u64)> {
+    pub fn holder_to_probe(&mut self, now: Instant) -> Option<(Who, u64)> {
         let is_waited_for = !self.waiters.is_empty();
         let holder = self.holder.as_mut().filter(|holder| {
             let is_slow = now.saturating_duration_since(holder.progress) >= SLOW_WRITER_THRESHOLD;
@@ -295,8 +295,9 @@ impl LeaseTable {
         }
     }
 
-    /// Bars a transaction from being proposed, as its app is about to be notified that it isn't in the log. A
-    /// transaction is sent under one lease only, which was granted before its outcome could be queried.
+    /// Bars a transaction from being proposed, as its app is about to be notified that it isn't in the log. The bar
+    /// need only last as long as the current lease: a transaction is sent under one lease, and that lease was granted
+    /// before the app could query the outcome.
     pub fn bar(&mut self, id: TxnId) {
         if self.barred.contains(&id) {
             return;
@@ -650,11 +651,11 @@ mod tests {
         t.request(who(1, 1), (1, 0), 0, now + MS, now).unwrap();
         let (_, lease) = granted(&t.poll(now, open(1, 0), up)).unwrap();
         now += 100 * silence;
-        assert_eq!(t.suspect(now), None, "no writer waits");
+        assert_eq!(t.holder_to_probe(now), None, "no writer waits");
         t.request(who(2, 1), (1, 0), 0, now + 100 * silence, now).unwrap();
         assert!(t.poll(now, open(1, 0), up).is_empty(), "it was never probed");
         for _ in 0..30 {
-            assert_eq!(t.suspect(now), Some((who(1, 1), lease.token)));
+            assert_eq!(t.holder_to_probe(now), Some((who(1, 1), lease.token)));
             now += silence - MS;
             assert!(t.poll(now, open(1, 0), up).is_empty(), "it is alive");
             t.record_alive(lease.token, now);
@@ -662,7 +663,7 @@ mod tests {
         }
         // Now the holder is stopped. Probing continues while the other writers back off.
         t.forget(|who| who.node == 2);
-        assert_eq!(t.suspect(now + silence), Some((who(1, 1), lease.token)), "it is still probed");
+        assert_eq!(t.holder_to_probe(now + silence), Some((who(1, 1), lease.token)), "it is still probed");
         assert!(t.poll(now + silence, open(1, 0), up).is_empty(), "no writer waits");
         t.request(who(2, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
         let actions = t.poll(now + silence, open(1, 0), up);
@@ -670,7 +671,7 @@ mod tests {
         assert_eq!(granted(&actions).unwrap().0, who(2, 1));
         // The new holder has just begun, so it isn't probed.
         t.request(who(1, 1), (2, 0), 0, now + 100 * silence, now + silence).unwrap();
-        assert_eq!(t.suspect(now + silence), None);
+        assert_eq!(t.holder_to_probe(now + silence), None);
     }
 
     #[test]

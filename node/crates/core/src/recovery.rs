@@ -71,9 +71,9 @@ pub fn plan(
     WalPlan::Resume { published: newest.map_or(durable, |p| p.index.max(durable)) }
 }
 
-/// Whether the kept files, which contain everything up to `published`, include the state of entry `index`, which
-/// another node has sent. `is_on_record` is true if its publication is still recorded; the side file keeps only the
-/// last `ring` publications.
+/// Whether the kept files include the state at entry `index`, received from another node. The files contain everything
+/// up to `published`. `is_on_record` is true if its publication is still recorded; the side file keeps only the last
+/// `ring` publications.
 pub fn has_state(
     published: u64,
     index: u64,

@@ -11,8 +11,8 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Exceeds the number of entries that a cluster could commit without archiving them. JavaScript numbers are exact for
-/// 9,000 spans.
+/// A restored cluster continues at a multiple of this index. It exceeds the number of entries that a cluster could
+/// commit without archiving them. JavaScript numbers are exact for 9,000 spans.
 pub const EPOCH_SPAN: u64 = 1_000_000_000_000;
 
 /// A part of a history without a recovery or restore.
@@ -34,7 +34,8 @@ impl Epoch {
 
     /// Whether the restore that began this epoch may have lost the entry at `index`.
     pub fn may_have_lost(&self, index: u64) -> bool {
-        // The entry just before an epoch only serves to name that epoch's first transaction.
+        // The index just before an epoch is not lost: it is the position from which the epoch's first transaction is
+        // read.
         self.branch < index && index < self.first.saturating_sub(1)
     }
 }
@@ -101,11 +102,12 @@ impl ClusterSettings {
     }
 
     /// Why a position that was read in `epoch` may not belong to this history; `None` if it does.
-    pub fn foreign(&self, epoch: &str, index: u64) -> Option<String> {
+    pub fn foreign_entry_reason(&self, epoch: &str, index: u64) -> Option<String> {
         let Some(at) = self.epochs.iter().position(|candidate| candidate.id == epoch) else {
             return Some(format!("entry {index} is of another history, as this cluster never had its epoch"));
         };
-        // A recovery also commits entries of its survivor that a lost majority may have replaced.
+        // Any later recovery makes the position unsafe: it commits the surviving node's entries, which may differ from
+        // those that the lost majority had committed.
         let is_unsafe = |later: &Epoch| !later.is_restored() || later.branch < index;
         self.epochs[at + 1..].iter().any(is_unsafe).then(|| {
             format!("entry {index} may be lost, as the cluster was recovered or restored since it was read")
@@ -113,7 +115,7 @@ impl ClusterSettings {
     }
 
     /// Why a position can't be used, if a restore may have lost its entry.
-    pub fn lost(&self, index: u64) -> Option<String> {
+    pub fn lost_entry_reason(&self, index: u64) -> Option<String> {
         let Epoch { branch, first, .. } = self.epochs.iter().find(|epoch| epoch.may_have_lost(index))?;
         Some(format!(
             "entry {index} may be lost: the cluster was restored from an archive that was complete up to entry \
@@ -150,7 +152,8 @@ mod tests {
         let epochs: Vec<_> = settings.epochs.iter().map(|epoch| (epoch.id.as_str(), epoch.first)).collect();
         assert_eq!(epochs, [("5", 5), ("22", 20)]);
         assert!(
-            !settings.epochs.iter().any(Epoch::is_restored) && (0..30).all(|at| settings.lost(at).is_none())
+            !settings.epochs.iter().any(Epoch::is_restored)
+                && (0..30).all(|at| settings.lost_entry_reason(at).is_none())
         );
     }
 
@@ -161,7 +164,7 @@ mod tests {
         let settings = ClusterSettings { epochs, ..ClusterSettings::default() };
         let foreign = [("a", 19), ("b", 50), ("b", 51), ("c", 1), ("d", 1)];
         assert_eq!(
-            foreign.map(|(id, at)| settings.foreign(id, at).is_some()),
+            foreign.map(|(id, at)| settings.foreign_entry_reason(id, at).is_some()),
             [true, false, true, false, true]
         );
     }
@@ -170,7 +173,8 @@ mod tests {
     fn positions_between_the_archive_and_the_restore_are_lost() {
         let epochs = vec![Epoch { id: "a".into(), branch: 50, first: EPOCH_SPAN }];
         let settings = ClusterSettings { epochs, ..ClusterSettings::default() };
-        let lost = [50, 51, EPOCH_SPAN - 2, EPOCH_SPAN].map(|index| settings.lost(index).is_some());
+        let lost =
+            [50, 51, EPOCH_SPAN - 2, EPOCH_SPAN].map(|index| settings.lost_entry_reason(index).is_some());
         assert_eq!(lost, [false, true, true, false]);
     }
 }

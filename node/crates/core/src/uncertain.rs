@@ -18,7 +18,8 @@ pub struct UncertainPeriod {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "cause", rename_all = "snake_case")]
 pub enum Uncertainty {
-    /// The clock passed the period a second time. Meanwhile, commits got the later time `paused_at`.
+    /// The system clock was set back, and passed through the period again. Commits during the second pass got the
+    /// timestamp `paused_at`.
     Clock {
         /// The time at which the commit clock stalled, in milliseconds since 1970.
         paused_at: u64,

@@ -115,7 +115,7 @@ impl KeyJoin<'_> {
         parents: &mut Parents,
         mut take: impl FnMut(Key, Change, RowAddress) -> Result<ScanControl, RowsError>,
     ) -> Result<ScanControl, RowsError> {
-        self.comparison.located(self.pair, parents, |change, address| {
+        self.comparison.changed_records_with_addresses(self.pair, parents, |change, address| {
             let old_key = change.before.as_ref().map(|row| self.old.key_of(row));
             let new_key = change.after.as_ref().map(|row| self.new.key_of(row));
             match (old_key, new_key) {

@@ -143,17 +143,17 @@ impl<'s> Comparison<'s> {
 
     /// Calls `take` with the rows of a table whose records differ, in the order of storage. A row that has moved is
     /// delivered twice. The rows of a dropped table are left out. `parents` is updated to the new state.
-    pub fn stored(
+    pub fn changed_records(
         &self,
         pair: &Pair,
         parents: &mut Parents,
         mut take: impl FnMut(Change) -> Result<ScanControl, RowsError>,
     ) -> Result<ScanControl, RowsError> {
-        self.located(pair, parents, |change, _| take(change))
+        self.changed_records_with_addresses(pair, parents, |change, _| take(change))
     }
 
-    /// Like [`Self::stored`], with the address of each old row.
-    fn located(
+    /// Like [`Self::changed_records`], with the address of each old row.
+    fn changed_records_with_addresses(
         &self,
         pair: &Pair,
         parents: &mut Parents,
@@ -190,7 +190,7 @@ impl<'s> Comparison<'s> {
         let Some(new) = pair.new.as_deref() else { return Ok(ScanControl::Continue) };
         let old = pair.old.as_deref();
         if new.is_by_rowid() && old.is_none_or(Table::is_by_rowid) {
-            return self.stored(pair, parents, |change| match pair.is_changed(&change) {
+            return self.changed_records(pair, parents, |change| match pair.is_changed(&change) {
                 true => take(change),
                 false => Ok(ScanControl::Continue),
             });

@@ -101,7 +101,7 @@ impl Parents {
         Ok(())
     }
 
-    fn above(&self, page: u32) -> u32 {
+    fn parent_of(&self, page: u32) -> u32 {
         self.above.get(page as usize).copied().unwrap_or(0)
     }
 
@@ -151,7 +151,7 @@ impl Parents {
         for page in changed {
             let mut at = *page;
             while at != 0 && dirty.insert(at) {
-                at = self.above(at);
+                at = self.parent_of(at);
             }
         }
         let mut pages: Vec<u32> = dirty.into_iter().collect();
@@ -174,7 +174,7 @@ impl Parents {
         new.reset_budget();
         let roots =
             LazyCell::new(|| tables.iter().map(|table| table.as_ref().root).collect::<HashSet<u32>>());
-        let is_in_tree = |parents: &Parents, page: u32| parents.above(page) != 0 || roots.contains(&page);
+        let is_in_tree = |parents: &Parents, page: u32| parents.parent_of(page) != 0 || roots.contains(&page);
         let mut unlocated = HashSet::new();
         for page in changed.iter().copied().filter(|page| !is_in_tree(self, *page)) {
             if may_be_overflow(old, page)? && may_be_overflow(new, page)? {

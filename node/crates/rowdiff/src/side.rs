@@ -16,7 +16,7 @@ pub struct Side<'s> {
     read_budget: Counter<u64>,
 }
 
-/// The read budget of a pass: reads per page of the database, plus a fixed allowance.
+/// A pass may read [`MAX_READS_PER_PAGE`] times as many pages as the database has, plus [`MIN_READ_BUDGET`].
 const MAX_READS_PER_PAGE: u64 = 16;
 const MIN_READ_BUDGET: u64 = 1000;
 

@@ -55,8 +55,8 @@ const DMS_LOCK: i64 = 8;
 /// already read.
 const WRITER_WAIT_TIMEOUT: Duration = Duration::from_millis(100);
 const WRITER_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// After a writer's wait has timed out, the writers of its process are refused at once for this long, or until
-/// the next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
+/// After a writer was denied the write lock, the writers of its process are refused at once for this long, or until the
+/// next commit. SQLite holds a mutex of all connections during a lock call, so readers wait with the writer.
 const BUSY_BACKOFF: Duration = Duration::from_millis(80);
 /// How long a transaction waits for the WAL to be checkpointed. SQLite stops retrying a read lock after 9 s.
 const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ pub(super) struct SupervisedDb {
     /// Whether the process has loaded the extension, whose connections get their grants themselves.
     has_extension: AtomicBool,
     /// Whether the process may have a descriptor of the WAL whose writes are not intercepted.
-    is_unguarded: AtomicBool,
+    has_unintercepted_wal: AtomicBool,
 }
 
 struct State {
@@ -89,9 +89,9 @@ struct State {
     /// The transaction's last write to the WAL.
     last_write: Option<WalWrite>,
     /// Set once a commit has succeeded: the wal-index header from before SQLite publishes that commit.
-    unpublished: Option<[u32; 12]>,
-    /// The system's newest pid when the program got its copy of the gate lock. If it has changed, the program may have
-    /// forked.
+    header_before_commit: Option<[u32; 12]>,
+    /// The system's newest pid when the program got its copy of the gate lock. If there is a newer pid now, the program
+    /// may have forked.
     gate_lock_installed_at: Option<u32>,
     /// When a writer was last refused, and the wal-index header then.
     refused: Option<(Instant, [u32; 12])>,
@@ -149,14 +149,14 @@ impl SupervisedDb {
             connection,
             wal: PlainFile::new(wal),
             last_write: None,
-            unpublished: None,
+            header_before_commit: None,
             gate_lock_installed_at: None,
             refused: None,
             is_revoked: false,
             index,
             _region: region,
         });
-        Ok(SupervisedDb { state, target, has_extension: false.into(), is_unguarded: false.into() })
+        Ok(SupervisedDb { state, target, has_extension: false.into(), has_unintercepted_wal: false.into() })
     }
 
     pub(super) fn path(&self) -> PathBuf {
@@ -170,7 +170,7 @@ impl SupervisedDb {
 
     /// Refuses all writers, as a commit could bypass the node.
     pub(super) fn refuse_writers(&self) {
-        self.is_unguarded.store(true, Relaxed);
+        self.has_unintercepted_wal.store(true, Relaxed);
     }
 
     /// Locks the state. Another thread may hold it until a commit reaches a quorum, so this yields the listener before
@@ -279,10 +279,10 @@ impl SupervisedDb {
         open: &OpenFile,
     ) -> SyscallReply {
         notification.yield_listener();
-        // A reader that found a torn header must retry. A writer whose WAL writes aren't intercepted must not proceed,
-        // as its commit would bypass the node.
+        // A connection that requests WRITE without a read lock is a reader that found a torn header, and must retry. A
+        // writer whose WAL writes aren't intercepted must not proceed, as its commit would bypass the node.
         let is_reading = lock(&open.locks).is_reading();
-        if !is_reading || !process.has_wal(&open.database) || self.is_unguarded.load(Relaxed) {
+        if !is_reading || !process.has_wal(&open.database) || self.has_unintercepted_wal.load(Relaxed) {
             return SyscallReply::Fail(EAGAIN);
         }
         // SQLite doesn't take a lock that it holds: the call was restarted, or the last unlock was lost.
@@ -446,7 +446,7 @@ impl State {
 
     /// Whether the transaction's commit is in the wal-index. SQLite only unlocks after that.
     fn is_published(&self) -> bool {
-        self.unpublished.is_some_and(|before| before != self.header())
+        self.header_before_commit.is_some_and(|before| before != self.header())
             && wal_index::read_header(self.index).is_some()
     }
 
@@ -477,7 +477,7 @@ impl State {
 
     /// Ends the shim's current transaction.
     fn release(&mut self) {
-        (self.last_write, self.unpublished) = (None, None);
+        (self.last_write, self.header_before_commit) = (None, None);
         if self.connection.is_writing() {
             self.connection.shm_lock(WAL_WRITE_LOCK, 1, SQLITE_SHM_UNLOCK | SQLITE_SHM_EXCLUSIVE, 0);
         }
@@ -511,7 +511,7 @@ impl State {
         };
         if commits {
             write.progress = Ok(reply);
-            self.unpublished = matches!(reply, SyscallReply::Done(_)).then(|| self.header());
+            self.header_before_commit = matches!(reply, SyscallReply::Done(_)).then(|| self.header());
         }
         self.last_write = Some(write);
         Ok(reply)

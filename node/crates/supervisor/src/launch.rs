@@ -81,11 +81,11 @@ impl From<io::Error> for Unsupported {
 
 /// The open-file limits that programs start with. The supervisor raises its own limit to the maximum, as it opens one
 /// file for each database connection of a program.
-fn open_files() -> nix::Result<(rlim_t, rlim_t)> {
+fn original_open_file_limits() -> nix::Result<(rlim_t, rlim_t)> {
     static ORIGINAL: OnceLock<nix::Result<(rlim_t, rlim_t)>> = OnceLock::new();
     *ORIGINAL.get_or_init(|| {
         let original = getrlimit(Resource::RLIMIT_NOFILE);
-        limits::open_files();
+        limits::raise_open_file_limit();
         original
     })
 }
@@ -99,7 +99,7 @@ pub(super) fn prepare_command(
     let renames = if settings.directory.is_some() { RENAMES } else { "" };
     let handlers = if settings.restarts_syscalls { HANDLERS } else { "" };
     command.env(VARIABLE, format!("{}{renames}{handlers}", program_end.as_raw_fd()));
-    let (soft, hard) = open_files()?;
+    let (soft, hard) = original_open_file_limits()?;
     let before_exec = move || {
         // SAFETY: `fcntl` takes only integers, and is async-signal-safe. This closure owns the descriptor.
         Errno::result(unsafe { libc::fcntl(program_end.as_raw_fd(), libc::F_SETFD, 0) })?;

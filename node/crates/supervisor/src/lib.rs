@@ -228,7 +228,7 @@ impl Supervisor {
 
     /// The watchdog for unlocks that a signal has interrupted ([`locks`]).
     fn release_lost_locks(&self, process: &Process, interrupted: u64) {
-        let blocking = process.blocking();
+        let blocking = process.blocking_files();
         if blocking.is_empty() || is_stopped(process.pid) {
             return;
         }

@@ -80,7 +80,7 @@ impl Supervisor {
                 report::log(&report::replaced_link(&path));
                 SyscallReply::Fail(CANT_OPEN)
             }
-            // The path may be a database. If the kernel opened it, writes would bypass the node.
+            // The path may be a database. If the kernel were left to open it, writes would bypass the node.
             Err(error) if paths::is_transient(error) => {
                 if let Errno::EMFILE | Errno::ENFILE = error {
                     self.warn_of_limit(error);

@@ -342,7 +342,7 @@ impl Process {
     }
 
     /// The wal-index descriptors through which the process holds locks that block others.
-    pub(super) fn blocking(&self) -> Vec<Arc<OpenFile>> {
+    pub(super) fn blocking_files(&self) -> Vec<Arc<OpenFile>> {
         let blocking = |tracked: &TrackedFd| match tracked {
             TrackedFd::File(open) if lock(&open.locks).blocks_others() => Some(open.clone()),
             _ => None,

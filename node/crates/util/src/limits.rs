@@ -12,7 +12,7 @@ const MAX_OPEN_FILES: u64 = 65_536;
 const ASSUMED_OPEN_FILES: u64 = 1024;
 
 /// Raises the soft limit on open files as far as possible, and returns it.
-pub fn open_files() -> u64 {
+pub fn raise_open_file_limit() -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return ASSUMED_OPEN_FILES };
     let raised = hard.min(MAX_OPEN_FILES).max(soft);
     if setrlimit(Resource::RLIMIT_NOFILE, raised, hard).is_ok() { raised } else { soft }
@@ -27,7 +27,7 @@ pub fn leaves_descriptors(connection: &impl AsRawFd, divisor: u64) -> bool {
 }
 
 /// The bytes available to unprivileged users on the file system of `path`.
-pub fn free(path: &Path) -> io::Result<u64> {
+pub fn free_disk_bytes(path: &Path) -> io::Result<u64> {
     let stat = statvfs(path)?;
     Ok(stat.blocks_available().saturating_mul(stat.fragment_size()))
 }

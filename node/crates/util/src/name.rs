@@ -24,7 +24,7 @@ pub fn check(name: &str) -> Result<(), NameError> {
         return bad("it is too long");
     }
     if !name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.')) {
-        return bad("it has other characters");
+        return bad("it has an invalid character");
     }
     if name.starts_with(['.', '-']) || name.contains("..") {
         return bad("it looks like a path or a flag");

@@ -2,9 +2,9 @@
 
 use std::fs::read_to_string;
 
-/// The pid of the app behind a connection that process `peer` holds. `quire run` holds the connections of the programs
+/// The pid of the app that uses a connection held by process `peer`. `quire run` holds the connections of the programs
 /// that it supervises, so the pid that the app has `reported` is trusted if it is a descendant of `peer`.
-pub fn behind(peer: u32, reported: u32) -> u32 {
+pub fn app_pid(peer: u32, reported: u32) -> u32 {
     if is_descendant(reported, peer) { reported } else { peer }
 }
 

@@ -1,4 +1,4 @@
-//! Merges files, to keep their number small: both in a long history and in each restore.
+//! Merges files, so that a long history has few files, and a restore reads few.
 //!
 //! Once a level has enough files, they are merged into one file of the next level. A file that is large enough goes
 //! straight to the highest level, and is never merged again: readers restore states within its range from the journal.
@@ -28,8 +28,8 @@ pub(super) struct Merge {
     pub(super) files: Vec<File>,
 }
 
-/// Splits files into runs without a gap or a snapshot in between, each with the fewest files that cover it. Snapshots
-/// and each incarnation's first journal are left out.
+/// Splits files into runs of consecutive entries. A run ends at a gap or a snapshot, and has the fewest files that
+/// cover its entries. Snapshots and each incarnation's first journal are left out.
 fn runs<'a>(all: &ArchiveFiles, files: impl Iterator<Item = &'a File>) -> Vec<Vec<File>> {
     let snapshots: Vec<u64> =
         all.ltx.iter().filter(|file| file.level == SNAPSHOT).map(|file| file.max).collect();
@@ -64,7 +64,7 @@ fn journals_of<'a>(files: &'a ArchiveFiles, file: &File) -> impl Iterator<Item =
 }
 
 /// Splits runs into groups, one for each merge. A group's flag says whether it reaches [`TARGET_FILE_BYTES`].
-fn parts(runs: Vec<Vec<File>>, size: impl Fn(&File) -> u64) -> Vec<(Vec<File>, bool)> {
+fn merge_groups(runs: Vec<Vec<File>>, size: impl Fn(&File) -> u64) -> Vec<(Vec<File>, bool)> {
     let mut parts = Vec::new();
     for run in runs {
         let (mut part, mut bytes) = (Vec::new(), 0);
@@ -85,12 +85,12 @@ fn parts(runs: Vec<Vec<File>>, size: impl Fn(&File) -> u64) -> Vec<(Vec<File>, b
 
 /// The merges that are due, in order. Superseded files must already be excluded.
 pub(super) fn due(files: &ArchiveFiles) -> Vec<Merge> {
-    let mut merges = due_pages(files);
-    merges.extend(due_journals(files));
+    let mut merges = due_ltx_merges(files);
+    merges.extend(due_journal_merges(files));
     merges
 }
 
-fn due_pages(files: &ArchiveFiles) -> Vec<Merge> {
+fn due_ltx_merges(files: &ArchiveFiles) -> Vec<Merge> {
     let last = |level| files.ltx.iter().filter(|file| file.level == level).map(|file| file.max).max();
     let after = |levels: std::ops::Range<u8>| {
         let done = last(levels.end).unwrap_or_default();
@@ -104,7 +104,7 @@ fn due_pages(files: &ArchiveFiles) -> Vec<Merge> {
     let merges = |level, parts: Vec<(Vec<File>, bool)>| {
         parts.into_iter().map(|(files, _)| Merge { level, files }).collect::<Vec<_>>()
     };
-    let mut full = parts(runs(files, after(0..MAX_LEVEL)), bytes);
+    let mut full = merge_groups(runs(files, after(0..MAX_LEVEL)), bytes);
     let last_full = full.iter().rposition(|(_, is_full)| *is_full);
     if let Some(end) = last_full {
         // A file of the highest level must include everything before it.
@@ -112,10 +112,11 @@ fn due_pages(files: &ArchiveFiles) -> Vec<Merge> {
         return merges(MAX_LEVEL, full);
     }
     let many = (0..MAX_LEVEL).rev().filter(|level| after(*level..level + 1).count() >= MERGE_FANOUT);
-    many.flat_map(|level| merges(level + 1, parts(runs(files, after(level..level + 1)), bytes))).collect()
+    many.flat_map(|level| merges(level + 1, merge_groups(runs(files, after(level..level + 1)), bytes)))
+        .collect()
 }
 
-fn due_journals(files: &ArchiveFiles) -> Vec<Merge> {
+fn due_journal_merges(files: &ArchiveFiles) -> Vec<Merge> {
     let mut merges = Vec::new();
     for file in runs(files, files.ltx.iter()).into_iter().flatten().filter(|file| file.level > 0) {
         for run in runs(files, journals_of(files, &file)) {

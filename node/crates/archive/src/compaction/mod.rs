@@ -76,15 +76,15 @@ pub async fn remove_truncated(
 }
 
 /// Whether a database's folder needs compaction.
-pub(super) fn is_due(files: &ArchiveFiles, limit: Option<&Retention>) -> bool {
+pub(super) fn is_due(files: &ArchiveFiles, retention: Option<&Retention>) -> bool {
     files.all().any(|file| file.size == 0)
-        || limit.is_some_and(|limit| limit.is_due(files))
+        || retention.is_some_and(|retention| retention.is_due(files))
         || !merge::superseded(files).is_empty()
         || !merge::due(files).is_empty()
 }
 
 /// Runs one round of compaction. Returns whether more work remains.
-pub async fn compact(folder: &Folder, limit: Option<&Retention>) -> Result<bool, ArchiveError> {
+pub async fn compact(folder: &Folder, retention: Option<&Retention>) -> Result<bool, ArchiveError> {
     let files = folder.list().await?;
     let empty: Vec<&File> = files.all().filter(|file| file.size == 0).collect();
     for file in &empty {
@@ -94,8 +94,8 @@ pub async fn compact(folder: &Folder, limit: Option<&Retention>) -> Result<bool,
     if !empty.is_empty() {
         return Ok(true);
     }
-    if let Some(limit) = limit
-        && expire(folder, &files, limit).await?
+    if let Some(retention) = retention
+        && expire(folder, &files, retention).await?
     {
         return Ok(true);
     }
@@ -173,17 +173,17 @@ mod tests {
 
     /// Runs the leader's periodic maintenance, for an existing or a dropped database.
     async fn run_maintenance(fixture: &Fixture, exists: bool, days: u64, now: u64) {
-        let limit = &Retention::new(Duration::from_secs(days * DAY), time(now));
+        let retention = &Retention::new(Duration::from_secs(days * DAY), time(now));
         fixture.record(now, time(now + 1)).await;
         let last = fixture.states.keys().next_back().copied().unwrap_or_default();
         let expected = BTreeMap::from_iter(exists.then(|| ("app".to_owned(), last)));
-        let found = survey(&fixture.archive, &expected, Some(limit)).await.unwrap();
+        let found = survey(&fixture.archive, &expected, Some(retention)).await.unwrap();
         assert!(found.databases.values().all(|found| found.is_restorable && found.holes == 0), "{found:?}");
         if found.databases.values().any(|found| found.needs_snapshot) {
             fixture.upload_snapshot().await;
         }
         for name in found.to_compact {
-            while compact(&fixture.archive.of(&name), Some(limit)).await.unwrap() {}
+            while compact(&fixture.archive.of(&name), Some(retention)).await.unwrap() {}
         }
     }
 
@@ -280,7 +280,7 @@ mod tests {
         fixture.write(DAY, 5).await;
         fixture.has(20, 30).await;
         run_maintenance(&fixture, true, 1, 40 + DAY + 2 * HOUR).await;
-        fixture.lacks(30, "the first one in it is that of entry 86400").await;
+        fixture.lacks(30, "its oldest state is that of entry 86400").await;
         fixture.has(DAY, DAY + HOUR).await;
         // The database was dropped, but the archive has no tombstone yet.
         assert!(ensure_tombstone(&fixture.archive.of("app"), 3 * DAY, time(3 * DAY)).await.unwrap());

@@ -113,7 +113,8 @@ pub(super) async fn expire(
     Ok(false)
 }
 
-/// Removes files in an order that never leaves a gap: first the snapshots and first journals, oldest first.
+/// Removes files in an order that never leaves a gap. Snapshots and each incarnation's first journal are removed before
+/// the other files, oldest first.
 async fn remove(folder: &Folder, files: impl Iterator<Item = File>) -> Result<(), ArchiveError> {
     let (mut initial_files, later_files): (Vec<File>, Vec<File>) = files.partition(File::is_initial);
     initial_files.sort_unstable_by_key(|file| file.max);

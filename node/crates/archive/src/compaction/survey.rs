@@ -42,12 +42,12 @@ pub struct DatabaseSurvey {
 }
 
 impl DatabaseSurvey {
-    fn of(files: &ArchiveFiles, last: u64, limit: Option<&Retention>) -> DatabaseSurvey {
+    fn of(files: &ArchiveFiles, last: u64, retention: Option<&Retention>) -> DatabaseSurvey {
         DatabaseSurvey {
             is_restorable: files.newest() >= Some(last),
             has_ltx: files.newest_ltx() >= Some(last),
             holes: find_gaps(files, last).len(),
-            needs_snapshot: needs_snapshot(files, limit),
+            needs_snapshot: needs_snapshot(files, retention),
             base: files.ltx.iter().rfind(|file| file.is_initial()).map_or(0, |file| file.max),
         }
     }
@@ -57,7 +57,7 @@ impl DatabaseSurvey {
 pub async fn survey(
     archive: &Archive,
     expected: &BTreeMap<String, u64>,
-    limit: Option<&Retention>,
+    retention: Option<&Retention>,
 ) -> Result<Survey, ArchiveError> {
     let mut found = Survey::default();
     found.databases.extend(expected.keys().map(|name| (name.clone(), DatabaseSurvey::default())));
@@ -65,12 +65,12 @@ pub async fn survey(
     let (mut to_compact, mut unknown, mut ahead) = (VecDeque::new(), Vec::new(), Vec::new());
     let visit = |name: String, files: ArchiveFiles| {
         if let (Some(&last), Some(found)) = (expected.get(&name), found.databases.get_mut(&name)) {
-            *found = DatabaseSurvey::of(&files, last, limit);
+            *found = DatabaseSurvey::of(&files, last, retention);
             ahead.extend(files.last_file().filter(|file| file.max > last).map(|file| (name.clone(), file)));
         } else if files.all().max_by_key(|file| file.max).is_some_and(|last| !last.is_tombstone()) {
             unknown.push(name.clone());
         }
-        if compaction::is_due(&files, limit) {
+        if compaction::is_due(&files, retention) {
             to_compact.push_back(name.clone());
         }
         let first_index = files.all().filter(|file| file.is_initial()).map(|file| file.max).min();
@@ -86,7 +86,7 @@ pub async fn survey(
     for (name, found) in found.databases.iter_mut().filter(|(_, found)| !found.is_restorable) {
         archive.manifest().await?.ok_or(ArchiveError::ManifestMissing)?;
         let files = archive.of(name).list().await?;
-        *found = DatabaseSurvey::of(&files, expected.get(name).copied().unwrap_or_default(), limit);
+        *found = DatabaseSurvey::of(&files, expected.get(name).copied().unwrap_or_default(), retention);
     }
     if let Some((_, name, files)) = first {
         found.oldest = next_state(&archive.of(&name), &files, 0).await?.map(|(_, time)| time);

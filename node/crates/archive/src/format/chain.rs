@@ -154,8 +154,8 @@ impl ArchiveFiles {
         self.chain(u64::MAX).files.last().map(|file| file.max)
     }
 
-    /// The last entry that both LTX files and journals reach from entry `at`. If `at` is 0, both chains start with the
-    /// first files of the database created by entry `created`.
+    /// The last entry up to which both the LTX files and the journals continue from entry `at` without a gap. If `at`
+    /// is 0, both chains start with the first files of the database created by entry `created`.
     pub fn complete_after(&self, at: u64, created: u64) -> u64 {
         let reach = |files: &[File]| {
             let first = files.iter().find(|file| file.is_initial() && file.max > created);

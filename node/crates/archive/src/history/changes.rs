@@ -74,7 +74,7 @@ pub enum ChangesError {
     #[error("can't compare the rows at entry {0}: {1}")]
     Rows(u64, rowdiff::RowsError),
     /// A requested table didn't exist anywhere in the requested range.
-    #[error("there was no table {0} in that time")]
+    #[error("there was no table {0} in the requested period")]
     NoTable(String),
     /// The pages can't be spilled to disk, or the consumer has stopped.
     #[error(transparent)]
@@ -110,7 +110,7 @@ impl Changes {
 
     /// Passes the changes to `take` in order. Written pages are spilled to `directory`. Blocks.
     ///
-    /// [`ChangesError::NoTable`] comes last, after all changes.
+    /// [`ChangesError::NoTable`] is returned only after all changes were delivered.
     pub fn read(
         &self,
         filter: &ChangeFilter,

@@ -204,7 +204,7 @@ impl Diff {
             let (true, Some(old), Some(new)) = (kind == "table", &pair.old, &pair.new) else { continue };
             let mut found = RowDifferences {
                 limit,
-                is_keyless: !is_altered && new.alias.is_none(),
+                matches_by_values: !is_altered && new.alias.is_none(),
                 ..RowDifferences::default()
             };
             let mut take =
@@ -212,7 +212,7 @@ impl Diff {
             if is_altered {
                 comparison.rows(&pair, &mut parents, &mut take)?;
             } else {
-                comparison.stored(&pair, &mut parents, &mut take)?;
+                comparison.changed_records(&pair, &mut parents, &mut take)?;
             }
             let is_truncated = found.size > MAX_BUFFERED_BYTES;
             let [removed, added] = found.finish();
@@ -263,7 +263,7 @@ fn objects<'a>(was: &'a [Object], is: &'a [Object]) -> BTreeMap<Key<'a>, Sql<'a>
 struct RowDifferences {
     limit: usize,
     /// Whether rows are matched by their values alone, as equal rows may have different rowids in the two states.
-    is_keyless: bool,
+    matches_by_values: bool,
     removed: Vec<Row>,
     added: Vec<Row>,
     /// For each unmatched row: its order of first appearance, and its count in the new state minus its count in the old
@@ -279,7 +279,7 @@ impl RowDifferences {
         if change.before == change.after {
             return ScanControl::Continue;
         }
-        if !self.is_keyless {
+        if !self.matches_by_values {
             // Deleted rows are shown first.
             let after = change.after.filter(|_| self.added.len() <= self.limit);
             self.size += change.before.iter().chain(&after).map(Row::size).sum::<usize>();

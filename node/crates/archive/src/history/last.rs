@@ -1,6 +1,6 @@
 //! Finds where a database's last N transactions start, so that they can be listed without reading earlier ones.
 
-use super::locate::{attempt, first_transaction, next_state};
+use super::locate::{first_transaction, next_state, retry_if_compacted};
 use super::point_in_time::PointInTime;
 use super::summary::find_gaps;
 use crate::ArchiveError;
@@ -10,8 +10,8 @@ use std::collections::BTreeSet;
 
 /// Returns the log index just before the last `count` transactions up to entry `through`. It covers fewer transactions
 /// if the archive has a gap or starts later.
-pub async fn before_last(folder: &Folder, count: usize, through: u64) -> Result<u64, ArchiveError> {
-    attempt(|| find(folder, count, through)).await
+pub async fn index_before_last(folder: &Folder, count: usize, through: u64) -> Result<u64, ArchiveError> {
+    retry_if_compacted(|| find(folder, count, through)).await
 }
 
 async fn find(folder: &Folder, count: usize, through: u64) -> Result<u64, ArchiveError> {
@@ -71,7 +71,7 @@ mod tests {
             fixture.write(index, 4).await;
         }
         let find = async |fixture: &Fixture, last, through| {
-            before_last(&fixture.archive.of("app"), last, through).await.unwrap()
+            index_before_last(&fixture.archive.of("app"), last, through).await.unwrap()
         };
         assert_eq!(find(&fixture, 2, 50).await, 39);
         assert_eq!(find(&fixture, 2, 45).await, 29);

@@ -45,7 +45,7 @@ fn describe((index, time): ArchivedState) -> String {
 }
 
 /// Runs a search that lists files and reads them. Compaction may remove a file in between; the search is then retried.
-pub(crate) async fn attempt<T, F>(find: impl Fn() -> F) -> Result<T, ArchiveError>
+pub(crate) async fn retry_if_compacted<T, F>(find: impl Fn() -> F) -> Result<T, ArchiveError>
 where
     F: Future<Output = Result<T, ArchiveError>>,
 {
@@ -58,8 +58,8 @@ where
     find().await
 }
 
-/// If the next files after entry `after` start a new incarnation, and the archive has that incarnation's first journal,
-/// returns its first transaction.
+/// The first transaction of the incarnation that starts after entry `after`. Returns `None` if an LTX file yields an
+/// earlier state, or the incarnation's first journal is missing.
 pub(super) async fn first_transaction(
     folder: &Folder,
     files: &ArchiveFiles,
@@ -93,19 +93,19 @@ impl<'a> History<'a> {
     pub async fn look_up(
         folder: &'a Folder,
         point: PointInTime,
-        is_awaited: bool,
+        has_waited: bool,
     ) -> Result<(History<'a>, Chain), ArchiveError> {
-        attempt(async || {
-            let history = History::open(folder, is_awaited).await?;
+        retry_if_compacted(async || {
+            let history = History::open(folder, has_waited).await?;
             let chain = history.find(point).await?;
             Ok((history, chain))
         })
         .await
     }
 
-    /// Lists the files. `is_awaited` means that the caller has already waited for the archive to reach the point in
+    /// Lists the files. `has_waited` means that the caller has already waited for the archive to reach the point in
     /// time.
-    pub(crate) async fn open(folder: &'a Folder, is_awaited: bool) -> Result<History<'a>, ArchiveError> {
+    pub(crate) async fn open(folder: &'a Folder, has_waited: bool) -> Result<History<'a>, ArchiveError> {
         // Read the manifest first, so that the listing has everything that it records.
         let manifest = folder.archive.manifest().await?;
         let files = folder.list().await?;
@@ -113,7 +113,7 @@ impl<'a> History<'a> {
         if let Some(manifest) = &manifest {
             end.last = manifest.last_of(&folder.database);
             (end.index, end.time) =
-                if is_awaited { (None, None) } else { (Some(manifest.index), manifest.time) };
+                if has_waited { (None, None) } else { (Some(manifest.index), manifest.time) };
         }
         let (epochs, uncertain) =
             manifest.map(|manifest| (manifest.epochs, manifest.uncertain)).unwrap_or_default();
@@ -142,7 +142,7 @@ impl<'a> History<'a> {
     async fn check_not_lost(&self, index: u64) -> Result<(), ArchiveError> {
         let Some(epoch) = self.epochs.iter().find(|epoch| epoch.may_have_lost(index)) else { return Ok(()) };
         // The files may be newer than the manifest.
-        match self.last(&self.chain(epoch.first - 1).await?.0).await? {
+        match self.last_transaction(&self.chain(epoch.first - 1).await?.0).await? {
             Some(last) if last.0 < index => Err(ArchiveError::Gap(format!(
                 "entry {index} may be lost, as the cluster was restored from an archive that didn't have it: it \
                  continued with the state of {} at {}",
@@ -170,7 +170,7 @@ impl<'a> History<'a> {
                         }
                         found => found?,
                     };
-                    let second = self.last(&second).await?.map_or(first, |(index, _)| index);
+                    let second = self.last_transaction(&second).await?.map_or(first, |(index, _)| index);
                     if second <= first {
                         continue;
                     }
@@ -239,7 +239,7 @@ impl<'a> History<'a> {
         let has_later = self.files.all().any(|file| is_after_gap(&file));
         if next.is_none() && self.end.last == u64::MAX && (point == PointInTime::Newest || !has_later) {
             let last = self
-                .last(chain)
+                .last_transaction(chain)
                 .await?
                 .map(|last| format!("; the last archived state is that of {}", describe(last)));
             return Err(ArchiveError::NotYetArchived(format!(
@@ -259,7 +259,7 @@ impl<'a> History<'a> {
         if next.is_some() || !is_pending {
             return Ok(());
         }
-        let newest = match self.last(chain).await? {
+        let newest = match self.last_transaction(chain).await? {
             Some(state) => {
                 format!(", and the newest state of {} is that of {}", self.folder.database, describe(state))
             }
@@ -313,7 +313,8 @@ impl<'a> History<'a> {
             let is_before = self.starts_at_or_before(&journals[..=middle], time).await?;
             if is_before { low = middle + 1 } else { high = middle }
         }
-        // The result is certain only if the next transaction was read, or no gap precedes that transaction.
+        // A gap could hide a later transaction that was committed before `time`. So unless the transaction after
+        // `found` was read, check that no gap follows `found`.
         let (mut found, mut is_next_known) = (before, false);
         if let Some(last) = low.checked_sub(1) {
             for record in records(folder, &journals[last]).await? {
@@ -353,7 +354,7 @@ impl<'a> History<'a> {
     }
 
     /// The last transaction of a chain.
-    async fn last(&self, chain: &Chain) -> Result<Option<ArchivedState>, ArchiveError> {
+    async fn last_transaction(&self, chain: &Chain) -> Result<Option<ArchivedState>, ArchiveError> {
         for journal in chain.journals.iter().rev() {
             let records = records(self.folder, journal).await?;
             let counts = |record: &&journal::JournalRecord| record.index <= chain.through;
@@ -367,7 +368,7 @@ impl<'a> History<'a> {
 
     async fn gap_error(&self, chain: &Chain, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
         let (before, after) =
-            (self.last(chain).await?, next_state(self.folder, &self.files, chain.reach()).await?);
+            (self.last_transaction(chain).await?, next_state(self.folder, &self.files, chain.reach()).await?);
         let nearest = match (before, after) {
             (Some(before), Some(after)) => {
                 format!(
@@ -388,9 +389,9 @@ impl<'a> History<'a> {
     }
 
     async fn too_early_error(&self, point: PointInTime) -> Result<ArchiveError, ArchiveError> {
-        let oldest = next_state(self.folder, &self.files, 0).await?.map_or_else(String::new, |oldest| {
-            format!(": the first one in it is that of {}", describe(oldest))
-        });
+        let oldest = next_state(self.folder, &self.files, 0)
+            .await?
+            .map_or_else(String::new, |oldest| format!(": its oldest state is that of {}", describe(oldest)));
         Ok(ArchiveError::Missing(format!(
             "the archive has no state of {} at {point}{oldest}",
             self.folder.database
@@ -471,7 +472,7 @@ mod tests {
             // The last state stays until there is another database of that name.
             fixture.has(first + 20, first + 100).await;
         }
-        fixture.lacks(9, "the first one in it is that of entry 10").await;
+        fixture.lacks(9, "its oldest state is that of entry 10").await;
         // The next incarnation must not hide the loss of this one's last transaction.
         fixture.lose(130).await;
         fixture.has_entry(120, 120).await;

@@ -32,7 +32,7 @@ impl SpillFile {
         let at = self.free.pop().unwrap_or(self.end);
         if at == self.end {
             if self.end / SPACE_CHECK_BYTES != (self.end + size) / SPACE_CHECK_BYTES
-                && limits::free(&self.directory)? < MIN_FREE_BYTES
+                && limits::free_disk_bytes(&self.directory)? < MIN_FREE_BYTES
             {
                 let why =
                     "not enough free disk space on this node for the changed pages; request a shorter period";

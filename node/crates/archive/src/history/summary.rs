@@ -1,6 +1,6 @@
 //! Describes the states of a database that can be restored.
 
-use super::locate::{ArchivedState, History, attempt, next_state};
+use super::locate::{ArchivedState, History, next_state, retry_if_compacted};
 use super::point_in_time::{PointInTime, now};
 use crate::ArchiveError;
 use crate::format::chain::{ArchiveFiles, File, cover, header, records};
@@ -30,7 +30,7 @@ pub struct Summary {
 
 /// Summarizes the restorable states of a database; `None` if there are none.
 pub async fn summary(folder: &Folder) -> Result<Option<Summary>, ArchiveError> {
-    attempt(|| summarize(folder)).await
+    retry_if_compacted(|| summarize(folder)).await
 }
 
 async fn summarize(folder: &Folder) -> Result<Option<Summary>, ArchiveError> {
@@ -60,7 +60,7 @@ async fn summarize(folder: &Folder) -> Result<Option<Summary>, ArchiveError> {
 
 impl Archive {
     /// The names of all databases that have files, or that the manifest lists although their files are missing.
-    pub async fn expected(&self) -> Result<Vec<String>, ArchiveError> {
+    pub async fn known_databases(&self) -> Result<Vec<String>, ArchiveError> {
         let manifest = self.manifest().await?.unwrap_or_default();
         let recorded = manifest.databases.into_values().filter(|it| it.last > 0).map(|it| it.name);
         let all = recorded.chain(manifest.open.into_values()).chain(self.databases().await?);
@@ -72,9 +72,9 @@ impl Archive {
     }
 
     /// The names of the databases that exist in the newest state.
-    pub async fn existing(&self) -> Result<Vec<String>, ArchiveError> {
+    pub async fn existing_databases(&self) -> Result<Vec<String>, ArchiveError> {
         let mut found = Vec::new();
-        for name in self.expected().await? {
+        for name in self.known_databases().await? {
             if existed(&self.of(&name), PointInTime::Newest).await? {
                 found.push(name);
             }

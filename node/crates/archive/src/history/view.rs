@@ -1,7 +1,7 @@
 //! A historical view of a database. Each page is fetched from the archive on demand, by a range request. Pages that the
 //! log shows to be unchanged since that state come from this node's replica (`LocalPages`).
 
-use super::locate::{History, attempt};
+use super::locate::{History, retry_if_compacted};
 use super::point_in_time::PointInTime;
 use crate::format::chain::{File, cover, header};
 use crate::format::{journal, ltx};
@@ -47,7 +47,7 @@ pub trait LocalReplica: Send + Sync {
     fn try_read(&self, page: PageNo, image: &mut [u8]) -> bool;
 }
 
-/// This node's replica, for a view whose later transactions are all in the log.
+/// This node's replica as a source of pages. It is usable only if the log has every transaction after the view's state.
 #[derive(Debug)]
 pub struct LocalPages {
     /// The replica, which may be closed while the view is open.
@@ -95,7 +95,7 @@ pub struct HistoricalView {
 impl HistoricalView {
     /// Locates the pages of a state in the archive. The caller may apply later transactions.
     pub async fn find(folder: &Folder, point: PointInTime) -> Result<HistoricalView, ArchiveError> {
-        attempt(|| HistoricalView::find_once(folder, point)).await
+        retry_if_compacted(|| HistoricalView::find_once(folder, point)).await
     }
 
     async fn find_once(folder: &Folder, point: PointInTime) -> Result<HistoricalView, ArchiveError> {
@@ -231,7 +231,8 @@ impl HistoricalView {
         if changed.len() < NARROW_THRESHOLD {
             return Ok(changed);
         }
-        // The states use different files, so the files between them show what was written.
+        // So many candidates suggest that the views use different files, such as different snapshots. Keep only the
+        // pages that the LTX files between the two states contain.
         let through = self.files.last().map_or(0, |file| file.max);
         let files = self.folder.list().await?;
         let between = cover(files.ltx.iter().filter(|file| file.max <= through), earlier.index, through);

@@ -124,7 +124,7 @@ pub struct ArchiveWriter {
     pub node: u64,
     /// The writer's host name.
     pub host: String,
-    /// An instance id. Two processes share it only if they can't run at the same time.
+    /// Identifies the writer's instance. Two processes have the same id only if they can't run at the same time.
     pub instance: String,
     /// The number of voters in the writer's cluster.
     pub voters: usize,
@@ -150,7 +150,8 @@ pub struct Archived {
 }
 
 impl ArchiveManifest {
-    /// Sets the epochs and the writer. A cluster without epochs may have members that read only version 1.
+    /// Sets the epochs and the writer. Without epochs, the manifest stays at version 1 and names no writer, as some
+    /// members may read only that version.
     pub fn claim(&mut self, epochs: Vec<Epoch>, writer: ArchiveWriter) {
         self.version = if epochs.is_empty() { VERSION } else { VERSION_WITH_EPOCHS };
         self.writer = (!epochs.is_empty()).then_some(writer);

@@ -1,7 +1,7 @@
 //! Retries failed requests to a store with exponential backoff, and reports the error meanwhile.
 //!
 //! The kernel closes a connection on which nothing is acknowledged for 30 s. But a store may accept a request and
-//! never respond, which looks like a slow network. So each timeout increases the next attempt's timeout.
+//! never respond, which looks like a slow network. So after an attempt times out, the next one gets more time.
 
 use crate::with_causes;
 use object_store::{Error, Result};

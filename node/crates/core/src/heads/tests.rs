@@ -103,7 +103,7 @@ proptest! {
         for (written, decision) in log {
             prop_assert_eq!(replayed.table().decision(written.at.index), decision);
             let is_commit = decision == Decision::Accepted && !matches!(written.piece, Piece::Part { .. });
-            if is_commit && replayed.reaches(DB, written.base) {
+            if is_commit && replayed.remembers_commits_on(DB, written.base) {
                 prop_assert_eq!(replayed.fate(DB, written.id), Some(Fate::Committed(written.at.index)));
             }
         }
@@ -120,10 +120,13 @@ fn recent_transactions_are_bounded_and_report_their_range() {
     assert_eq!(heads.recent[&DB].decided.len(), MAX_RECENT);
     assert_eq!(heads.fate(DB, id(11)), Some(Fate::Absent(Some(12))));
     assert_eq!(heads.fate(DB, id(12)), Some(Fate::Committed(12)));
-    assert_eq!((heads.reaches(DB, 10), heads.reaches(DB, 11)), (false, true));
+    assert_eq!((heads.remembers_commits_on(DB, 10), heads.remembers_commits_on(DB, 11)), (false, true));
     heads.shrink(DB, 2);
     assert_eq!(heads.fate(DB, id(last - 2)), Some(Fate::Absent(Some(last - 1))));
-    assert_eq!((heads.reaches(DB, last - 3), heads.reaches(DB, last - 2)), (false, true));
+    assert_eq!(
+        (heads.remembers_commits_on(DB, last - 3), heads.remembers_commits_on(DB, last - 2)),
+        (false, true)
+    );
     assert!(heads.had_state(DB, last - 1, DbChecksum(last - 1)));
     assert!(!heads.had_state(DB, last - 1, DbChecksum(0)) && !heads.had_state(DB, 5, DbChecksum(5)));
 }
@@ -156,13 +159,16 @@ fn replicas_verify_a_seed_only_if_nothing_was_written_meanwhile() {
     let table =
         HeadTable { decided: 8, since: 8, heads: [(DB, Head::seeded(5))].into(), ..HeadTable::default() };
     let mut heads = Heads::new(1, table, 8);
-    assert!(!heads.reaches(DB, 5), "the replica may lack a commit on that entry");
+    assert!(!heads.remembers_commits_on(DB, 5), "the replica may lack a commit on that entry");
     assert_eq!(Written::on(4, 9).decide(&mut heads), Decision::Unknown);
     assert_eq!(heads.fate(DB, id(9)), None);
-    assert!(!heads.agree(DB, 8, 7, DbChecksum(7)));
-    assert!(!heads.agree(DB, 9, 10, DbChecksum(10)), "the log has not reached that entry");
-    assert!(heads.agree(DB, 9, 7, DbChecksum(7)));
-    assert_eq!((heads.unverified(), heads.reaches(DB, 5), heads.reaches(DB, 7)), (vec![], false, true));
+    assert!(!heads.verify_against_replicas(DB, 8, 7, DbChecksum(7)));
+    assert!(!heads.verify_against_replicas(DB, 9, 10, DbChecksum(10)), "the log has not reached that entry");
+    assert!(heads.verify_against_replicas(DB, 9, 7, DbChecksum(7)));
+    assert_eq!(
+        (heads.unverified(), heads.remembers_commits_on(DB, 5), heads.remembers_commits_on(DB, 7)),
+        (vec![], false, true)
+    );
 }
 
 /// Regression: the commit that the stale seed lacked was reported as never in the log.
@@ -177,8 +183,8 @@ fn a_part_that_corrects_a_seed_hides_no_commit() {
     };
     let mut heads = Heads::new(1, table, 8);
     Written { piece: Piece::Part { sequence: 0 }, ..Written::on(7, 9) }.decide(&mut heads);
-    assert!(heads.agree(DB, 9, 7, DbChecksum(7)));
-    assert_eq!((heads.reaches(DB, 5), heads.reaches(DB, 7)), (false, true));
+    assert!(heads.verify_against_replicas(DB, 9, 7, DbChecksum(7)));
+    assert_eq!((heads.remembers_commits_on(DB, 5), heads.remembers_commits_on(DB, 7)), (false, true));
 }
 
 /// Regression: after a restart, a commit to a dropped database was reported as never in the log.
@@ -187,5 +193,8 @@ fn a_database_knows_nothing_of_transactions_from_before_its_creation() {
     let mut heads = created();
     heads.create(at(1, 9), DbChecksum(1));
     let replayed = restarted(&heads, 1);
-    assert_eq!((replayed.reaches(DbId(9), 5), replayed.reaches(DbId(9), 9)), (false, true));
+    assert_eq!(
+        (replayed.remembers_commits_on(DbId(9), 5), replayed.remembers_commits_on(DbId(9), 9)),
+        (false, true)
+    );
 }
