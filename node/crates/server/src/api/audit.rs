@@ -44,7 +44,9 @@ impl AuditRecord {
         }
         let from = sender(&request.extensions);
         let user = match auth {
-            Some(auth) => auth.rights(from, &request.headers).await.ok().and_then(|(user, _)| user),
+            Some(auth) => {
+                auth.user_and_permissions(from, &request.headers).await.ok().and_then(|(user, _)| user)
+            }
             None => None,
         };
         let database = path.starts_with("/db/").then(|| params.get("db").unwrap_or("main").to_owned());

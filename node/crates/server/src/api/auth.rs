@@ -67,7 +67,7 @@ pub(crate) enum Authorization {
     /// The credentials are missing or wrong, or the user lacks a required permission.
     Denied,
     /// The credentials were not checked. The client may retry after this many seconds.
-    Later(u64),
+    RetryAfter(u64),
 }
 
 /// Authenticates and authorizes HTTP requests against the users in the `--auth` file.
@@ -148,7 +148,7 @@ impl Auth {
     }
 
     /// The user of a request with these headers, if its password is right, and the sender's permissions.
-    pub(crate) async fn rights(
+    pub(crate) async fn user_and_permissions(
         &self,
         from: IpAddr,
         headers: &HeaderMap,
@@ -177,11 +177,11 @@ impl Auth {
         let throttle = || lock(&self.throttle);
         let name_digest = digest(&self.key, &[&name]);
         if let Some(seconds) = throttle().retry_after(from, name_digest, Instant::now()) {
-            return Err(Authorization::Later(seconds));
+            return Err(Authorization::RetryAfter(seconds));
         }
         let user = users.users.iter().find(|user| user.name == name);
         let Some(is_valid) = self.verify_password(users, user, &name, password).await else {
-            return Err(Authorization::Later(1));
+            return Err(Authorization::RetryAfter(1));
         };
         user.filter(|_| is_valid).ok_or_else(|| {
             throttle().record_failure(from, name_digest, Instant::now());
@@ -344,7 +344,7 @@ mod tests {
         )
         .unwrap();
         let rights = async |headers: &HeaderMap| {
-            let (user, perms) = auth.rights(LOCALHOST, headers).await.unwrap();
+            let (user, perms) = auth.user_and_permissions(LOCALHOST, headers).await.unwrap();
             (user, perms.into_iter().collect::<Vec<_>>().join(" "))
         };
         assert_eq!(rights(&basic("bob", "plain")).await, (Some("bob".into()), "query ui".into()));
@@ -363,14 +363,14 @@ mod tests {
         let mut later = 0;
         for n in 0..30 {
             match auth.check(LOCALHOST, &basic("bob", &format!("guess {n}")), &["query"]).await {
-                Authorization::Later(_) => later += 1,
+                Authorization::RetryAfter(_) => later += 1,
                 verdict => assert_eq!((verdict, later), (Authorization::Denied, 0), "guess {n}"),
             }
         }
         assert!(later >= 10, "{later} of 30 guesses were throttled");
         assert!(matches!(
             auth.check(LOCALHOST, &basic("bob", "plain"), &["query"]).await,
-            Authorization::Later(1..)
+            Authorization::RetryAfter(1..)
         ));
         let elsewhere = "192.0.2.1".parse().unwrap();
         assert_eq!(auth.check(elsewhere, &basic("bob", "plain"), &["query"]).await, Authorization::Allowed);
@@ -400,7 +400,7 @@ mod tests {
         };
         let (verdicts, verified) = futures_util::future::join(verdicts, verified).await;
         assert_eq!(verified, (0, Authorization::Allowed));
-        let throttled = verdicts.iter().filter(|verdict| **verdict == Authorization::Later(1)).count();
+        let throttled = verdicts.iter().filter(|verdict| **verdict == Authorization::RetryAfter(1)).count();
         assert_eq!((throttled, verdicts.len() - throttled), (20, MAX_PENDING_HASHES));
         assert!(!verdicts.contains(&Authorization::Allowed));
     }
@@ -425,7 +425,7 @@ mod tests {
         for (name, password) in [("eve", "right"), ("bob", "wrong"), ("ann", "wrong")] {
             assert_eq!(
                 mixed.check(LOCALHOST, &basic(name, password), &["all"]).await,
-                Authorization::Later(1),
+                Authorization::RetryAfter(1),
                 "{name}"
             );
         }

@@ -53,7 +53,7 @@ enum BackupError {
     #[error("there is no table {0}")]
     NoSuchTable(String),
     #[error(
-        "not enough space to pack it: {need} bytes are needed on this node's disk, {free} are free; free \
+        "not enough space to vacuum the backup: {need} bytes are needed on this node's disk, {free} are free; free \
          up space, or back up without vacuum"
     )]
     NoSpace { need: u64, free: u64 },
@@ -138,34 +138,36 @@ impl BackupOptions {
 
 /// The requested state.
 #[derive(Clone)]
-enum Origin {
+enum RequestedState {
     Current(Arc<Database>),
     Historical(Arc<HistoricalView>),
 }
 
-impl Origin {
+impl RequestedState {
     fn name(&self) -> &str {
         match self {
-            Origin::Current(database) => &database.name,
-            Origin::Historical(view) => view.database(),
+            RequestedState::Current(database) => &database.name,
+            RequestedState::Historical(view) => view.database(),
         }
     }
 
     fn bytes(&self) -> u64 {
         match self {
-            Origin::Current(database) => u64::from(database.pages()) * u64::from(database.page_size.get()),
-            Origin::Historical(view) => view.size(),
+            RequestedState::Current(database) => {
+                u64::from(database.pages()) * u64::from(database.page_size.get())
+            }
+            RequestedState::Historical(view) => view.size(),
         }
     }
 
     fn connect(&self) -> Result<Connection, BackupError> {
         match self {
-            Origin::Current(database) => {
+            RequestedState::Current(database) => {
                 let connection = sql::checkpointer(database.path())?;
                 database.storage.ensure_present()?;
                 Ok(connection)
             }
-            Origin::Historical(view) => Ok(view.connect().map_err(dump::DumpError::from)?),
+            RequestedState::Historical(view) => Ok(view.connect().map_err(dump::DumpError::from)?),
         }
     }
 }
@@ -191,8 +193,10 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     }
     let permit = api.backup_permit()?;
     let origin = match options.at {
-        Some(point) => Origin::Historical(Box::pin(api.historical_view(&options.name, point)).await?),
-        None => Origin::Current(Box::pin(open_current(&api, &options.name, params.flag("noleader"))).await?),
+        Some(point) => RequestedState::Historical(Box::pin(api.historical_view(&options.name, point)).await?),
+        None => RequestedState::Current(
+            Box::pin(open_current(&api, &options.name, params.flag("noleader"))).await?,
+        ),
     };
     let (owned_origin, owned_options, staging) = (origin.clone(), options.clone(), api.staging.clone());
     let stop = Stop::after(sink::MAX_DURATION);
@@ -231,8 +235,8 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
         let is_known = node.registry().id_of(name).is_some();
         let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, up_to_date).await;
         if !matches!(caught_up, Ok(Some(()))) && is_known {
-            let why = "this node can't tell whether it has everything that is committed: leader not found, or it \
-                       lags; add noleader to back up its current state";
+            let why = "this node can't confirm that its replica is up to date (leader not found, or the \
+                       replica lags); add noleader to back up the replica as it is";
             return Err(Refused::unavailable(why));
         }
     }
@@ -253,7 +257,7 @@ fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
 
 /// Takes the snapshot to send, and returns it with the response headers that describe it.
 fn open(
-    origin: &Origin,
+    origin: &RequestedState,
     options: &BackupOptions,
     staging: &Path,
     stop: &Stop,
@@ -271,7 +275,7 @@ fn open(
     };
     put("content-type", kind);
     put("content-disposition", &format!("attachment; filename=\"{}\"", options.file_name()));
-    if let Origin::Historical(view) = origin {
+    if let RequestedState::Historical(view) = origin {
         put("x-quire-at", &rfc3339(view.time));
     }
     let source = match &options.format {
@@ -298,7 +302,7 @@ fn open(
             Source::Vacuumed(dir, file, size)
         }
         Format::File(_) => match origin {
-            Origin::Current(database) => {
+            RequestedState::Current(database) => {
                 let view = database.wait_view()?;
                 if !view.consistent {
                     return Err(BackupError::Replaying(database.name.clone()));
@@ -308,7 +312,7 @@ fn open(
                 put("x-quire-checksum", &view.checksum.to_string());
                 Source::View(database.clone(), Box::new(view))
             }
-            Origin::Historical(view) => {
+            RequestedState::Historical(view) => {
                 put("x-quire-size", &view.size().to_string());
                 put("x-quire-index", &view.index.to_string());
                 Source::Historical(view.clone())
@@ -392,7 +396,7 @@ mod tests {
         check_free_space(dir.path(), 0).unwrap();
         for bytes in [free, u64::MAX] {
             let why = check_free_space(dir.path(), bytes).unwrap_err().to_string();
-            assert!(why.starts_with("not enough space to pack it"), "{why}");
+            assert!(why.starts_with("not enough space to vacuum the backup"), "{why}");
         }
     }
 }

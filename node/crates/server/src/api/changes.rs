@@ -112,7 +112,7 @@ fn send(
     api: &Api,
     sink: BodySink,
 ) -> io::Result<()> {
-    let (stop, is_gone) = (Stop::after(sink::MAX_DURATION), sink.is_gone());
+    let (stop, is_gone) = (Stop::after(sink::MAX_DURATION), sink.disconnect_check());
     let check_cancelled = || match stop.reason() {
         Some(why) => Err(Cancelled::new(why)),
         None if is_gone() => Err(Cancelled::new("the client is gone")),
@@ -120,7 +120,8 @@ fn send(
     };
     let tally = output.counts.then(Tally::default);
     let mut lines = Lines { sink, open: None, tally, values: output.values, last_write: Instant::now() };
-    let read = changes.read(filter, &api.staging, &check_cancelled, &mut |at, event| lines.take(at, &event));
+    let read =
+        changes.read(filter, &api.staging, &check_cancelled, &mut |at, event| lines.add_event(at, &event));
     let read = match read {
         Err(ChangesError::NoTable(_)) if output.allows_missing => Ok(()),
         read => read,
@@ -170,9 +171,9 @@ impl Lines {
         self.write(self.values.render(&line.out)?.into_owned())
     }
 
-    fn take(&mut self, at: At, event: &Event<'_>) -> io::Result<()> {
+    fn add_event(&mut self, at: At, event: &Event<'_>) -> io::Result<()> {
         if let Some(tally) = &mut self.tally {
-            let before = tally.take(at, event);
+            let before = tally.add_event(at, event);
             return before.map_or(Ok(()), |line| self.write(line));
         }
         if let Some((line_at, line)) = &self.open

@@ -2,16 +2,17 @@
 //! loads nothing from other sites, and uses this API like any client. `docs/console.md` says what it can do,
 //! `console/main.js` how it is made.
 //!
-//! **What a page may do** is in its Content-Security-Policy: scripts and styles of this node alone, none of them inline, no
-//! text that becomes markup (`trusted-types 'none'`), no frames, no forms. Pictures may also come from the page itself (`blob:`).
+//! **The Content-Security-Policy** allows scripts, styles and images only from this node, and images also
+//! from `blob:` URLs. It forbids inline scripts and styles, frames, forms, and parsing strings as HTML
+//! (`trusted-types 'none'`).
 //!
-//! **When the node dies**, the page continues at another one. It can't just send its requests to that node:
-//! to a browser it is another origin, so nodes would have to accept cross-origin requests with the user's
-//! password, and anyone who obtained the address of a former member could use all databases. So the page only
-//! finds out which member still responds: it may only request `/console/` there, without a password, and
-//! can't read the response. Then it opens that node's own console, and passes the editor's contents in the
-//! URL fragment, which browsers don't send. The other console takes them only as text in an editor, and asks
-//! first unless they come from a member (`console/failover.js`).
+//! **When the node dies**, the page fails over to another node. It can't simply send its requests there, as
+//! that is another origin: nodes would have to accept cross-origin requests with the user's password, and
+//! anyone who obtained the address of a former member could use all databases. Instead, the page finds a live
+//! member by requesting its `/console/`, without credentials and without access to the response. Then it
+//! opens that node's own console, and passes the editor's contents in the URL fragment, which browsers don't
+//! send. The other console only puts that text into its editor, and asks the user first unless the link came
+//! from a member (`console/failover.js`).
 //!
 //! **A refused request** of the page gets no `WWW-Authenticate` if it came with a password: the browser would
 //! prompt for a new password each time that a user lacks a permission. `/console/session` tells the page what
@@ -46,7 +47,7 @@ files! {
 }
 
 /// Whether a request comes from the console and carries credentials.
-pub(super) fn sent(headers: &HeaderMap) -> bool {
+pub(super) fn is_request_with_credentials(headers: &HeaderMap) -> bool {
     headers.contains_key("x-quire-console") && headers.contains_key(header::AUTHORIZATION)
 }
 
@@ -95,14 +96,16 @@ pub(super) async fn session(State(api): ApiState, params: Params, request: Reque
     let (node, auth) = (&api.node, &api.auth);
     let (user, permissions) = match auth {
         None => (None, ["all".to_owned()].into()),
-        Some(auth) => match auth.rights(sender(request.extensions()), request.headers()).await {
-            Ok(rights) => rights,
-            Err(Authorization::Later(seconds)) => {
-                let retry = [(header::RETRY_AFTER, seconds.to_string())];
-                return (StatusCode::TOO_MANY_REQUESTS, retry).into_response();
+        Some(auth) => {
+            match auth.user_and_permissions(sender(request.extensions()), request.headers()).await {
+                Ok(rights) => rights,
+                Err(Authorization::RetryAfter(seconds)) => {
+                    let retry = [(header::RETRY_AFTER, seconds.to_string())];
+                    return (StatusCode::TOO_MANY_REQUESTS, retry).into_response();
+                }
+                Err(_) => return StatusCode::UNAUTHORIZED.into_response(),
             }
-            Err(_) => return StatusCode::UNAUTHORIZED.into_response(),
-        },
+        }
     };
     if params.flag("login") && auth.is_some() && user.is_none() {
         let challenge = [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")];

@@ -1,8 +1,8 @@
 //! `GET /db/diff`: what differs between two points in time of a database, from the archive.
 //!
-//! `limit=1000`: the limit of rows for each table; one extra row signals that there are more. `paired`: each
-//! changed row once, with its values before and after, see [`Diff::paired`]; `tables` and `key` apply only
-//! with `paired`.
+//! `limit=1000` limits the rows per table; one extra row signals that there are more. `paired` returns each
+//! changed row once, with its values before and after ([`Diff::paired`]). `tables` and `key` apply only with
+//! `paired`.
 //!
 //! The response is `{"differences": [{"table": NAME, "rows": [["-", VALUE…], ["+", VALUE…]]}, {KIND: NAME,
 //! "was": SQL, "is": SQL}]}`: rows with their values as SQL writes them, and each table, index, view and

@@ -12,8 +12,9 @@
 //! the archive (`older`). If neither has them, the response is 410 with the entry after which all changes are
 //! stored: `{"oldest":900,"error":"…"}`.
 //!
-//! A line with `error` and `status` ends a stream that no node can continue: 400 for a table that doesn't exist, 410
-//! for a transaction that only the archive can give as requested ([`crate::feed::select`]).
+//! A line with `error` and `status` ends a stream that no node can continue: 400 for a table that doesn't
+//! exist, 410 for a transaction that only the archive can return in the requested form
+//! ([`crate::feed::select`]).
 //!
 //! Readers don't delay the node, as they read from the feed's files. The connection of a reader that reads
 //! nothing for 30 s is closed.
@@ -21,7 +22,7 @@
 use super::Params;
 use super::common::{self, Api};
 use super::missing;
-use super::older::{ArchivedChanges, Older, OlderError};
+use super::older::{ArchivedChanges, OlderChanges, OlderChangesError};
 use super::position;
 use super::refused::Refused;
 use crate::feed::event;
@@ -85,8 +86,8 @@ pub(super) async fn follow(
     if let Some(oldest) = tail.gone() {
         // Entries before this database's creation can only belong to an earlier database with the same name.
         let source = match from < id.0 {
-            true => Err(OlderError::NoSource),
-            false => Older::find(&api, (&name, id), (from, oldest)).await,
+            true => Err(OlderChangesError::NoSource),
+            false => OlderChanges::find(&api, (&name, id), (from, oldest)).await,
         };
         match source {
             Ok(source) => {
@@ -94,7 +95,7 @@ pub(super) async fn follow(
                 tail.skip_to(oldest);
             }
             Err(why) => {
-                let gone = gone(oldest, &why);
+                let gone = gone_message(oldest, &why);
                 return (StatusCode::GONE, Json(json!({ "oldest": oldest, "error": gone }))).into_response();
             }
         }
@@ -111,8 +112,19 @@ pub(super) async fn follow(
         has_skipped: false,
         in_transaction: false,
     };
-    let follower = Follower { api, feeds, name, id, older, tail, lines, chunks, last: 0, last_sent_at: None };
-    tokio::spawn(follower.run());
+    let stream = FeedStream {
+        api,
+        feeds,
+        name,
+        id,
+        older,
+        tail,
+        lines,
+        chunks,
+        last_read_index: 0,
+        last_sent_at: None,
+    };
+    tokio::spawn(stream.run());
     let body = futures_util::stream::poll_fn(move |context| ready.poll_recv(context));
     let kind = match framing {
         Framing::Lines => "application/x-ndjson",
@@ -122,15 +134,18 @@ pub(super) async fn follow(
     (headers, epoch, Body::from_stream(body)).into_response()
 }
 
-fn gone(oldest: u64, cause: &OlderError) -> String {
-    let message = format!("changes are kept after entry {oldest}: read all rows, and go on from there");
+fn gone_message(oldest: u64, cause: &OlderChangesError) -> String {
+    let message = format!(
+        "changes are kept after entry {oldest}: read all rows again, then follow the changes from that point"
+    );
     match cause {
-        OlderError::NoSource => message,
+        OlderChangesError::NoSource => message,
         cause => format!("{message}; {cause}"),
     }
 }
 
-/// The requested tables that don't exist now. They are an error, unless the reader's earlier changes mention them.
+/// Returns the requested tables that don't currently exist. Such a table is an error unless it appears in the
+/// changes after `from`.
 async fn missing_tables(
     api: &Api,
     (name, feeds): (&str, &Feeds),
@@ -147,10 +162,12 @@ async fn missing_tables(
     if params.get("from").is_none() {
         return Err(missing::message(name, table).into());
     }
-    // If such a table was dropped, the feed must contain the drop before the reader reaches the end of the feed.
+    // Wait for the feed to catch up, so that the reader sees a recent drop of the table instead of an error.
     let (now, mut position) = (api.node.dispatched_index(), feeds.position());
     if !timeout(VISIBILITY_TIMEOUT, position.wait_for(|at| *at >= now)).await.is_ok_and(|read| read.is_ok()) {
-        return Err(Refused::unavailable(format!("the feed has yet to read entry {now}")));
+        return Err(Refused::unavailable(format!(
+            "the change feed has not reached entry {now} yet; try again"
+        )));
     }
     Ok(missing)
 }
@@ -225,7 +242,7 @@ struct Lines {
 }
 
 impl Lines {
-    fn take(&mut self, record: &FeedRecord) -> io::Result<()> {
+    fn add_record(&mut self, record: &FeedRecord) -> io::Result<()> {
         self.missing.retain(|name| {
             !name.eq_ignore_ascii_case(&record.table) && !name.eq_ignore_ascii_case(&record.other)
         });
@@ -313,23 +330,23 @@ impl Lines {
     }
 }
 
-struct Follower {
+struct FeedStream {
     api: Arc<Api>,
     feeds: Arc<Feeds>,
     name: String,
     id: DbId,
     /// The source of changes that precede those of `tail`.
-    older: Option<Older>,
+    older: Option<OlderChanges>,
     tail: Tail,
     lines: Lines,
     chunks: mpsc::Sender<io::Result<Bytes>>,
     /// The log index of the last transaction that was read.
-    last: u64,
+    last_read_index: u64,
     /// When something was last sent.
     last_sent_at: Option<Instant>,
 }
 
-impl Follower {
+impl FeedStream {
     /// Reads and sends changes, for as long as the client reads.
     async fn run(mut self) {
         let chunks = self.chunks.clone();
@@ -344,9 +361,9 @@ impl Follower {
         let _ = chunks.try_send(Err(failed));
     }
 
-    async fn read_archive(mut self, older: ArchivedChanges) -> io::Result<Follower> {
+    async fn read_archive(mut self, older: ArchivedChanges) -> io::Result<FeedStream> {
         let reading = spawn_blocking(move || {
-            let Follower { lines, chunks, .. } = &mut self;
+            let FeedStream { lines, chunks, .. } = &mut self;
             let runtime = Handle::current();
             let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the client is gone, or doesn't read");
             let send = |out: &mut Vec<u8>| {
@@ -357,7 +374,7 @@ impl Follower {
             let should_continue =
                 || if chunks.is_closed() { Err(Cancelled::new("the client is gone")) } else { Ok(()) };
             older.read(lines.filter.tables.clone(), &should_continue, &mut |record| {
-                lines.take(record)?;
+                lines.add_record(record)?;
                 if lines.out.len() >= CHUNK_BYTES { send(&mut lines.out) } else { Ok(()) }
             })?;
             if !lines.out.is_empty() {
@@ -369,86 +386,84 @@ impl Follower {
         reading.await.map_err(io::Error::other)?
     }
 
-    /// Fetches changes that the feed has just removed from another member or the archive.
-    async fn fall_back(&mut self, oldest: u64) -> Result<(), OlderError> {
+    /// Switches to another member or the archive, as the local feed has just discarded the next changes.
+    async fn fall_back(&mut self, oldest: u64) -> Result<(), OlderChangesError> {
         if self.lines.in_transaction {
-            return Err(OlderError::MidTransaction);
+            return Err(OlderChangesError::MidTransaction);
         }
         let range = (self.tail.index(), oldest);
-        self.older = Some(Older::find(&self.api, (&self.name, self.id), range).await?);
+        self.older = Some(OlderChanges::find(&self.api, (&self.name, self.id), range).await?);
         self.tail.skip_to(oldest);
         Ok(())
     }
 
     /// Sends the available changes, and waits for more. Returns `None` when the stream has ended.
-    async fn poll_once(mut self) -> io::Result<Option<Follower>> {
+    async fn poll_once(mut self) -> io::Result<Option<FeedStream>> {
         match self.older.take() {
-            Some(Older::Member(mut member)) => {
+            Some(OlderChanges::Member(mut member)) => {
                 if let Some(records) = member.next().await? {
-                    records.iter().try_for_each(|record| self.lines.take(record))?;
+                    records.iter().try_for_each(|record| self.lines.add_record(record))?;
                     if !self.lines.in_transaction {
                         self.heartbeat_if_due(member.index())?;
                     }
-                    self.older = Some(Older::Member(member));
+                    self.older = Some(OlderChanges::Member(member));
                 }
                 return Ok(self.send().await?.then_some(self));
             }
-            Some(Older::Archive(older)) => return self.read_archive(older).await.map(Some),
+            Some(OlderChanges::Archive(older)) => return self.read_archive(older).await.map(Some),
             None => {}
         }
         // Read the position before the changes, so that the changes are complete up to that position.
         let position = *self.feeds.position().borrow();
         let reading = spawn_blocking(move || {
-            let mut follower = self;
-            let step = follower.read();
-            (follower, step)
+            let mut stream = self;
+            let step = stream.read();
+            (stream, step)
         });
-        let (mut follower, step) = reading.await.map_err(io::Error::other)?;
+        let (mut stream, step) = reading.await.map_err(io::Error::other)?;
         let step = step?;
         let (is_last, is_idle) = match &step {
             TailItem::Record(_) => (false, false),
             // A heartbeat would claim that the feed is up to date.
-            TailItem::Wait if leader::is_given_up(&follower.api.node) => {
+            TailItem::Wait if leader::is_given_up(&stream.api.node) => {
                 let line =
                     json!({ "error": "this node has no leader, and may lack changes: try another node" });
-                follower.lines.send(line.to_string().as_bytes(), None)?;
+                stream.lines.send(line.to_string().as_bytes(), None)?;
                 (true, false)
             }
             TailItem::Wait => {
-                if let Some(table) = follower.lines.missing.pop() {
-                    follower
-                        .lines
-                        .fail(StatusCode::BAD_REQUEST, &missing::message(&follower.name, &table))?;
+                if let Some(table) = stream.lines.missing.pop() {
+                    stream.lines.fail(StatusCode::BAD_REQUEST, &missing::message(&stream.name, &table))?;
                 }
-                follower.heartbeat_if_due(position)?;
+                stream.heartbeat_if_due(position)?;
                 (false, true)
             }
             TailItem::Ended(reason) => {
-                follower.lines.end(*reason)?;
+                stream.lines.end(*reason)?;
                 (true, false)
             }
-            TailItem::Gone(oldest) => match follower.fall_back(*oldest).await {
+            TailItem::Gone(oldest) => match stream.fall_back(*oldest).await {
                 Ok(()) => (false, false),
                 Err(why) => {
-                    let line = json!({ "oldest": oldest, "error": gone(*oldest, &why) });
-                    follower.lines.send(line.to_string().as_bytes(), None)?;
+                    let line = json!({ "oldest": oldest, "error": gone_message(*oldest, &why) });
+                    stream.lines.send(line.to_string().as_bytes(), None)?;
                     (true, false)
                 }
             },
         };
-        if !follower.send().await? || is_last {
+        if !stream.send().await? || is_last {
             return Ok(None);
         }
         if is_idle {
-            let next = follower.last_sent_at.unwrap_or_else(Instant::now) + follower.heartbeat_interval();
-            let Follower { tail, chunks, .. } = &mut follower;
+            let next = stream.last_sent_at.unwrap_or_else(Instant::now) + stream.heartbeat_interval();
+            let FeedStream { tail, chunks, .. } = &mut stream;
             tokio::select! {
                 () = tail.changed() => {}
                 () = sleep_until(next) => {}
                 () = chunks.closed() => return Ok(None),
             }
         }
-        Ok(Some(follower))
+        Ok(Some(stream))
     }
 
     /// Time until the next line is due.
@@ -471,8 +486,8 @@ impl Follower {
         loop {
             let step = self.tail.step()?;
             let TailItem::Record(record) = &step else { return Ok(step) };
-            self.lines.take(record)?;
-            self.last = record.index;
+            self.lines.add_record(record)?;
+            self.last_read_index = record.index;
             if self.lines.out.len() >= CHUNK_BYTES || self.lines.has_failed {
                 return Ok(step);
             }
@@ -488,7 +503,7 @@ impl Follower {
         if let Some(database) = self.api.node.registry().get(self.id) {
             let mut progress = database.progress();
             drop(database);
-            let _ = timeout(VISIBILITY_TIMEOUT, progress.wait_for(|at| *at >= self.last)).await;
+            let _ = timeout(VISIBILITY_TIMEOUT, progress.wait_for(|at| *at >= self.last_read_index)).await;
         }
         let chunk = std::mem::take(&mut self.lines.out).into();
         let is_sent = matches!(timeout(CLIENT_STALL_TIMEOUT, self.chunks.send(Ok(chunk))).await, Ok(Ok(())));

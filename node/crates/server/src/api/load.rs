@@ -1,14 +1,15 @@
-//! `POST /db/load`: a SQLite file or an SQL script, of any size, becomes the content of a database, in one
-//! transaction, on any node. It may be compressed by gzip. The format is detected from the first bytes.
+//! `POST /db/load`: loads a SQLite file or an SQL script into a database, in one transaction. Any node
+//! accepts the request. The body may have any size, and may be compressed with gzip. The format is detected
+//! from the first bytes.
 //!
 //! `docs/http.md` has the parameters. `redirect` is accepted and ignored, as any node can write.
 //!
 //! The response is `{"results", "database", "kind", "bytes", "pages", "index"}`, once the transaction is
 //! committed; `results` has rqlite's form: the result of a script's last writing statement, and empty for a
-//! file. Earlier failures change nothing. With `replace`, a database that is corrupt on all nodes is dropped
-//! and created again. 504 means that the outcome is unknown. A database that doesn't exist is created once
-//! the file was checked. The load is cancelled if the client disconnects before the commit. With `Expect:
-//! 100-continue`, a client needn't send a body that is refused.
+//! file. A failure before the commit changes nothing. With `replace`, a database that is corrupt on all nodes
+//! is dropped and created again. 504 means that the outcome is unknown. A database that doesn't exist is
+//! created once the file was checked. The load is cancelled if the client disconnects before the commit. With
+//! `Expect: 100-continue`, a client needn't send a body that is refused.
 
 use super::common::{self, Api, ApiState};
 use super::refused::{HttpResult, Refused};
@@ -153,7 +154,7 @@ async fn run_load(
                 let Refused(code, why) = error.into();
                 Refused(
                     code,
-                    format!("{why}; {name} was created for it and is empty: load again, or drop it"),
+                    format!("{why}; {name} was created for this load and is empty: load again, or drop it"),
                 )
             }
         })?;

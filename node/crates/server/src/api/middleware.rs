@@ -51,7 +51,7 @@ impl Middleware {
     pub(crate) async fn handle(&self, mut request: Request) -> Response {
         strip_trailing_slash(&mut request);
         let (parts, body) = request.into_parts();
-        let site = origin::allowed(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
+        let site = origin::allowed_site(&parts.headers, &self.api.node.config().http_allow_origin).cloned();
         let credentials = self.api.auth.as_ref().map(|auth| Credentials::of(auth, &parts));
         let mut response = match self.intercept(&parts, site.is_some()).await {
             Some(response) => response,
@@ -65,12 +65,12 @@ impl Middleware {
             }
         };
         if let Some(credentials) = credentials {
-            response = credentials.guard(response);
+            response = credentials.abort_on_revocation(response);
         }
         // Clients of rqlite look for its version in every response.
         response.headers_mut().insert("x-rqlite-version", HeaderValue::from_static(RQLITE_VERSION));
         if let Some(site) = site {
-            origin::allow(site, response.headers_mut());
+            origin::add_cors_headers(site, response.headers_mut());
         }
         response
     }
@@ -79,11 +79,11 @@ impl Middleware {
     async fn intercept(&self, request: &Parts, is_allowed: bool) -> Option<Response> {
         let Parts { method, uri, headers, extensions, .. } = request;
         // Reject DNS rebinding on a node without users, and cross-site writes whichever user is logged in.
-        let is_rebound = || origin::is_rebound(uri, headers, |name| self.is_own_host(name));
-        if !is_allowed && !self.is_rebinding_safe && is_rebound() {
+        let has_untrusted_host = || origin::has_untrusted_host(uri, headers, |name| self.is_own_host(name));
+        if !is_allowed && !self.is_rebinding_safe && has_untrusted_host() {
             return Some(error(StatusCode::FORBIDDEN, origin::UNKNOWN_HOST));
         }
-        if !is_allowed && origin::is_foreign(method, uri, headers) {
+        if !is_allowed && origin::is_cross_site_write(method, uri, headers) {
             return Some(error(StatusCode::FORBIDDEN, origin::CROSS_SITE));
         }
         counts::add(uri.path());
@@ -93,7 +93,7 @@ impl Middleware {
         let auth = self.api.auth.as_ref()?;
         match auth.check(sender(extensions), headers, auth::required_permissions(method, uri.path())).await {
             Authorization::Allowed => None,
-            Authorization::Denied if console::sent(headers) => Some(error(
+            Authorization::Denied if console::is_request_with_credentials(headers) => Some(error(
                 StatusCode::UNAUTHORIZED,
                 "this user may not do that, or the password has changed",
             )),
@@ -102,7 +102,7 @@ impl Middleware {
                 (StatusCode::UNAUTHORIZED, [(header::WWW_AUTHENTICATE, "Basic realm=\"quire\"")])
                     .into_response(),
             ),
-            Authorization::Later(seconds) => Some(
+            Authorization::RetryAfter(seconds) => Some(
                 (StatusCode::TOO_MANY_REQUESTS, [(header::RETRY_AFTER, seconds.to_string())]).into_response(),
             ),
         }

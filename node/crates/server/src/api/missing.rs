@@ -1,4 +1,4 @@
-//! Finds the names in a reader's `tables=` that no table of the database has now.
+//! Finds the tables in a change feed request's `tables=` that don't currently exist.
 
 use super::common::Api;
 use super::refused::Refused;

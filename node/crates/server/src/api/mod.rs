@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | `/db/execute`, `/db/query`, `/db/request` | | SQL, see `sql` |
 //! | `/tx` | | transactions over several requests, see `tx` |
-//! | `/readyz` | GET | 200 or 503, lines such as `[+]leader ok`, which a quorum confirms within `timeout=2s`; `noleader` leaves the leader out, `sync` waits until it has what the leader has, `timeout=10s` |
+//! | `/readyz` | GET | 200 or 503, with one line per check, such as `[+]leader ok`. A quorum must confirm the leader within `timeout=2s`; `noleader` skips that check. `sync` waits up to `timeout=10s` for this node to catch up |
 //! | `/status` | GET | JSON; `key=a.b` selects, `{}` if it isn't there; `pretty` indents |
 //! | `/nodes` | GET | JSON map by id, `ver=2` a list; `nonvoters`, `timeout=5s`; `details` adds the state of each member's databases |
 //! | `/leader` | GET | the leader, as one of `/nodes`; 503 while there is none |
@@ -17,12 +17,12 @@
 //! | `/metrics`, `/debug/vars` | GET | metrics, for Prometheus and as JSON |
 //! | `/outcome?id=ID` | GET | the outcome of a transaction; `db=NAME` |
 //! | `/verify` | POST | appends a verification, `files` with file hashes; `{"index":N}` |
-//! | `/verify?index=N` | GET | what this node's databases were at that entry; with `nodes`, those of each member |
+//! | `/verify?index=N` | GET | the checksums of this node's databases at that entry; with `nodes`, those of each member |
 //! | `/db/backup` | GET | a database as a file or a script, see `backup` |
 //! | `/db/changes` | GET, POST | the rows that each transaction has changed, see `changes` |
 //! | `/db/diff` | GET, POST | what differs between two points in time of a database, see `diff` |
-//! | `/db/load` | POST | a file or a script becomes a database, see `load` |
-//! | `/boot` | POST | as `/db/load`, of a file, while the cluster has one node |
+//! | `/db/load` | POST | loads a file or a script into a database, see `load` |
+//! | `/boot` | POST | like `/db/load`, but only for a file and a single-node cluster |
 //! | `/snapshot`, `/reap` | POST | purges the log, see `snapshot` |
 //! | `/`, `/console/`, `/console/{file}` | GET | the web console, see `console` |
 //! | `/db/list` | GET | JSON list of the databases, see `databases` |

@@ -16,8 +16,8 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// Why changes that the feed no longer retains can't be fetched.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum OlderError {
-    #[error("no member has them, and there is no archive")]
+pub(super) enum OlderChangesError {
+    #[error("no member has these changes, and there is no archive")]
     NoSource,
     #[error("the last transaction is incomplete")]
     MidTransaction,
@@ -27,21 +27,21 @@ pub(super) enum OlderError {
     Archive(#[from] ArchiveError),
 }
 
-pub(super) enum Older {
+pub(super) enum OlderChanges {
     Member(PeerFeed),
     Archive(ArchivedChanges),
 }
 
-impl Older {
+impl OlderChanges {
     /// Finds a database's changes after the first entry of `range`, up to and including the second.
     pub(super) async fn find(
         api: &Arc<Api>,
         (name, id): (&str, DbId),
         range: (u64, u64),
-    ) -> Result<Older, OlderError> {
+    ) -> Result<OlderChanges, OlderChangesError> {
         match PeerFeed::find(&api.node, id, range).await {
-            Some(member) => Ok(Older::Member(member)),
-            None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(Older::Archive),
+            Some(member) => Ok(OlderChanges::Member(member)),
+            None => Box::pin(ArchivedChanges::new(api, name, range)).await.map(OlderChanges::Archive),
         }
     }
 }
@@ -53,9 +53,13 @@ pub(super) struct ArchivedChanges {
 }
 
 impl ArchivedChanges {
-    async fn new(api: &Arc<Api>, name: &str, (from, to): (u64, u64)) -> Result<ArchivedChanges, OlderError> {
+    async fn new(
+        api: &Arc<Api>,
+        name: &str,
+        (from, to): (u64, u64),
+    ) -> Result<ArchivedChanges, OlderChangesError> {
         if api.node.archive().url().is_none() {
-            return Err(OlderError::NoSource);
+            return Err(OlderChangesError::NoSource);
         }
         let permit = api.compare_permit()?;
         let time_range = (PointInTime::Entry(from), PointInTime::Entry(to));

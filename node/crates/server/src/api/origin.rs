@@ -5,11 +5,11 @@
 //! Browsers identify that page's site in `Sec-Fetch-Site`, older ones in `Origin`, and pages can't set
 //! either. Other clients send neither.
 //!
-//! A page can also make its own name resolve to the node's address (DNS rebinding), which turns it into a
-//! page of this node for the browser. Such a page has no password, but a node without users needs none. So
-//! such a node also checks the host name in requests of browsers, even for GET. Pages of the sites that
-//! `--http-allow-origin` names are treated as the node's own. Names that nobody can own on the internet are
-//! accepted; other clients may use any name.
+//! A page can also make its own host name resolve to the node's address (DNS rebinding), so that the browser
+//! treats it as same-origin. The page has no password, but a node without users requires none. A node without
+//! users therefore also checks the host name of each browser request, even for GET. Pages of the sites that
+//! `--http-allow-origin` names are treated as the node's own. Host names that can't be registered publicly
+//! are accepted. Clients other than browsers may use any host name.
 
 use axum::http::{HeaderMap, HeaderValue, Method, Uri, header};
 use std::net::{IpAddr, Ipv6Addr};
@@ -23,7 +23,7 @@ pub(super) const UNKNOWN_HOST: &str = "this node has no users (--auth), and so s
 
 /// Whether a browser uses a host name that a third party may control. `is_own` recognizes the names of the
 /// cluster's nodes.
-pub(super) fn is_rebound(uri: &Uri, headers: &HeaderMap, is_own: impl Fn(&str) -> bool) -> bool {
+pub(super) fn has_untrusted_host(uri: &Uri, headers: &HeaderMap, is_own: impl Fn(&str) -> bool) -> bool {
     if !is_browser(headers) {
         return false;
     }
@@ -47,7 +47,7 @@ pub(super) fn allowed<'a>(headers: &'a HeaderMap, sites: &[String]) -> Option<&'
 }
 
 /// Adds the CORS headers that let a page of `site` send its request and read the response.
-pub(super) fn allow(site: HeaderValue, response: &mut HeaderMap) {
+pub(super) fn add_cors_headers(site: HeaderValue, response: &mut HeaderMap) {
     response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, site);
     response.append(header::VARY, HeaderValue::from_static("origin"));
     for (name, value) in [
@@ -83,7 +83,7 @@ fn host<'a>(uri: &'a Uri, headers: &'a HeaderMap) -> Option<&'a str> {
 }
 
 /// Whether a page of another site sent a request that may change something.
-pub(super) fn is_foreign(method: &Method, uri: &Uri, headers: &HeaderMap) -> bool {
+pub(super) fn is_cross_site_write(method: &Method, uri: &Uri, headers: &HeaderMap) -> bool {
     if matches!(*method, Method::GET | Method::HEAD) {
         return false;
     }
@@ -113,7 +113,7 @@ mod tests {
             let lines = lines
                 .iter()
                 .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-            is_foreign(&method, &Uri::from_static("/db/execute"), &lines.collect())
+            is_cross_site_write(&method, &Uri::from_static("/db/execute"), &lines.collect())
         };
         let host = ("host", "node:4001");
         for bad in [
@@ -151,7 +151,9 @@ mod tests {
             let lines = lines
                 .iter()
                 .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
-            is_rebound(&Uri::from_static("/db/query"), &lines.collect(), |name| name == "db.corp.example")
+            has_untrusted_host(&Uri::from_static("/db/query"), &lines.collect(), |name| {
+                name == "db.corp.example"
+            })
         };
         let browsers: [&[_]; 3] = [
             &[("accept-language", "en")],
@@ -201,7 +203,7 @@ mod tests {
     #[test]
     fn the_host_may_be_in_the_uri() {
         let headers = HeaderMap::from_iter([(header::ORIGIN, HeaderValue::from_static("https://node"))]);
-        assert!(!is_foreign(&Method::POST, &Uri::from_static("https://node/db/execute"), &headers));
-        assert!(is_foreign(&Method::POST, &Uri::from_static("https://other/db/execute"), &headers));
+        assert!(!is_cross_site_write(&Method::POST, &Uri::from_static("https://node/db/execute"), &headers));
+        assert!(is_cross_site_write(&Method::POST, &Uri::from_static("https://other/db/execute"), &headers));
     }
 }

@@ -56,5 +56,5 @@ async fn newest(node: &Arc<Node>, deadline: Instant) -> Result<u64, Refused> {
 }
 
 fn gone(why: &str) -> Refused {
-    Refused(StatusCode::GONE, format!("{why}: read all rows, and go on from there"))
+    Refused(StatusCode::GONE, format!("{why}: read all rows again, then follow the changes from that point"))
 }

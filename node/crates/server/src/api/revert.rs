@@ -1,5 +1,5 @@
-//! `POST /db/revert`: a historical state becomes the content of a database, in one new transaction. So the archive
-//! keeps the states in between, and the change can be reverted, too.
+//! `POST /db/revert`: restores a database to a historical state, in one new transaction. The archive keeps
+//! the intermediate states, so the revert can itself be reverted.
 //!
 //! `to=NAME` creates a new database from the state, and leaves the original unchanged.
 //!
@@ -74,8 +74,11 @@ pub(super) async fn preview_tables(api: ApiState, params: Params) -> HttpResult 
 
 async fn run_tables(State(api): ApiState, params: &Params, is_preview: bool) -> HttpResult {
     let tables = common::tables(params);
-    if tables.is_empty() || params.get("to").is_some() {
-        return Err("name the tables with tables=a,b; they are reverted within their database".into());
+    if tables.is_empty() {
+        return Err("tables=a,b is missing: name the tables to revert".into());
+    }
+    if params.get("to").is_some() {
+        return Err("to=NAME is not supported here: tables can only be reverted in their own database".into());
     }
     let name = common::database_name(params)?;
     let (at, timeout) = (common::point_in_time(params, "at")?, common::operation_timeout(params)?);

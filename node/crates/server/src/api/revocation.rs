@@ -36,7 +36,7 @@ impl Credentials {
 
     /// Makes a streamed body fail once these credentials are revoked, so that the client doesn't mistake it
     /// for a complete response.
-    pub(super) fn guard(self, response: Response) -> Response {
+    pub(super) fn abort_on_revocation(self, response: Response) -> Response {
         if response.body().size_hint().exact().is_some() {
             return response;
         }
@@ -55,7 +55,7 @@ impl Credentials {
             match self.auth.check(self.from, &self.headers, self.required_permissions).await {
                 Authorization::Allowed => {}
                 Authorization::Denied => return,
-                Authorization::Later(seconds) => {
+                Authorization::RetryAfter(seconds) => {
                     tokio::time::sleep(Duration::from_secs(seconds)).await;
                     self.reloads.mark_changed();
                 }

@@ -177,14 +177,14 @@ pub(crate) async fn serve(
         sql.threads.spawn(async move {
             let stream = match TcpStream::from_std(stream) {
                 Ok(stream) => stream,
-                Err(error) => return warn!("HTTP: {error}"),
+                Err(error) => return warn!("can't register an HTTP connection with its thread: {error}"),
             };
             match acceptor {
                 None => connection(stream, from, middleware).await,
                 Some(acceptor) => {
                     match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
                         Ok(Ok(stream)) => connection(stream, from, middleware).await,
-                        Ok(Err(error)) => debug!("TLS: {error}"),
+                        Ok(Err(error)) => debug!("TLS handshake failed: {error}"),
                         Err(_) => debug!("TLS: no handshake within {HANDSHAKE_TIMEOUT:?}"),
                     }
                 }
@@ -211,7 +211,7 @@ async fn connection(
     let mut http = hyper::server::conn::http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
-        debug!("HTTP: {error}");
+        debug!("HTTP connection failed: {error}");
     }
 }
 

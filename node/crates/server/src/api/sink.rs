@@ -27,7 +27,8 @@ pub(super) const MAX_DURATION: Duration = Duration::from_secs(6 * 60 * 60);
 enum Frame {
     Chunk(Bytes),
     Failed(String),
-    /// The end of the body. Without it, the connection breaks, so that the client notices.
+    /// The end of the body. If the sink is dropped without it, the connection is aborted to signal
+    /// truncation.
     End,
 }
 
@@ -36,7 +37,8 @@ pub(super) struct BodySink {
     frames: mpsc::Sender<Frame>,
     runtime: Handle,
     buffer: BytesMut,
-    /// The producer may advance this by its own working time, which doesn't count against the client.
+    /// The start time for the client's minimum rate. The producer may advance it to exclude its own working
+    /// time.
     pub(super) began: Instant,
     grace: Duration,
     sent: u64,
@@ -94,7 +96,7 @@ impl BodySink {
     }
 
     /// Returns a function that reports whether the client has disconnected, even while nothing is being sent.
-    pub(super) fn is_gone(&self) -> impl Fn() -> bool + use<> {
+    pub(super) fn disconnect_check(&self) -> impl Fn() -> bool + use<> {
         let frames = self.frames.clone();
         move || frames.is_closed()
     }

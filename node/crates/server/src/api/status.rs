@@ -72,7 +72,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         Some(Ok(index)) if sync => {
             Some(match tokio::time::timeout_at(deadline, wait_in_sync(node, *index)).await {
                 Ok(done) => done.err().map(|error| error.to_string()),
-                Err(_) => Some(format!("is not there within {timeout:?}")),
+                Err(_) => Some(format!("not reached within {timeout:?}")),
             })
         }
         Some(Err(why)) if sync => Some(Some(why.to_string())),
@@ -99,7 +99,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
     if let Some(why) = node.raft().rolled_back() {
         line("log", Some(why));
     }
-    line("store", (!node.is_ready()).then(|| "is reading the log again".to_owned()));
+    line("store", (!node.is_ready()).then(|| "is replaying the log".to_owned()));
     if let Some(what) = node.restoring.borrow().clone() {
         line("restore", Some(what));
     }

@@ -33,7 +33,7 @@ struct Table {
 
 impl Tally {
     /// Counts a change. Returns the line of the previous transaction, if the change begins a new transaction.
-    pub(super) fn take(&mut self, at: At, event: &Event<'_>) -> Option<Vec<u8>> {
+    pub(super) fn add_event(&mut self, at: At, event: &Event<'_>) -> Option<Vec<u8>> {
         let before = if self.at == Some(at) { None } else { self.end() };
         self.at = Some(at);
         match event {

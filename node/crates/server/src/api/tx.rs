@@ -11,7 +11,7 @@
 use super::common::ApiState;
 use super::refused::{HttpResult, Refused};
 use super::{Params, body};
-use crate::sql::interactive::EndError;
+use crate::sql::interactive::TransactionError;
 use crate::sql::request::Kind;
 use crate::sql::service::{Call, Reply};
 use crate::sql::writer::WriteError;
@@ -71,12 +71,12 @@ pub(super) async fn step(
     Ok(super::sql::respond(Reply::Results(results.into()), "", "", ""))
 }
 
-impl From<EndError> for Refused {
-    fn from(error: EndError) -> Refused {
+impl From<TransactionError> for Refused {
+    fn from(error: TransactionError) -> Refused {
         let status = match error {
-            EndError::NotFound => StatusCode::NOT_FOUND,
-            EndError::Busy | EndError::RolledBack(_) => StatusCode::CONFLICT,
-            EndError::Unknown(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            TransactionError::NotFound => StatusCode::NOT_FOUND,
+            TransactionError::Busy | TransactionError::RolledBack(_) => StatusCode::CONFLICT,
+            TransactionError::Unknown(_) => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Refused(status, error.to_string())
     }

@@ -3,9 +3,9 @@
 //!
 //! `preview` changes nothing, and gives the same response. `force` overrides the refusals that have `can_force`.
 //!
-//! The response is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys", "skipped"}], "notes"}`:
-//! the number of undone rows, the number of skipped rows, the keys of the first thousand of these, the same rows as
-//! `{"key", "reason"}`, and sentences about everything else that happens.
+//! The response is `{"database", "index", "tables": [{"table", "rows", "kept", "kept_keys", "skipped"}], "notes"}`.
+//! `rows` counts the undone rows, and `kept` the skipped rows. `kept_keys` has the keys of the first thousand
+//! skipped rows, and `skipped` lists them as `{"key", "reason"}`. `notes` describes any other effects.
 //! `changes` says whether anything is undone, and `commit` is the index of the new commit, or null.
 
 use super::common::{self, ApiState};

@@ -122,7 +122,7 @@ pub(super) async fn receive(
     loop {
         let Some(time_limit) = next_chunk_timeout(idle, waited, sent) else {
             let why = format!(
-                "it is too slow: {sent} bytes in {waited:.0?}; the minimum is {MIN_RATE} bytes per second"
+                "the client is too slow: {sent} bytes in {waited:.0?}; the minimum is {MIN_RATE} bytes per second"
             );
             return incomplete(StatusCode::REQUEST_TIMEOUT, &why);
         };

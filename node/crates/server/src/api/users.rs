@@ -94,8 +94,10 @@ pub enum UsersError {
     Json(serde_json::Error),
     #[error("{username} has the unknown permission {permission:?}; valid permissions: {}", PERMISSIONS.join(" "))]
     UnknownPermission { username: String, permission: String },
-    #[error("{0:?} is listed twice, or contains a colon")]
+    #[error("the user name {0:?} contains a colon")]
     InvalidName(String),
+    #[error("the user name {0:?} is listed twice")]
+    DuplicateName(String),
     #[error("the password hash of {username} can't be used: {why}")]
     InvalidHash { username: String, why: String },
     #[error("the password hash of {0} is too expensive to check; see quire passwd")]
@@ -119,8 +121,11 @@ pub(crate) fn parse(text: &str, key: &[u8; 32]) -> Result<Users, UsersError> {
             users.everyone.extend(perms);
             continue;
         }
-        if username.contains(':') || !names.insert(username.clone()) {
+        if username.contains(':') {
             return Err(UsersError::InvalidName(username));
+        }
+        if !names.insert(username.clone()) {
+            return Err(UsersError::DuplicateName(username));
         }
         let secret = if password.starts_with("$argon2") {
             let hash = PasswordHash::new(&password);
@@ -143,7 +148,7 @@ pub(crate) fn parse(text: &str, key: &[u8; 32]) -> Result<Users, UsersError> {
     Ok(users)
 }
 
-/// Base64 with padding or without.
+/// Decodes base64, with or without padding.
 const LENIENT: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),

@@ -24,7 +24,7 @@ pub(super) enum AutocommitResult {
 pub(super) fn classify(
     result: Result<(), Failure>,
     responses: GateResponses,
-    is_single: bool,
+    is_single_statement: bool,
 ) -> AutocommitResult {
     let GateResponses { refusal, outcome, committed } = responses;
     if let Some(Outcome::Unknown(why)) = outcome {
@@ -32,7 +32,7 @@ pub(super) fn classify(
     }
     let Err(failure) = result else { return AutocommitResult::Done(committed) };
     match committed {
-        Some(index) if is_single => {
+        Some(index) if is_single_statement => {
             return AutocommitResult::Failed(WriteError::Unknown(committed_but_not_visible(
                 index,
                 &failure.message,

@@ -2,7 +2,7 @@
 //! known. [`super::writer`] has the rules.
 
 use super::autocommit::{AutocommitResult, classify, committed_but_not_visible};
-use super::connect::{ConnectError, GateLog, is_current, open_writer};
+use super::connect::{ConnectError, GateLog, is_reusable, open_writer};
 use super::consent::{self, Origin};
 use super::guard::{Cancellation, Guard, SqlOrigin};
 use super::json::Json;
@@ -40,10 +40,11 @@ struct BatchItem {
     error: Option<RequestFailure>,
     /// Statements that aborted a transaction, by index, with their errors. Retries skip them.
     aborted_statements: Vec<(usize, String)>,
-    /// Whether the request has the `transaction` option and aborted the transaction. Retries skip it.
-    is_final: bool,
+    /// Set if a request with the `transaction` option has aborted the batch's transaction. Its results are
+    /// then final, and retries of the batch skip it.
+    is_rolled_back: bool,
     /// If the request is still running at this time, it is moved to a transaction of its own.
-    split_deadline: Option<Instant>,
+    sharing_deadline: Option<Instant>,
 }
 
 impl BatchItem {
@@ -55,8 +56,8 @@ impl BatchItem {
             json: Json::default(),
             error: None,
             aborted_statements: Vec::new(),
-            is_final: false,
-            split_deadline: None,
+            is_rolled_back: false,
+            sharing_deadline: None,
         }
     }
 
@@ -69,7 +70,7 @@ impl BatchItem {
     /// The deadline for the request's statements.
     fn deadline(&self) -> Instant {
         let deadline = self.job.request.db_timeout.map(|timeout| Instant::now() + timeout);
-        [deadline, self.split_deadline].into_iter().flatten().fold(self.job.deadline, Instant::min)
+        [deadline, self.sharing_deadline].into_iter().flatten().fold(self.job.deadline, Instant::min)
     }
 
     fn respond(mut self, index: Option<u64>) {
@@ -83,12 +84,12 @@ impl BatchItem {
         LocalResults { json, output, began: self.began, error, index }
     }
 
-    /// The node that must consent before any part of the request commits. The results aren't known yet.
+    /// The request's entry in a consent request that is prepared before the request runs, so without results.
     fn consent_without_results(&self) -> Option<(Origin, Option<LocalResults>)> {
         self.job.origin.map(|origin| (origin, None))
     }
 
-    /// The node that must consent before the request commits, with the results if they are small enough to send.
+    /// The request's entry in a consent request, with its results if they are small enough to send.
     fn consent_with_results(&self) -> Option<(Origin, Option<LocalResults>)> {
         if !self.has_started {
             return None;
@@ -165,7 +166,7 @@ impl<'a> BatchRunner<'a> {
     /// The connection, opened if necessary, without an open transaction.
     fn open(&mut self) -> Result<&WriteConnection, ConnectError> {
         let is_usable =
-            |open: &mut WriteConnection| open.connection.is_autocommit() && is_current(&open.connection);
+            |open: &mut WriteConnection| open.connection.is_autocommit() && is_reusable(&open.connection);
         let limit = self.writer.settings.node.upgrade().map(|node| node.max_transaction());
         let is_outdated = std::mem::replace(&mut self.max_transaction, limit) != limit;
         self.open.take_if(|open| is_outdated || !is_usable(open));
@@ -178,25 +179,25 @@ impl<'a> BatchRunner<'a> {
     /// Runs requests until each has a response: in one transaction, or in several if necessary.
     fn run_shared(&mut self, mut batch: Vec<BatchItem>) {
         let mut max_size = batch.len();
-        let mut before_slow = None;
+        let mut count_before_slow = None;
         let mut aborts = 0;
         'attempt: while self.begin(&mut batch) {
             let began = Instant::now();
             let Some(open) = &self.open else { return };
             let mut ran = 0;
             let mut remaining_bytes = MAX_BATCH_RESULT_BYTES;
-            let count = before_slow.take().unwrap_or(max_size);
+            let count = count_before_slow.take().unwrap_or(max_size);
             for item in batch.iter_mut().take(count) {
                 ran += 1;
-                item.split_deadline = (ran > 1).then(|| Instant::now() + MAX_SHARED_RUNTIME);
-                let (aborted_count, is_final) = (item.aborted_statements.len(), item.is_final);
+                item.sharing_deadline = (ran > 1).then(|| Instant::now() + MAX_SHARED_RUNTIME);
+                let (aborted_count, is_rolled_back) = (item.aborted_statements.len(), item.is_rolled_back);
                 let ended = open.run_request(item);
-                if item.split_deadline.is_some_and(|split_deadline| Instant::now() >= split_deadline) {
+                if item.sharing_deadline.is_some_and(|sharing_deadline| Instant::now() >= sharing_deadline) {
                     // This request is slow: commit the earlier requests without it.
                     item.aborted_statements.truncate(aborted_count);
-                    item.is_final = is_final;
+                    item.is_rolled_back = is_rolled_back;
                     open.rollback();
-                    before_slow = Some(ran - 1);
+                    count_before_slow = Some(ran - 1);
                     continue 'attempt;
                 }
                 if ended.is_err() {
@@ -308,7 +309,7 @@ impl<'a> BatchRunner<'a> {
                 let foreign_keys_option = DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY;
                 let _ = open.connection.set_db_config(foreign_keys_option, self.writer.settings.foreign_keys);
                 match open.run_statements(&mut item, SqlOrigin::Exclusive) {
-                    Err(TransactionAborted) if item.is_final => return item.respond(None),
+                    Err(TransactionAborted) if item.is_rolled_back => return item.respond(None),
                     // Retry without the statement that caused the rollback.
                     Err(TransactionAborted) => {
                         drop(hook);
@@ -400,7 +401,7 @@ impl<'a> BatchRunner<'a> {
                 &mut item.json,
             );
             let is_abandoned = !hook.finish().is_empty() || item.job.reply.is_closed();
-            let why = match classify(ran, open.gate_log.take(), run::is_single(&statement.sql)) {
+            let why = match classify(ran, open.gate_log.take(), run::is_single_statement(&statement.sql)) {
                 AutocommitResult::Done(index) => return Ok(index),
                 AutocommitResult::Partial(index, why) => {
                     item.json.reset(mark);
@@ -510,11 +511,11 @@ impl WriteConnection {
         if has_savepoint { self.finish_returning(ran) } else { ran }
     }
 
-    /// Finishes a statement with `RETURNING`. SQLite makes all its changes before the first row, so they are
-    /// rolled back if the results could not be completed.
+    /// Finishes a statement with `RETURNING`. SQLite makes all the changes before it returns the first row,
+    /// so this function rolls them back if writing the rows failed.
     fn finish_returning(&self, ran: Result<(), Failure>) -> Result<(), Failure> {
         let undone = match &ran {
-            Err(failure) if failure.written => self.execute_internal("ROLLBACK TO results"),
+            Err(failure) if failure.is_reported => self.execute_internal("ROLLBACK TO results"),
             _ => Ok(()),
         };
         // Outside a transaction, releasing the savepoint commits.
@@ -573,7 +574,7 @@ impl WriteConnection {
 
     /// Runs a request within the batch's transaction.
     fn run_request(&self, item: &mut BatchItem) -> Result<(), TransactionAborted> {
-        if item.is_final || !item.start() {
+        if item.is_rolled_back || !item.start() {
             return Ok(());
         }
         item.error = None;
@@ -621,7 +622,7 @@ impl WriteConnection {
                 // Only a failed statement can have ended the transaction.
                 let message =
                     ran.err().map_or_else(|| "the transaction ended".into(), |failure| failure.message);
-                item.is_final = request.transaction;
+                item.is_rolled_back = request.transaction;
                 item.aborted_statements.push((i, message));
                 return Err(TransactionAborted);
             }

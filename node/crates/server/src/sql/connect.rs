@@ -39,7 +39,7 @@ pub(crate) fn open_reader(database: &Database) -> Result<Connection, ConnectErro
 
 /// Whether a connection that was opened earlier can still read the database. A loaded file may have another
 /// text encoding, which SQLite doesn't change in an open connection.
-pub(crate) fn is_current(connection: &Connection) -> bool {
+pub(crate) fn is_reusable(connection: &Connection) -> bool {
     let probe = || connection.prepare_cached("SELECT 1 FROM sqlite_schema LIMIT 0")?.exists(());
     // Other errors are ignored, as the next statement will report them.
     probe().map_or_else(|error| error.sqlite_error_code() != Some(ErrorCode::Unknown), |_| true)

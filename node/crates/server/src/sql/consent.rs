@@ -10,8 +10,8 @@
 //! - A transaction is proposed only with the consent of each node that has requests in it. If a node refuses,
 //!   the transaction runs again without that node's requests.
 //! - A node that gets no response first revokes its consent: from then on it refuses consent for that
-//!   request. If it never consented, the request has no effect, and can be sent again. If it did, it knows
-//!   the ids of the transactions and their results, and the log shows which one committed
+//!   request. If the node never consented, the request has no effect, and can be sent again. Otherwise the
+//!   node knows the ids of the transactions and their results, and the log shows which one committed
 //!   (`cluster/outcome.rs`).
 //!
 //! So a write takes effect at most once. Its outcome is unknown only if no leader is elected in time, or this
@@ -20,7 +20,7 @@
 use super::forward::{ConsentRequest, decode_consent};
 use super::request::Request;
 use super::results::{LocalResults, WriteResults};
-use super::run::is_single;
+use super::run::is_single_statement;
 use super::words::needs_own_connection;
 use futures_util::future::join_all;
 use quire_node_core::command::DbId;
@@ -35,33 +35,34 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
-/// A node that doesn't respond within this time (longer if round trips are long) counts as refusing. The
-/// entire transaction waits for it.
+/// The minimum timeout of a consent request; it is longer on slow networks. The entire transaction waits for
+/// the response, and a timeout counts as a refusal.
 const MIN_CONSENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between lookups in the log.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Larger results aren't included in a consent request.
+/// The maximum size of a request's results that a consent request includes. Larger results are omitted.
 pub(super) const MAX_INLINE_RESULT_BYTES: usize = 4 << 10;
 
-/// The node that waits for a request.
+/// Identifies a write request by its originating node, which received it from the client and awaits the
+/// response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Origin {
-    /// That node's id.
+    /// The originating node.
     pub node: NodeId,
     /// The number that the originating node gave the request.
     pub number: u64,
 }
 
-/// The requests that this node waits for.
+/// The write requests that this node has sent to the leader and that have no response yet.
 #[derive(Debug)]
 pub(crate) struct PendingRequests {
-    last: AtomicU64,
-    open: Mutex<HashMap<u64, Record>>,
+    next_number: AtomicU64,
+    open: Mutex<HashMap<u64, PendingEntry>>,
 }
 
 #[derive(Debug)]
-struct Record {
+struct PendingEntry {
     /// The node that runs the request; only that node may request consent.
     leader: NodeId,
     consents: Consents,
@@ -73,7 +74,7 @@ pub(crate) struct Consents {
     /// The transactions that the node consented to. There are several if the leader had to try again, or the
     /// request needs several.
     pub transactions: Vec<TxnId>,
-    /// The request's results if the last of these transactions commits.
+    /// The results that the request will have if the last of `transactions` commits.
     pub results: Option<WriteResults>,
 }
 
@@ -82,13 +83,13 @@ impl PendingRequests {
     pub(crate) fn new() -> std::io::Result<PendingRequests> {
         let mut start = [0; 8];
         getrandom::fill(&mut start).map_err(|error| std::io::Error::other(error.to_string()))?;
-        Ok(PendingRequests { last: AtomicU64::new(u64::from_le_bytes(start)), open: Mutex::default() })
+        Ok(PendingRequests { next_number: AtomicU64::new(u64::from_le_bytes(start)), open: Mutex::default() })
     }
 
     /// Registers a request to the leader.
     pub(crate) fn register(self: &Arc<Self>, leader: NodeId) -> PendingRequest {
-        let number = self.last.fetch_add(1, Relaxed);
-        lock(&self.open).insert(number, Record { leader, consents: Consents::default() });
+        let number = self.next_number.fetch_add(1, Relaxed);
+        lock(&self.open).insert(number, PendingEntry { leader, consents: Consents::default() });
         PendingRequest { pending: self.clone(), number }
     }
 
@@ -238,7 +239,9 @@ pub(super) async fn resolve_outcome(
 /// Whether a request runs in a single transaction, and so commits entirely or not at all.
 fn is_one_transaction(request: &Request) -> bool {
     let needs_own = request.statements.iter().any(|statement| needs_own_connection(&statement.sql));
-    request.transaction || !needs_own || matches!(&request.statements[..], [one] if is_single(&one.sql))
+    request.transaction
+        || !needs_own
+        || matches!(&request.statements[..], [one] if is_single_statement(&one.sql))
 }
 
 #[cfg(test)]

@@ -22,15 +22,15 @@ use std::time::Duration;
 
 /// The first byte of each message type. No JSON message and no message of
 /// [`quire_node_engine::cluster::leases`] begins with one of these bytes.
-const PLAIN: u8 = 0x10;
+const UNNUMBERED: u8 = 0x10;
 const NUMBERED: u8 = 0x11;
 const CONSENT: u8 = 0x12;
-/// The value of the length field when the results are omitted.
+/// In a consent request, the value of the length field when the results are omitted.
 const OMITTED: u32 = u32::MAX;
 
 /// Whether a message from another node is a forwarded SQL request.
 pub(crate) fn is_request(bytes: &[u8]) -> bool {
-    matches!(bytes, [PLAIN | NUMBERED, ..])
+    matches!(bytes, [UNNUMBERED | NUMBERED, ..])
 }
 
 pub(crate) fn is_consent_request(bytes: &[u8]) -> bool {
@@ -44,7 +44,7 @@ pub(crate) struct Forward {
     /// The body is plain SQL.
     pub text: bool,
     pub timeout: Duration,
-    /// The sender's request number, if the leader must obtain consent before it commits.
+    /// The number that the sender gave the request. If set, the leader must obtain consent before it commits.
     pub number: Option<u64>,
     pub query: String,
     pub body: Bytes,
@@ -77,7 +77,7 @@ impl Forward {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(19 + self.query.len() + self.body.len());
-        out.put_u8(if self.number.is_some() { NUMBERED } else { PLAIN });
+        out.put_u8(if self.number.is_some() { NUMBERED } else { UNNUMBERED });
         out.put_u8(self.kind as u8);
         out.put_u8(self.text.into());
         out.put_u32_le(u32::try_from(self.timeout.as_millis()).unwrap_or(u32::MAX));
@@ -94,7 +94,7 @@ impl Forward {
     pub(crate) fn decode(bytes: &Bytes) -> Option<Forward> {
         let (head, rest) = bytes.split_at_checked(11)?;
         let (request_number, start) = match head[0] {
-            PLAIN => (None, 11),
+            UNNUMBERED => (None, 11),
             NUMBERED => (Some(u64::from_le_bytes(*rest.first_chunk()?)), 19),
             _ => return None,
         };

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The database for requests without a `db` parameter. It exists implicitly, as rqlite's clients expect.
-const DEFAULT: &str = "main";
+const DEFAULT_DATABASE: &str = "main";
 
 /// Why the index that a read must wait for is unknown.
 #[derive(Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ enum IndexError {
 
 /// Opens the database of a request that may write. `main` is created if it doesn't exist.
 pub(super) async fn open(node: &Arc<Node>, name: &str, deadline: Instant) -> Result<Arc<Database>, Reply> {
-    open_or_create(node, name, name == DEFAULT, deadline).await
+    open_or_create(node, name, name == DEFAULT_DATABASE, deadline).await
 }
 
 /// Opens the database of a read. Returns `None` for `main` before its first write, when it reads as empty.
@@ -37,7 +37,7 @@ pub(super) async fn open_to_read(
     deadline: Instant,
 ) -> Result<Option<Arc<Database>>, Reply> {
     match open_or_create(node, name, false, deadline).await {
-        Err(Reply::Failed { status: 404, .. }) if name == DEFAULT => Ok(None),
+        Err(Reply::Failed { status: 404, .. }) if name == DEFAULT_DATABASE => Ok(None),
         opened => opened.map(Some),
     }
 }

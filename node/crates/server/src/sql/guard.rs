@@ -6,7 +6,7 @@
 //! files, extensions, or settings of the process. A setting of the connection would affect later requests, so
 //! it is permitted only if the connection is closed after the request (`SqlOrigin::Exclusive`).
 
-use super::nesting::is_ours;
+use super::nesting::is_internal_savepoint;
 use super::run::UNBALANCED_TRANSACTION;
 use quire_node_util::lock::lock;
 use rusqlite::config::DbConfig;
@@ -26,7 +26,7 @@ const STATEMENT_CACHE_SIZE: usize = 128;
 /// How long a reader waits for a writer that is changing the wal-index.
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The origin of SQL.
+/// Who submitted the SQL, and on what kind of connection. It determines what the authorizer permits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SqlOrigin {
     /// SQL that the node itself runs.
@@ -87,7 +87,7 @@ struct State {
     last_switch: Mutex<Option<(String, bool)>>,
 }
 
-/// The limits of a connection.
+/// Enforces the authorization rules, deadline and cancellation of the SQL on one connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Guard(Arc<State>);
 
@@ -195,13 +195,13 @@ impl Guard {
     }
 
     /// Extends the deadline by the time spent waiting for the client.
-    pub(crate) fn extend(&self, by: Duration) {
+    pub(crate) fn extend_deadline(&self, by: Duration) {
         let extended = |at: u64| (at != u64::MAX).then(|| at.saturating_add(by.as_nanos() as u64));
         let _ = self.0.deadline.fetch_update(Relaxed, Relaxed, extended);
     }
 
     /// A flag that stops the running statement.
-    pub(crate) fn cancelled(&self) -> &Arc<AtomicBool> {
+    pub(crate) fn interrupt_flag(&self) -> &Arc<AtomicBool> {
         &self.0.cancelled
     }
 
@@ -273,8 +273,8 @@ enum Denial {
     #[error("{}", UNBALANCED_TRANSACTION)]
     UnbalancedTransaction,
     #[error(
-        "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before what \
-         changes keys, or start the nodes with --foreign-keys"
+        "PRAGMA foreign_keys has no effect within a transaction: send it before BEGIN and before any \
+         statement that changes keys, or start the nodes with --foreign-keys"
     )]
     ForeignKeysInTransaction,
     #[error(
@@ -308,7 +308,7 @@ fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorizatio
             return pragma(pragma_name, *pragma_value, exclusive);
         }
         AuthAction::Transaction { .. } if mode == SqlOrigin::Vacuum => Ok(()),
-        AuthAction::Savepoint { savepoint_name, .. } if is_ours(savepoint_name) => Ok(()),
+        AuthAction::Savepoint { savepoint_name, .. } if is_internal_savepoint(savepoint_name) => Ok(()),
         AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => Err(Denial::UnbalancedTransaction),
         AuthAction::Attach { filename: "" } if mode == SqlOrigin::Vacuum => Ok(()),
         AuthAction::Attach { .. } | AuthAction::Unknown { code: ffi::SQLITE_ATTACH, .. }
@@ -339,7 +339,7 @@ fn check_action(action: &AuthAction<'_>, mode: SqlOrigin) -> Result<Authorizatio
     verdict.map(|()| Authorization::Allow)
 }
 
-/// Pragmas with an argument that don't change the connection.
+/// Pragmas that leave the connection's settings unchanged, even when given an argument.
 const STATELESS: [&str; 19] = [
     "application_id",
     "database_list",
@@ -434,12 +434,12 @@ fn pragma(name: &str, value: Option<&str>, exclusive: bool) -> Result<Authorizat
 }
 
 /// Whether `name` is a pragma that changes how the connection works.
-pub fn is_setting(name: &str) -> bool {
+pub fn is_setting_pragma(name: &str) -> bool {
     SETTINGS.iter().any(|listed| listed.eq_ignore_ascii_case(name))
 }
 
 /// Whether `name` is a pragma that reads or changes only the connection and its database.
-pub(crate) fn is_harmless(name: &str) -> bool {
+pub(crate) fn is_harmless_pragma(name: &str) -> bool {
     // `trusted_schema` would let the schema of an untrusted file call unsafe functions.
     let is_trusted_schema = name.eq_ignore_ascii_case("trusted_schema");
     !is_trusted_schema && STATELESS.iter().chain(&SETTINGS).any(|listed| listed.eq_ignore_ascii_case(name))
@@ -639,7 +639,7 @@ mod tests {
         drop(waiter);
         assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
         guard.leave();
-        guard.cancelled().store(true, Relaxed);
+        guard.interrupt_flag().store(true, Relaxed);
         assert!(connection.query_row(FOREVER, [], |_| Ok(())).is_err());
     }
 }

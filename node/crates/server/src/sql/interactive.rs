@@ -27,15 +27,16 @@ const BEGIN_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// A command for a transaction's thread.
 #[derive(Debug)]
 enum Command {
-    Run(Arc<Request>, Cancellation, oneshot::Sender<Result<Vec<u8>, EndError>>),
-    /// The flag is set before the commit is attempted.
-    Commit(Arc<AtomicBool>, oneshot::Sender<Result<Option<u64>, EndError>>),
-    Rollback(oneshot::Sender<Result<Option<u64>, EndError>>),
+    Run(Arc<Request>, Cancellation, oneshot::Sender<Result<Vec<u8>, TransactionError>>),
+    /// Commits. The thread sets the flag first, so that the caller can detect an attempt even without a
+    /// reply.
+    Commit(Arc<AtomicBool>, oneshot::Sender<Result<Option<u64>, TransactionError>>),
+    Rollback(oneshot::Sender<Result<Option<u64>, TransactionError>>),
 }
 
 /// Why a transaction can't continue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum EndError {
+pub enum TransactionError {
     /// No open transaction on this node has this id.
     #[error(
         "there is no such transaction on this node: it has ended, timed out, or was begun on another node"
@@ -111,38 +112,38 @@ impl Transactions {
     async fn send_command<T>(
         &self,
         id: &str,
-        command: impl FnOnce(oneshot::Sender<Result<T, EndError>>) -> Command,
-    ) -> Result<T, EndError> {
-        let commands = lock(&self.0).get(id).cloned().ok_or(EndError::NotFound)?;
+        command: impl FnOnce(oneshot::Sender<Result<T, TransactionError>>) -> Command,
+    ) -> Result<T, TransactionError> {
+        let commands = lock(&self.0).get(id).cloned().ok_or(TransactionError::NotFound)?;
         let (reply, response) = oneshot::channel();
         commands.try_send(command(reply)).map_err(|error| match error {
-            TrySendError::Full(_) => EndError::Busy,
-            TrySendError::Disconnected(_) => EndError::NotFound,
+            TrySendError::Full(_) => TransactionError::Busy,
+            TrySendError::Disconnected(_) => TransactionError::NotFound,
         })?;
-        response.await.unwrap_or(Err(EndError::NotFound))
+        response.await.unwrap_or(Err(TransactionError::NotFound))
     }
 
     /// Runs statements in a transaction. Dropping the future interrupts them.
-    pub(crate) async fn run(&self, id: &str, request: Arc<Request>) -> Result<Vec<u8>, EndError> {
+    pub(crate) async fn run(&self, id: &str, request: Arc<Request>) -> Result<Vec<u8>, TransactionError> {
         let cancellation = Cancellation::default();
         let _cancel = cancellation.cancel_on_drop();
         self.send_command(id, |reply| Command::Run(request, cancellation, reply)).await
     }
 
     /// Commits a transaction. Returns the log index, if it changed anything.
-    pub(crate) async fn commit(&self, id: &str) -> Result<Option<u64>, EndError> {
+    pub(crate) async fn commit(&self, id: &str) -> Result<Option<u64>, TransactionError> {
         let is_attempted = Arc::new(AtomicBool::new(false));
         let ended = self.send_command(id, |reply| Command::Commit(is_attempted.clone(), reply)).await;
         match ended {
             // Without a reply, the outcome is unknown.
-            Err(EndError::NotFound) if is_attempted.load(SeqCst) => {
-                Err(EndError::Unknown("internal error during the commit".into()))
+            Err(TransactionError::NotFound) if is_attempted.load(SeqCst) => {
+                Err(TransactionError::Unknown("internal error during the commit".into()))
             }
             ended => ended,
         }
     }
 
-    pub(crate) async fn rollback(&self, id: &str) -> Result<Option<u64>, EndError> {
+    pub(crate) async fn rollback(&self, id: &str) -> Result<Option<u64>, TransactionError> {
         self.send_command(id, Command::Rollback).await
     }
 }
@@ -207,9 +208,9 @@ fn serve(open: &WriteConnection, commands: &Receiver<Command>, timeouts: Timeout
                 let _ = reply.send(match open.commit() {
                     CommitResult::Committed(index) => Ok(index),
                     CommitResult::Retryable(why) | CommitResult::Rejected(why) => {
-                        Err(EndError::RolledBack(why))
+                        Err(TransactionError::RolledBack(why))
                     }
-                    CommitResult::Unknown(why) => Err(EndError::Unknown(why)),
+                    CommitResult::Unknown(why) => Err(TransactionError::Unknown(why)),
                 });
                 return;
             }
@@ -228,7 +229,7 @@ fn run_statements(
     open: &WriteConnection,
     request: &Request,
     (until, cancellation): (Instant, &Cancellation),
-) -> Result<Vec<u8>, EndError> {
+) -> Result<Vec<u8>, TransactionError> {
     let began = Instant::now();
     let limit = request.db_timeout.map_or(until, |timeout| until.min(began + timeout));
     let mut json = run::begin(&request.output);
@@ -237,7 +238,7 @@ fn run_statements(
         let ran = open.statement(request, statement, SqlOrigin::Exclusive, (limit, cancellation), &mut json);
         if open.connection.is_autocommit() {
             let why = ran.err().map_or_else(|| "a statement ended it".into(), |failure| failure.message);
-            return Err(EndError::RolledBack(format!("the transaction was rolled back: {why}")));
+            return Err(TransactionError::RolledBack(format!("the transaction was rolled back: {why}")));
         }
     }
     run::end(&mut json, &request.output, None, began, None);
@@ -261,10 +262,10 @@ mod tests {
             let Command::Commit(is_attempted, _) = command else { panic!("{command:?}") };
             is_attempted.store(true, SeqCst);
         });
-        assert!(matches!(tried.commit("id").await, Err(EndError::Unknown(_))));
-        assert_eq!(tried.commit("id").await, Err(EndError::NotFound));
-        assert_eq!(transactions(drop).commit("id").await, Err(EndError::NotFound));
-        assert_eq!(transactions(drop).rollback("id").await, Err(EndError::NotFound));
-        assert_eq!(tried.commit("other").await, Err(EndError::NotFound));
+        assert!(matches!(tried.commit("id").await, Err(TransactionError::Unknown(_))));
+        assert_eq!(tried.commit("id").await, Err(TransactionError::NotFound));
+        assert_eq!(transactions(drop).commit("id").await, Err(TransactionError::NotFound));
+        assert_eq!(transactions(drop).rollback("id").await, Err(TransactionError::NotFound));
+        assert_eq!(tried.commit("other").await, Err(TransactionError::NotFound));
     }
 }

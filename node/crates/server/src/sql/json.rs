@@ -8,8 +8,7 @@ use serde::Serialize as _;
 use std::convert::Infallible;
 use std::io::Write;
 
-/// Bytes of a long value that are written at once: a multiple of 3, so that base64 needs no padding in
-/// between.
+/// The chunk size for long values. It is a multiple of 3, so that base64 needs no padding between chunks.
 const CHUNK_BYTES: usize = 48 << 10;
 
 /// Enough bytes and nesting depth for most responses.

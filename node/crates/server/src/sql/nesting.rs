@@ -6,15 +6,16 @@
 //! savepoints.
 
 use super::request::Statement;
-use super::run::is_single;
+use super::run::is_single_statement;
 use super::splitter::split;
 use super::words::{Word, Words, words};
 use rusqlite::hooks::TransactionOperation;
 
-/// The prefix of the node's savepoints.
+/// The name prefix of the savepoints that the node creates in place of a client's transactions and
+/// savepoints.
 const SAVEPOINT_PREFIX: &str = "quire ";
 
-pub(crate) fn is_ours(savepoint: &str) -> bool {
+pub(crate) fn is_internal_savepoint(savepoint: &str) -> bool {
     savepoint.starts_with(SAVEPOINT_PREFIX)
 }
 
@@ -44,8 +45,9 @@ impl TxnEffect {
         })
     }
 
-    /// The effect of one statement, if it only begins or ends transactions.
-    pub(super) fn read(sql: &str) -> Option<TxnEffect> {
+    /// Parses a transaction control statement, such as `BEGIN` or `RELEASE`. Returns `None` for any other
+    /// SQL.
+    pub(super) fn parse(sql: &str) -> Option<TxnEffect> {
         const KINDS: [&str; 3] = ["deferred", "immediate", "exclusive"];
         let mut words = words(sql).peekable();
         let first = words.next().filter(|word| word.is_transaction_control())?;
@@ -107,7 +109,7 @@ pub(crate) enum NestingError {
 
 impl Nesting {
     /// The line on which the outermost open transaction began.
-    pub(crate) fn begun(&self) -> Option<u64> {
+    pub(crate) fn outermost_begin_line(&self) -> Option<u64> {
         self.open.first().map(|begun| begun.line)
     }
 
@@ -125,11 +127,11 @@ impl Nesting {
     }
 
     /// Fails while the client's transaction is aborted.
-    pub(super) fn check(&self) -> Result<(), NestingError> {
+    pub(super) fn check_not_aborted(&self) -> Result<(), NestingError> {
         if self.aborted.is_some() { Err(NestingError::Aborted) } else { Ok(()) }
     }
 
-    fn last(&self, name: &str) -> Option<usize> {
+    fn find_savepoint(&self, name: &str) -> Option<usize> {
         let matches_name = |begun: &OpenTransaction| {
             begun.name.as_ref().is_some_and(|open_name| open_name.eq_ignore_ascii_case(name))
         };
@@ -138,7 +140,7 @@ impl Nesting {
 
     /// Applies a statement from line `line`, and returns the SQL to run in its place. Errors use SQLite's
     /// wording.
-    pub(crate) fn take(&mut self, effect: TxnEffect, line: u64) -> Result<String, NestingError> {
+    pub(crate) fn apply(&mut self, effect: TxnEffect, line: u64) -> Result<String, NestingError> {
         if let Some(OpenTransaction { name, .. }) = &self.aborted {
             let matches_name =
                 |other: &String| name.as_ref().is_some_and(|name| name.eq_ignore_ascii_case(other));
@@ -151,7 +153,9 @@ impl Nesting {
                 Err(NestingError::Aborted)
             };
         }
-        let last = |name: &str| self.last(name).ok_or_else(|| NestingError::NoSuchSavepoint(name.to_owned()));
+        let last = |name: &str| {
+            self.find_savepoint(name).ok_or_else(|| NestingError::NoSuchSavepoint(name.to_owned()))
+        };
         let name = match effect {
             TxnEffect::Begin if !self.open.is_empty() => {
                 return Err(NestingError::AlreadyOpen);
@@ -210,27 +214,28 @@ pub(super) fn has_transaction_control(sql: &str) -> bool {
     })
 }
 
-/// Whether statements end each transaction that they begin, and no others. Otherwise they are only a part of
-/// the client's transaction, and running them alone could commit what the client wants to undo. A text of
-/// several statements has to be balanced by itself.
+/// Whether the statements end exactly the transactions that they begin. Unbalanced statements are only part
+/// of a client's transaction, so running them alone could commit changes that the client later rolls back. A
+/// text of several statements has to be balanced by itself.
 pub(super) fn is_balanced(statements: &[Statement]) -> bool {
     let is_valid = |nesting: &mut Nesting, sql: &str| {
         if !words(sql).next().is_some_and(Word::is_transaction_control) {
             return true;
         }
-        let Some(effect) = TxnEffect::read(sql) else { return false };
+        let Some(effect) = TxnEffect::parse(sql) else { return false };
         let undoes = matches!(effect, TxnEffect::Rollback | TxnEffect::RollbackTo(_));
         // Other errors are reported with their statement, and change nothing.
-        nesting.take(effect, 0).is_ok() || !undoes
+        nesting.apply(effect, 0).is_ok() || !undoes
     };
     let mut nesting = Nesting::default();
     let all_valid = statements.iter().all(|Statement { sql, .. }| {
-        if is_single(sql) {
+        if is_single_statement(sql) {
             return is_valid(&mut nesting, sql);
         }
         let (mut inner, is_in_transaction) = (Nesting::default(), nesting.depth() > 0);
         let ends = |sql| {
-            is_in_transaction && matches!(TxnEffect::read(sql), Some(TxnEffect::Commit | TxnEffect::Rollback))
+            is_in_transaction
+                && matches!(TxnEffect::parse(sql), Some(TxnEffect::Commit | TxnEffect::Rollback))
         };
         // A text without transaction control statements is not parsed twice.
         !has_transaction_control(sql)
@@ -292,7 +297,7 @@ mod tests {
             "SELECT 1",
             "",
         ] {
-            assert_eq!(TxnEffect::read(sql), authorizer_effect(sql), "{sql}");
+            assert_eq!(TxnEffect::parse(sql), authorizer_effect(sql), "{sql}");
         }
     }
 

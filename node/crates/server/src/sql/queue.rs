@@ -2,8 +2,8 @@
 //! order, in batches. The queue is only in this node's memory, and is lost if the node stops; errors go to
 //! the log.
 //!
-//! Several requests are first tried as one transaction. If that succeeds, each has the effect that it would
-//! have alone. Otherwise nothing was changed, and they are retried one by one.
+//! A batch is first tried as one transaction. If that succeeds, each request has the same effect as if it had
+//! run alone. Otherwise nothing was changed, and they are retried one by one.
 
 use super::options::Options;
 use super::request::{Kind, Output, Request, Statement};
@@ -50,18 +50,18 @@ struct Queued {
 pub(crate) struct Queues {
     by_database: Mutex<HashMap<String, mpsc::Sender<Queued>>>,
     capacity_kib: Arc<Semaphore>,
-    last: AtomicU64,
+    last_sequence_number: AtomicU64,
     /// The sequence number of the last request that was written, by database.
     written: Mutex<BTreeMap<String, u64>>,
 }
 
 impl Default for Queues {
     fn default() -> Queues {
-        let (by_database, last) = (Mutex::default(), AtomicU64::new(0));
+        let (by_database, last_sequence_number) = (Mutex::default(), AtomicU64::new(0));
         Queues {
             by_database,
             capacity_kib: Arc::new(Semaphore::new(MAX_QUEUED_KIB)),
-            last,
+            last_sequence_number,
             written: Mutex::default(),
         }
     }
@@ -85,11 +85,16 @@ impl Queues {
             let mut queues = lock(&self.by_database);
             let queue = queues.entry(options.database.clone()).or_insert_with(|| {
                 let (queue, queued) = mpsc::channel(MAX_QUEUE);
-                tokio::spawn(write(Arc::downgrade(service), node.clone(), options.database.clone(), queued));
+                tokio::spawn(drain_queue(
+                    Arc::downgrade(service),
+                    node.clone(),
+                    options.database.clone(),
+                    queued,
+                ));
                 queue
             });
             // Assigned under the lock, so that numbers increase along the queue.
-            let number = self.next();
+            let number = self.next_sequence_number();
             if queue.try_send(Queued { number, request, done, _permit: permit }).is_err() {
                 return full();
             }
@@ -115,10 +120,10 @@ impl Queues {
     }
 
     /// The next sequence number. It increases across restarts too, unless the clock is set back.
-    fn next(&self) -> u64 {
+    fn next_sequence_number(&self) -> u64 {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64);
         let next = |last: u64| Some(now.max(last + 1));
-        self.last.fetch_update(Relaxed, Relaxed, next).map_or(now, |last| now.max(last + 1))
+        self.last_sequence_number.fetch_update(Relaxed, Relaxed, next).map_or(now, |last| now.max(last + 1))
     }
 }
 
@@ -201,7 +206,7 @@ async fn attempt(
 }
 
 /// Drains a database's queue, and writes its requests in order.
-async fn write(
+async fn drain_queue(
     service: std::sync::Weak<Service>,
     node: Arc<Node>,
     database: String,

@@ -9,7 +9,7 @@
 //! doesn't block other reads (`SLOW_CLIENT_THRESHOLD`). If a client reads nothing for `CLIENT_STALL_TIMEOUT`,
 //! its connection is closed, which signals that the results are incomplete.
 
-use super::connect::{ConnectError, is_current, open_reader};
+use super::connect::{ConnectError, is_reusable, open_reader};
 use super::fast_reads::FastReads;
 use super::guard::{self, Guard, SqlOrigin};
 use super::json::Json;
@@ -75,7 +75,7 @@ struct PooledConnection {
     /// The transactions and savepoints that the client's SQL has opened.
     nesting: RefCell<Nesting>,
     used: Instant,
-    /// The last entry of the source when the connection was last checked.
+    /// The value of `Source::index` when the connection was last found to be reusable.
     checked_index: u64,
 }
 
@@ -196,7 +196,7 @@ struct Stream {
 }
 
 impl Stream {
-    fn is_gone(&self) -> bool {
+    fn is_disconnected(&self) -> bool {
         match (&self.first, &self.chunks) {
             (Some(first), _) => first.is_closed(),
             (None, chunks) => chunks.as_ref().is_none_or(mpsc::Sender::is_closed),
@@ -257,7 +257,7 @@ impl Sink for Stream {
         }
         let before = self.waited;
         let sent = self.send(json);
-        self.guard.extend(self.waited - before);
+        self.guard.extend_deadline(self.waited - before);
         sent
     }
 }
@@ -289,7 +289,7 @@ impl Readers {
         let checked_index = self.source.index();
         let pooled = lock(&self.idle)
             .pop()
-            .filter(|pooled| pooled.checked_index == checked_index || is_current(&pooled.connection))?;
+            .filter(|pooled| pooled.checked_index == checked_index || is_reusable(&pooled.connection))?;
         Some(PooledConnection { checked_index, ..pooled })
     }
 
@@ -324,7 +324,7 @@ impl Readers {
         }
         let _permit = self.permits.try_acquire().ok()?;
         let pooled = self.idle_connection()?;
-        pooled.guard.cancelled().store(false, Relaxed);
+        pooled.guard.interrupt_flag().store(false, Relaxed);
         let began = Instant::now();
         // An inline read must not wait for memory or for a writer.
         let _turns = memory::take_turns(|| true);
@@ -377,7 +377,7 @@ impl Readers {
                 }
             };
             let mut last = None;
-            if attach_stop(&shared, pooled.guard.cancelled()) {
+            if attach_stop(&shared, pooled.guard.interrupt_flag()) {
                 if request.kind == Kind::Request && is_write(&pooled, &request, &readers.source) {
                     let _ = first.send(Err(ReadError::Writes));
                 } else {
@@ -426,7 +426,8 @@ impl<'a> Runner<'a> {
     }
 }
 
-/// Whether a statement of a request writes, or depends on one that does.
+/// Whether any statement of a request may write. A statement that fails to compile counts as a write, as it
+/// may depend on an earlier write in the request.
 fn is_write(pooled: &PooledConnection, request: &Request, source: &Source) -> bool {
     pooled.guard.enter(SqlOrigin::Shared, None);
     let writes = request.statements.iter().any(|s| match pooled.connection.prepare_cached(&s.sql) {
@@ -464,13 +465,13 @@ fn serve(pooled: &PooledConnection, request: &Request, stream: &mut Stream, dead
             pooled.guard.enter(SqlOrigin::Shared, Some(limit + stream.waited));
             let ran = runner.statement(statement, &mut json, stream);
             pooled.guard.leave();
-            if (ran.is_err() && request.transaction) || stream.is_gone() {
+            if (ran.is_err() && request.transaction) || stream.is_disconnected() {
                 break;
             }
         }
     }
     if request.transaction {
-        pooled.guard.cancelled().store(false, Relaxed);
+        pooled.guard.interrupt_flag().store(false, Relaxed);
         let _ = pooled.connection.execute_batch("ROLLBACK");
     }
     run::end(&mut json, &request.output, error.as_deref(), began, None);

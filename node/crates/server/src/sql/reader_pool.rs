@@ -1,6 +1,6 @@
-//! A thread pool for reads. A read takes tens of microseconds, and waking a thread takes as long. So a
-//! working thread takes the next read when it is done. A read that has waited for [`MAX_QUEUE_DELAY`] gets
-//! another thread: slow reads don't delay fast ones.
+//! A thread pool for reads. Waking a thread takes tens of microseconds, as long as a typical read, so a new
+//! read normally waits for a busy thread to finish. After [`MAX_QUEUE_DELAY`] it gets another thread, so that
+//! slow reads don't delay fast ones.
 
 use quire_node_util::lock::lock;
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ struct State {
     idle: usize,
     /// Idle threads that were woken, but haven't taken a job yet.
     woken: usize,
-    threads: u64,
+    last_thread_number: u64,
     /// Whether a task is checking for jobs that wait too long.
     is_monitored: bool,
     is_closed: bool,
@@ -100,8 +100,8 @@ impl Shared {
         if state.working.len() >= MAX_THREADS {
             return Ok(());
         }
-        state.threads += 1;
-        let (shared, number) = (self.clone(), state.threads);
+        state.last_thread_number += 1;
+        let (shared, number) = (self.clone(), state.last_thread_number);
         std::thread::Builder::new().name(super::THREAD.to_owned()).spawn(move || shared.work(number))?;
         // The new thread counts as busy from now on, so that `submit` doesn't start a second thread for this job.
         state.working.push((number, Instant::now()));

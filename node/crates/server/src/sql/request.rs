@@ -52,9 +52,9 @@ pub struct Param {
 }
 
 impl Param {
-    /// Converts a string with SQL's literal of a BLOB, such as `x'6869'`, to that BLOB. rqlite does so, and
+    /// Converts a string that is an SQL BLOB literal, such as `x'6869'`, to that BLOB. rqlite does so, and
     /// some of its clients send BLOBs only in this way.
-    pub fn read_literal(&mut self) {
+    pub fn convert_blob_literal(&mut self) {
         if let Value::Text(text) = &self.value
             && let Some(bytes) = blob_literal(text)
         {
@@ -429,7 +429,7 @@ mod tests {
     fn strings_that_read_as_blobs() {
         let read = |text: &str| {
             let mut param = Param { name: None, value: Value::Text(text.to_owned()) };
-            param.read_literal();
+            param.convert_blob_literal();
             param.value
         };
         for (text, bytes) in [("x'6869'", &b"hi"[..]), (" X'fF00'\n", b"\xff\0"), ("x''", b"")] {

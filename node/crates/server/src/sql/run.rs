@@ -52,10 +52,10 @@ impl Sink for BoundedSink {
     }
 }
 
-/// SQLite's message.
+/// SQLite's message for a foreign key violation.
 pub(super) const FOREIGN_KEY_ERROR: &str = "FOREIGN KEY constraint failed";
 /// The error for a request that begins a transaction without ending it, or vice versa.
-pub(super) const UNBALANCED_TRANSACTION: &str = "transactions can't be begun or ended by a statement unless its request has both ends: \
+pub(super) const UNBALANCED_TRANSACTION: &str = "transactions can't be begun or ended by a statement unless the same request does both: \
                                     use the parameter transaction, or POST /tx";
 
 #[derive(Debug)]
@@ -64,7 +64,7 @@ pub(crate) struct Failure {
     /// SQLite's error code.
     pub code: Option<ErrorCode>,
     /// The error is already in the results, after the statement's rows.
-    pub(super) written: bool,
+    pub(super) is_reported: bool,
 }
 
 /// Runs the statements of one request.
@@ -80,7 +80,7 @@ pub(crate) struct Runner<'a> {
     pub output: Output,
 }
 
-/// Begins the document of a response.
+/// Begins a JSON response, and opens its `results` array.
 pub(crate) fn begin(output: &Output) -> Json {
     let mut json = Json::new(output.pretty);
     json.begin_object();
@@ -109,7 +109,7 @@ pub(crate) fn write_error(json: &mut Json, message: &str) {
     json.end_object();
 }
 
-/// The result of a statement, as it is written.
+/// The destination of one statement's result.
 struct ResultWriter<'a> {
     json: &'a mut Json,
     sink: &'a mut dyn Sink,
@@ -140,7 +140,7 @@ impl Runner<'_> {
     ) -> Result<(), Failure> {
         let _ = self.guard.take_denial();
         let began = Instant::now();
-        let ran = if is_single(&statement.sql) {
+        let ran = if is_single_statement(&statement.sql) {
             self.run_single(statement, &mut ResultWriter { json, sink, began })
         } else {
             let depth = self.nesting.borrow().depth();
@@ -156,7 +156,7 @@ impl Runner<'_> {
             ran
         };
         if let Err(failure) = &ran
-            && !failure.written
+            && !failure.is_reported
         {
             write_error(json, &failure.message);
         }
@@ -164,10 +164,10 @@ impl Runner<'_> {
     }
 
     fn run_single(&self, statement: &Statement, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
-        if let Some(effect) = TxnEffect::read(&statement.sql) {
+        if let Some(effect) = TxnEffect::parse(&statement.sql) {
             return self.apply_effect(effect, out);
         }
-        self.nesting.borrow().check()?;
+        self.nesting.borrow().check_not_aborted()?;
         self.guard.allow_vacuum(&statement.sql);
         match self.connection.prepare_cached(&statement.sql) {
             Ok(mut prepared) => {
@@ -204,14 +204,14 @@ impl Runner<'_> {
     /// Runs several statements in one text, and returns the result of the last one. The statements are passed
     /// to SQLite one at a time, as it would otherwise copy the remaining text for each of them.
     fn run_multiple(&self, statement: &Statement, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
-        self.nesting.borrow().check()?;
+        self.nesting.borrow().check_not_aborted()?;
         let mut used = 0;
         // The next statement can only be parsed after this one has run, so any statement may turn out to be the last.
         let start = out.json.mark();
         out.json.begin_object();
         out.json.end_object();
         for part in splitter::split(&statement.sql) {
-            if let Some(effect) = TxnEffect::read(part) {
+            if let Some(effect) = TxnEffect::parse(part) {
                 out.json.reset(start);
                 self.apply_effect(effect, out)?;
                 continue;
@@ -238,13 +238,13 @@ impl Runner<'_> {
     /// Begins or ends a client's transaction or savepoint.
     fn apply_effect(&self, effect: TxnEffect, out: &mut ResultWriter<'_>) -> Result<(), Failure> {
         let mut nesting = self.nesting.borrow_mut();
-        if nesting.check().is_ok()
+        if nesting.check_not_aborted().is_ok()
             && nesting.depth() == 0
             && matches!(effect, TxnEffect::Commit | TxnEffect::Rollback)
         {
             return Err(Failure::new(UNBALANCED_TRANSACTION));
         }
-        let sql = nesting.take(effect, 0)?;
+        let sql = nesting.apply(effect, 0)?;
         self.connection.execute_batch(&sql).map_err(|error| self.failure(error))?;
         self.write_changes(None, out);
         Ok(())
@@ -265,7 +265,7 @@ impl Runner<'_> {
         }
         let is_query = if reads { self.kind != Kind::Execute } else { statement.column_count() > 0 };
         if is_query && statement.column_count() > 0 {
-            return self.rows(statement, out);
+            return self.write_rows(statement, out);
         }
         let before = self.connection.total_changes();
         let mut rows = statement.raw_query();
@@ -295,7 +295,7 @@ impl Runner<'_> {
         json.end_object();
     }
 
-    fn rows(
+    fn write_rows(
         &self,
         statement: &mut rusqlite::Statement<'_>,
         out: &mut ResultWriter<'_>,
@@ -310,7 +310,7 @@ impl Runner<'_> {
             }
         }
         out.json.begin_object();
-        self.header(&columns, out.json);
+        self.write_header(&columns, out.json);
         let has_rows_array = row.is_some() || self.output.associative;
         if has_rows_array {
             out.json.key(if self.output.associative { "rows" } else { "values" });
@@ -319,7 +319,7 @@ impl Runner<'_> {
         let mut failure = None;
         while let Some(current) = row {
             let start = out.json.mark();
-            if let Err(why) = self.row(&columns, current, out) {
+            if let Err(why) = self.write_row(&columns, current, out) {
                 out.json.reset(start);
                 failure = Some(Failure::new(why.to_string()));
                 break;
@@ -343,10 +343,10 @@ impl Runner<'_> {
             json.seconds("time", began.elapsed());
         }
         json.end_object();
-        failure.map_or(Ok(()), |failure| Err(Failure { written: true, ..failure }))
+        failure.map_or(Ok(()), |failure| Err(Failure { is_reported: true, ..failure }))
     }
 
-    fn header(&self, columns: &[Column], json: &mut Json) {
+    fn write_header(&self, columns: &[Column], json: &mut Json) {
         if self.output.associative {
             json.key("types");
             json.begin_object();
@@ -366,7 +366,7 @@ impl Runner<'_> {
         json.end_array();
     }
 
-    fn row(
+    fn write_row(
         &self,
         columns: &[Column],
         row: &rusqlite::Row<'_>,
@@ -383,13 +383,13 @@ impl Runner<'_> {
             }
             // The index is one of the statement's own columns.
             let value = row.get_ref(i).unwrap_or(ValueRef::Null);
-            self.value(&column.kind, value, out)?;
+            self.write_value(&column.kind, value, out)?;
         }
         out.json.end(if associative { b'}' } else { b']' });
         out.sink.written(out.json)
     }
 
-    fn value(
+    fn write_value(
         &self,
         kind: &ColumnKind,
         value: ValueRef<'_>,
@@ -432,7 +432,7 @@ impl Runner<'_> {
             (_, _, Error::SqlInputError { msg, .. }) => msg,
             (_, _, error) => error.to_string(),
         };
-        Failure { message, code, written: false }
+        Failure { message, code, is_reported: false }
     }
 
     fn timeout_failure(&self) -> Failure {
@@ -447,7 +447,7 @@ impl Failure {
     }
 
     pub(super) fn new(message: impl Into<String>) -> Failure {
-        Failure { message: message.into(), code: None, written: false }
+        Failure { message: message.into(), code: None, is_reported: false }
     }
 }
 
@@ -464,7 +464,7 @@ impl From<String> for Failure {
 }
 
 /// Whether a text certainly holds one statement at most.
-pub(super) fn is_single(sql: &str) -> bool {
+pub(super) fn is_single_statement(sql: &str) -> bool {
     !sql.trim_end().trim_end_matches([';', ' ', '\n']).contains(';')
 }
 

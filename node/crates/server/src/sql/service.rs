@@ -9,7 +9,7 @@ use super::consent::{self, Origin, PendingRequest, PendingRequests, RequestOutco
 use super::forward::{ConsentRequest, Forward, ForwardResponse, encode_consent};
 use super::freshness::{open, open_to_read, wait_until_fresh};
 use super::guard::Cancellation;
-use super::interactive::{EndError, Timeouts, Transactions};
+use super::interactive::{Timeouts, TransactionError, Transactions};
 use super::nesting::is_balanced;
 use super::options::Options;
 use super::params::{ParamError, Params};
@@ -78,7 +78,7 @@ impl Call {
         let timeout = request.db_timeout.unwrap_or_default().as_nanos();
         let transaction = if request.transaction { "&transaction" } else { "" };
         let query = format!("db={database}&exact&db_timeout={timeout}ns{transaction}");
-        Call { kind: request.kind, query, text: false, body: encode(&request.statements) }
+        Call { kind: request.kind, query, text: false, body: encode_statements(&request.statements) }
     }
 }
 
@@ -189,13 +189,13 @@ pub(crate) struct RequestContext<'a> {
 }
 
 #[derive(Clone)]
-struct Entry {
+struct DatabaseEntry {
     writer: Arc<Writer>,
     readers: Arc<Readers>,
     used: Instant,
 }
 
-impl Entry {
+impl DatabaseEntry {
     /// Whether no request is under way.
     fn is_unused(&self) -> bool {
         Arc::strong_count(&self.readers) == 1 && self.writer.is_unused()
@@ -211,7 +211,7 @@ pub(crate) struct Service {
     pub(super) settings: WriterSettings,
     /// Connections to a database that is not in use are closed after this time.
     idle: Duration,
-    databases: Mutex<HashMap<DbId, Entry>>,
+    databases: Mutex<HashMap<DbId, DatabaseEntry>>,
     /// The queued writes of each database.
     pub queues: Queues,
     /// Transactions over several requests.
@@ -276,16 +276,17 @@ impl Service {
     fn close_idle(&self) {
         let unused: Vec<_> = {
             let mut databases = lock(&self.databases);
-            let old = |_: &DbId, entry: &mut Entry| entry.used.elapsed() > self.idle && entry.is_unused();
+            let old =
+                |_: &DbId, entry: &mut DatabaseEntry| entry.used.elapsed() > self.idle && entry.is_unused();
             databases.extract_if(old).map(|(_, entry)| entry).collect()
         };
-        unused.into_iter().for_each(Entry::close);
+        unused.into_iter().for_each(DatabaseEntry::close);
         let all: Vec<_> = lock(&self.databases).values().map(|entry| entry.readers.clone()).collect();
         all.iter().for_each(|readers| readers.close_idle());
     }
 
     /// Evicts the least recently used idle database if the table is full.
-    fn evict_idle(&self, databases: &mut HashMap<DbId, Entry>, capacity: usize) {
+    fn evict_idle(&self, databases: &mut HashMap<DbId, DatabaseEntry>, capacity: usize) {
         if databases.len() < capacity {
             return;
         }
@@ -297,7 +298,7 @@ impl Service {
         }
     }
 
-    fn entry(&self, node: &Node, database: &Arc<Database>) -> Entry {
+    fn entry(&self, node: &Node, database: &Arc<Database>) -> DatabaseEntry {
         let mut databases = lock(&self.databases);
         match databases.get_mut(&database.id) {
             Some(entry) if entry.writer.belongs_to(database) => {
@@ -307,7 +308,7 @@ impl Service {
             // The database's files have been replaced.
             Some(_) => {
                 let old = databases.remove(&database.id);
-                self.runtime().spawn_blocking(move || old.map(Entry::close));
+                self.runtime().spawn_blocking(move || old.map(DatabaseEntry::close));
             }
             None => {}
         }
@@ -315,7 +316,7 @@ impl Service {
         databases.retain(|id, _| node.registry().contains(*id));
         self.evict_idle(&mut databases, node.config().keep.max_open);
         let source = Source::Database(database.clone());
-        let entry = Entry {
+        let entry = DatabaseEntry {
             used: Instant::now(),
             writer: Writer::new(database.clone(), self.settings.clone()),
             readers: Readers::new(source, self.reader_pool.clone(), self.settings.foreign_keys),
@@ -330,7 +331,7 @@ impl Service {
             Err(why) => return Reply::bad_request(why.to_string()).into(),
         };
         let is_queued = options.queue && call.kind == Kind::Execute;
-        let request = match request(&call, &options) {
+        let request = match parse_request(&call, &options) {
             Ok(request) => Arc::new(request),
             // An empty request with `wait` returns once the earlier queued writes have run.
             Err(ParseError::Empty) if is_queued && options.wait => Arc::new(Request::empty(call.kind)),
@@ -354,7 +355,7 @@ impl Service {
         if is_queued {
             return self.queues.submit(self, context).await.into();
         }
-        // A write needs only the leader's replica, not this node's.
+        // A write runs on the leader, so it can proceed even if this node's replica is unusable.
         let needs_only_leader =
             || call.kind == Kind::Execute && node.registry().is_unusable(&options.database);
         if needs_only_leader() {
@@ -395,9 +396,9 @@ impl Service {
         &self,
         id: &str,
         call: &Call,
-    ) -> Result<Result<Vec<u8>, EndError>, InvalidCall> {
+    ) -> Result<Result<Vec<u8>, TransactionError>, InvalidCall> {
         let options = Options::new(&Params::parse(&call.query))?;
-        let request = request(call, &options)?;
+        let request = parse_request(call, &options)?;
         Ok(self.transactions.run(id, Arc::new(request)).await)
     }
 
@@ -408,7 +409,7 @@ impl Service {
     }
 
     /// Serves a request that a follower has forwarded.
-    pub(crate) async fn serve_node(
+    pub(crate) async fn serve_forwarded(
         self: &Arc<Self>,
         node: &Arc<Node>,
         from: NodeId,
@@ -421,7 +422,7 @@ impl Service {
             Ok(options) => options,
             Err(why) => return Reply::bad_request(why.to_string()).into(),
         };
-        let request = match request(&call, &options) {
+        let request = match parse_request(&call, &options) {
             Ok(request) => Arc::new(request),
             Err(error) => return Reply::bad_request(error.to_string()).into(),
         };
@@ -432,7 +433,7 @@ impl Service {
             Attempt::Final(outcome) => outcome,
             Attempt::NotLeader(why) => return ForwardResponse::NotLeader(why),
             Attempt::Unknown(why) if number.is_some() => return ForwardResponse::Unknown(why),
-            // A node that sends no number can't search the log.
+            // The sender of an unnumbered request can't look up the outcome in the log.
             Attempt::Unknown(why) => WriteOutcome::InDoubt(WriteError::Unknown(why).to_string()),
         };
         outcome.into_reply(&options).into()
@@ -505,7 +506,7 @@ impl Service {
                             "it is committed at index {index}, but its results are lost: {reason}; do not retry"
                         )),
                         RequestOutcome::Partial(index) => Some(format!(
-                            "it is committed up to index {index}, perhaps not all of it: {reason}; \
+                            "it is committed up to index {index}, but later statements may not be: {reason}; \
                              check before you retry"
                         )),
                         RequestOutcome::Unknown(doubt) => {
@@ -549,9 +550,9 @@ impl Service {
         let response = tokio::select! {
             biased;
             response = node.raft().request(to, message, timeout + OUTCOME_GRACE_PERIOD) => response,
-            // The log shows the outcome earlier than a leader that may have lost its quorum.
+            // Stop waiting for a replaced leader, which may never respond: the log has the outcome.
             Ok(()) = replaced(status, term, to), if number.is_some() => {
-                return Some(unknown("another node leads by now"));
+                return Some(unknown("the leader has changed"));
             }
         };
         Some(match response {
@@ -728,12 +729,15 @@ impl From<Reply> for ForwardResponse {
     }
 }
 
-fn request(call: &Call, options: &Options) -> Result<Request, ParseError> {
+fn parse_request(call: &Call, options: &Options) -> Result<Request, ParseError> {
     let mut statements =
         if call.text { parse_text(&call.body, options.split) } else { parse_json(&call.body) }?;
     let Options { transaction, output, db_timeout, .. } = *options;
     if !output.exact {
-        statements.iter_mut().flat_map(|statement| &mut statement.params).for_each(Param::read_literal);
+        statements
+            .iter_mut()
+            .flat_map(|statement| &mut statement.params)
+            .for_each(Param::convert_blob_literal);
     }
     Ok(Request { kind: call.kind, statements, transaction, output, db_timeout })
 }
@@ -747,7 +751,7 @@ fn certainly_writes(sql: &str) -> bool {
 }
 
 /// Encodes statements as a JSON body for another node.
-fn encode(statements: &[Statement]) -> Bytes {
+fn encode_statements(statements: &[Statement]) -> Bytes {
     let mut json = super::json::Json::new(false);
     json.begin_array();
     for statement in statements {
@@ -779,7 +783,7 @@ mod tests {
     fn statements_round_trip() {
         let body = br#"["A",["B",1,1.5,null,"x",[0,255]],["C",{"n":true}]]"#;
         let statements = parse_json(body).unwrap();
-        assert_eq!(parse_json(&encode(&statements)).unwrap(), statements);
+        assert_eq!(parse_json(&encode_statements(&statements)).unwrap(), statements);
     }
 
     #[test]
@@ -793,7 +797,7 @@ mod tests {
             };
             let call = Call::from_queued("app", &queued);
             let options = Options::new(&Params::parse(&call.query)).unwrap();
-            let received = request(&call, &options).unwrap();
+            let received = parse_request(&call, &options).unwrap();
             assert_eq!((options.database.as_str(), received.transaction), ("app", transaction));
             assert_eq!((received.statements, received.db_timeout), (queued.statements, queued.db_timeout));
         }

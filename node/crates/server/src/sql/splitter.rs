@@ -119,13 +119,13 @@ impl Splitter {
         self.has_bare_cr
     }
 
-    /// Whether nothing but space and comments has come since the last statement, and no comment is open.
-    pub fn is_between(&self) -> bool {
+    /// Whether only white space and comments follow the last statement, and no block comment is open.
+    pub fn is_between_statements(&self) -> bool {
         self.syntax == Syntax::Nothing && matches!(self.lex, Lex::Plain | Lex::Line(_))
     }
 
-    /// The text that has to precede a semicolon that ends the statement, as a comment may be open.
-    pub(crate) fn closing(&self) -> &'static str {
+    /// The text that closes an open comment, so that a semicolon can be appended. Empty outside comments.
+    pub(crate) fn comment_terminator(&self) -> &'static str {
         match self.lex {
             Lex::Line(_) => "\n",
             Lex::Block(_) => "*/",
@@ -134,7 +134,7 @@ impl Splitter {
     }
 
     /// The text that ends an open string, name or comment.
-    pub fn awaits(&self) -> &'static str {
+    pub fn pending_delimiter(&self) -> &'static str {
         match self.lex {
             Lex::Block(_) => "*/",
             Lex::Quote(b'\'') => "'",
@@ -145,7 +145,7 @@ impl Splitter {
         }
     }
 
-    /// The table of `sqlite3_complete` (complete.c), except for semicolons and white space.
+    /// Advances the state machine of `sqlite3_complete` (complete.c) by a token other than a semicolon.
     fn token(&mut self, word: &[u8]) {
         self.syntax = match (self.syntax, word) {
             (Syntax::Nothing, b"explain") => Syntax::Explain,

@@ -1,7 +1,7 @@
 //! The threads that serve HTTP, each with a runtime of its own. A connection stays on one of them.
 //!
-//! In a runtime of several threads, a response from Raft or a writer wakes one thread, which wakes another
-//! one to look for work. That hand-off costs about as much as a read.
+//! A multi-threaded runtime would be slower: a response from Raft or a writer wakes one thread, which wakes
+//! another one to look for work. That hand-off costs about as much as a read.
 
 use std::io;
 use std::time::Duration;
@@ -18,8 +18,8 @@ pub(crate) struct HttpThreads {
     others: Vec<Handle>,
 }
 
-/// Keeps a timer pending that expires before the timeouts of requests. Tokio makes two system calls whenever
-/// a new timer is the earliest, and this avoids them.
+/// Keeps a short timer pending at all times, so that a request's timeout is rarely the earliest timer. Tokio
+/// makes two system calls whenever a new timer is the earliest.
 async fn tick() {
     loop {
         tokio::time::sleep(Duration::from_secs(2)).await;

@@ -30,7 +30,7 @@ impl Word<'_> {
     }
 
     /// Whether this word is `name`, quoted or not, ignoring ASCII case.
-    fn names(self, name: &str) -> bool {
+    fn is_name(self, name: &str) -> bool {
         self.is(name) || matches!(self, Word::Quoted(quoted) if quoted.eq_ignore_ascii_case(name.as_bytes()))
     }
 }
@@ -101,7 +101,7 @@ pub(crate) fn needs_own_connection(sql: &str) -> bool {
         let is_after_create = previous.is_some_and(|b| b.is("create"));
         if is_statement_start && (word.is("pragma") || word.is("vacuum"))
             || is_after_create && (word.is("temp") || word.is("temporary"))
-            || word.names("temp") && words.peek() == Some(&Word::Symbol(b'.'))
+            || word.is_name("temp") && words.peek() == Some(&Word::Symbol(b'.'))
         {
             return true;
         }
@@ -135,7 +135,7 @@ pub(super) fn queries_journal_mode(sql: &str) -> bool {
     let words: Vec<_> = words(sql).take(5).collect();
     match words.as_slice() {
         [pragma, name] | [pragma, _, Word::Symbol(b'.'), name] => {
-            pragma.is("pragma") && name.names("journal_mode")
+            pragma.is("pragma") && name.is_name("journal_mode")
         }
         _ => false,
     }
@@ -144,7 +144,7 @@ pub(super) fn queries_journal_mode(sql: &str) -> bool {
 /// Whether a statement may read what the connection did before, such as `changes()`.
 pub(super) fn reads_connection_state(sql: &str) -> bool {
     let names = ["last_insert_rowid", "changes", "total_changes"];
-    Words(sql.as_bytes()).any(|word| names.iter().any(|name| word.names(name)))
+    Words(sql.as_bytes()).any(|word| names.iter().any(|name| word.is_name(name)))
 }
 
 #[cfg(test)]

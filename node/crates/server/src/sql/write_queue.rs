@@ -14,7 +14,7 @@ const MAX_WAITING_BYTES: usize = 128 << 20;
 const MAX_BATCH: usize = 512;
 /// The maximum total size of the requests in one transaction.
 const MAX_BATCH_BYTES: usize = 2 << 20;
-/// The shortest and the longest wait for the next request of clients that have just received a response.
+/// Bounds on how long the thread waits for one more request from the clients of the last batch.
 const MIN_GAP: Duration = Duration::from_micros(100);
 const MAX_GAP: Duration = Duration::from_millis(2);
 /// The longest total wait for the clients of the last batch.
@@ -86,7 +86,7 @@ impl WriteQueue {
         lock(&self.state).jobs.len()
     }
 
-    /// The number of idle threads, if nothing is waiting or running.
+    /// The number of idle writer threads (0 or 1), or `None` if a request is waiting or running.
     pub(super) fn idle_threads(&self) -> Option<usize> {
         let state = lock(&self.state);
         let is_idle = state.jobs.is_empty() && (state.wake_at.is_some() || !state.is_running);
@@ -132,10 +132,10 @@ impl WriteQueue {
         state.last_batch = LastBatch { requests, already_queued: state.jobs.len() };
     }
 
-    /// Sequential clients send their next request after the response. The thread waits for the clients of the
-    /// last batch, so that they form one batch again; otherwise two halves would alternate, with twice as
-    /// many log entries. A small batch takes about as long as a full one, so waiting up to the last batch's
-    /// duration for the next client pays off.
+    /// Waits briefly for the clients of the last batch to send their next requests, so that these form one
+    /// batch again. Otherwise the clients would split into two alternating batches, with twice as many log
+    /// entries. A small batch takes about as long as a full one, so waiting up to the last batch's duration
+    /// for the next client pays off.
     fn wait_for_clients(&self, last_duration: Duration) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
         let LastBatch { requests, already_queued } = std::mem::take(&mut state.last_batch);

@@ -10,14 +10,14 @@
 //!
 //! - A statement that fails is undone by SQLite's own statement journal; a request with `transaction` has a savepoint.
 //! - Some failures end the whole transaction: an interrupt at `db_timeout`, a full disk, `ON CONFLICT
-//!   ROLLBACK`. No client has a response by then. So the batch restarts, without the statement that failed,
-//!   whose error is known.
+//!   ROLLBACK`. No response has been sent at that point, so the batch runs again. The failed statement is
+//!   skipped, and reports its recorded error.
 //! - If a client stops waiting for its request, the request is interrupted in the same way, and doesn't run again.
 //! - A statement that can't run in a transaction, or would affect later requests, gets a connection of its
 //!   own, which is closed after it.
-//! - Clients get responses only after the outcome is known. If the commit was refused, nothing has changed,
-//!   and the batch runs again, or each request alone if the transaction itself was refused. If the outcome is
-//!   unknown, all senders search the log.
+//! - Clients get responses only after the outcome is known. If the commit was refused for a transient reason,
+//!   the batch runs again. If the transaction itself was rejected, each request runs again alone. If the
+//!   outcome is unknown, all senders search the log.
 //! - Before a transaction is proposed, the nodes that wait for its requests have to consent
 //!   (`consent`).
 

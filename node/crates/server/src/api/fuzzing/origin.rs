@@ -4,7 +4,7 @@
 //! an accepted `Host` cannot belong to a third party, and is rejected once another domain is appended. Requests from clients
 //! other than browsers are accepted.
 
-use crate::api::origin::{host_name, is_foreign, is_rebound};
+use crate::api::origin::{has_untrusted_host, host_name, is_cross_site_write};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use std::net::IpAddr;
@@ -23,10 +23,13 @@ pub fn run(bytes: &[u8]) {
             headers.append(name, value);
         }
     }
-    let rebound = |headers: &HeaderMap| is_rebound(&uri, headers, |name| name == OWN);
-    assert!(!is_foreign(&Method::GET, &uri, &headers) && !is_foreign(&Method::HEAD, &uri, &headers));
+    let rebound = |headers: &HeaderMap| has_untrusted_host(&uri, headers, |name| name == OWN);
+    assert!(
+        !is_cross_site_write(&Method::GET, &uri, &headers)
+            && !is_cross_site_write(&Method::HEAD, &uri, &headers)
+    );
     let has = |name: &str| headers.contains_key(name);
-    let foreign = is_foreign(&Method::POST, &uri, &headers);
+    let foreign = is_cross_site_write(&Method::POST, &uri, &headers);
     if !has("sec-fetch-site") && !has("origin") {
         assert!(!foreign);
         assert!(has("accept-language") || !rebound(&headers));
