@@ -16,7 +16,7 @@
 use super::client::{ATTEMPT_TIMEOUT, call_address};
 use super::message::{PeerRequest, PeerResponse};
 use super::serve::serve;
-use super::{membership, parting};
+use super::{membership, vote_lending};
 use crate::node::Node;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -37,7 +37,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason for an announcement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Concern {
+enum AnnounceReason {
     /// The membership lists outdated addresses for this node.
     Address,
     /// The membership lists this node without the vote that it wants.
@@ -46,20 +46,19 @@ enum Concern {
     Silence,
 }
 
-/// The reason to announce this node, if any. `listed` has its addresses in the membership, and `is_voter` is whether it
-/// has a vote there.
-fn concern(
+/// The reason to announce this node, if any. `listed` and `is_voter` describe this node's entry in the membership.
+fn announce_reason(
     listed: Option<&Peer>,
     is_voter: bool,
     me: &Peer,
     wants_vote: bool,
     silent: bool,
-) -> Option<Concern> {
+) -> Option<AnnounceReason> {
     match listed {
-        Some(listed) if listed != me => Some(Concern::Address),
-        Some(_) if wants_vote && !is_voter => Some(Concern::Vote),
+        Some(listed) if listed != me => Some(AnnounceReason::Address),
+        Some(_) if wants_vote && !is_voter => Some(AnnounceReason::Vote),
         // A node that its own log doesn't list as a member is still catching up, or has lost its leader, too.
-        _ => silent.then_some(Concern::Silence),
+        _ => silent.then_some(AnnounceReason::Silence),
     }
 }
 
@@ -75,7 +74,7 @@ enum AnnounceResult {
 /// The member with this node's id is running elsewhere, so this node must stop.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "node {id} is already running at {address}, and this data directory is a copy of its own. To add a node, start \
+    "node {id} is already running at {address}, and this data directory is a copy of that node's. To add a node, start \
      it with an empty data directory; to move one, stop it first"
 )]
 pub struct DuplicateNode {
@@ -84,15 +83,15 @@ pub struct DuplicateNode {
 }
 
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
-pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
+pub async fn run(node: Arc<Node>) -> Result<(), DuplicateNode> {
     // Check before campaigning: without a leader, no node would reject a duplicate, and it might be elected.
     node.raft().stand_for_election(false);
-    if let Some(address) = membership::original(&node, node.id(), &node.peer).await {
+    if let Some(address) = membership::find_running_original(&node, node.id(), &node.peer).await {
         return Err(stop_duplicate(&node, address));
     }
     node.raft().stand_for_election(true);
     let config = node.config();
-    let mut has_lent = parting::has_lent(&node);
+    let mut has_lent = vote_lending::has_lent(&node);
     let wants_vote = wants_vote(&node);
     let tick = config.election_timeout.min(Duration::from_secs(1));
     let mut leader_heard_at = Instant::now();
@@ -122,7 +121,7 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
             // member may be at one of the `--join` addresses.
             let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
             let seeds = config.join.iter().filter(|address| !is_known(address));
-            join_all(seeds.map(|address| meet(&node, address))).await;
+            join_all(seeds.map(|address| learn_address(&node, address))).await;
             probed_at = Some(Instant::now());
         }
         let silent = leader_heard_at.elapsed() >= status.liveness_timeout * SILENCE_FACTOR;
@@ -138,12 +137,12 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
         }
         let (listed, is_voter) = (status.peers.get(&status.node_id), status.voters.contains(&status.node_id));
         if has_lent && is_voter {
-            parting::clear_lent(&node);
+            vote_lending::clear_lent(&node);
             has_lent = false;
         }
         // The only voter will elect itself shortly, and then announce to itself.
         let will_lead = status.state != ServerState::Leader && status.voters.iter().eq([&status.node_id]);
-        match concern(listed, is_voter, &node.peer, wants_vote, silent) {
+        match announce_reason(listed, is_voter, &node.peer, wants_vote, silent) {
             None => {
                 (next_attempt, backoff) = (Instant::now(), tick);
                 if logged_at.take().is_some() {
@@ -151,18 +150,18 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
                 }
             }
             Some(_) if will_lead || Instant::now() < next_attempt => {}
-            Some(concern) => {
+            Some(cause) => {
                 match announce(&node, &status, wants_vote).await {
-                    AnnounceResult::Accepted => debug!(?concern, "announced"),
+                    AnnounceResult::Accepted => debug!(?cause, "announced"),
                     AnnounceResult::NotMember(by) => record_removal(&node, &by),
                     AnnounceResult::Duplicate(address) => return Err(stop_duplicate(&node, address)),
-                    AnnounceResult::Failed(why) if concern == Concern::Silence => {
+                    AnnounceResult::Failed(why) if cause == AnnounceReason::Silence => {
                         debug!("no member knows a leader: {why}")
                     }
                     AnnounceResult::Failed(why) => {
                         if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
                             logged_at = Some(Instant::now());
-                            warn!(?concern, "can't update this node's membership yet; retrying: {why}");
+                            warn!(?cause, "can't update this node's membership yet; retrying: {why}");
                         }
                     }
                 }
@@ -177,7 +176,7 @@ pub async fn keep(node: Arc<Node>) -> Result<(), DuplicateNode> {
 /// Whether this node requests a vote if it has none.
 pub(crate) fn wants_vote(node: &Node) -> bool {
     let config = node.config();
-    !config.non_voter && (parting::has_lent(node) || !config.join.is_empty())
+    !config.non_voter && (vote_lending::has_lent(node) || !config.join.is_empty())
 }
 
 /// Announces this node to the leader. The leader may be unknown, so the request goes to every known node.
@@ -206,7 +205,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Announc
     let is_known = |address: &str| status.peers.values().any(|peer| peer.raft_addr == address);
     let send = |address: String| async move {
         if !is_known(&address) {
-            meet(node, &address).await;
+            learn_address(node, &address).await;
         }
         let response = call_address(node, &address, request, ATTEMPT_TIMEOUT).await;
         (address, response.map_err(|error| error.to_string()))
@@ -219,7 +218,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Announc
             Ok(PeerResponse::NotMember) => return AnnounceResult::NotMember(address),
             Ok(PeerResponse::Duplicate(member)) => return AnnounceResult::Duplicate(member),
             Ok(PeerResponse::NotLeader(leader)) => {
-                why = format!("{address} does not lead");
+                why = format!("{address} is not the leader");
                 responses.extend(leader.filter(|leader| contacted.insert(leader.clone())).map(send));
             }
             Ok(PeerResponse::Refused(reason) | PeerResponse::Unavailable(reason)) => {
@@ -236,7 +235,7 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Announc
 
 /// Requests the id of the node at an address. Connections to a member that has moved use that address from now
 /// on.
-async fn meet(node: &Arc<Node>, address: &str) {
+async fn learn_address(node: &Arc<Node>, address: &str) {
     let hello = call_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await;
     if let Ok(PeerResponse::Hello { node_id, raft_addr, .. }) = hello {
         node.raft().peer_moved(node_id, &raft_addr);
@@ -274,13 +273,14 @@ mod tests {
     fn an_announcement_is_due_for_a_new_address_a_vote_or_silence() {
         let peer = |n: u64| Peer { raft_addr: format!("h:{n}"), http_addr: format!("h:1{n}") };
         let known = peer(2);
-        let of = |votes, me: u64, wants, silent| concern(Some(&known), votes, &peer(me), wants, silent);
+        let of =
+            |votes, me: u64, wants, silent| announce_reason(Some(&known), votes, &peer(me), wants, silent);
         assert_eq!(of(true, 2, true, false), None);
-        assert_eq!(of(true, 2, true, true), Some(Concern::Silence));
-        assert_eq!(of(true, 3, true, false), Some(Concern::Address));
-        assert_eq!(of(false, 2, true, false), Some(Concern::Vote));
+        assert_eq!(of(true, 2, true, true), Some(AnnounceReason::Silence));
+        assert_eq!(of(true, 3, true, false), Some(AnnounceReason::Address));
+        assert_eq!(of(false, 2, true, false), Some(AnnounceReason::Vote));
         assert_eq!(of(false, 2, false, false), None);
-        assert_eq!(concern(None, false, &peer(2), true, false), None, "it catches up");
-        assert_eq!(concern(None, false, &peer(2), true, true), Some(Concern::Silence));
+        assert_eq!(announce_reason(None, false, &peer(2), true, false), None, "it catches up");
+        assert_eq!(announce_reason(None, false, &peer(2), true, true), Some(AnnounceReason::Silence));
     }
 }

@@ -40,25 +40,25 @@ pub async fn open(
     create: bool,
     page_size: Option<PageSize>,
 ) -> Result<Arc<Database>, OpenError> {
-    open_unless(node, name, create, page_size, |_| None).await
+    open_waiting_for_files(node, name, create, page_size, |_| None).await
 }
 
-/// Like [`open`], but waits until `displaced` returns `None`: an app opens the database by its path, so the node's own
-/// file must be there.
-pub(crate) async fn open_unless(
+/// Like [`open`], but also waits while `why_wait` reports that a file is missing or replaced. An app opens the database
+/// by its path, so the node's own file must be at that path.
+pub(crate) async fn open_waiting_for_files(
     node: &Arc<Node>,
     name: &str,
     create: bool,
     page_size: Option<PageSize>,
-    displaced: impl Fn(&Database) -> Option<String>,
+    why_wait: impl Fn(&Database) -> Option<String>,
 ) -> Result<Arc<Database>, OpenError> {
-    let opened = open_when_ready(node, name, create, page_size, &displaced).await;
+    let opened = open_when_ready(node, name, create, page_size, &why_wait).await;
     if !matches!(opened, Err(OpenError::NotFound(_))) {
         return opened;
     }
     // The entry that creates the database may not have reached this node yet.
     Box::pin(catch_up(node, name)).await?;
-    open_when_ready(node, name, create, page_size, &displaced).await
+    open_when_ready(node, name, create, page_size, &why_wait).await
 }
 
 /// The id of the database that has this name in the cluster now.
@@ -82,13 +82,13 @@ async fn catch_up(node: &Arc<Node>, name: &str) -> Result<(), OpenError> {
     })
 }
 
-/// Opens a database once its repair has ended and `displaced` returns `None`.
+/// Opens a database once its repair has ended and `why_wait` returns `None`.
 async fn open_when_ready(
     node: &Arc<Node>,
     name: &str,
     create: bool,
     page_size: Option<PageSize>,
-    displaced: impl Fn(&Database) -> Option<String>,
+    why_wait: impl Fn(&Database) -> Option<String>,
 ) -> Result<Arc<Database>, OpenError> {
     let timed_out = |what: &str| OpenError::Unavailable(format!("{what} took too long; try again"));
     let mut deadline = Instant::now() + OPEN_TIMEOUT;
@@ -108,7 +108,7 @@ async fn open_when_ready(
         let opened = opened.map_err(|why| OpenError::Unavailable(format!("{name}: {why}")))?;
         let database = opened.ok_or_else(|| OpenError::NotFound(name.to_owned()))?;
         let now = Instant::now();
-        if let Some(why) = displaced(&database) {
+        if let Some(why) = why_wait(&database) {
             if now >= new_files_deadline {
                 return Err(OpenError::Unavailable(why));
             }
@@ -140,7 +140,7 @@ async fn open_when_ready(
     let consistent = timeout_at(deadline, progress.wait_for(|at| *at >= from)).await;
     consistent
         .map_err(|_| timed_out("applying the database's missing entries"))?
-        .map_err(|_| timed_out("applying"))?;
+        .map_err(|_| timed_out("applying the database's entries"))?;
     Ok(database)
 }
 

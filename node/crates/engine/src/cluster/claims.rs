@@ -36,7 +36,8 @@ const MAX_CATCH_UP_WAITS: u32 = 5;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The refusal for a connection that the leader doesn't let write.
-pub(crate) const NOT_HERE: &str = "the leader has no valid claim for this instance of the app; try again";
+pub(crate) const NO_VALID_CLAIM: &str =
+    "the leader has no valid claim for this instance of the app; try again";
 
 /// On the leader: whether a connection may write, because it needs no claim or has a valid one.
 pub(crate) fn allows(node: &Node, claim: Option<u64>) -> bool {
@@ -104,7 +105,7 @@ async fn end_leases(node: &Arc<Node>, other: NodeId) {
 }
 
 /// The address at which other nodes reach an app. If the app listens on all addresses, its node's host is used.
-fn reachable(address: String, node: &str) -> String {
+fn advertised_address(address: String, node: &str) -> String {
     match (address.parse::<SocketAddr>(), node.rsplit_once(':')) {
         (Ok(listen), Some((host, _))) if listen.ip().is_unspecified() => {
             format!("{host}:{}", listen.port())
@@ -128,7 +129,7 @@ impl Claim {
     /// Creates the request for a session of this node's gate. `address` is where the app is reached while it runs on
     /// this node.
     pub(crate) fn new(node: Arc<Node>, session: SessionId, app: String, address: String) -> Claim {
-        let address = reachable(address, &node.peer.raft_addr);
+        let address = advertised_address(address, &node.peer.raft_addr);
         let state = watch::Sender::new(ClaimState::StandsBy { node: None, address: String::new() });
         node.apps.update_claim(session, |report| report.app.clone_from(&app));
         Claim { node, session, app, address, state, number: None }
@@ -148,7 +149,7 @@ impl Claim {
     }
 
     /// Requests the claim until the node has it, then renews it, and returns when it is lost.
-    pub(crate) async fn keep(&mut self) {
+    pub(crate) async fn acquire_and_renew(&mut self) {
         let mut status = self.node.consensus().watch();
         let mut renewed_at = Instant::now();
         let mut catch_up_timeouts = 0;
@@ -206,7 +207,7 @@ impl Claim {
                 }
                 PeerResponse::Refused(why) => return self.refuse(&why),
                 other => {
-                    debug!(app = self.app, "no claim yet: {other:?}");
+                    debug!(app = self.app, "the claim request failed, retrying: {other:?}");
                     RETRY_DELAY
                 }
             };
@@ -221,7 +222,7 @@ impl Claim {
         }
     }
 
-    /// Waits until readers find everything that is in this node's log.
+    /// Waits until all open databases have applied this node's log, so that readers see every commit.
     async fn caught_up(&self) {
         for database in self.node.registry().open_databases() {
             database.caught_up().await;
@@ -269,7 +270,7 @@ mod tests {
         for (address, expected) in
             [("0.0.0.0:80", "[::1]:80"), ("[::]:80", "[::1]:80"), ("10.0.0.1:80", "10.0.0.1:80"), ("", "")]
         {
-            assert_eq!(reachable(address.into(), "[::1]:4002"), expected);
+            assert_eq!(advertised_address(address.into(), "[::1]:4002"), expected);
         }
     }
 }

@@ -53,7 +53,7 @@ impl Attempts {
     }
 
     /// The result, if a response is definite.
-    pub(super) fn settled(&mut self, response: PeerResponse) -> Option<Result<u64, LeaderError>> {
+    pub(super) fn definite_result(&mut self, response: PeerResponse) -> Option<Result<u64, LeaderError>> {
         self.why = match response {
             PeerResponse::Index(index) => return Some(Ok(index)),
             PeerResponse::Refused(why) => return Some(Err(LeaderError::Refused(why))),
@@ -69,7 +69,7 @@ impl Attempts {
     }
 
     /// The error to return once the deadline has passed.
-    pub(super) fn failed(self) -> LeaderError {
+    pub(super) fn into_error(self) -> LeaderError {
         LeaderError::Unavailable(self.why)
     }
 }
@@ -84,11 +84,11 @@ pub async fn call_leader(
     while let Some(left) = attempts.next().await {
         // Box the future: it takes several KiB, which each caller's future would otherwise contain and copy.
         let response = Box::pin(attempt(node, &request, left, ATTEMPT_TIMEOUT)).await;
-        if let Some(result) = attempts.settled(response) {
+        if let Some(result) = attempts.definite_result(response) {
             return result;
         }
     }
-    Err(attempts.failed())
+    Err(attempts.into_error())
 }
 
 /// Requests from the leader, in one attempt, an index that a quorum confirms as committed.
@@ -130,7 +130,7 @@ pub(super) async fn attempt(
                 response = call(node, leader, request, remote_timeout.min(local_timeout)) => response,
                 // The leader may be dead, and never respond.
                 Ok(_) = replaced, if request.may_be_repeated() => {
-                    PeerResponse::Unavailable("another node leads by now".into())
+                    PeerResponse::Unavailable("the leader changed during the request".into())
                 }
             };
             match response {

@@ -84,7 +84,7 @@ async fn compare(node: &Arc<Node>, stored: Option<u64>) {
     while let Some(response) = pending.next().await {
         differences.extend(response);
         // The log's time may overrule an earlier correction only after all responses have arrived.
-        let log = commit_clock.of_log().max(stored).filter(|_| before.is_none() || pending.is_empty());
+        let log = commit_clock.log_time().max(stored).filter(|_| before.is_none() || pending.is_empty());
         if let Some(correction) = correction(&differences, before, log.map(|time| own.until(time))) {
             commit_clock.correct(own, correction);
         }

@@ -29,11 +29,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A node can neither join a cluster nor start one.
 #[derive(Debug, thiserror::Error)]
-pub enum EnterError {
+pub enum ClusterJoinError {
     /// The node has a cluster, and `--join` names this address of a different cluster.
     #[error(
-        "--join {0}: this node already has a cluster, and that is a node of another one. To join it, start \
-         with an empty --data-dir; `quire backup --all DIR` saves the databases before. To stay, leave --join out"
+        "--join {0}: this node already has a cluster, and that address belongs to a different one. To join it, start \
+         with an empty --data-dir; `quire backup --all DIR` saves the databases first. To stay, leave --join out"
     )]
     OtherCluster(String),
     /// The node's admission can't be stored.
@@ -88,7 +88,11 @@ pub enum EnterError {
 ///
 /// The node takes no part in Raft until it is admitted. It requests admission first, as its id may belong to a voter
 /// whose disk was lost.
-pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -> Result<(), EnterError> {
+pub async fn join_cluster(
+    node: &Arc<Node>,
+    addresses: &[String],
+    voter: bool,
+) -> Result<(), ClusterJoinError> {
     let me = node.peer.clone();
     if !node.raft().is_admitted() {
         let (raft_addr, http_addr) = (me.raft_addr.clone(), me.http_addr.clone());
@@ -98,13 +102,13 @@ pub async fn join_cluster(node: &Arc<Node>, addresses: &[String], voter: bool) -
     }
     let request =
         PeerRequest::Join { node_id: node.id(), raft_addr: me.raft_addr, http_addr: me.http_addr, voter };
-    request_join(node, addresses, &request, node.config().catch_up + ATTEMPT_TIMEOUT).await
+    request_join(node, addresses, &request, node.config().catch_up_timeout + ATTEMPT_TIMEOUT).await
 }
 
 /// Checks `--join` on a node that has a cluster already. Usually the addresses are of its own cluster, as the flag
 /// stays in the configuration. But a node that has started a cluster of its own would run alone, while its owner thinks
 /// that it is a member of the other cluster. Only a node with another key certainly belongs to another cluster.
-pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), EnterError> {
+pub async fn check_join_flag(node: &Arc<Node>, addresses: &[String]) -> Result<(), ClusterJoinError> {
     let own = &node.peer.raft_addr;
     let is_alone = node.raft_status().voters == [node.id()].into();
     let others: Vec<_> = addresses.iter().filter(|address| *address != own).collect();
@@ -117,7 +121,7 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Ent
     for (address, response) in join_all(others.iter().map(|address| greet(*address))).await {
         match response {
             Err(RequestError::KeyMismatch(_)) => {
-                return Err(EnterError::OtherCluster(address.to_string()));
+                return Err(ClusterJoinError::OtherCluster(address.to_string()));
             }
             Ok(PeerResponse::Hello { node_id, .. }) if node.raft_status().peers.contains_key(&node_id) => {}
             _ => warn!(
@@ -130,8 +134,8 @@ pub async fn check_own(node: &Arc<Node>, addresses: &[String]) -> Result<(), Ent
 }
 
 /// Lets the node take part in Raft.
-pub async fn admit(node: &Arc<Node>) -> Result<(), EnterError> {
-    node.raft().admit().await.map_err(EnterError::Admission)?;
+pub async fn admit(node: &Arc<Node>) -> Result<(), ClusterJoinError> {
+    node.raft().admit().await.map_err(ClusterJoinError::Admission)?;
     fault::point("admission.stored");
     Ok(())
 }
@@ -145,7 +149,7 @@ async fn request_join(
     addresses: &[String],
     request: &PeerRequest,
     timeout: Duration,
-) -> Result<(), EnterError> {
+) -> Result<(), ClusterJoinError> {
     let addresses: BTreeSet<&String> = addresses.iter().collect();
     let mut requests: FuturesUnordered<_> =
         addresses.into_iter().map(|address| request_join_at(node, address, request, timeout)).collect();
@@ -168,7 +172,7 @@ async fn request_join_at(
     address: &str,
     request: &PeerRequest,
     timeout: Duration,
-) -> Result<(), EnterError> {
+) -> Result<(), ClusterJoinError> {
     let mut logged_at = Instant::now();
     let mut round = 0;
     while !node.raft().is_initialized() {
@@ -187,7 +191,7 @@ async fn request_join_at(
                 warn!(address, "runs a version of Quire that doesn't check who joins");
                 return Ok(());
             }
-            Ok(PeerResponse::Refused(why)) => return Err(EnterError::Refused { address, why }),
+            Ok(PeerResponse::Refused(why)) => return Err(ClusterJoinError::Refused { address, why }),
             // This node may be added but not caught up yet, or the cluster has no quorum. Retry.
             Ok(PeerResponse::Unavailable(why)) => info!(address, "not joined yet: {why}"),
             Ok(_) => {}
@@ -222,7 +226,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
     expect: usize,
     voter: bool,
     start: impl AsyncFnOnce(BTreeMap<NodeId, Peer>, Option<String>) -> Result<(), E>,
-) -> Result<(), EnterError> {
+) -> Result<(), ClusterJoinError> {
     let mut logged_at = Instant::now();
     loop {
         let mut met = BTreeMap::from([(node.id(), node.peer.clone())]);
@@ -232,7 +236,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
         let all: BTreeSet<_> = all.into_iter().flatten().collect();
         if all.len() > expect {
             // Otherwise two groups of `expect` nodes could each start a cluster.
-            return Err(EnterError::TooManyAddresses { found: all.len(), expect });
+            return Err(ClusterJoinError::TooManyAddresses { found: all.len(), expect });
         }
         for address in &all {
             match call_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await {
@@ -246,7 +250,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
                     ..
                 }) => {
                     if node_id == node.id() && raft_addr != node.peer.raft_addr {
-                        return Err(EnterError::DuplicateId { node_id, raft_addr });
+                        return Err(ClusterJoinError::DuplicateId { node_id, raft_addr });
                     }
                     cluster_exists |= initialized && node_id != node.id();
                     all_admitted &= admitted.unwrap_or(true);
@@ -257,7 +261,7 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
                 Ok(PeerResponse::Unavailable(why)) => debug!(address, "peer not reached yet: {why}"),
                 Ok(other) => {
                     let (address, response) = (address.clone(), Box::new(other));
-                    return Err(EnterError::UnexpectedResponse { address, response });
+                    return Err(ClusterJoinError::UnexpectedResponse { address, response });
                 }
                 Err(why @ RequestError::KeyMismatch(_)) if logged_at.elapsed() > LOG_INTERVAL => {
                     warn!(address, "peer not reached yet: {why}{KEY_MISMATCH_HINT}");
@@ -293,9 +297,11 @@ pub async fn bootstrap<E: Into<Box<dyn Error + Send + Sync>>>(
         if met.len() >= expect && all_admitted && met.keys().next() == Some(&node.id()) {
             info!(nodes = ?met.keys().collect::<Vec<_>>(), "starting a cluster");
             if archives.len() > 1 {
-                return Err(EnterError::DifferentArchives(archives));
+                return Err(ClusterJoinError::DifferentArchives(archives));
             }
-            return start(met, archives.pop_first()).await.map_err(|error| EnterError::Start(error.into()));
+            return start(met, archives.pop_first())
+                .await
+                .map_err(|error| ClusterJoinError::Start(error.into()));
         }
         if logged_at.elapsed() > LOG_INTERVAL {
             let met: Vec<_> = met.keys().collect();

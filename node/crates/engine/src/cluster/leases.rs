@@ -1,16 +1,14 @@
 //! Requests to the leader for this node's writers, over Raft's request streams: leases, proposals, and the outcome of a
 //! proposal. The database's lessor responds (`quire-node-writers`). `message.rs` defines the wire format.
 //!
-//! - **Acquire** gets its response when the lease is granted, or the wait is over. The node retries across elections,
-//! for
-//!   as long as the session waits, and returns a lease that comes too late.
+//! - **Acquire** gets its response when the lease is granted, or the wait is over. The node retries across elections
+//!   for as long as the session waits, and releases a lease that arrives too late.
 //! - **Propose** is sent once, to the node that granted the lease, and never again: the lease ends with its
 //!   term. A refusal is definite, and so is an error before the request was sent. If the outcome is unknown,
 //!   **Settle** has the leader stop the transaction and everything else under that lease, and then append a
 //!   barrier: what isn't in the log before the barrier never will be.
 //! - **Release** may be lost: the lease then ends with the session's next attempt, or by timeout. After a commit the
-//! node sends
-//!   no Release, as the lessor sees the commit itself.
+//!   node sends no Release, as the lessor sees the commit itself.
 //! - The next lease may come with the response to a Propose (`writers/src/prefetch.rs`). If that response is lost, the
 //!   lease ends as if its Release had been lost.
 //! - **Probe** goes the other way: the leader checks with the node of a lease's holder whether the holder is alive
@@ -46,7 +44,7 @@ use tracing::{debug, warn};
 
 /// The longest wait for a lease in one request.
 const MAX_WAIT: Duration = Duration::from_secs(10);
-/// Extra time for the response, beyond the requested wait. A lease that arrives too late is returned.
+/// Extra time for the response, beyond the requested wait. A lease that arrives too late is released.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(2);
 /// Timeout for the leader to open a database's files.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -108,7 +106,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
                     // Checked only now, as the request may have waited for long.
                     Ok(Ok(Ok(lease))) if !claims::allows(node, claim) => {
                         database.write_path(|path| path.release_remote(from, lease.token, false));
-                        break LeaseResponse::refused(claims::NOT_HERE);
+                        break LeaseResponse::refused(claims::NO_VALID_CLAIM);
                     }
                     Ok(Ok(Ok(lease))) => break LeaseResponse::Leased(lease),
                     // The requesting node finds the leader itself.
@@ -139,7 +137,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
         }
         LeaseRequest::Probe { token, session, .. } => match database.probe_writer(session, token) {
             Some(reply) => LeaseResponse::Probed(reply),
-            None => LeaseResponse::refused("it has no such lease"),
+            None => LeaseResponse::refused("the session holds no lease with this token"),
         },
         LeaseRequest::Settle { token, incarnation, id, .. } => {
             settle_locally(node, &database, (from, incarnation, token), id).await
@@ -177,7 +175,7 @@ impl Leases for Node {
             for _ in 0..MAX_ATTEMPTS {
                 match self.consensus().request(lessor, request.clone(), REQUEST_TIMEOUT).await {
                     Ok(_) => return,
-                    Err(error) => debug!(%database, lessor, "a lease was not given back: {error}"),
+                    Err(error) => debug!(%database, lessor, "can't release a lease: {error}"),
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -302,7 +300,7 @@ async fn settle_locally(
     if let Some(sent) = database.write_path(|path| path.bar(from, incarnation, token, id))
         && timeout(SETTLE_TIMEOUT, sent).await.is_err()
     {
-        return LeaseResponse::refused("the proposal is not with Raft yet");
+        return LeaseResponse::refused("the proposal has not reached Raft yet");
     }
     barrier(node).await
 }
@@ -327,9 +325,8 @@ pub(crate) enum SettleError {
     Malformed,
 }
 
-/// Has the leader settle a transaction, and end its lease, if known, in one attempt.
-/// Returns an entry that makes the
-/// transaction's fate certain: it is in the log before this entry, or never will be.
+/// Requests, in one attempt, that the leader settle a transaction and end the lease `token`, if that is known. Returns
+/// the index of a barrier: the transaction is in the log before that index, or never will be.
 pub(crate) async fn settle(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -359,8 +356,8 @@ pub(crate) async fn settle(
     }
 }
 
-/// Finds out the fate of an app's transaction: waits until the database has been handed every entry that
-/// could contain it, and ends the app's wait if none did. Also ends the lease `token`, if known.
+/// Resolves an app's transaction whose outcome is unknown. Waits until every entry that could contain it has been
+/// dispatched, and ends the app's wait if none contained it. Also ends the lease `token`, if known.
 pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: TxnId, token: Option<u64>) {
     let mut logged_at = None::<Instant>;
     // Ends early if the log shows the fate.
@@ -375,7 +372,7 @@ pub(crate) async fn conclude(node: &Arc<Node>, database: &Arc<Database>, id: Txn
             // pending.
             Err(why) if logged_at.is_none_or(|at| clock::since(at) > Duration::from_secs(5)) => {
                 logged_at = Some(clock::now());
-                warn!(database = database.name, transaction = %id, "can't be resolved yet: {why}");
+                warn!(database = database.name, transaction = %id, "can't determine the transaction's outcome yet: {why}");
             }
             Err(_) => {}
         }

@@ -24,11 +24,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// the join resumes where it stopped.
 pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) -> Result<(), RaftError> {
     let raft = node.raft();
-    check_newcomer(node, id, &peer).await?;
+    check_new_member(node, id, &peer).await?;
     let settings_guard = node.settings().first_entry.read().await;
     settings::check_joining(node, &peer).await?;
     replacement::remove_predecessor(node, id, &peer, voter).await?;
-    raft.add_learner(id, peer.clone(), node.config().catch_up).await?;
+    raft.add_learner(id, peer.clone(), node.config().catch_up_timeout).await?;
     drop(settings_guard);
     if voter && !raft.status().voters.contains(&id) {
         raft.promote(id).await?;
@@ -38,7 +38,7 @@ pub(crate) async fn join(node: &Arc<Node>, id: NodeId, peer: Peer, voter: bool) 
 }
 
 /// Whether a node with an empty directory may join under this id. It may not if the id has had entries or a
-/// vote, as its promises were lost with its disk.
+/// vote, as the node has lost both with its disk.
 pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result<(), RaftError> {
     let raft = node.raft();
     // Any node that knows the id as a voter can refuse without the leader: the id is still a voter, or has been removed
@@ -46,7 +46,7 @@ pub(crate) async fn may_join(node: &Arc<Node>, id: NodeId, peer: Peer) -> Result
     check_lost_disk(&raft.status(), id, &peer)?;
     raft.confirm_member(id).await?;
     check_lost_disk(&raft.status(), id, &peer)?;
-    check_newcomer(node, id, &peer).await
+    check_new_member(node, id, &peer).await
 }
 
 /// Fails if a member has this id at another address. The new node probably uses the id by mistake.
@@ -70,14 +70,14 @@ fn check_lost_disk(status: &RaftStatus, id: NodeId, peer: &Peer) -> Result<(), R
         return Ok(());
     };
     Err(RaftError::Refused(format!(
-        "node id {id} {what}, but comes with an empty data directory: what it promised under that id is lost with its \
-         disk, and a node without the log must not vote. If the directory still exists, start the node with that one. \
-         Else remove the old node (`quire remove {id}`), and start the new one with a --node-id that was never used, \
+        "node id {id} {what}, but this node's data directory is empty. A node that has lost its log and its votes \
+         must not rejoin under the same id. If the old directory still exists, start the node with it. \
+         Otherwise remove the old node (`quire remove {id}`), and start the new one with a --node-id that was never used, \
          and an empty data directory. Without --node-id, a node that joins does both by itself"
     )))
 }
 
-async fn check_newcomer(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
+async fn check_new_member(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(), RaftError> {
     let raft = node.raft();
     let status = raft.status();
     if raft.is_abandoned(id) {
@@ -100,7 +100,7 @@ async fn check_newcomer(node: &Arc<Node>, id: NodeId, peer: &Peer) -> Result<(),
 }
 
 /// On the leader: updates a member's addresses, and promotes it if it wants a vote.
-pub(crate) async fn announced(
+pub(crate) async fn serve_announce(
     node: &Arc<Node>,
     id: NodeId,
     peer: Peer,
@@ -108,7 +108,7 @@ pub(crate) async fn announced(
     committed: Option<LogPosition>,
 ) -> Result<PeerResponse, RaftError> {
     let raft = node.raft();
-    if let Some(address) = original(node, id, &peer).await {
+    if let Some(address) = find_running_original(node, id, &peer).await {
         // Only the leader knows which of the two processes is the member.
         raft.confirm_member(id).await?;
         warn!(
@@ -125,7 +125,7 @@ pub(crate) async fn announced(
         return Ok(if raft.is_abandoned(id) || committed.is_some_and(|at| raft.has_entry(at)) {
             PeerResponse::NotMember
         } else {
-            PeerResponse::Unavailable("not a member here, and with another history".into())
+            PeerResponse::Unavailable("the node is not a member, and its log is not from this cluster".into())
         });
     }
     let status = raft.status();
@@ -144,7 +144,7 @@ pub(crate) async fn announced(
 }
 
 /// The address of a member that seems to have moved, if another process with its id still responds there.
-pub(super) async fn original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
+pub(super) async fn find_running_original(node: &Arc<Node>, id: NodeId, moved: &Peer) -> Option<String> {
     let mut status = node.raft_status();
     let listed = status.peers.remove(&id)?.raft_addr;
     // The clone of a lone node is a cluster of its own.
@@ -255,11 +255,11 @@ pub async fn remove(node: &Arc<Node>, id: NodeId, timeout: Duration) -> Result<(
             PeerResponse::NotLeader(_) => tried |= id == node.id(),
             _ => {}
         }
-        if let Some(result) = attempts.settled(response) {
+        if let Some(result) = attempts.definite_result(response) {
             return result.map(drop);
         }
     }
-    Err(attempts.failed())
+    Err(attempts.into_error())
 }
 
 /// Transfers leadership to `to`, or else to the best candidate among the voters. With `wait`, returns
@@ -296,12 +296,12 @@ pub async fn step_down(
         }
         from = from.or(leader);
         let response = attempt(node, &PeerRequest::StepDown { to }, left, left).await;
-        match attempts.settled(response) {
+        match attempts.definite_result(response) {
             Some(Ok(_)) if is_over(from) => return Ok(()),
             Some(Ok(_)) => done = true,
             Some(Err(why)) => return Err(why),
             None => {}
         }
     }
-    Err(attempts.failed())
+    Err(attempts.into_error())
 }

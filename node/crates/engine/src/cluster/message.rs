@@ -212,7 +212,7 @@ pub enum PeerResponse {
 
 impl PeerRequest {
     /// The node that a request names as its sender, if it names one. It must be the real sender.
-    pub(crate) fn speaks_for(&self) -> Option<NodeId> {
+    pub(crate) fn claimed_sender(&self) -> Option<NodeId> {
         match self {
             PeerRequest::Join { node_id, .. }
             | PeerRequest::MayJoin { node_id, .. }

@@ -18,7 +18,7 @@
 //! | `clocks` | the median time of all voters' clocks |
 //! | `report` | the progress of a node's databases, for the status of the cluster |
 //! | `outcome` | finds the outcome of a transaction |
-//! | `parting` | one of two voters stops, and the other continues |
+//! | `vote_lending` | one of two voters lends its vote before it stops |
 //! | [`announce`] | a member keeps its own entry in the membership up to date |
 
 pub mod announce;
@@ -32,12 +32,12 @@ pub mod membership;
 mod message;
 pub mod names;
 pub mod outcome;
-pub mod parting;
 mod replacement;
 pub mod report;
 pub mod rotation;
 pub mod serve;
 pub mod settings;
+pub mod vote_lending;
 
 pub use client::LeaderError;
 pub use client::{call, call_leader, read_index};

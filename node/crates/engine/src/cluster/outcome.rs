@@ -17,7 +17,8 @@ const ENTRIES_MISSING: &str =
     "it is in the log, but this node lacks the entries that determine whether it committed; try another node";
 const NO_TRANSACTIONS_READ: &str = "this node has read none of the database's transactions since its start; give \
     the entry that it was written on (base), or try another node";
-const DROPPED: &str = "the database was dropped meanwhile, and with it what was known of its transactions";
+const DROPPED: &str =
+    "the database was dropped meanwhile, so the outcomes of its transactions are no longer known";
 const TOO_OLD: &str = "this node doesn't remember all transactions that came after the entry that it was written on; \
      try another node";
 

@@ -125,7 +125,7 @@ pub enum ReportError {
 }
 
 /// Fetches any member's report: its results of the verification at `index`, or else its progress.
-pub async fn of(
+pub async fn fetch(
     node: &Arc<Node>,
     id: NodeId,
     index: Option<u64>,

@@ -42,7 +42,7 @@ pub async fn rotate(node: &Arc<Node>) -> Result<u64, LeaderError> {
     let generation = latest.into_iter().max().unwrap_or_default().saturating_add(1);
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes)
-        .map_err(|error| LeaderError::Unavailable(format!("no random numbers: {error}")))?;
+        .map_err(|error| LeaderError::Unavailable(format!("can't generate random numbers: {error}")))?;
     for phase in 0..PHASES.len() {
         if current_members(node).await? != members {
             return Err(LeaderError::Unavailable("the members have changed: rotate the key again".into()));
@@ -69,12 +69,12 @@ async fn call_all(
     let call_one = async |id: NodeId| {
         let mut attempts = Attempts::within(PHASE_TIMEOUT);
         let failed = loop {
-            let Some(left) = attempts.next().await else { break attempts.failed() };
+            let Some(left) = attempts.next().await else { break attempts.into_error() };
             let response = match id == node.id() {
                 true => serve::serve(node, request.clone()).await,
                 false => call(node, id, request, left.min(ATTEMPT_TIMEOUT)).await,
             };
-            match attempts.settled(response) {
+            match attempts.definite_result(response) {
                 Some(Ok(number)) => return Ok(number),
                 Some(Err(error)) => break error,
                 None => {}

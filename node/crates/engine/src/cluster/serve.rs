@@ -4,10 +4,10 @@ use super::claims;
 use super::client::ATTEMPT_TIMEOUT;
 use super::membership;
 use super::message::{PeerRequest, PeerResponse};
-use super::parting;
 use super::report;
 use super::rotation;
 use super::settings;
+use super::vote_lending;
 use crate::node::Node;
 use crate::runtime::clock;
 use futures_util::FutureExt as _;
@@ -21,8 +21,8 @@ use std::sync::Arc;
 
 /// Handles a peer's request, if the peer is permitted to send it.
 pub async fn handle(node: &Arc<Node>, from: NodeId, request: PeerRequest) -> PeerResponse {
-    if let Some(other) = request.speaks_for().filter(|&id| id != from) {
-        return PeerResponse::Refused(format!("node {from} can't speak for node {other}"));
+    if let Some(other) = request.claimed_sender().filter(|&id| id != from) {
+        return PeerResponse::Refused(format!("node {from} can't send a request on behalf of node {other}"));
     }
     // A removed node may not know it yet. Only the leader knows the newest members.
     let status = node.raft_status();
@@ -79,13 +79,13 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::Announce { node_id, raft_addr, http_addr, voter, committed } => {
             let peer = Peer { raft_addr, http_addr };
             let committed = committed.map(|(term, leader, index)| LogPosition { term, leader, index });
-            return Ok(membership::announced(node, node_id, peer, voter, committed).boxed().await?);
+            return Ok(membership::serve_announce(node, node_id, peer, voter, committed).boxed().await?);
         }
         PeerRequest::Remove { node_id } => {
             return Ok(membership::serve_remove(node, node_id).boxed().await?);
         }
         PeerRequest::LendVote { node_id } => {
-            parting::serve(node, node_id).await?;
+            vote_lending::serve(node, node_id).await?;
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::StepDown { to } => {
@@ -109,7 +109,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
         PeerRequest::AwaitArchive { index } => {
             return match node.archive().wait(index, ATTEMPT_TIMEOUT.mul_f32(0.8)).await {
                 true => Ok(PeerResponse::Index(index)),
-                false => Err(PeerResponse::Unavailable(format!("the archive has yet to get entry {index}"))),
+                false => Err(PeerResponse::Unavailable(format!("entry {index} is not archived yet"))),
             };
         }
         PeerRequest::Claim { node_id, session, app, address, number } => {
@@ -164,7 +164,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             Err(PeerResponse::NotLeader(leader.map(|(_, p)| p.raft_addr)))
         }
         Err(ProposeError::TooLarge { size, limit }) => {
-            Err(PeerResponse::Refused(format!("{size} bytes are more than {limit}")))
+            Err(PeerResponse::Refused(format!("the entry has {size} bytes, and the limit is {limit}")))
         }
         // These entries may be appended twice, so the caller can try again after an unknown fate.
         Err(error) => Err(PeerResponse::Unavailable(error.to_string())),

@@ -99,7 +99,7 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
 
 /// The operating system's random number generator failed.
 #[derive(Debug, thiserror::Error)]
-#[error("no random numbers: {0}")]
+#[error("can't generate random numbers: {0}")]
 pub struct RandomError(getrandom::Error);
 
 /// A random id for an epoch.
@@ -129,7 +129,7 @@ pub async fn follow(node: Arc<Node>) {
 }
 
 /// Proposes this node's flags, and an epoch when one is due, for as long as the node runs.
-pub async fn propose_own(node: Arc<Node>) {
+pub async fn propose_flags(node: Arc<Node>) {
     let (mut cluster, mut wanted) =
         (node.settings().cluster(), node.settings().wants_chained_entries.subscribe());
     loop {
@@ -144,7 +144,7 @@ pub async fn propose_own(node: Arc<Node>) {
                 _ = wanted.changed() => {}
             }
         } else if let Err(why) = propose_next(&node).await {
-            debug!("the flags are not the cluster's settings yet: {why}");
+            debug!("can't store this node's flags as cluster settings yet: {why}");
             sleep(RETRY_BACKOFF).await;
         }
     }
@@ -155,7 +155,7 @@ fn next_change(node: &Node) -> Option<SettingChange> {
     let has_positions = settings.values().keys().any(|key| ["archive", "changes"].contains(&key.as_ref()));
     let cluster = settings.cluster().borrow().clone();
     if (has_positions || !cluster.epochs.is_empty()) && cluster.needs_epoch(recovered) {
-        let id = epoch_id().inspect_err(|why| warn!("the history gets no epoch: {why}")).ok()?;
+        let id = epoch_id().inspect_err(|why| warn!("can't begin a new epoch: {why}")).ok()?;
         return Some(SettingChange::Epoch { id, recovered });
     }
     settings.next_change()

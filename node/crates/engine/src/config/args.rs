@@ -11,7 +11,7 @@ use std::path::PathBuf;
 pub struct InvalidAddress;
 
 /// Parses an address to listen on, whose host may be a name. IPv4 is preferred, as other nodes connect by it.
-pub fn listening(text: &str) -> Result<SocketAddr, InvalidAddress> {
+pub fn parse_listen_addr(text: &str) -> Result<SocketAddr, InvalidAddress> {
     let found = text.to_socket_addrs().map(Iterator::collect::<Vec<_>>).unwrap_or_default();
     let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
     first.copied().ok_or(InvalidAddress)
@@ -19,7 +19,7 @@ pub fn listening(text: &str) -> Result<SocketAddr, InvalidAddress> {
 
 fn deserialize_listening<'de, D: Deserializer<'de>>(from: D) -> Result<Option<SocketAddr>, D::Error> {
     let text = String::deserialize(from)?;
-    listening(&text).map(Some).map_err(|why| serde::de::Error::custom(format!("{text:?}: {why}")))
+    parse_listen_addr(&text).map(Some).map_err(|why| serde::de::Error::custom(format!("{text:?}: {why}")))
 }
 
 /// Flags of `quire node`. The TOML file has the same names, with `_` for `-`.
@@ -41,11 +41,11 @@ pub struct NodeArgs {
     #[arg(long, env = "QUIRE_NODE_NAME", value_name = "NAME")]
     pub node_name: Option<String>,
     /// Listen for HTTP here [default: 127.0.0.1:4001].
-    #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "ADDR", value_parser = listening)]
+    #[arg(long, env = "QUIRE_HTTP_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
     #[serde(deserialize_with = "deserialize_listening")]
     pub http_addr: Option<SocketAddr>,
     /// Listen for other nodes here, on UDP [default: 127.0.0.1:4002].
-    #[arg(long, env = "QUIRE_RAFT_ADDR", value_name = "ADDR", value_parser = listening)]
+    #[arg(long, env = "QUIRE_RAFT_ADDR", value_name = "ADDR", value_parser = parse_listen_addr)]
     #[serde(deserialize_with = "deserialize_listening")]
     pub raft_addr: Option<SocketAddr>,
     /// Address of HTTP for others [default: as --http-addr].
@@ -187,7 +187,7 @@ pub struct NodeArgs {
     /// "*" for all.
     #[arg(long, env = "QUIRE_CHANGES", value_name = "NAMES", value_delimiter = ',')]
     pub changes: Vec<String>,
-    /// Keep so much of it on this node; the oldest changes go first [default: 1024].
+    /// Size limit of the change feed on this node; the oldest changes are removed first [default: 1024].
     #[arg(long, env = "QUIRE_CHANGES_MIB", value_name = "MIB")]
     pub changes_mib: Option<u64>,
     /// How long one attempt to join waits for the node to catch up [default: 60000]. For tests.

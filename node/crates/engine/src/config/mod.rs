@@ -42,13 +42,13 @@ pub struct Config {
     /// Raft addresses of nodes to join or to bootstrap with.
     pub join: Vec<String>,
     /// The cluster's key, from an invitation.
-    pub invited: Option<ClusterKey>,
+    pub invitation_key: Option<ClusterKey>,
     /// How many nodes start a new cluster together.
     pub bootstrap_expect: Option<usize>,
     /// Whether the node joins as a read replica.
     pub non_voter: bool,
     /// How long one attempt to join waits for the new node to catch up.
-    pub catch_up: Duration,
+    pub catch_up_timeout: Duration,
     /// The shortest period over which the leader measures which node makes the commits.
     pub leader_window: Duration,
     /// The file with the cluster's key, if it isn't the default one.
@@ -68,7 +68,7 @@ pub struct Config {
     /// Settings that apply to each database.
     pub databases: Settings,
     /// How many unused databases stay open, and for how long.
-    pub keep: OpenLimits,
+    pub open_limits: OpenLimits,
     /// Bytes of log that a purge keeps.
     pub log_retain_bytes: u64,
     /// Bytes that are scrubbed per second; 0: none.
@@ -240,11 +240,11 @@ impl Config {
             http_adv_addr,
             raft_adv_addr,
             join: args.join,
-            invited: None,
+            invitation_key: None,
             bootstrap_expect: args.bootstrap_expect,
             non_voter: args.non_voter,
             leader_window: Duration::from_millis(args.leader_window_ms.unwrap_or(30_000)),
-            catch_up: Duration::from_millis(args.catch_up_ms.unwrap_or(60_000)),
+            catch_up_timeout: Duration::from_millis(args.catch_up_ms.unwrap_or(60_000)),
             cluster_key: args.cluster_key,
             socket_group: args.socket_group,
             heartbeat,
@@ -264,7 +264,7 @@ impl Config {
                 queue_bytes: args.queue_mib.unwrap_or(64).clamp(1, 4096) << 20,
                 lease_timeout,
             },
-            keep: OpenLimits { max_open: most, idle_timeout: Duration::from_millis(idle) },
+            open_limits: OpenLimits { max_open: most, idle_timeout: Duration::from_millis(idle) },
             log_retain_bytes: mib("--log-retain-mib", 0..=1 << 20, args.log_retain_mib, 64)?,
             scrub_bytes_per_second: mib("--scrub-rate-mib", 0..=4096, args.scrub_rate_mib, 4)?,
             scrub_interval: Duration::from_secs(args.scrub_pause_s.unwrap_or(3600).into()),
@@ -325,7 +325,7 @@ fn within<T: PartialOrd + Display>(
     flag: &'static str,
     value: T,
 ) -> Result<T, ConfigError> {
-    let reason = format!("{value} is not from {} to {}", range.start(), range.end());
+    let reason = format!("{value} is not in the range {} to {}", range.start(), range.end());
     ensure(range.contains(&value), flag, reason).map(|()| value)
 }
 

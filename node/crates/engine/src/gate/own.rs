@@ -49,7 +49,7 @@ impl WriteTarget {
         let WriteTarget { node, database, last_commit } = self;
         let (path, runtime) = (database.path(), node.context().runtime.clone());
         // SQLite opens the file by its name, so a file that was replaced must be rebuilt first.
-        let opened = catalog::open_unless(node, &database.name, false, None, Database::displaced);
+        let opened = catalog::open_waiting_for_files(node, &database.name, false, None, Database::displaced);
         let database = runtime.block_on(opened).map_err(io::Error::other);
         let database = database.map_err(DbError::io(path, "opening it"))?;
         let lock = GateLock::open(path, false).map_err(DbError::io(path, "opening its gate file"))?;
@@ -99,7 +99,7 @@ impl Gate for OwnGate {
     }
 
     fn acquire(&mut self, wait: Duration) -> Result<Grant, Refusal> {
-        let grant = match self.runtime.block_on(self.session.queue_up(&self.database, wait, false)) {
+        let grant = match self.runtime.block_on(self.session.wait_for_lease(&self.database, wait, false)) {
             Ok(Response::Granted { token, base, pages }) => Grant { token, base, pages },
             other => return Err(refusal(other)),
         };

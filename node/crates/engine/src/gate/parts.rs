@@ -24,18 +24,18 @@ const VOID_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Unfinished {
     pub(super) id: TxnId,
     /// The number of unchanged pages that the app sent and the log entries omit.
-    pub(super) left_out: u32,
+    pub(super) omitted: u32,
 }
 
 /// Removes pages from a Commit or Part that the database already has in the same form, as VACUUM and SQLite's
 /// backup API write many of them. Returns how many were removed.
-pub(super) fn leave_out(message: &mut BytesMut, known: &[PageNo]) -> Result<u32, FormatError> {
+pub(super) fn omit_known_pages(message: &mut BytesMut, known: &[PageNo]) -> Result<u32, FormatError> {
     if known.is_empty() {
         return Ok(0);
     }
-    let (length, left_out) = transaction::omit_pages(&mut message[COMMIT_PREFIX..], known)?;
+    let (length, omitted) = transaction::omit_pages(&mut message[COMMIT_PREFIX..], known)?;
     message.truncate(COMMIT_PREFIX + length);
-    Ok(left_out)
+    Ok(omitted)
 }
 
 impl Session {
@@ -61,7 +61,7 @@ impl Session {
         let (id, sequence, begun) = {
             let txn = proto::commit_transaction(&message)?;
             let Piece::Part { sequence } = txn.piece() else {
-                return Err(SessionError::Order("a Part with something else than a part"));
+                return Err(SessionError::Order("a Part message whose payload is not a part"));
             };
             (txn.id(), sequence, database.begin_part(holder, token, &txn, max_transaction))
         };
@@ -69,24 +69,24 @@ impl Session {
             Ok(begun) => begun,
             Err(error) => return refused(error.to_string()),
         };
-        let left_out = leave_out(&mut message, &begun.known)?;
-        let before = self.unfinished.filter(|it| it.id == id).map_or(0, |it| it.left_out);
-        self.unfinished = Some(Unfinished { id, left_out: before + left_out });
+        let omitted = omit_known_pages(&mut message, &begun.known)?;
+        let before = self.unfinished.filter(|it| it.id == id).map_or(0, |it| it.omitted);
+        self.unfinished = Some(Unfinished { id, omitted: before + omitted });
         match self.propose(database, id, begun, message, None).await {
             Outcome::Committed(_) => Ok(Response::PartAccepted { sequence }),
             Outcome::Refused(why) | Outcome::Unknown(why) => refused(why),
         }
     }
 
-    /// Called when the app has given back its lease or is gone. If it leaves an unfinished large transaction,
-    /// it is voided, and all nodes remove its parts. If that fails, the leader does it a little later.
-    pub(super) fn forget_unfinished(&mut self, database: &Arc<Database>) {
+    /// Voids the app's unfinished large transaction, if any, so that all nodes remove its parts. Called when the app has
+    /// released its lease or disconnected. If the request fails, the leader voids the transaction a little later.
+    pub(super) fn void_unfinished(&mut self, database: &Arc<Database>) {
         let Some(Unfinished { id: transaction, .. }) = self.unfinished.take() else { return };
         let (node, database) = (self.node.clone(), database.clone());
         self.node.spawn(async move {
             let request = PeerRequest::Void { database: database.id.0, transaction: transaction.0 };
             if let Err(error) = cluster::call_leader(&node, request, VOID_TIMEOUT).await {
-                debug!(database = database.name, %transaction, "its end was not logged: {error}");
+                debug!(database = database.name, %transaction, "can't void an abandoned large transaction: {error}");
             }
         });
     }

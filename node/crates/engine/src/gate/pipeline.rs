@@ -1,7 +1,7 @@
 //! The requests of a session whose commits are pipelined. Its app writes no file: it gets the undecided pages with its
 //! turn, and the applier publishes its transaction.
 
-use super::parts::leave_out;
+use super::parts::omit_known_pages;
 use super::session::{MAX_WAIT, RETRY_WINDOW, Session, SessionError};
 use crate::cluster::{claims, leases};
 use crate::db::database::Database;
@@ -70,7 +70,7 @@ impl Session {
         let reply = database.write_path(|path| path.begin_turn(request));
         let turn = match self.await_grant(database, request.timeout, reply).await? {
             Ok(_) if self.is_claim_refused(claim).await => {
-                Err(Refusal::new(RefusalCode::Unavailable, claims::NOT_HERE))
+                Err(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
             }
             turn => turn,
         };
@@ -131,7 +131,7 @@ impl Session {
             Err(error) => return Ok(Outcome::Refused(error.to_string()).into()),
         };
         self.pipelined.turn = None;
-        if let Err(error) = leave_out(&mut message, &known) {
+        if let Err(error) = omit_known_pages(&mut message, &known) {
             database.write_path(|path| path.abort(id, &error.to_string()));
             return Err(error.into());
         }
@@ -186,7 +186,7 @@ impl Session {
                     is_settled = true;
                 }
                 Err(why) => {
-                    debug!(database = database.name, transaction = %id, "can't be resolved yet: {why}");
+                    debug!(database = database.name, transaction = %id, "can't determine the transaction's outcome yet: {why}");
                     tokio::time::sleep(SETTLE_RETRY_DELAY).await;
                 }
             }

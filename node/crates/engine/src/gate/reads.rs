@@ -25,7 +25,7 @@ impl Session {
         goal: ReadGoal,
         wait: Duration,
     ) -> Result<Response, SessionError> {
-        let reached = reach(self.node.clone(), database.clone(), goal, wait.min(MAX_WAIT));
+        let reached = wait_for_goal(self.node.clone(), database.clone(), goal, wait.min(MAX_WAIT));
         tokio::select! {
             biased;
             response = reached => Ok(response.unwrap_or_else(Response::Refused)),
@@ -38,7 +38,7 @@ impl Session {
     }
 }
 
-async fn reach(
+async fn wait_for_goal(
     node: Arc<Node>,
     database: Arc<Database>,
     goal: ReadGoal,
@@ -70,7 +70,7 @@ async fn reach(
                 Ok(confirmed) => {
                     confirmed.map_err(|why| Refusal::new(RefusalCode::Unavailable, why.to_string()))?
                 }
-                Err(_) => return Err(late(node.confirmations.late())),
+                Err(_) => return Err(late(node.confirmations.timeout_message())),
             }
         }
     };
@@ -97,7 +97,7 @@ async fn reach(
         return Err(late(if dispatched < index {
             format!("this node lacks the log up to entry {index} (it has entry {dispatched})")
         } else if database.is_unverified() {
-            format!("{name} {UNVERIFIED}, and has not")
+            format!("{name} {UNVERIFIED}, but no majority responded")
         } else {
             format!("{name} has not been brought up to entry {index} on this node")
         }));

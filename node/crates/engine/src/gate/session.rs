@@ -2,7 +2,7 @@
 //! it. A violation of the protocol ends only this connection.
 
 use super::historical::ViewSource;
-use super::parts::{Unfinished, leave_out};
+use super::parts::{Unfinished, omit_known_pages};
 use super::pipeline::Pipelined;
 use super::reads;
 use crate::cluster::catalog::{self, OpenError};
@@ -58,7 +58,7 @@ pub(crate) enum SessionError {
     #[error("protocol: {0}")]
     Order(&'static str),
     #[error("the app did not complete its message in time")]
-    Slow,
+    TimedOut,
     #[error("report: {0}")]
     Report(serde_json::Error),
 }
@@ -90,7 +90,7 @@ impl Inbox {
             let n = if is_idle {
                 read.await?
             } else {
-                timeout(MESSAGE_TIMEOUT, read).await.map_err(|_| SessionError::Slow)??
+                timeout(MESSAGE_TIMEOUT, read).await.map_err(|_| SessionError::TimedOut)??
             };
             if n == 0 {
                 return Ok(None);
@@ -154,14 +154,14 @@ impl Session {
             Some(_) => self.end_turn(database),
             None => database.release(self.id, token, linger),
         }
-        self.forget_unfinished(database);
+        self.void_unfinished(database);
     }
 
     /// Releases the session's lease, claim and unfinished transaction.
     pub(super) fn end(&mut self, database: &Arc<Database>) {
         database.disconnect(self.id);
-        self.node.claims.gone(self.id);
-        self.forget_unfinished(database);
+        self.node.claims.unbind(self.id);
+        self.void_unfinished(database);
     }
 
     /// The parameters of the database and the node that a writer needs.
@@ -191,7 +191,7 @@ pub(crate) async fn run(
     views: Arc<dyn ViewSource>,
 ) -> Result<(), SessionError> {
     let mut session = Session::new(id, node, stream, out);
-    let first = timeout(HELLO_TIMEOUT, session.inbox.next()).await.map_err(|_| SessionError::Slow)?;
+    let first = timeout(HELLO_TIMEOUT, session.inbox.next()).await.map_err(|_| SessionError::TimedOut)?;
     let hello = match first {
         Ok(None) => return Ok(()),
         Ok(Some(bytes)) => Request::decode(&bytes),
@@ -235,7 +235,7 @@ pub(crate) async fn run(
 impl Session {
     pub(super) async fn send(&mut self, response: &Response) -> Result<(), SessionError> {
         let bytes = response.encode();
-        timeout(MESSAGE_TIMEOUT, self.out.write_all(&bytes)).await.map_err(|_| SessionError::Slow)??;
+        timeout(MESSAGE_TIMEOUT, self.out.write_all(&bytes)).await.map_err(|_| SessionError::TimedOut)??;
         Ok(())
     }
 
@@ -243,7 +243,7 @@ impl Session {
     async fn claim(&mut self, app: String, address: String) -> Result<(), SessionError> {
         let mut claim = Claim::new(self.node.clone(), self.id, app, address);
         let mut state = claim.state();
-        let mut keeping = Box::pin(claim.keep());
+        let mut keeping = Box::pin(claim.acquire_and_renew());
         let mut is_over = false;
         loop {
             let now = state.borrow_and_update().clone();
@@ -271,7 +271,8 @@ impl Session {
         }
         quire_node_util::name::check(&hello.name).map_err(|why| invalid(why.to_string()))?;
         let (name, create, page_size) = (&hello.name, hello.create, hello.page_size);
-        let opened = catalog::open_unless(&self.node, name, create, page_size, Database::displaced).await;
+        let opened =
+            catalog::open_waiting_for_files(&self.node, name, create, page_size, Database::displaced).await;
         opened.map_err(|error| match error {
             OpenError::NotFound(_) => Refusal::new(RefusalCode::NotFound, error.to_string()),
             OpenError::Invalid(_) => invalid(error.to_string()),
@@ -301,7 +302,7 @@ impl Session {
                 }
                 Request::Acquire { wait_ms } => {
                     let wait = Duration::from_millis(wait_ms.into());
-                    let response = self.queue_up(database, wait, false).await?;
+                    let response = self.wait_for_lease(database, wait, false).await?;
                     trace!(target: "quire_commit", "turn granted");
                     // Only the holder of a lease may send long messages, and each database has one holder.
                     if matches!(response, Response::Granted { .. }) {
@@ -310,7 +311,7 @@ impl Session {
                     response
                 }
                 Request::Reserve { wait_ms } => {
-                    self.queue_up(database, Duration::from_millis(wait_ms.into()), true).await?
+                    self.wait_for_lease(database, Duration::from_millis(wait_ms.into()), true).await?
                 }
                 Request::Commit { token, target } => {
                     trace!(target: "quire_commit", "transaction received");
@@ -349,7 +350,7 @@ impl Session {
     }
 
     /// Waits until the app may write; with `reserves`, only reserves the turn of an app that reads first.
-    pub(super) async fn queue_up(
+    pub(super) async fn wait_for_lease(
         &mut self,
         database: &Arc<Database>,
         wait: Duration,
@@ -380,7 +381,7 @@ impl Session {
         Ok(match granted {
             Ok(grant) if self.is_claim_refused(claim).await => {
                 database.release(self.id, grant.token, false);
-                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NOT_HERE))
+                Response::Refused(Refusal::new(RefusalCode::Unavailable, claims::NO_VALID_CLAIM))
             }
             Ok(grant) => Response::Granted { token: grant.token, base: grant.base, pages: grant.pages },
             Err(refusal) => Response::Refused(refusal),
@@ -399,14 +400,17 @@ impl Session {
         }
         let claim = self.node.claims.of(self.id);
         if claim.is_some_and(|claim| !self.node.claims.is_held(claim)) {
-            let why = "this app is to run on another node, or nowhere, by now (quire run --single); it can't write here";
+            let why =
+                "this app has lost its claim to run on this node (quire run --single); it can't write here";
             return Err(Refusal::new(RefusalCode::Invalid, why));
         }
         Ok(claim)
     }
 
-    /// Whether this node leads, and doesn't know the claim of an app that has a grant. A new leader learns of it with the
-    /// next renewal. If another node leads, that leader has checked the claim (`leases::serve`).
+    /// Whether a granted lease must be refused, because this node leads and doesn't know the app's claim. Waits briefly,
+    /// as a new leader learns of the claim with its next renewal.
+    ///
+    /// If another node leads, that leader has checked the claim (`leases::serve`).
     pub(super) async fn is_claim_refused(&self, claim: Option<u64>) -> bool {
         let is_refused = || {
             claim.is_some() && self.node.leadership().leading().is_ok() && !claims::allows(&self.node, claim)
@@ -468,7 +472,7 @@ impl Session {
         }
         let id = txn.id();
         if let Some(large) = self.unfinished.filter(|large| large.id == id) {
-            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.left_out);
+            transaction::subtract_omitted_pages(&mut message[COMMIT_PREFIX..], large.omitted);
         }
         Ok(id)
     }
@@ -486,7 +490,7 @@ impl Session {
             Ok(begun) => begun,
             Err(error) => return Ok(Outcome::Refused(error.to_string())),
         };
-        leave_out(&mut message, &begun.known)?;
+        omit_known_pages(&mut message, &begun.known)?;
         let writer = self.idle_time.map(|idle_time| (self.id, idle_time));
         let began = Instant::now();
         let outcome = self.propose(database, id, begun, message, writer).await;

@@ -37,10 +37,10 @@ enum Attempt {
     /// Why the changes can't be taken over.
     Impossible(String),
     /// Why the attempt failed; a retry may succeed.
-    Later(String),
+    Retry(String),
 }
 
-/// Serves databases whose file was or may have been changed, for as long as the node runs.
+/// Handles each database whose file may have been changed offline, for as long as the node runs.
 pub async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<DbId>) {
     while let Some(id) = changed.recv().await {
         let task_node = node.clone();
@@ -85,11 +85,14 @@ async fn take_over(node: &Arc<Node>, database: &Arc<Database>) {
         let why = match attempt(node, database).await {
             Ok(Attempt::Done) => break,
             Ok(Attempt::Impossible(why)) => return set_aside(database, &why).await,
-            Ok(Attempt::Later(why)) => why,
+            Ok(Attempt::Retry(why)) => why,
             Err(error) => error.to_string(),
         };
         if why != logged {
-            warn!(database = database.name, "what was changed in its file is not taken over yet: {why}");
+            warn!(
+                database = database.name,
+                "can't replicate the offline changes to the database file yet: {why}"
+            );
             logged = why;
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -120,9 +123,9 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, 
 }
 
 async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attempt, SessionError> {
-    let token = match session.queue_up(database, LEASE_TIMEOUT, false).await? {
+    let token = match session.wait_for_lease(database, LEASE_TIMEOUT, false).await? {
         Response::Granted { token, .. } => token,
-        Response::Refused(refusal) => return Ok(Attempt::Later(refusal.to_string())),
+        Response::Refused(refusal) => return Ok(Attempt::Retry(refusal.to_string())),
         _ => return Err(SessionError::Order("an unexpected response to Acquire")),
     };
     // Under the lease, this replica has everything that was committed.
@@ -135,14 +138,14 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
         (pages.len() as u64 * u64::from(database.page_size.get()), session.node.max_transaction());
     if bytes > most {
         return Ok(Attempt::Impossible(format!(
-            "the change takes {bytes} bytes, the node takes at most {most} (--max-transaction-mib)"
+            "the change has {bytes} bytes, and the limit is {most} (--max-transaction-mib)"
         )));
     }
     let task_database = database.clone();
     match database.context.on_thread(move || task_database.record_proposal()).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => return Ok(Attempt::Later(error.to_string())),
-        Err(_) => return Ok(Attempt::Later("the node stops".into())),
+        Ok(Err(error)) => return Ok(Attempt::Retry(error.to_string())),
+        Err(_) => return Ok(Attempt::Retry("the node is stopping".into())),
     }
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(io::Error::other)?;
@@ -161,15 +164,15 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
             database.context.on_thread(move || encode(&task_database, kind, id, db_size, &numbers)).await;
         let message = match message {
             Ok(Ok(message)) => message,
-            Ok(Err(error)) => return Ok(Attempt::Later(error.to_string())),
-            Err(_) => return Ok(Attempt::Later("the node stops".into())),
+            Ok(Err(error)) => return Ok(Attempt::Retry(error.to_string())),
+            Err(_) => return Ok(Attempt::Retry("the node is stopping".into())),
         };
         if pieces.peek().is_some() {
             before.parts += 1;
             before.pages += piece.len() as u32;
             match session.part(database, token, message).await? {
                 Response::PartAccepted { .. } => continue,
-                Response::Outcome(Outcome::Refused(why)) => return Ok(Attempt::Later(why)),
+                Response::Outcome(Outcome::Refused(why)) => return Ok(Attempt::Retry(why)),
                 _ => return Err(SessionError::Order("an unexpected response to Part")),
             }
         }
@@ -182,14 +185,14 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
                     database = database.name,
                     index,
                     pages = pages.len(),
-                    "took over what was changed in its file while the node was down"
+                    "replicated the changes that were made to the database file while the node was down"
                 );
                 Attempt::Done
             }
-            Outcome::Refused(why) | Outcome::Unknown(why) => Attempt::Later(why),
+            Outcome::Refused(why) | Outcome::Unknown(why) => Attempt::Retry(why),
         });
     }
-    Ok(Attempt::Later("nothing differs".into()))
+    Ok(Attempt::Retry("no pages have changed".into()))
 }
 
 fn encode(

@@ -135,7 +135,7 @@ pub async fn run(node: Arc<Node>, requests: mpsc::UnboundedReceiver<DbId>) {
                     database.watch_readers();
                     database.watch_recovery(node.dispatched_index());
                 }
-                let durable = node.machine().durable().map_or(0, |position| position.index);
+                let durable = node.machine().durable_position().map_or(0, |position| position.index);
                 let mut due = node.registry().open_databases();
                 if node.raft().bytes_after(durable) <= MAX_REPLAY {
                     due = due.into_iter().filter(|database| database.needs_idle_checkpoint()).take(MAX_IDLE).collect();
@@ -170,7 +170,7 @@ pub fn store_manifest(node: &Node) {
 
 /// Purges the log entries that neither a restart nor a lagging member needs.
 pub async fn purge_log(node: &Node) {
-    let Some(durable) = node.machine().durable() else { return };
+    let Some(durable) = node.machine().durable_position() else { return };
     let last = durable.index.min(consumed_index(node));
     let Some(upto) = node.raft().purge_point(last, node.config().log_retain_bytes) else { return };
     match node.raft().purge(upto).await {
@@ -185,7 +185,7 @@ fn consumed_index(node: &Node) -> u64 {
         if node.raft().bytes_after(index) <= max_bytes {
             return index;
         }
-        warn!(index, "{reader} is too far behind: the log is purged past what it has");
+        warn!(index, "{reader} is too far behind: purging log entries that it has not read");
         u64::MAX
     };
     let max_bytes = node.config().archive_log_bytes;
@@ -216,11 +216,11 @@ pub(crate) fn checkpoint_all(node: &Node, deadline: std::time::Instant) -> Resul
 
 /// Checkpoints all databases, and purges the log entries that they no longer need, except for the last `trailing` ones.
 /// Returns false if there is nothing to purge.
-pub async fn snapshot(node: &Arc<Node>, trailing: u64) -> Result<bool, CheckpointError> {
+pub async fn checkpoint_and_purge(node: &Arc<Node>, trailing: u64) -> Result<bool, CheckpointError> {
     let (task_node, deadline) = (node.clone(), clock::now() + REQUEST_TIMEOUT);
     let done = spawn_blocking(move || checkpoint_all(&task_node, deadline)).await;
     done.map_err(|_| CheckpointError::Aborted)??;
-    let durable = node.machine().durable().map_or(0, |position| position.index);
+    let durable = node.machine().durable_position().map_or(0, |position| position.index);
     let upto = node.raft().purgeable(durable.min(consumed_index(node))).saturating_sub(trailing);
     if upto <= node.raft_status().purged_index.unwrap_or(0) {
         return Ok(false);

@@ -1,6 +1,14 @@
-//! Background work of a node: checkpoints, scrubs and repairs databases, purges the log, handles a full or stalled disk,
-//! voids abandoned large transactions, verifies heads after an upgrade, monitors the other members,
-//! and moves the leadership to the writes.
+//! A node's background maintenance.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | [`checkpointer`] | checkpoints databases, and purges the log |
+//! | [`disk`] | detects a full or stalled disk |
+//! | [`leadership`] | moves the leadership to the node that writes most |
+//! | [`members`] | measures replication lag, and removes dead members |
+//! | [`repair`] | scrubs and repairs databases |
+//! | `runs` | voids abandoned large transactions |
+//! | `seeds` | verifies heads after an upgrade |
 
 pub mod checkpointer;
 pub mod disk;

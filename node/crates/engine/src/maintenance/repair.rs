@@ -145,7 +145,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
             let registry = node.registry().clone();
             let rebuilt = node.context().on_thread(move || registry.rebuild(id));
             if let Err(error) = handover.transfer_if_slow(node, None, rebuilt).await {
-                error!(%id, "new files: {error}");
+                error!(%id, "can't rebuild the database's files: {error}");
             }
             // The program that removed the files may still be running.
             sleep(MIN_BACKOFF).await;

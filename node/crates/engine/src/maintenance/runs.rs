@@ -1,5 +1,7 @@
-//! Voids large transactions that will never end, on the leader. Every node keeps the log from the first part of
-//! an open run on. The writer's node voids the run when its app gives up, but that node may be gone.
+//! On the leader: voids abandoned large transactions. A *run* is the sequence of one such transaction's parts. While
+//! it is open, no node can purge the log past its first part.
+//!
+//! The writer's node voids the run when its app gives up, but that node may be gone.
 
 use crate::cluster::leases;
 use crate::node::Node;
@@ -35,7 +37,7 @@ pub(crate) async fn void_abandoned(node: Arc<Node>) {
                 info!(database = %id, transaction = %run.id, "voiding a large transaction whose writer is gone");
                 let void = Command::Void { database: id, transaction: run.id };
                 if let Err(error) = node.consensus().propose(void.encode()).await {
-                    debug!(database = %id, "not voided: {error}");
+                    debug!(database = %id, "can't void the transaction: {error}");
                 }
             }
         }

@@ -125,13 +125,15 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
         let to = voters.iter().find(|(_, vote)| **vote == state).map(|(member, _)| **member);
         error!(
             database = node.registry().name_of(id),
-            leader, to, "the leader's replica is outvoted; it has to hand over"
+            leader,
+            to,
+            "the leader's replica is outvoted by the other replicas; requesting a leadership transfer"
         );
         cluster::call(node, leader, &PeerRequest::StepDown { to }, VOTE_TIMEOUT).await;
         return None;
     }
     let (last, checksum) = state;
-    node.machine().agree(id, since, last, checksum).then_some(())?;
+    node.machine().verify_head(id, since, last, checksum).then_some(())?;
     let database = node.registry().name_of(id);
     if votes.values().any(|vote| *vote != state) || last != seed {
         warn!(database, here = seed, "the members' replicas differ; the replica at entry {last} wins");

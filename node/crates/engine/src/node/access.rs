@@ -59,8 +59,8 @@ pub enum AccessError {
     },
     /// The node runs as root in another user's data directory.
     #[error(
-        "{}: it belongs to user {owner}, and this node runs as root: what it writes there, that user could not open \
-         afterwards. Start it as that user (`setpriv --reuid {owner} --regid {group} --init-groups quire node …`), or give \
+        "{}: it belongs to user {owner}, and this node runs as root: that user could not open the files that it \
+         creates. Start it as that user (`setpriv --reuid {owner} --regid {group} --init-groups quire node …`), or give \
          the directory to root: chown -R root {}", path.display(), path.display()
     )]
     Root {
@@ -88,7 +88,7 @@ pub enum AccessError {
     #[error("{}: a file is in the way; name a directory that is the node's alone", .0.display())]
     File(PathBuf),
     /// The node's user has no permission to create a directory.
-    #[error("{}: this user may not make it: {error}; make it as root, and run: chown {user} {}", path.display(), path.display())]
+    #[error("{}: this user may not create it: {error}; create it as root, and run: chown {user} {}", path.display(), path.display())]
     CreateDenied {
         /// The directory.
         path: PathBuf,
@@ -124,7 +124,7 @@ impl Access {
     }
 
     /// Creates a missing directory, for the node's user only.
-    pub fn make(path: &Path) -> Result<(), AccessError> {
+    pub fn create_dir(path: &Path) -> Result<(), AccessError> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
         made.map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => AccessError::File(path.to_owned()),
@@ -137,7 +137,7 @@ impl Access {
 
     /// Removes other users' rights to the node's own files in `data_dir`: with `--socket-group`, earlier versions
     /// permitted access to the user's group.
-    pub fn close(data_dir: &Path) -> Result<(), AccessError> {
+    pub fn restrict_node_files(data_dir: &Path) -> Result<(), AccessError> {
         for name in NODE_FILES {
             let path = data_dir.join(name);
             let mode = match std::fs::symlink_metadata(&path) {
@@ -242,17 +242,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mode = |path: &Path| std::fs::metadata(path).unwrap().mode() & 0o7777;
         let data = dir.path().join("a/b");
-        Access::make(&data).unwrap();
+        Access::create_dir(&data).unwrap();
         assert_eq!(mode(&data), 0o700);
         // The file gets mode 0600 regardless of the process's umask.
         quire_node_util::files::replace_file(&data.join("identity"), b"x").unwrap();
         assert_eq!(mode(&data.join("identity")), 0o600);
-        Access::make(&data.join("raft")).unwrap();
-        Access::make(&data.join("db")).unwrap();
+        Access::create_dir(&data.join("raft")).unwrap();
+        Access::create_dir(&data.join("db")).unwrap();
         std::fs::write(data.join("manifest"), "x").unwrap();
         let was = [("raft", 0o770), ("manifest", 0o664), ("db", 0o2770)];
         was.iter().for_each(|(name, open)| set_mode(&data.join(name), *open).unwrap());
-        Access::close(&data).unwrap();
+        Access::restrict_node_files(&data).unwrap();
         assert_eq!(was.map(|(name, _)| mode(&data.join(name))), [0o700, 0o600, 0o2770]);
     }
 

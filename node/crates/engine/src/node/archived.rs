@@ -99,7 +99,7 @@ struct Fault {
     why: String,
     /// The last dispatched entry at the time of the failure. Once it is archived, the fault is over.
     until: u64,
-    /// Whether something was written to the archive since.
+    /// Whether a write to the archive has succeeded since the failure.
     is_over: bool,
     /// When attempts began to fail.
     since: Instant,
@@ -119,23 +119,23 @@ pub struct LeaderReport {
 
 impl ArchiveStatus {
     /// Counts bytes that this node has uploaded.
-    pub fn uploaded(&mut self, bytes: u64) {
+    pub fn record_upload(&mut self, bytes: u64) {
         self.bytes += bytes;
         self.size += bytes;
         if bytes > 0 {
-            self.written();
+            self.record_write();
         }
     }
 
     /// Records a successful write to the archive.
-    pub fn written(&mut self) {
+    pub fn record_write(&mut self) {
         self.progressed_at = Some(Instant::now());
         self.fault.iter_mut().for_each(|fault| fault.is_over = true);
     }
 
     /// Records that the archive has everything up to this entry, if this node uploads. `None` means that the archive
     /// lacks the first pages of a database.
-    pub fn reached(&mut self, index: Option<u64>) {
+    pub fn record_archived(&mut self, index: Option<u64>) {
         self.index = index.or(self.index);
         let since = self.lacks_since.unwrap_or_else(unix_millis);
         self.lacks_since = index.is_none().then_some(since);
@@ -220,16 +220,16 @@ const MISSING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The phase of this node's shutdown. The last node of a cluster to stop uploads the remaining entries, as no other
 /// leader will.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Ending {
+pub enum ShutdownPhase {
     /// The node isn't stopping, or isn't the last one to stop.
     #[default]
-    No,
+    Running,
     /// The node will stop soon, and uploads everything at once.
-    Soon,
+    Stopping,
     /// No more transactions will be committed on this node.
-    Now,
+    FinalUpload,
     /// The final upload has ended, with this result.
-    Over(Result<(), FinalUploadError>),
+    Done(Result<(), FinalUploadError>),
 }
 
 /// A stopping node could not archive everything that was committed.
@@ -257,7 +257,7 @@ pub struct ArchiveState {
     /// The last entry of each database in the archive's record, by its id.
     recorded: Mutex<Arc<BTreeMap<u64, u64>>>,
     uncertain: Mutex<Vec<UncertainPeriod>>,
-    ending: watch::Sender<Ending>,
+    phase: watch::Sender<ShutdownPhase>,
 }
 
 /// What this node knows of the archive's own record.
@@ -356,7 +356,7 @@ impl ArchiveState {
 
     /// Records a failed attempt. `dispatched` is the last committed entry, and `waits` the commit time of the first
     /// one that the archive lacks.
-    pub fn failed(&self, why: String, dispatched: u64, waits: Option<u64>) {
+    pub fn record_failure(&self, why: String, dispatched: u64, waits: Option<u64>) {
         self.update(|status| {
             status.failures += 1;
             status.waits_since = status.waits_since.or(waits);
@@ -383,7 +383,7 @@ impl ArchiveState {
 
     /// Records the last entry in the archive's record, or `None` if the record is missing. Returns false if a record
     /// that this node has seen is missing, and may still return.
-    pub fn found(&self, index: Option<u64>) -> bool {
+    pub fn observe_record(&self, index: Option<u64>) -> bool {
         let mut seen = lock(&self.seen);
         match index {
             Some(_) => _ = self.record_seen(&mut seen),
@@ -470,27 +470,27 @@ impl ArchiveState {
     }
 
     /// The current phase of this node's shutdown.
-    pub fn ending(&self) -> Ending {
-        self.ending.borrow().clone()
+    pub fn shutdown_phase(&self) -> ShutdownPhase {
+        self.phase.borrow().clone()
     }
 
     /// Enters the next phase of the shutdown.
-    pub fn end(&self, ending: Ending) {
-        self.ending.send_replace(ending);
+    pub fn set_shutdown_phase(&self, phase: ShutdownPhase) {
+        self.phase.send_replace(phase);
     }
 
     /// Waits until the shutdown has left the phase `from`.
-    pub async fn ends(&self, from: &Ending) {
-        let _ = self.ending.subscribe().wait_for(|ending| ending != from).await;
+    pub async fn wait_phase_change(&self, from: &ShutdownPhase) {
+        let _ = self.phase.subscribe().wait_for(|phase| phase != from).await;
     }
 
-    /// Waits for the result of the final upload, after [`Ending::Now`].
-    pub async fn over(&self, timeout: Duration) -> Result<(), FinalUploadError> {
-        let mut ending = self.ending.subscribe();
-        let over = ending.wait_for(|ending| matches!(ending, Ending::Over(_)));
+    /// Waits for the result of the final upload, after [`ShutdownPhase::FinalUpload`].
+    pub async fn wait_final_upload(&self, timeout: Duration) -> Result<(), FinalUploadError> {
+        let mut phase = self.phase.subscribe();
+        let over = phase.wait_for(|phase| matches!(phase, ShutdownPhase::Done(_)));
         match tokio::time::timeout(timeout, over).await {
-            Ok(Ok(ending)) => match &*ending {
-                Ending::Over(done) => done.clone(),
+            Ok(Ok(phase)) => match &*phase {
+                ShutdownPhase::Done(done) => done.clone(),
                 _ => Ok(()),
             },
             _ => Err(FinalUploadError::TimedOut),
@@ -529,13 +529,13 @@ mod tests {
     #[test]
     fn a_failure_counts_until_the_pending_commits_are_archived() {
         let archive = archive();
-        let reached = |index| archive.update(|status| status.reached(index));
-        archive.failed("denied".into(), 20, Some(1000));
+        let reached = |index| archive.update(|status| status.record_archived(index));
+        archive.record_failure("denied".into(), 20, Some(1000));
         assert_eq!(archive.status().unwrap().waits_since, Some(1000));
         // Without a write, nothing shows that the archive can be written again.
         reached(Some(25));
         assert_eq!(archive.fault().as_deref(), Some("denied"));
-        archive.update(|status| status.uploaded(100));
+        archive.update(|status| status.record_upload(100));
         for index in [Some(19), None] {
             reached(index);
             assert_eq!(archive.fault().as_deref(), Some("denied"), "{index:?}");
@@ -563,8 +563,8 @@ mod tests {
         assert_eq!((status.failed_on, status.error.as_deref()), (Some(2), Some("denied")));
         archive.take_over(9);
         assert_eq!(archive.status().unwrap().failed_on, Some(1));
-        archive.update(ArchiveStatus::written);
-        archive.update(|status| status.reached(Some(9)));
+        archive.update(ArchiveStatus::record_write);
+        archive.update(|status| status.record_archived(Some(9)));
         assert_eq!(archive.fault(), None);
         follow(Some((3, report(Some("away")))));
         follow(Some((3, report(None))));

@@ -57,7 +57,7 @@ impl Claims {
     }
 
     /// Records the end of a connection.
-    pub(crate) fn gone(&self, session: SessionId) {
+    pub(crate) fn unbind(&self, session: SessionId) {
         lock(&self.local).sessions.remove(&session);
     }
 

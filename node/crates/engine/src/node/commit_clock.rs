@@ -115,7 +115,7 @@ impl CommitClock {
     }
 
     /// The time of the last transaction, plus the time since this node recorded it.
-    pub(crate) fn of_log(&self) -> Option<u64> {
+    pub(crate) fn log_time(&self) -> Option<u64> {
         lock(&self.0).log.map(SteadyClock::now)
     }
 
@@ -166,8 +166,8 @@ impl CommitClock {
         found.unwrap_or_else(|| self.now())
     }
 
-    /// An entry after which all transactions are later than this time; `None` if no sample is later.
-    pub fn last_by(&self, time: u64) -> Option<u64> {
+    /// The last log index that may have committed by `time`; `None` if no sample is later.
+    pub fn last_index_by(&self, time: u64) -> Option<u64> {
         let state = lock(&self.0);
         let after = state.samples.partition_point(|(_, at)| *at <= time);
         state.samples.get(after).map(|(index, _)| index - 1)
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn times_are_those_of_the_log_and_never_go_back() {
         let commit_clock = CommitClock::default();
-        assert_eq!(commit_clock.last_by(1000), None);
+        assert_eq!(commit_clock.last_index_by(1000), None);
         for (index, date) in [(5, 1000), (6, 1010), (8, 1200), (9, 900), (12, 1300)] {
             commit_clock.record(index, Some(date));
         }
@@ -201,10 +201,10 @@ mod tests {
             [1000, 1000, 1000, 1200, 1200, 1300, 1300]
         );
         assert_eq!(
-            [0, 999, 1000, 1199, 1200, 1299].map(|time| commit_clock.last_by(time)),
+            [0, 999, 1000, 1199, 1200, 1299].map(|time| commit_clock.last_index_by(time)),
             [4, 4, 7, 7, 11, 11].map(Some)
         );
-        assert_eq!(commit_clock.last_by(1300), None);
+        assert_eq!(commit_clock.last_index_by(1300), None);
 
         let future = unix_millis() + 60_000;
         commit_clock.record(13, Some(future));
@@ -262,6 +262,6 @@ mod tests {
         let most = MAX_SAMPLES as u64;
         (1..=most + 9).for_each(|index| commit_clock.record(index, Some(SAMPLE_INTERVAL_MS * index)));
         assert_eq!(lock(&commit_clock.0).samples.len(), MAX_SAMPLES);
-        assert_eq!((commit_clock.time(1), commit_clock.last_by(0)), (SAMPLE_INTERVAL_MS * 10, Some(9)));
+        assert_eq!((commit_clock.time(1), commit_clock.last_index_by(0)), (SAMPLE_INTERVAL_MS * 10, Some(9)));
     }
 }

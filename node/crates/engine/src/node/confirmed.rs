@@ -71,7 +71,7 @@ struct Round {
 
 impl Confirmations {
     /// The error if nothing was confirmed in time.
-    pub(crate) fn late(&self) -> String {
+    pub(crate) fn timeout_message(&self) -> String {
         let failed = lock(&self.failed);
         let why = failed.as_deref().unwrap_or("no response yet");
         format!("no leader has confirmed what is committed ({why})")
@@ -102,7 +102,7 @@ pub async fn newest(
 ) -> Result<u64, ConfirmError> {
     match timeout_at(deadline, get(node, read_index, Instant::now())).await {
         Ok(confirmed) => confirmed.map(|confirmed| confirmed.index),
-        Err(_) => Err(ConfirmError::TimedOut(node.confirmations.late())),
+        Err(_) => Err(ConfirmError::TimedOut(node.confirmations.timeout_message())),
     }
 }
 

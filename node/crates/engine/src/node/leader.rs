@@ -18,17 +18,17 @@ pub fn current(node: &Node) -> Option<(NodeId, Peer)> {
 }
 
 /// The leader, if it is another node.
-pub fn elsewhere(node: &Node) -> Option<(NodeId, Peer)> {
+pub fn remote(node: &Node) -> Option<(NodeId, Peer)> {
     current(node).filter(|(id, _)| *id != node.id())
 }
 
 /// Whether there has been no leader for so long that requests shouldn't wait for one.
-pub fn is_given_up(node: &Node) -> bool {
+pub fn is_election_overdue(node: &Node) -> bool {
     remaining(node).is_zero()
 }
 
-/// Waits until [`is_given_up`] is true.
-pub async fn given_up(node: &Node) {
+/// Waits until [`is_election_overdue`] is true.
+pub async fn wait_election_overdue(node: &Node) {
     loop {
         match remaining(node) {
             Duration::ZERO => return,

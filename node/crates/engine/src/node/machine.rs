@@ -156,7 +156,7 @@ impl Machine {
     }
 
     /// Verifies a seeded head by the state of the members' replicas; see [`Heads::agree`].
-    pub(crate) fn agree(&self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
+    pub(crate) fn verify_head(&self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
         // Hold the lock, so that no entry is dispatched concurrently.
         let _state = lock(&self.state);
         let is_agreed = self.context.heads().agree(id, since, last, checksum);
@@ -170,7 +170,7 @@ impl Machine {
     }
 
     /// The manifest's position: all databases have everything up to it in their files.
-    pub fn durable(&self) -> Option<LogPosition> {
+    pub fn durable_position(&self) -> Option<LogPosition> {
         lock(&self.state).manifest.position
     }
 
@@ -262,7 +262,7 @@ impl Machine {
                 Ok(Command::CreateDatabase { name, page_size }) => {
                     let is_taken = state.dropped.iter().any(|gone| gone.has_name(&name, position.index));
                     if is_taken || !self.registry.create(position, &name, page_size)? {
-                        info!(database = name, "exists already");
+                        info!(database = name, "not created: the database exists already");
                     }
                 }
                 Ok(Command::DropDatabase { database }) => {
@@ -586,7 +586,7 @@ mod tests {
         };
         let stored = |machine: &Machine| {
             machine.store_manifest().unwrap();
-            machine.durable().unwrap().index
+            machine.durable_position().unwrap().index
         };
         // Whether an entry is only dispatched or already published, the log is retained from that entry on.
         let mut base = 1;
@@ -616,7 +616,7 @@ mod tests {
         // After a restart, the log has every entry that the files lack.
         drop(machine);
         let machine = open();
-        assert_eq!(machine.durable().unwrap().index, 8);
+        assert_eq!(machine.durable_position().unwrap().index, 8);
         apply(&machine, &[(9, write(2, 5, 9)), (10, write(1, 8, 10))]);
         for id in 1..=3 {
             checkpoint(&machine, id).await;

@@ -236,7 +236,7 @@ impl Manifest {
         match std::fs::metadata(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Manifest::default()),
             Ok(metadata) if metadata.len() > MAX_SIZE => {
-                let reason = format!("{} bytes are too many", metadata.len());
+                let reason = format!("the file is too large ({} bytes)", metadata.len());
                 return Err(FormatError { what: "manifest", offset: MAX_SIZE, reason }.into());
             }
             _ => {}

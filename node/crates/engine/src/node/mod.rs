@@ -48,7 +48,7 @@ use tokio::sync::{Semaphore, watch};
 const MAX_LEASE_REQUESTS: usize = 160;
 
 /// Maximum bytes of pages in one entry while no voter is far away.
-const SHORT_PART: u32 = 1 << 20;
+const NEARBY_PART_BYTES: u32 = 1 << 20;
 
 /// The running components of a node.
 #[derive(Debug)]
@@ -191,7 +191,7 @@ impl Node {
     /// Bytes of pages in one message of an app, and thus in one log entry. Commits of other databases wait behind each
     /// entry, so entries are small, unless a voter is far away: then a large transaction would need many round trips.
     pub(crate) fn part_bytes(&self) -> u32 {
-        let max_bytes = if self.is_far(|_| true) { u32::MAX } else { SHORT_PART };
+        let max_bytes = if self.is_far(|_| true) { u32::MAX } else { NEARBY_PART_BYTES };
         self.limits().part_bytes.min(max_bytes)
     }
 

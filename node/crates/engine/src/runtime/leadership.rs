@@ -86,8 +86,8 @@ impl Leadership {
         self.applied_term.load(Ordering::SeqCst)
     }
 
-    /// Leader only: whether a member is up: `since`, or its last response to a heartbeat, is within the liveness
-    /// timeout. False for nodes that aren't members.
+    /// On the leader: whether a member has responded to a heartbeat within the liveness timeout. `since` counts as a
+    /// response. False for nodes that aren't members.
     pub(crate) fn has_heard_from(&self, node: u64, since: Instant) -> bool {
         let Some(status) = self.status.get() else { return false };
         let status = status.borrow();
@@ -107,7 +107,7 @@ impl Leadership {
     }
 
     /// Whether this node leads without a quorum.
-    pub fn leads_alone(&self) -> bool {
+    pub fn leads_without_quorum(&self) -> bool {
         let Some(status) = self.status.get() else { return false };
         let status = status.borrow();
         status.state == ServerState::Leader && !Self::has_quorum(&status)

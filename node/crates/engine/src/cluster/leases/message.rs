@@ -284,10 +284,10 @@ pub fn is_lease_request(bytes: &[u8]) -> bool {
 pub(crate) fn decode_error(bytes: &[u8]) -> String {
     match bytes.get(1) {
         Some(&found) if found != VERSION => format!(
-            "version {found} of the writers' protocol is not spoken by this node, but version {VERSION}; run the same \
+            "this node supports version {VERSION} of the lease protocol, not version {found}; run the same \
              version of Quire on all nodes"
         ),
-        _ => "this node doesn't know such a request of a writer".into(),
+        _ => "unknown or malformed lease request".into(),
     }
 }
 

@@ -147,7 +147,7 @@ async fn propose_locally(
         .await
     {
         Ok(_) => {
-            // The entry has ended the proposal, unless the entry waits for the database's new files.
+            // Applying the entry ends the proposal. While the files are being rebuilt, the entry waits, so end it here.
             if let Some(proposal) = proposal.filter(|_| database.storage.retired().is_some()) {
                 database.write_path(|path| path.end_proposal(proposal));
             }
@@ -157,7 +157,7 @@ async fn propose_locally(
             if let Some(proposal) = proposal {
                 database.write_path(|path| path.mark_sent(proposal));
                 // No lease is granted until the proposal's fate is certain.
-                node.spawn(await_end(node.clone(), database.clone(), proposal));
+                node.spawn(end_when_decided(node.clone(), database.clone(), proposal));
             }
             ProposalFate::Unknown(reason)
         }
@@ -170,7 +170,7 @@ async fn propose_locally(
 
 /// Ends the lessor's wait for a proposal that Raft has, once it is in the log or never will be. It leaves the
 /// lease unchanged, as the writer may have sent a later part of the transaction by then.
-async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
+async fn end_when_decided(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
     // A later term ends the wait as well.
     while database.write_path(|path| path.is_in_flight(proposal)) {
         match barrier(&node).await {
@@ -186,9 +186,9 @@ async fn await_end(node: Arc<Node>, database: Arc<Database>, proposal: u64) {
     }
 }
 
-/// Proposes an entry for an app of this node, through its lessor. `writer` is the session, and how long after
-/// its last commit it requested the lease. If it writes one transaction after the other, a lessor on another
-/// node sends the next lease with its response.
+/// Proposes an entry for an app of this node, through its lessor. `writer` is the session, with the time from
+/// its last commit to its lease request. If the session writes transactions back to back, a lessor on another node
+/// sends the next lease with its response.
 pub(crate) async fn propose(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -243,7 +243,7 @@ pub(crate) async fn propose_link(
     fate(route, response)
 }
 
-/// Resolves a transaction that was not proposed, or may not have been, so that no entry may ever report its outcome.
+/// Resolves a transaction whose proposal failed or has an unknown outcome, as the log may never show its result.
 pub(crate) async fn follow_up(
     node: &Arc<Node>,
     database: &Arc<Database>,
@@ -254,7 +254,7 @@ pub(crate) async fn follow_up(
     match fate {
         ProposalFate::Decided => {}
         ProposalFate::Unknown(reason) => {
-            warn!(database = database.name, transaction = %id, "fate of a proposal unknown: {reason}");
+            warn!(database = database.name, transaction = %id, "a proposal's outcome is unknown: {reason}");
             // Settling the transaction ends the lease.
             database.write_path(|path| path.close_shared_lease(route.lease.token));
             conclude(node, database, id, Some(route.lease.token)).await;
@@ -305,7 +305,7 @@ fn fate(Route { lessor, .. }: Route, response: Result<LeaseResponse, Failure>) -
         }
         Ok(LeaseResponse::Refused(refusal)) => ProposalFate::NotProposed(refusal.message),
         Ok(LeaseResponse::NotLeader) => {
-            ProposalFate::NotProposed("the leader has changed since it began".into())
+            ProposalFate::NotProposed("the leader has changed since the transaction began".into())
         }
         Ok(LeaseResponse::Unknown(why)) => ProposalFate::Unknown(why),
         Ok(LeaseResponse::Probed(_)) | Err(Failure::Malformed) => {

@@ -81,47 +81,49 @@ impl From<TransferError> for FetchError {
 }
 
 impl Machine {
-    /// Fetches from another node the databases' states that this node lacks for a snapshot.
+    /// Fetches the state of each of a snapshot's databases from the node `from`, unless it was fetched already.
     pub(super) async fn fetch_all(self: &Arc<Self>, from: NodeId, snapshot: &Bytes) -> io::Result<()> {
         let consensus = self.consensus.get().and_then(Weak::upgrade);
         let consensus = consensus.ok_or_else(|| io::Error::other("the node is starting or stopping"))?;
         let manifest = Manifest::decode(snapshot).map_err(io::Error::other)?;
         let position =
             manifest.position.ok_or_else(|| io::Error::other("the snapshot has no log position"))?;
-        // Databases that the snapshot doesn't name were dropped by an entry that this node won't get.
+        // If the snapshot doesn't list a database, it was dropped by an entry that this node will never receive.
         let named = manifest.ids();
         self.drop_unnamed(position.index, &named).map_err(io::Error::other)?;
         let (machine, databases) = (self.clone(), manifest.databases.clone());
-        let expected = self.context.on_thread(move || machine.expect(&databases, position.index));
+        let expected = self.context.on_thread(move || machine.mark_arriving(&databases, position.index));
         expected.await.map_err(io::Error::other)??;
         for database in &manifest.databases {
             let (id, at) = (database.id, position.index);
-            // The log is applied while earlier databases are fetched.
-            self.refuse_dropped(database, at)?;
-            // A database that was fetched earlier still has at least that state.
+            // Check again: this node keeps applying its log, and may have dropped the database during earlier fetches.
+            self.ensure_not_dropped(database, at)?;
+            // Skip a database that an earlier attempt has already brought up to the snapshot's index.
             if !self.registry.contains(id) || !lock(&self.fetches).has(id, at) {
                 let fetched = self.fetch_one(&consensus, from, at, database).await;
-                self.settle(id, &database.name, at, fetched).await?;
+                self.handle_fetch_result(id, &database.name, at, fetched).await?;
             }
         }
         Ok(())
     }
 
-    /// Marks as arriving each database that the snapshot at index `at` names and this node lacks. Blocks.
-    fn expect(&self, named: &[Described], at: u64) -> io::Result<()> {
+    /// Marks the snapshot's databases that this node lacks as arriving. `at` is the snapshot's index. Blocks.
+    fn mark_arriving(&self, named: &[Described], at: u64) -> io::Result<()> {
         self.registry.expect(named).map_err(io::Error::other)?;
-        // Check for drops only after marking, as the log is applied concurrently. A later drop clears the mark.
-        if let Err(error) = named.iter().try_for_each(|database| self.refuse_dropped(database, at)) {
+        // The log is applied concurrently, so mark first and check for dropped databases second. If a database is
+        // dropped after this check, the drop clears its mark.
+        if let Err(error) = named.iter().try_for_each(|database| self.ensure_not_dropped(database, at)) {
             self.registry.expect(&[]).map_err(io::Error::other)?;
             return Err(error);
         }
-        // A dropped database may still hold one of their names.
+        // Wait until dropped databases are removed, as an arriving database may reuse one's name.
         self.registry.wait_dropped();
         Ok(())
     }
 
-    /// Fails if this node's log has passed a snapshot as of `at`, and has dropped a database that the snapshot names.
-    fn refuse_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
+    /// Fails if this node has already applied the log up to the snapshot's index `at`, and the database `named` has been
+    /// dropped since.
+    fn ensure_not_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
         // While the lock is held, no batch of entries is half applied.
         let state = lock(&self.state);
         let is_passed = state.dispatched.is_some_and(|dispatched| dispatched.index >= at);
@@ -136,7 +138,7 @@ impl Machine {
 
     /// Handles the result of fetching a database's state as of `at`: the database has it, is left behind, or
     /// is tried again.
-    async fn settle(
+    async fn handle_fetch_result(
         &self,
         id: DbId,
         name: &str,
@@ -201,8 +203,8 @@ impl Machine {
                 () = tokio::time::sleep(BLOCKED_POLL_INTERVAL) => {}
             }
             if database.has_stalled_app() {
-                let why = "an app on this node has stopped in the middle of a transaction; its state comes from another node when the \
-                           app goes on, or is ended";
+                let why = "an app on this node has stopped in the middle of a transaction; the database is fetched from another \
+                           node once the app resumes or exits";
                 let left = database.leave_behind(at_least, why.into()).await;
                 return left.map(|()| at_least).map_err(|error| FetchError::Failed(error.to_string()));
             }
@@ -245,9 +247,9 @@ impl Machine {
     /// Continues without a database's state up to `last`: the database is fenced, also after a restart, until
     /// a repair has fetched it.
     async fn leave_behind(&self, id: DbId, name: &str, last: u64, why: &str) -> io::Result<()> {
-        warn!(database = name, "it gets no state with this snapshot; the other databases go on: {why}");
+        warn!(database = name, "database not received with this snapshot; continuing with the others: {why}");
         if let Some(database) = self.registry.prepared(id).or_else(|| self.registry.get(id)) {
-            let why = format!("it got no state with a snapshot ({why}); a repair gets it");
+            let why = format!("it was not received with a snapshot ({why}); a repair gets it later");
             return database.leave_behind(last, why).await.map_err(io::Error::other);
         }
         // The database can't be opened now. Leave a marker that fences it when it is opened.
@@ -358,11 +360,11 @@ mod tests {
         let machine = machine(dir.path());
         let named = [Described { id: DbId(1), name: "x".into(), page_size: PageSize::DEFAULT }];
         apply(&machine, &[(1, create())]);
-        machine.expect(&named, 1).unwrap();
+        machine.mark_arriving(&named, 1).unwrap();
         apply(&machine, &[(2, drop_of(1))]);
         machine.registry.wait_dropped();
         assert!(machine.registry.prepare(&named[0]).is_err(), "dropped after the snapshot came");
-        assert!(machine.expect(&named, 1).is_err(), "dropped before");
+        assert!(machine.mark_arriving(&named, 1).is_err(), "dropped before");
         assert!(machine.registry.arriving().is_empty());
     }
 
@@ -383,7 +385,7 @@ mod tests {
         lock(&machine.fetches).failing.insert(id, clock::now() - FETCH_TIMEOUT);
         machine.settle(id, "x", 5, Err(FetchError::Failed(why))).await.unwrap();
         machine.install_all(manifest.applied(), &manifest.encode().into()).await.unwrap();
-        assert_eq!(machine.durable(), position);
+        assert_eq!(machine.durable_position(), position);
         assert!(machine.registry.open(id).await.is_err());
         // Without the obstacle, the database opens fenced, and a repair gets its state.
         std::fs::remove_dir(&obstacle).unwrap();
