@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quire_node_core::command::{Command, DbId, TransactionHead};
 use quire_vfs::format::checksum::DbChecksum;
-use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_head, encode_piece};
+use quire_vfs::format::transaction::{PartTotals, Piece, TxnId, encode_head, encode_piece};
 use quire_vfs::format::wal::{ByteOrder, FrameHeader, Salts, WalHeader};
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{Hello, Outcome, Refusal, RefusalCode, Request, Response, WalTarget};
@@ -93,7 +93,7 @@ fn main() -> std::io::Result<()> {
     let part = TransactionHead { checksum: DbChecksum(0), ..head };
     let part = Command::Part { head: part, body: piece(Piece::Part { sequence: 0 }, 1) };
     write("entry_decode", "part", &part.encode())?;
-    let last = Piece::Last(Before { parts: 1, pages: 1, fills: 0 });
+    let last = Piece::Last(PartTotals { parts: 1, pages: 1, fills: 0 });
     let last = Command::Transaction { head, body: piece(last, 2) };
     write("entry_decode", "last-part", &last.encode())?;
     let void = Command::Void { database: DbId(1), transaction: TxnId([9; 16]) };

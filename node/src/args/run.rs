@@ -62,7 +62,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "COMMAND", requires = "single", help_heading = SINGLE)]
     pub on_standby: Option<String>,
     /// Listen for HTTP at this address, on every node, and forward requests to the app, wherever it runs.
-    #[arg(long, value_name = "ADDR", value_parser = quire_node_engine::config::args::listening, help_heading = SINGLE)]
+    #[arg(long, value_name = "ADDR", value_parser = quire_node_engine::config::args::parse_listen_addr, help_heading = SINGLE)]
     #[arg(requires_all = ["single", "app_addr"])]
     pub listen: Option<SocketAddr>,
     /// Where the app itself listens for HTTP.

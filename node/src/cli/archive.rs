@@ -58,7 +58,7 @@ pub(super) fn restore(args: &RestoreArgs, url: &str) -> anyhow::Result<ExitCode>
     };
     let point = point.resolve(now()).context("--at")?;
     let source = ArchiveSource { runtime, archive, point };
-    let all = || source.runtime.block_on(source.archive.expected());
+    let all = || source.runtime.block_on(source.archive.known_databases());
     if args.list {
         return source.print_states(&all()?, args.client.json);
     }
@@ -267,7 +267,7 @@ impl ArchiveSource {
         };
         bar.finish_and_clear();
         if let Err(ArchiveError::Empty(_)) = restored
-            && let Ok(all) = runtime.block_on(archive.expected())
+            && let Ok(all) = runtime.block_on(archive.known_databases())
             && !all.iter().any(|archived| archived == name)
         {
             let available = if all.is_empty() { "none".into() } else { database::listed(&all) };

@@ -88,7 +88,7 @@ fn configure_in(args: NodeArgs, default: fn() -> anyhow::Result<PathBuf>) -> any
         args.raft_addr = outbound.or_else(|| saved_address(&directory, args.node_id));
     }
     args.data_dir = Some(directory);
-    Ok(Config { invited: key, ..Config::new(args)? })
+    Ok(Config { invitation_key: key, ..Config::new(args)? })
 }
 
 /// The id of the node that the directory belongs to. A corrupt identity is reported later, at startup.

@@ -76,7 +76,7 @@ def test_any_name_of_a_directory(user, odd):
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("db/Tee & Käse?.db", "can't name a database: it has other characters; use 1 to 64 letters"),
+        ("db/Tee & Käse?.db", "can't name a database: it has an invalid character; use 1 to 64 letters"),
         ("db/app.sqlite", "open app.db"),
         ("app.db", "this node's databases are in"),
         ("nowhere/app.db", "a node's databases are in db/ of its --data-dir"),

@@ -56,10 +56,10 @@ async fn the_quorum_depends_on_a_voter_that_moved() {
     // Keep the moved node from being elected, which would also restore the quorum.
     nodes[f].raft.shutdown().await;
     let moved = start_with(config(nodes[f].id, &nodes[f].dir, any_port()), Arc::default()).await.unwrap();
-    moved.raft.stand_for_election(false);
+    moved.raft.set_may_campaign(false);
     nodes[f] = moved;
     let (id, peer) = (nodes[f].id, nodes[f].peer());
-    nodes[l].raft.peer_moved(id, &peer.raft_addr);
+    nodes[l].raft.record_peer_address(id, &peer.raft_addr);
     // Retry while there is no quorum, as a moved member does. A new leader that can't change the membership yet must
     // not report a refusal either.
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
@@ -239,7 +239,7 @@ async fn a_cluster_is_recovered_from_one_survivor() {
     let as_before = start_with(config(1, &before, any_port()), Arc::default()).await.unwrap();
     assert!(!as_before.raft.is_abandoned(2));
     assert_eq!(as_before.raft.status().voters.len(), 3);
-    let heard = as_before.raft.leader_heard().await;
+    let heard = as_before.raft.time_since_leader_message().await;
     assert!(heard.is_none_or(|d| d < Duration::from_secs(60)), "{heard:?}");
     as_before.raft.shutdown().await;
 }

@@ -126,7 +126,7 @@ async fn a_rolled_back_follower_catches_up_with_an_idle_leader() {
     restore(&nodes[2]).await;
     nodes[2] = nodes[2].restart().await;
     converge(&nodes, last).await;
-    assert_eq!(nodes[2].raft.rolled_back(), None);
+    assert_eq!(nodes[2].raft.rollback_reason(), None);
     assert_eq!(nodes[0].raft.status().term, term);
     // It is a full voter again.
     nodes[0].raft.hand_over(Some(nodes[2].id)).await.unwrap();
@@ -150,7 +150,7 @@ async fn a_rolled_back_follower_elects_nobody_who_lacks_what_it_lost() {
     let _held = machine.fetching.lock().await;
     nodes[1] = start_with(nodes[1].config(nodes[1].addr), machine.clone()).await.unwrap();
     until("the snapshot is offered", || machine.fetches.load(Ordering::Relaxed) > 0).await;
-    assert!(nodes[1].raft.rolled_back().is_some());
+    assert!(nodes[1].raft.rollback_reason().is_some());
     until("the leader shows the lag", || nodes[0].raft.status().replication[&nodes[1].id] < last).await;
     shut_down(&nodes).await;
 
@@ -159,7 +159,7 @@ async fn a_rolled_back_follower_elects_nobody_who_lacks_what_it_lost() {
     for node in [&nodes[1], &stale] {
         others.push(start_with(config(node.id, &node.dir, node.addr), Arc::default()).await.unwrap());
     }
-    assert!(others[0].raft.rolled_back().is_some(), "a restart doesn't forget it");
+    assert!(others[0].raft.rollback_reason().is_some(), "a restart doesn't forget it");
     let elected =
         until("a leader", || others.iter().any(|node| node.raft.status().state == ServerState::Leader));
     assert!(tokio::time::timeout(SEVERAL_ELECTIONS_TIMEOUT, elected).await.is_err());
@@ -169,7 +169,7 @@ async fn a_rolled_back_follower_elects_nobody_who_lacks_what_it_lost() {
     others.push(start_with(nodes[0].config(nodes[0].addr), nodes[0].machine.clone()).await.unwrap());
     write(&others, "later", 1).await;
     assert_eq!(others[0].machine.commands().iter().filter(|command| *command == "acknowledged").count(), 5);
-    assert_eq!(others[0].raft.rolled_back(), None);
+    assert_eq!(others[0].raft.rollback_reason(), None);
     shut_down(&others).await;
 }
 
@@ -291,6 +291,6 @@ async fn a_state_machine_of_another_history_than_the_log_is_refused() {
     nodes[0].machine.durable.lock().unwrap().position = Some(LogPosition { term: at.term + 1, ..at });
     let started = start_with(nodes[0].config(nodes[0].addr), nodes[0].machine.clone()).await;
     assert!(
-        matches!(started, Err(StartError::StateMachine(why)) if why.contains("not the one that state came from"))
+        matches!(started, Err(StartError::StateMachine(why)) if why.contains("the state was not built from this log"))
     );
 }

@@ -396,7 +396,7 @@ impl Run<'_> {
             Err(why) => {
                 // A new archive begins with the state at the time of its first upload.
                 let is_archived =
-                    time < era.complete_until && !why.to_string().contains("the first one in it is");
+                    time < era.complete_until && !why.to_string().contains("its oldest state is");
                 ensure!(!is_archived, "{name} at {at} is refused: {why}");
                 self.report.refused_restores += 1;
                 return Ok(());

@@ -184,7 +184,7 @@ fn a_database_is_diffed_forked_and_reverted() {
     // The state before the revert can still be read.
     assert_eq!(archived.query(node, &format!("at={bad}"), "SELECT count(*) FROM t"), 1);
     let (code, printed) = run(&["db", "diff", "main", "--from", "99999999"]);
-    assert!(code == Some(1) && printed.contains("is yet to come"), "{printed}");
+    assert!(code == Some(1) && printed.contains("does not exist yet"), "{printed}");
 }
 
 /// On every node, the latest state includes a commit that directly follows a large transaction.
@@ -297,7 +297,7 @@ fn changes_lists_the_rows_of_each_transaction() {
     assert!(parts > 10, "{parts} parts of a transaction of 21 MB");
     let wrong = ["--from", "1", "--tables", "order", "--http-addr", archived.address(node)];
     let why = quire_fails(&[&["changes", "main"], &wrong[..]].concat());
-    assert!(why.contains("there was no table order in that time"), "{why}");
+    assert!(why.contains("there was no table order in the requested period"), "{why}");
 }
 
 /// The leader uploads once an hour, or as soon as a client waits for the archive.

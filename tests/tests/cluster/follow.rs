@@ -407,7 +407,7 @@ fn invalid_follow_arguments_are_refused() {
         (&["shop", "--snapshot"], "--changes"),
         (&["shop", "--follow", "--to", "-1h"], "leave out --to"),
         (&["shop", "--to", &other], "http"),
-        (&["changes", "--to", &receiver.url], "has the positions of webhooks"),
+        (&["changes", "--to", &receiver.url], "stores the webhooks' positions"),
         (&["shop", "--follow", "--secret-file", "x"], "--to"),
     ] {
         let printed = quire_fails(&[&["changes", "--http-addr", address], arguments].concat());

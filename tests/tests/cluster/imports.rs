@@ -141,7 +141,7 @@ fn column_type_inference_is_lossless() {
     importer.import("integers.csv", b"a;b\nx;1,234\n", &["--thousands-comma"]);
     assert_eq!(importer.rows("SELECT b FROM integers"), json!([[1234]]));
     for (name, text, why) in [
-        ("grouped.csv", "a,b\nx,\"1,234\"\n", "texts in b may be numbers: --decimal-comma"),
+        ("grouped.csv", "a,b\nx,\"1,234\"\n", "text values in b may be numbers: --decimal-comma"),
         ("stray.csv", "a,b\nx,1.5\ny,n/a\nz,2\n", "line 3 has the text \"n/a\" among the numbers of b"),
     ] {
         let path = importer.write(name, text.as_bytes());
@@ -227,7 +227,7 @@ fn a_failed_import_changes_nothing() {
     assert!(printed.contains("line 1202: UNIQUE constraint failed: one.n; nothing is imported"), "{printed}");
     assert_eq!(importer.rows("SELECT count(*) FROM one"), json!([[0]]));
     let printed = importer.fails("bad.csv", b"a,b\n1,\"x\n", &["--db", "fresh"]);
-    assert!(printed.contains("line 2: the quote that begins there is never closed"), "{printed}");
+    assert!(printed.contains("line 2: a quoted field has no closing quote"), "{printed}");
     let list = quire_json(&["db", "list", "--http-addr", importer.address()]).to_string();
     assert!(!list.contains("fresh"), "{list}");
     let printed = importer.fails("either.csv", b"1,5;2,5\n3,5;4,5\n", &["--no-header"]);

@@ -35,7 +35,7 @@ fn assert_refused(fixture: &mut Fixture, id: u64, before: usize, what: &str) {
     let log = node(fixture, id).log();
     assert!(!status.success() && !was_killed(status), "{status}\n{log}");
     let output = log.get(before..).unwrap();
-    for part in [what, "comes with an empty data directory", &format!("quire remove {id}"), "never used"] {
+    for part in [what, "data directory is empty", &format!("quire remove {id}"), "never used"] {
         assert!(output.contains(part), "{part:?} is not in\n{output}");
     }
     assert!(!node(fixture, id).dir.join("raft/log/admitted").exists());

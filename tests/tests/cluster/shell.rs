@@ -108,7 +108,7 @@ fn errors_name_their_line_and_set_the_exit_code() {
     // The shell warns about settings and temporary tables that last for only one statement.
     let ran = shell(address, &[], "PRAGMA busy_timeout=5;\nCREATE TEMP TABLE gone(x);\n");
     let output_text =
-        ["a setting lasts as long as its statement", "what is temporary lasts as long as its statement"];
+        ["a setting lasts as long as its statement", "a temporary object lasts as long as its statement"];
     assert_eq!((ran.status, ran.error.lines().count()), (0, 2), "{ran:?}");
     assert!(output_text.iter().all(|output_text| ran.error.contains(output_text)), "{ran:?}");
     let unused = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();

@@ -152,7 +152,7 @@ fn a_purge_on_request_keeps_the_entries_after_a_snapshot_in_transit() {
         let transfers = || log(&test, new).matches("receiving a snapshot").count();
         test.wait("a transfer", || transfers() > 0);
         test.node(new).signal(Signal::SIGSTOP).unwrap();
-        ensure!(!log(&test, new).contains("state of another node installed"), "the transfer has ended");
+        ensure!(!log(&test, new).contains("installed a state from another node"), "the transfer has ended");
         fill(&writer, 1);
         snapshot(&address, "");
         test.node(new).signal(Signal::SIGCONT).unwrap();
@@ -237,7 +237,11 @@ fn a_member_that_lacks_purged_entries_gets_a_snapshot() {
     test.assert_identical(NAME, QUERIES);
     reader.end();
     let output = log(&test, lagging);
-    assert!(output.contains("resumed=") && output.contains("completing a state of another node"), "{output}");
+    assert!(
+        output.contains("resumed=")
+            && output.contains("resuming the installation of a state from another node"),
+        "{output}"
+    );
 
     step("identical");
     // A new member, which never saw those entries.
@@ -340,7 +344,7 @@ fn corrupt_pages_are_detected_and_repaired() {
         let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
         // A running node checks its files every two seconds: it may have repaired it by now.
         let is_named = report.faults.iter().any(|f| f.contains(&format!("node {node}: page {page} ")));
-        let was_found = || last_fence(&test, node).contains(&format!("page {page} is not what it was"));
+        let was_found = || last_fence(&test, node).contains(&format!("page {page} does not match its hash"));
         assert!(is_named || was_found(), "{report:#?}");
         wait_repaired(&test, node, before + 1);
         fill(&writer, 1);

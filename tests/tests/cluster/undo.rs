@@ -126,7 +126,7 @@ fn a_deletion_is_undone_and_later_changes_are_kept() {
     let altered = write(&["ALTER TABLE goods ADD COLUMN price", "DELETE FROM sales"]);
     let range = format!("from={}&to={altered}", altered - 1);
     let why = undoing.undo(&range).unwrap_err();
-    assert!(why.contains("goods was altered in that time"), "{why}");
+    assert!(why.contains("goods was altered by the commits to undo"), "{why}");
     assert_eq!(undoing.undo(&format!("{range}&tables=sales")), Ok(vec!["sales: 3 0".into()]));
 
     // The last transactions, without their rows.

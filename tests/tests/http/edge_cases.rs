@@ -103,7 +103,7 @@ fn oversized_chunked_bodies_are_refused() {
 pub(super) fn unbalanced_transaction_statements(fixture: &Fixture) {
     let at = fixture.entry();
     ok(at, "/db/execute", r#"["CREATE TABLE edge(id INTEGER PRIMARY KEY)"]"#);
-    let refused = "transactions can't be begun or ended by a statement unless its request has both ends: use the \
+    let refused = "transactions can't be begun or ended by a statement unless the same request does both: use the \
                    parameter transaction, or POST /tx";
     for (n, word) in ["BEGIN", "COMMIT", "END", "ROLLBACK", "SAVEPOINT s", "RELEASE s"].iter().enumerate() {
         let (first, last) = (2 * n + 1, 2 * n + 2);

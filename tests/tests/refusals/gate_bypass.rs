@@ -101,7 +101,7 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     wal.write_all_at(&page, last).unwrap();
     let report = verify(&test.cluster.nodes[0].http, false, true, scaled_timeout()).unwrap();
     assert!(!report.identical && report.faults.iter().any(|fault| fault.contains("page")), "{report:?}");
-    wait_repaired(&test, node, "app", "is not what it was at entry", forgeries.len() + 1);
+    wait_repaired(&test, node, "app", "does not match its hash at entry", forgeries.len() + 1);
     assert_writable(&mut reader);
 
     // The database file: first only its mtime, which is harmless, then a page. The verification checkpoints it
@@ -113,6 +113,6 @@ fn writes_that_bypass_the_gate_are_detected_and_repaired() {
     file.read_exact_at(&mut page, 2 * 4096).unwrap();
     page[3000..3100].fill(0xee);
     file.write_all_at(&page, 2 * 4096).unwrap();
-    wait_repaired(&test, node, "app", "is not what it was at entry", forgeries.len() + 2);
+    wait_repaired(&test, node, "app", "does not match its hash at entry", forgeries.len() + 2);
     assert_writable(&mut reader);
 }

@@ -104,7 +104,10 @@ fn joining_is_not_silently_ignored_by_a_node_with_its_own_cluster() {
     test.start_node(1);
     assert!(!test.wait_exit(1).success());
     let printed = test.node(1).log();
-    assert!(printed.contains("already has a cluster, and that is a node of another one"), "{printed}");
+    assert!(
+        printed.contains("already has a cluster, and that address belongs to a different one"),
+        "{printed}"
+    );
 }
 
 /// Python doesn't show SQLite's error log. Regression: nine of thirteen invalid opens reported only "unable to open

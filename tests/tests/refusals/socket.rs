@@ -6,7 +6,7 @@ use quire_tests::cluster::{NodeState as _, TestCluster};
 use quire_tests::hosts::{Host, Program};
 use quire_tests::http::{get, ok};
 use quire_tests::scaled_timeout;
-use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_head, encode_piece};
+use quire_vfs::format::transaction::{PartTotals, Piece, TxnId, encode_head, encode_piece};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
 use quire_vfs::gate::proto::{
@@ -320,7 +320,7 @@ fn invalid_part_sequences_are_refused() {
     let target = WalTarget { salts: Salts([1; 8]), frame: FrameNo(1) };
     let part = |sequence, page, token| finish_part(piece(Piece::Part { sequence }, page), token);
     let last = |parts, page, token| {
-        let before = Before { parts, pages: parts, fills: 0 };
+        let before = PartTotals { parts, pages: parts, fills: 0 };
         finish_commit(piece(Piece::Last(before), page), token, &target)
     };
     let refused = |raw: &mut Raw, message: &[u8], why: &str| {

@@ -599,7 +599,7 @@ impl Connection {
             return false;
         }
         let is_checkpointing =
-            self.region0.is_some_and(|region0| u64::from(wal_index::attempted(region0).0) >= frames);
+            self.region0.is_some_and(|region0| u64::from(wal_index::backfill_attempted(region0).0) >= frames);
         if since.elapsed() < if is_checkpointing { timeout } else { CHECKPOINT_START_TIMEOUT } {
             return true;
         }

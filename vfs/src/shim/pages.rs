@@ -3,7 +3,7 @@
 
 use super::ffi::{SQLITE_FULL, SQLITE_OK};
 use crate::capture::Commit;
-use crate::format::transaction::{self, Before, LAST_HEADER_SIZE, Piece, TxnId};
+use crate::format::transaction::{self, LAST_HEADER_SIZE, PartTotals, Piece, TxnId};
 use crate::format::wal::{self, FRAME_HEADER_SIZE};
 use crate::format::{FrameNo, PageNo, PageSize};
 use crate::gate::DatabaseInfo;
@@ -84,7 +84,7 @@ impl Pages {
             Piece::Complete
         } else {
             let before = self.sources.get(..start).unwrap_or_default();
-            Piece::Last(Before { parts: parts as u32, pages: start as u32, fills: fills(before) })
+            Piece::Last(PartTotals { parts: parts as u32, pages: start as u32, fills: fills(before) })
         };
         let numbers: Vec<_> = sources.iter().map(|&(page, _)| page).collect();
         let size = self.page_size.bytes();
@@ -154,7 +154,7 @@ mod tests {
             let db_size = written.last().unwrap() + spare;
             let commit = commit(&written, db_size);
             let pages = Pages::gather(TxnId([1; 16]), &info(per_piece, u64::MAX), old_size, &commit).unwrap();
-            let (mut found, mut before) = (vec![], Before::default());
+            let (mut found, mut before) = (vec![], PartTotals::default());
             for n in 0..=pages.parts() {
                 let message = pages.encode(n, wal).unwrap();
                 prop_assert!(message.capacity() >= message.len());

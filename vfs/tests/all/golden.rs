@@ -6,7 +6,7 @@ mod files;
 use files::golden;
 use quire_vfs::format::checksum::page_hash;
 use quire_vfs::format::database::empty_database;
-use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_piece};
+use quire_vfs::format::transaction::{PartTotals, Piece, Transaction, TxnId, encode_piece};
 use quire_vfs::format::wal::{ByteOrder, Salts};
 use quire_vfs::format::wal_index::IndexHeader;
 use quire_vfs::format::{FrameNo, PageNo, PageSize};
@@ -34,7 +34,7 @@ fn piece(piece: Piece, numbers: &[u32], fills: u32) -> Vec<u8> {
 
 #[test]
 fn golden_transactions() {
-    let last = Piece::Last(Before { parts: 2, pages: 4, fills: 1 });
+    let last = Piece::Last(PartTotals { parts: 2, pages: 4, fills: 1 });
     for (name, kind, numbers, fills) in [
         ("transaction-1-whole", Piece::Complete, &[2, 3][..], 1),
         ("transaction-1-part", Piece::Part { sequence: 1 }, &[4], 0),

@@ -364,7 +364,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
     use quire_vfs::format::PageNo;
-    use quire_vfs::format::transaction::{Before, encode_piece};
+    use quire_vfs::format::transaction::{PartTotals, encode_piece};
 
     fn body(piece: Piece) -> Bytes {
         let size = PageSize::new(512).unwrap();
@@ -386,7 +386,7 @@ mod tests {
                     origin,
                     is_chained: false,
                 };
-                let before = Before { parts: 1, pages: 3, fills: 2 };
+                let before = PartTotals { parts: 1, pages: 3, fills: 2 };
                 let body = body(if last { Piece::Last(before) } else { Piece::Complete });
                 Command::Transaction { head, body }
             }),

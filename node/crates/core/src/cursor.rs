@@ -101,10 +101,10 @@ mod tests {
     use crate::command::DbId;
     use crate::head::Rejection;
     use quire_vfs::format::checksum::DbChecksum;
-    use quire_vfs::format::transaction::{Before, encode_piece};
+    use quire_vfs::format::transaction::{PartTotals, encode_piece};
     use quire_vfs::format::{PageNo, PageSize};
 
-    const LAST: Piece = Piece::Last(Before { parts: 2, pages: 2, fills: 0 });
+    const LAST: Piece = Piece::Last(PartTotals { parts: 2, pages: 2, fills: 0 });
 
     fn take(cursor: &mut Cursor, decision: Decision, index: u64, base: u64, piece: Piece) -> Effect {
         let mut body = Vec::new();

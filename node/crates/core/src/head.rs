@@ -169,7 +169,7 @@ pub const UNVERIFIED: &str =
 mod tests {
     use super::*;
     use quire_vfs::format::PageNo;
-    use quire_vfs::format::transaction::{Before, TxnId};
+    use quire_vfs::format::transaction::{PartTotals, TxnId};
 
     const SUM: DbChecksum = DbChecksum(7);
 
@@ -178,7 +178,7 @@ mod tests {
     }
 
     fn orphan() -> LastPart {
-        let before = Before { parts: 2, pages: 4, fills: 0 };
+        let before = PartTotals { parts: 2, pages: 4, fills: 0 };
         LastPart { id: TxnId([1; 16]), before, db_size: 9, first: PageNo(9) }
     }
 

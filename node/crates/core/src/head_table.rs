@@ -22,7 +22,7 @@ use super::run::{Run, Runs};
 use bytes::{Buf, BufMut};
 use quire_vfs::format::PageNo;
 use quire_vfs::format::checksum::DbChecksum;
-use quire_vfs::format::transaction::{Before, TxnId};
+use quire_vfs::format::transaction::{PartTotals, TxnId};
 use std::collections::BTreeMap;
 
 /// In both arrays, a value's index is its encoding.
@@ -149,7 +149,7 @@ fn run(bytes: &mut &[u8]) -> Option<Run> {
         term: word(bytes)?,
         db_size: count(bytes)?,
         last: PageNo(count(bytes)?),
-        before: Before { parts: count(bytes)?, pages: count(bytes)?, fills: count(bytes)? },
+        before: PartTotals { parts: count(bytes)?, pages: count(bytes)?, fills: count(bytes)? },
     })
 }
 
@@ -157,7 +157,7 @@ fn run(bytes: &mut &[u8]) -> Option<Run> {
 impl HeadTable {
     /// A table with every kind of field.
     pub fn example() -> HeadTable {
-        let before = Before { parts: 2, pages: 300, fills: 1 };
+        let before = PartTotals { parts: 2, pages: 300, fills: 1 };
         let run = Run { id: TxnId([0xa1; 16]), base: 76, term: 3, db_size: 900, last: PageNo(412), before };
         let mut agreed = Head::seeded(40);
         agreed.verify_against_replicas(41, DbChecksum(0x89ab));

@@ -19,7 +19,7 @@
 
 use super::rule::Candidate;
 use quire_vfs::format::PageNo;
-use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId};
+use quire_vfs::format::transaction::{PartTotals, Piece, Transaction, TxnId};
 
 /// The fields of a part that the rule needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl Part {
 pub struct LastPart {
     pub(crate) id: TxnId,
     /// The counts of the parts that must precede the last part.
-    pub(crate) before: Before,
+    pub(crate) before: PartTotals,
     /// Size of the database after the transaction, in pages.
     pub(crate) db_size: u32,
     /// The first page of the last part.
@@ -79,7 +79,7 @@ pub struct Run {
     /// The last page of the newest part.
     pub(crate) last: PageNo,
     /// The number of parts and pages, including the newest part.
-    pub before: Before,
+    pub before: PartTotals,
 }
 
 /// Tracks the open run of a database, of which there is at most one.
@@ -112,7 +112,7 @@ impl Runs {
     pub(crate) fn part(&mut self, entry: &Candidate, part: &Part) -> bool {
         let &Part { id, sequence, db_size, pages, fills, first, last } = part;
         if sequence == 0 {
-            let before = Before { parts: 1, pages, fills };
+            let before = PartTotals { parts: 1, pages, fills };
             self.open = Some(Run { id, base: entry.base, term: entry.lease_term, db_size, last, before });
             return true;
         }
@@ -237,7 +237,7 @@ mod tests {
             let base = db.last.saturating_sub(fault(1));
             let lease_term = term - fault(2).min(term);
             let run = db.runs.open().copied().filter(|_| wrong != 3);
-            let before = run.map_or(Before::default(), |run| run.before);
+            let before = run.map_or(PartTotals::default(), |run| run.before);
             let first = PageNo(run.map_or(1, |run| run.last.0 + 1) - fault(4) as u32);
             let db_size = 1000 + fault(5) as u32;
             let id = match run {
@@ -350,16 +350,16 @@ mod tests {
         runs.moved_to(7);
         let last = LastPart {
             id: id(1),
-            before: Before { parts: 2, pages: 4, fills: 2 },
+            before: PartTotals { parts: 2, pages: 4, fills: 2 },
             db_size: 100,
             first: PageNo(15),
         };
         assert!(runs.is_complete(&entry, &last));
         for wrong in [
             LastPart { id: id(2), ..last },
-            LastPart { before: Before { parts: 1, ..last.before }, ..last },
-            LastPart { before: Before { pages: 5, ..last.before }, ..last },
-            LastPart { before: Before { fills: 0, ..last.before }, ..last },
+            LastPart { before: PartTotals { parts: 1, ..last.before }, ..last },
+            LastPart { before: PartTotals { pages: 5, ..last.before }, ..last },
+            LastPart { before: PartTotals { fills: 0, ..last.before }, ..last },
             LastPart { db_size: 99, ..last },
             LastPart { first: PageNo(14), ..last },
         ] {

@@ -14,7 +14,7 @@ use crate::transfer::frames::{
 };
 use bytes::Bytes;
 use files::golden;
-use quire_node_core::command::{Command, DbId, Described, TransactionHead, date, date_of};
+use quire_node_core::command::{Command, DbDescriptor, DbId, TransactionHead, set_timestamp, timestamp_of};
 use quire_node_core::head_table::HeadTable;
 use quire_node_core::lease::{Lease, ProbeReply};
 use quire_node_core::settings::{ClusterSettings, Epoch, SettingChange};
@@ -83,8 +83,8 @@ fn golden_entries() {
     }
     // With the leader's time, which earlier builds of this version have as zeros.
     let command = Command::Transaction { head, body: body(Piece::Complete) };
-    let kept = golden("entry-1-transaction-dated", &date(command.encode(), 1_777_630_830_123));
-    assert_eq!((date_of(&kept), Command::decode(&kept.into())), (Some(1_777_630_830_123), Ok(command)));
+    let kept = golden("entry-1-transaction-dated", &set_timestamp(command.encode(), 1_777_630_830_123));
+    assert_eq!((timestamp_of(&kept), Command::decode(&kept.into())), (Some(1_777_630_830_123), Ok(command)));
 }
 
 #[test]
@@ -100,8 +100,8 @@ fn golden_manifest() {
         position: Some(AT),
         membership: b"in Raft's encoding".to_vec(),
         databases: vec![
-            Described { id: DB, name: "main".into(), page_size: PageSize::DEFAULT },
-            Described { id: DbId(9), name: "b".into(), page_size: small() },
+            DbDescriptor { id: DB, name: "main".into(), page_size: PageSize::DEFAULT },
+            DbDescriptor { id: DbId(9), name: "b".into(), page_size: small() },
         ],
         dropped: vec![
             Dropped { id: DbId(5), by: Some(80), name: "b".into() },

@@ -58,7 +58,7 @@ async fn become_ready(node: Arc<Node>) {
         };
         let is_settled = tokio::select! {
             biased;
-            settled = timeout(REPLAY_TIMEOUT, database.settled()) => settled.is_ok(),
+            settled = timeout(REPLAY_TIMEOUT, database.wait_until_applied()) => settled.is_ok(),
             () = stuck => false,
         };
         if !is_settled {

@@ -68,7 +68,7 @@ impl RequestHandler for PeerHandler {
     }
 
     /// A forwarded SQL request is cancelled when the node that sent it stops waiting.
-    fn ends_with_caller(&self, request: &[u8]) -> bool {
+    fn is_cancellable(&self, request: &[u8]) -> bool {
         forward::is_request(request)
     }
 
@@ -116,7 +116,7 @@ async fn serve_sql(
         );
         return ForwardResponse::Response { status: 500, retry: false, body: body.into() };
     };
-    let work = sql.clone().threads.spawn(async move { sql.serve_node(&node, from, request).await });
+    let work = sql.clone().threads.spawn(async move { sql.serve_forwarded(&node, from, request).await });
     // Dropping this future cancels the request.
     let _abort = AbortOnDrop(work.abort_handle());
     work.await.unwrap_or_else(|error| {

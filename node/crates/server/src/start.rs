@@ -29,8 +29,8 @@ use crate::uploader::{bootstrap, shutdown, task as archive_task};
 use nix::fcntl::{Flock, FlockArg};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
-use quire_node_engine::cluster::join::{self, EnterError};
-use quire_node_engine::cluster::{announce, clocks, membership, names, parting, settings};
+use quire_node_engine::cluster::join::{self, ClusterJoinError};
+use quire_node_engine::cluster::{announce, clocks, membership, names, settings, vote_lending};
 use quire_node_engine::config::Config;
 use quire_node_engine::db::context::Context;
 use quire_node_engine::db::registry::Registry;
@@ -140,7 +140,7 @@ pub enum NodeError {
     Socket(#[from] SocketError),
     /// Forming or joining a cluster failed.
     #[error("can't become part of a cluster: {0}")]
-    Enter(#[from] EnterError),
+    Enter(#[from] ClusterJoinError),
     /// The node's flags don't allow it to join, or the cluster has rejected it as a member.
     #[error("can't become part of a cluster: {0}")]
     Cluster(String),
@@ -242,13 +242,13 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
             return Err(error.into());
         }
     }
-    let descriptors = quire_node_util::limits::open_files();
+    let descriptors = quire_node_util::limits::raise_open_file_limit();
     let access = Access::new(config.socket_group.as_deref())?;
-    Access::make(&dir)?;
+    Access::create_dir(&dir)?;
     let is_group_volume = Access::is_group_volume(&dir);
     Access::check(&dir, is_group_volume)?;
     Access::check_user(&dir)?;
-    Access::close(&dir)?;
+    Access::restrict_node_files(&dir)?;
     let _lock = lock(&dir.join("lock"))?;
     let key = cluster_key(&config)?;
     check_or_create_identity(
@@ -260,8 +260,8 @@ async fn start_node(config: Config) -> Result<(Arc<Node>, Arc<PeerHandler>), Nod
 
     let (context, requests) = Context::new(config.node_id, config.databases);
     let context = Arc::new(context);
-    let keep = config.keep.within(descriptors);
-    if keep.max_open < config.keep.max_open {
+    let keep = config.open_limits.within(descriptors);
+    if keep.max_open < config.open_limits.max_open {
         let most = keep.max_open;
         warn!(
             descriptors,
@@ -342,7 +342,7 @@ fn raft_config(config: &Config, key: ClusterKey) -> RaftConfig {
 /// Forms a new cluster or joins the one named by `--join`, unless the node is a member already.
 pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     if node.raft().is_initialized() {
-        join::check_own(node, &node.config().join).await?;
+        join::check_join_flag(node, &node.config().join).await?;
     } else {
         let config = node.config();
         let voter = !config.non_voter;
@@ -367,18 +367,18 @@ pub async fn enter_cluster(node: &Arc<Node>) -> Result<(), NodeError> {
     tokio::spawn(async move {
         task_node
             .fatal
-            .send_replace(announce::keep(task_node.clone()).await.err().map(|error| error.to_string()))
+            .send_replace(announce::run(task_node.clone()).await.err().map(|error| error.to_string()))
     });
     tokio::spawn(names::learn(node.clone()));
     tokio::spawn(membership::end_interrupted_changes(node.clone()));
-    tokio::spawn(settings::propose_own(node.clone()));
+    tokio::spawn(settings::propose_flags(node.clone()));
     Ok(())
 }
 
-async fn start_single_node_cluster(node: &Arc<Node>) -> Result<(), EnterError> {
+async fn start_single_node_cluster(node: &Arc<Node>) -> Result<(), ClusterJoinError> {
     info!("starting a cluster of one");
     let started = start_cluster(node, [(node.id(), node.peer.clone())].into(), node.archive().url()).await;
-    started.map_err(|error| EnterError::Start(error.into()))?;
+    started.map_err(|error| ClusterJoinError::Start(error.into()))?;
     join::admit(node).await
 }
 
@@ -432,7 +432,7 @@ pub async fn stop(node: &Arc<Node>) {
     let _ = timeout(STOP_PURGE_TIMEOUT, checkpointer::purge_log(node)).await;
     // Remove the socket only now, so that apps could still open databases during the checkpoints.
     let _ = std::fs::remove_file(node.socket_path());
-    parting::lend_vote(node).await;
+    vote_lending::lend_vote(node).await;
     let last = shutdown::last_node(node, until).await;
     if let Some(last) = &last {
         last.catch_up().await;
@@ -452,7 +452,7 @@ pub async fn stop(node: &Arc<Node>) {
 
 /// Closes databases that are not in use.
 async fn close_idle(node: Arc<Node>) {
-    let mut tick = interval(IDLE_CHECK_INTERVAL.min(node.config().keep.idle_timeout));
+    let mut tick = interval(IDLE_CHECK_INTERVAL.min(node.config().open_limits.idle_timeout));
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -474,14 +474,14 @@ pub fn lock(path: &Path) -> Result<Flock<File>, NodeError> {
 /// new single-node cluster.
 fn cluster_key(config: &Config) -> Result<ClusterKey, NodeError> {
     let key = key::newest(&config.data_dir, find_key(config)?)?;
-    if config.invited.as_ref().is_some_and(|invited| invited.cluster_id() != key.cluster_id()) {
+    if config.invitation_key.as_ref().is_some_and(|invited| invited.cluster_id() != key.cluster_id()) {
         let path = config.cluster_key.clone().unwrap_or_else(|| config.data_dir.join(key::KEY_FILE));
         let reason =
             "this key and the invitation belong to different clusters; use an empty data directory".into();
         return Err(NodeError::Identity { path, reason });
     }
     // After a join with an outdated invitation was refused, the stored key is outdated too: replace it.
-    match &config.invited {
+    match &config.invitation_key {
         Some(invited) if invited.generation() > key.generation() => {
             let path = config.data_dir.join(key::KEY_FILE);
             let stored = quire_node_util::files::replace_file(&path, &invited.encode());
@@ -499,7 +499,7 @@ fn find_key(config: &Config) -> Result<ClusterKey, NodeError> {
     if path.exists() {
         return Ok(ClusterKey::load(&path)?);
     }
-    if let Some(key) = &config.invited {
+    if let Some(key) = &config.invitation_key {
         key.save(&path)?;
         return Ok(key.clone());
     }

@@ -520,7 +520,7 @@ impl Transition<'_> {
 
     fn refuse_waiter(&mut self, session: SessionId) {
         if let Some(WaitingSession { reply, refusal, .. }) = self.writers.waiters.remove(&session) {
-            let refusal = refusal.unwrap_or_else(|| self.busy());
+            let refusal = refusal.unwrap_or_else(|| self.busy_refusal());
             self.refuse(reply, refusal);
         }
     }

@@ -37,7 +37,7 @@ mod tests;
 
 pub use admission::{LocalRequest, Route};
 pub use error::ProposalError;
-pub use lessor::{ProposalHeader, RunWriter};
+pub use lessor::{LargeTxnWriterState, ProposalHeader};
 pub use liveness::{AppProcess, LongWriter};
 pub use pending::{Committer, NOT_REMEMBERED, PendingPiece, PreparedProposal, Resolution};
 pub use pipeline::{LinkTo, Submitted, TurnRequest};
@@ -47,7 +47,7 @@ use admission::Writers;
 use lessor::Lessor;
 use pending::Pending;
 use pipeline::{Pipeline, TurnReply};
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::heads::{Fate, HeadAt};
 use quire_node_core::lease::{Lease, LeaseTimeouts, SessionId};
 use quire_vfs::format::transaction::TxnId;
@@ -60,7 +60,7 @@ use tokio::sync::oneshot;
 /// The writers of one database, as this node knows them.
 #[derive(Debug)]
 pub struct WritePath {
-    database: Described,
+    database: DbDescriptor,
     node: u64,
     writers: Writers,
     lessor: Lessor,
@@ -177,7 +177,7 @@ pub enum WriteAction {
 
 /// The write path at one instant and one position of the replica. Its public methods are the events.
 pub struct Transition<'a> {
-    database: &'a Described,
+    database: &'a DbDescriptor,
     node: u64,
     writers: &'a mut Writers,
     lessor: &'a mut Lessor,
@@ -191,7 +191,7 @@ pub struct Transition<'a> {
 
 impl WritePath {
     /// A write path without writers, whose tokens and tickets begin after `first_token`.
-    pub fn new(database: Described, node: u64, first_token: u64, timeouts: LeaseTimeouts) -> WritePath {
+    pub fn new(database: DbDescriptor, node: u64, first_token: u64, timeouts: LeaseTimeouts) -> WritePath {
         let (writers, lessor) = (Writers::new(first_token), Lessor::new(first_token, timeouts));
         WritePath { database, node, writers, lessor, pending: None, pipeline: Pipeline::default() }
     }

@@ -74,7 +74,7 @@ impl Transition<'_> {
         let term = self.grant_condition().ok().map(|condition| condition.term);
         let lessor = &mut *self.lessor;
         let holder = lessor.leases.holder().filter(|(_, lease)| Some(lease.term) == term);
-        let suspect = holder.and_then(|_| lessor.leases.suspect(self.now));
+        let suspect = holder.and_then(|_| lessor.leases.holder_to_probe(self.now));
         lessor.is_probing = suspect.is_some() || holder.is_some() && lessor.leases.waiting() > 0;
         if lessor.is_probing { ControlFlow::Continue(suspect) } else { ControlFlow::Break(()) }
     }

@@ -452,7 +452,7 @@ impl Transition<'_> {
         let is_expired = |queued: &Queued| queued.deadline + grace_period <= now;
         if self.pipeline.queue.iter().any(is_expired) {
             let refusal = self.pipeline.refusal.clone().filter(|refusal| refusal.code == RefusalCode::Busy);
-            self.refuse_queued(&refusal.unwrap_or_else(|| self.busy()), is_expired);
+            self.refuse_queued(&refusal.unwrap_or_else(|| self.busy_refusal()), is_expired);
         }
     }
 

@@ -96,7 +96,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(is_leader: bool) -> Fixture {
-        let database = Described { id: DbId(1), name: "app".into(), page_size: PageSize::DEFAULT };
+        let database = DbDescriptor { id: DbId(1), name: "app".into(), page_size: PageSize::DEFAULT };
         Fixture {
             path: WritePath::new(database, 1, 0, LeaseTimeouts::default()),
             cluster: Cluster { is_leader, ..Cluster::default() },

@@ -135,7 +135,7 @@ impl Snapshot {
             }
             let pair = Pair::new(None, Some(table));
             event::schema(lines.next()?, &pair);
-            comparison.stored(&pair, &mut Parents::default(), |row| {
+            comparison.changed_records(&pair, &mut Parents::default(), |row| {
                 event::read(lines.next()?, &pair, &row);
                 Ok(ScanControl::Continue)
             })?;

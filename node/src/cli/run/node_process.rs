@@ -126,7 +126,7 @@ impl NodeProcess {
             self.node = if self.try_lock()? { Node::Foreign } else { Node::Shared };
             return Ok(());
         }
-        Access::make(&self.dir)?;
+        Access::create_dir(&self.dir)?;
         let began = Instant::now();
         while !self.try_lock()? {
             // Another process has just started the node.

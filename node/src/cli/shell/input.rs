@@ -52,7 +52,7 @@ impl InputBuffer {
         }
         self.splitter.feed(b'\n');
         self.add(&line[from..]);
-        if self.splitter.is_between() {
+        if self.splitter.is_between_statements() {
             self.text.clear();
         } else if !self.text.is_empty() {
             self.text.push('\n');
@@ -76,7 +76,7 @@ impl InputBuffer {
     /// The delimiter that must be closed before a semicolon can end the statement: a quote, or the end of a
     /// comment.
     pub(super) fn pending_delimiter(&self) -> &'static str {
-        self.splitter.awaits()
+        self.splitter.pending_delimiter()
     }
 
     /// Takes the unterminated statement at the end of the input.

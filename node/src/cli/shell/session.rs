@@ -506,5 +506,5 @@ fn adapt_advice(error: String) -> String {
 
 /// Whether the error means that the transaction is still running a statement, and remains usable.
 fn is_busy(why: &str) -> bool {
-    why == quire_node_server::sql::interactive::EndError::Busy.to_string()
+    why == quire_node_server::sql::interactive::TransactionError::Busy.to_string()
 }

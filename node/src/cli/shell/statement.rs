@@ -1,7 +1,7 @@
 //! Classifies a statement for the shell: whether it begins or ends a transaction, whether it can be repeated,
 //! whether it changes the schema. SQLite decides everything else.
 
-use quire_node_server::sql::guard::is_setting;
+use quire_node_server::sql::guard::is_setting_pragma;
 use quire_node_server::sql::words::{Word, words};
 
 /// The byte-order mark that a file may begin with.
@@ -56,7 +56,7 @@ pub(super) fn connection_scoped(sql: &str) -> Option<&'static str> {
     let sets = is(0, &["pragma"])
         && matches!(words.get(at + 1), Some(Word::Symbol(b'=' | b'(')))
         && !is(at + 2, &["off", "no", "false", "0"]);
-    (sets && words.get(at).is_some_and(|name| is_setting(&name.name()))).then_some("a setting")
+    (sets && words.get(at).is_some_and(|name| is_setting_pragma(&name.name()))).then_some("a setting")
 }
 
 fn is_any(word: Word<'_>, keywords: &[&str]) -> bool {

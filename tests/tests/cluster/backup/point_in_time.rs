@@ -198,7 +198,7 @@ fn restore_cluster(address: &str, url: &str, dir: &Path) {
         let expected = String::from_utf8(output.stderr).unwrap();
         assert!(!output.status.success() && expected.contains("not restored: taken"), "{expected}");
         assert!(expected.contains("taken has other content") && expected.contains("--force"), "{expected}");
-        assert_eq!(expected.contains("stays has that state already"), skipped, "{expected}");
+        assert_eq!(expected.contains("stays is already in the requested state"), skipped, "{expected}");
     }
     quire_json(&[&restore[..], &["--force"]].concat());
     let list = quire_json(&["db", "list", "--http-addr", &node]);

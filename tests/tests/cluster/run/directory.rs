@@ -228,7 +228,7 @@ fn unreplicable_databases_are_refused() {
     assert!(text.contains("--name"), "{text}");
     // Regression: a --name for a --db disabled that check.
     let text = refused(&run(&["--db", "own.db", "--name", "own", "--dir", "other/data", "--", "true"]));
-    assert!(text.contains("the name data is that of"), "{text}");
+    assert!(text.contains("the name data is already used by"), "{text}");
     printed(&run(&["--dir", "other/data", "--name", "other", "--", "true"]));
 
     // The app must not begin with empty databases.

@@ -81,7 +81,7 @@ fn text_files_are_imported_atomically() {
         "line 3: there are 1 columns, but the table has 2; nothing is imported",
     );
     write("4001,a\n4002,\"b\n");
-    fails(&format!(".import --csv {path} many\n"), "line 2: the quote that begins there is never closed");
+    fails(&format!(".import --csv {path} many\n"), "line 2: a quoted field has no closing quote");
     write("a,a\n1,2\n");
     let input = format!(".import --csv {path} twice\n.schema twice\nDROP TABLE twice;\n");
     assert_eq!(prints(address, &[], &input), "CREATE TABLE twice(a TEXT, a_2 TEXT);\n");

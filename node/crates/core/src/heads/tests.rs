@@ -1,6 +1,6 @@
 use super::*;
 use proptest::prelude::*;
-use quire_vfs::format::transaction::{Before, Piece, encode_piece};
+use quire_vfs::format::transaction::{PartTotals, Piece, encode_piece};
 use quire_vfs::format::{PageNo, PageSize};
 
 const DB: DbId = DbId(1);
@@ -84,7 +84,7 @@ proptest! {
             let piece = match (kind, run) {
                 (0..=3, run) => Piece::Part { sequence: run.map_or(0, |run| run.before.parts) },
                 (4 | 5, Some(run)) => Piece::Last(run.before),
-                (4, None) => Piece::Last(Before { parts: 1, pages: 1, fills: 0 }),
+                (4, None) => Piece::Last(PartTotals { parts: 1, pages: 1, fills: 0 }),
                 _ => Piece::Complete,
             };
             let id = run.filter(|_| piece != Piece::Complete).map_or(id(index), |run| run.id);

@@ -85,11 +85,11 @@ pub struct DuplicateNode {
 /// Keeps this node's entry in the membership correct, for as long as the node runs. Fails if the node must stop.
 pub async fn run(node: Arc<Node>) -> Result<(), DuplicateNode> {
     // Check before campaigning: without a leader, no node would reject a duplicate, and it might be elected.
-    node.raft().stand_for_election(false);
+    node.raft().set_may_campaign(false);
     if let Some(address) = membership::find_running_original(&node, node.id(), &node.peer).await {
         return Err(stop_duplicate(&node, address));
     }
-    node.raft().stand_for_election(true);
+    node.raft().set_may_campaign(true);
     let config = node.config();
     let mut has_lent = vote_lending::has_lent(&node);
     let wants_vote = wants_vote(&node);
@@ -109,7 +109,7 @@ pub async fn run(node: Arc<Node>) -> Result<(), DuplicateNode> {
         if status.state == ServerState::Leader {
             leader_heard_at = Instant::now();
         } else if let Some(at) =
-            node.raft().leader_heard().await.and_then(|ago| Instant::now().checked_sub(ago))
+            node.raft().time_since_leader_message().await.and_then(|ago| Instant::now().checked_sub(ago))
         {
             leader_heard_at = leader_heard_at.max(at);
         }
@@ -128,7 +128,7 @@ pub async fn run(node: Arc<Node>) -> Result<(), DuplicateNode> {
         if !silent && node.leadership().removed().is_some() {
             info!("a leader replicates to this node again, so it is still a member");
             node.leadership().set_removed(None);
-            node.raft().stand_for_election(true);
+            node.raft().set_may_campaign(true);
         }
         if last_leader != (status.term, status.leader) {
             // A new leader may succeed where the last one could not.
@@ -238,14 +238,14 @@ async fn announce(node: &Arc<Node>, status: &RaftStatus, voter: bool) -> Announc
 async fn learn_address(node: &Arc<Node>, address: &str) {
     let hello = call_address(node, address, &PeerRequest::Hello, ATTEMPT_TIMEOUT).await;
     if let Ok(PeerResponse::Hello { node_id, raft_addr, .. }) = hello {
-        node.raft().peer_moved(node_id, &raft_addr);
+        node.raft().record_peer_address(node_id, &raft_addr);
     }
 }
 
 /// Keeps a duplicate of a running member from acting for it while it stops, and returns the error to stop with.
 fn stop_duplicate(node: &Node, address: String) -> DuplicateNode {
     let error = DuplicateNode { id: node.id(), address };
-    node.raft().stand_for_election(false);
+    node.raft().set_may_campaign(false);
     node.leadership().set_removed(Some(error.to_string()));
     error
 }
@@ -260,7 +260,7 @@ fn record_removal(node: &Arc<Node>, by: &str) {
         node.id()
     );
     error!(leader = by, "{why}");
-    node.raft().stand_for_election(false);
+    node.raft().set_may_campaign(false);
     node.leadership().set_removed(Some(why));
     node.registry().open_databases().iter().for_each(|database| database.poll_writers());
 }

@@ -157,7 +157,7 @@ pub(super) async fn attempt(
 pub async fn call(node: &Arc<Node>, id: NodeId, request: &PeerRequest, deadline: Duration) -> PeerResponse {
     match node.consensus().request(id, request.message(), deadline).await {
         Ok(bytes) => PeerResponse::decode(&bytes),
-        Err(older @ RequestError::Older) => PeerResponse::Refused(older.to_string()),
+        Err(older @ RequestError::PeerTooOld) => PeerResponse::Refused(older.to_string()),
         Err(error) => PeerResponse::Unavailable(error.to_string()),
     }
 }

@@ -8,7 +8,7 @@ use crate::node::Node;
 use crate::node::commit_clock::SteadyClock;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use quire_node_core::command::date_of;
+use quire_node_core::command::timestamp_of;
 use quire_raft::Payload;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -60,7 +60,7 @@ async fn last_date(node: &Node) -> Option<u64> {
     for index in (1..=node.dispatched_index()).rev().take(MAX_SEARCHED_ENTRIES) {
         let entry = node.raft().entries(index, index + 1).await.ok()?.pop()?;
         if let Payload::Command(command) = entry.payload
-            && let Some(date) = date_of(&command)
+            && let Some(date) = timestamp_of(&command)
         {
             return Some(date);
         }

@@ -187,7 +187,7 @@ async fn request_join_at(
         match response {
             Ok(PeerResponse::Index(_)) => return Ok(()),
             // A cluster of an earlier version admits nodes without `MayJoin`.
-            Err(RequestError::Older) => {
+            Err(RequestError::PeerTooOld) => {
                 warn!(address, "runs a version of Quire that doesn't check who joins");
                 return Ok(());
             }

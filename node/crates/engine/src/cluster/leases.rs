@@ -263,7 +263,7 @@ async fn acquire(
                 return send(request.message()).await;
             }
             let response = send(Message { since: SHARED_LEASES, ..request.message() }).await;
-            let is_old = matches!(response, Err(RequestError::Older));
+            let is_old = matches!(response, Err(RequestError::PeerTooOld));
             database.write_path(|path| path.set_old_lessor(is_old.then_some(leader)));
             if is_old { send(request.message()).await } else { response }
         };

@@ -119,7 +119,7 @@ pub(crate) async fn serve_announce(
         );
         return Ok(PeerResponse::Duplicate(address));
     }
-    raft.peer_moved(id, &peer.raft_addr);
+    raft.record_peer_address(id, &peer.raft_addr);
     if !raft.confirm_member(id).await? {
         // Report `NotMember` only to a former member: another cluster may use the same key.
         return Ok(if raft.is_abandoned(id) || committed.is_some_and(|at| raft.has_entry(at)) {

@@ -39,7 +39,7 @@ pub(crate) fn progress(node: &Node) -> Value {
         "commit_index": status.committed_index,
         "applied_index": status.applied_index,
         "ready": is_ready(node),
-        "rolled_back": node.raft().rolled_back(),
+        "rolled_back": node.raft().rollback_reason(),
         "disk_full": node.disk_full(),
         "disk_stalled": node.disk_stalled(),
         "removed": node.leadership().removed(),
@@ -55,7 +55,7 @@ pub(crate) fn progress(node: &Node) -> Value {
 
 /// Whether this node has applied what its log held at the start, and the log has all that the node had acknowledged.
 pub fn is_ready(node: &Node) -> bool {
-    node.is_ready() && node.raft().rolled_back().is_none() && node.restoring.borrow().is_none()
+    node.is_ready() && node.raft().rollback_reason().is_none() && node.restoring.borrow().is_none()
 }
 
 /// Databases that this node doesn't have yet, and the progress of their transfers.

@@ -87,7 +87,7 @@ pub(super) async fn check_joining(node: &Arc<Node>, peer: &Peer) -> Result<(), R
         return Ok(());
     }
     match call_address(node, &peer.raft_addr, &PeerRequest::KnowsSettings, PROBE_TIMEOUT).await {
-        Err(RequestError::Older) => Err(RaftError::Refused(
+        Err(RequestError::PeerTooOld) => Err(RaftError::Refused(
             "this cluster keeps its settings in the log, which earlier versions of Quire can't read: upgrade the new node"
                 .into(),
         )),

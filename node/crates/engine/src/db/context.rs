@@ -287,7 +287,7 @@ impl ClusterView for Context {
         let heads = self.heads();
         heads
             .fate(database, id)
-            .filter(|fate| !matches!(fate, Fate::Absent(_)) || heads.reaches(database, base))
+            .filter(|fate| !matches!(fate, Fate::Absent(_)) || heads.remembers_commits_on(database, base))
     }
 
     fn unix_time(&self, at: Instant) -> u64 {

@@ -49,7 +49,8 @@ impl WriteTarget {
         let WriteTarget { node, database, last_commit } = self;
         let (path, runtime) = (database.path(), node.context().runtime.clone());
         // SQLite opens the file by its name, so a file that was replaced must be rebuilt first.
-        let opened = catalog::open_waiting_for_files(node, &database.name, false, None, Database::displaced);
+        let opened =
+            catalog::open_waiting_for_files(node, &database.name, false, None, Database::find_lost_file);
         let database = runtime.block_on(opened).map_err(io::Error::other);
         let database = database.map_err(DbError::io(path, "opening it"))?;
         let lock = GateLock::open(path, false).map_err(DbError::io(path, "opening its gate file"))?;

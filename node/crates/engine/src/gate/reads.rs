@@ -57,7 +57,7 @@ async fn wait_for_goal(
         ReadGoal::Index(_) | ReadGoal::Newest => requested_at,
     };
     let confirmed = match goal {
-        ReadGoal::Index(index) => match node.settings().cluster().borrow().lost(index) {
+        ReadGoal::Index(index) => match node.settings().cluster().borrow().lost_entry_reason(index) {
             Some(why) => {
                 return Err(Refusal::new(RefusalCode::NotFound, format!("{why}; drop this session token")));
             }
@@ -77,7 +77,7 @@ async fn wait_for_goal(
     let index = confirmed.index;
     let catch_up = timeout_at(deadline, async {
         node.wait_dispatched(index).await;
-        database.fresh().await;
+        database.wait_until_fresh().await;
     });
     let is_late = catch_up.await.is_err();
     if database.is_dropped() {

@@ -225,7 +225,7 @@ pub(crate) async fn run(
         }
     };
     debug!(session = id, database = database.name, pid = hello.pid, "opened");
-    let app = AppProcess { visible: pid.map(|peer| process::behind(peer, hello.pid)), reported: hello.pid };
+    let app = AppProcess { visible: pid.map(|peer| process::app_pid(peer, hello.pid)), reported: hello.pid };
     database.write_path(|path| path.connect(id, app));
     let result = session.serve(&database, hello.can_pipeline).await;
     session.end(&database);
@@ -272,7 +272,8 @@ impl Session {
         quire_node_util::name::check(&hello.name).map_err(|why| invalid(why.to_string()))?;
         let (name, create, page_size) = (&hello.name, hello.create, hello.page_size);
         let opened =
-            catalog::open_waiting_for_files(&self.node, name, create, page_size, Database::displaced).await;
+            catalog::open_waiting_for_files(&self.node, name, create, page_size, Database::find_lost_file)
+                .await;
         opened.map_err(|error| match error {
             OpenError::NotFound(_) => Refusal::new(RefusalCode::NotFound, error.to_string()),
             OpenError::Invalid(_) => invalid(error.to_string()),

@@ -17,7 +17,7 @@ use crate::node::confirmed::Confirmation;
 use bytes::BytesMut;
 use quire_node_core::command::DbId;
 use quire_node_writers::AppProcess;
-use quire_vfs::format::transaction::{self, Before, Piece, TxnId};
+use quire_vfs::format::transaction::{self, PartTotals, Piece, TxnId};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::{FrameNo, PageNo};
 use quire_vfs::gate::proto::{self, COMMIT_PREFIX, Outcome, Response, WalTarget};
@@ -62,7 +62,7 @@ pub async fn run(node: Arc<Node>, mut changed: mpsc::UnboundedReceiver<DbId>) {
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            database.settled().await;
+            database.wait_until_applied().await;
             database.prove().await;
             take_over(&task_node, &database).await;
         });
@@ -118,7 +118,7 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, 
     database.write_path(|path| path.connect(session.id, AppProcess { visible: Some(pid), reported: pid }));
     let result = write(&mut session, database).await;
     session.end(database);
-    database.settled().await;
+    database.wait_until_applied().await;
     result
 }
 
@@ -152,7 +152,7 @@ async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attemp
     let id = TxnId(random);
     let per_piece = proto::part_pages(session.node.part_bytes(), database.page_size);
     let mut pieces = pages.chunks(per_piece).peekable();
-    let mut before = Before::default();
+    let mut before = PartTotals::default();
     while let Some(piece) = pieces.next() {
         let kind = match (pieces.peek(), before.parts) {
             (Some(_), sequence) => Piece::Part { sequence },

@@ -49,7 +49,7 @@ fn probe(databases: &Path) -> Option<String> {
     // The smallest write: it needs no space and no sync. The operations that matter report their own errors.
     let _ =
         File::open(databases).and_then(|dir| dir.set_times(FileTimes::new().set_accessed(SystemTime::now())));
-    let left = quire_node_util::limits::free(databases).ok()?;
+    let left = quire_node_util::limits::free_disk_bytes(databases).ok()?;
     (left < MIN_FREE_BYTES)
         .then(|| format!("{left} bytes are left for the databases in {}", databases.display()))
 }
@@ -74,8 +74,10 @@ async fn detect_stalls(node: &Node, probe_in_flight: impl Fn() -> Option<u64>) {
     let (mut batch, mut probe) = (Unfinished::default(), Unfinished::default());
     loop {
         sleep(CHECK_INTERVAL).await;
-        let waits =
-            [("raft", batch.observe(node.raft().log_batch())), ("db", probe.observe(probe_in_flight()))];
+        let waits = [
+            ("raft", batch.observe(node.raft().log_batch_in_flight())),
+            ("db", probe.observe(probe_in_flight())),
+        ];
         let why = waits.into_iter().find(|(_, waited)| *waited >= limit).map(|(dir, waited)| {
             let (dir, seconds) = (node.config().data_dir.join(dir), waited.as_secs());
             format!("a write to {} has not finished in {seconds} s", dir.display())

@@ -138,7 +138,7 @@ async fn repair_one(node: &Arc<Node>, id: DbId, handover: &Handover) {
     let mut logged = String::new();
     while let Some(database) = node.registry().get(id) {
         let task_database = database.clone();
-        if !matches!(node.context().on_thread(move || task_database.displaced()).await, Ok(None))
+        if !matches!(node.context().on_thread(move || task_database.find_lost_file()).await, Ok(None))
             && !database.is_dropped()
         {
             drop(database);

@@ -9,7 +9,7 @@ use crate::runtime::clock;
 use crate::runtime::holds;
 use quire_node_core::command::{Command, DbId};
 use quire_node_core::run::Run;
-use quire_node_writers::RunWriter;
+use quire_node_writers::LargeTxnWriterState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,10 +47,10 @@ pub(crate) async fn void_abandoned(node: Arc<Node>) {
 /// Whether the lease of an open run has ended, or its holder's node no longer confirms the lease.
 async fn is_abandoned(node: &Node, id: DbId, idle: Duration) -> bool {
     let Ok(Some(database)) = node.registry().open(id).await else { return false };
-    match database.write_path(|path| path.run_writer()) {
-        RunWriter::Gone => true,
-        RunWriter::Active => false,
-        RunWriter::Remote(who, token) => {
+    match database.write_path(|path| path.large_txn_writer_state()) {
+        LargeTxnWriterState::Gone => true,
+        LargeTxnWriterState::Active => false,
+        LargeTxnWriterState::Remote(who, token) => {
             idle >= node.context().settings.lease_timeout.silence
                 && leases::probe(node, id, who, token).await.is_none()
         }

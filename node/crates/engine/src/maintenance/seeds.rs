@@ -88,7 +88,7 @@ async fn try_verify_head(node: &Arc<Node>, id: DbId, accepts_abstentions: bool) 
     let mut votes = BTreeMap::new();
     if let Ok(Ok(Some(database))) = timeout(VOTE_TIMEOUT, node.registry().open(id)).await
         && timeout(VOTE_TIMEOUT, database.caught_up()).await.is_ok()
-        && let Some(vote) = database.vote()
+        && let Some(vote) = database.last_index_and_checksum()
     {
         votes.insert(node.id(), vote);
     }

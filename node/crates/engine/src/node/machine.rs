@@ -24,7 +24,7 @@ use crate::runtime::consensus::Consensus;
 use bytes::Bytes;
 use fetch::Fetches;
 use futures_util::future::BoxFuture;
-use quire_node_core::command::{Command, DbId, Described, date_of};
+use quire_node_core::command::{Command, DbDescriptor, DbId, timestamp_of};
 use quire_node_core::head::Head;
 use quire_node_core::head_table::HeadTable;
 use quire_node_core::heads::Heads;
@@ -108,7 +108,7 @@ impl Machine {
         registry.sweep(&manifest.ids())?;
         let mut dropped = manifest.dropped.clone();
         for database in &manifest.databases {
-            let Described { id, name, .. } = database;
+            let DbDescriptor { id, name, .. } = database;
             if registry.was_dropped(*id, name)? {
                 dropped.push(Dropped { id: *id, by: None, name: name.clone() });
             } else {
@@ -155,11 +155,11 @@ impl Machine {
         self.registry.ids().into_iter().for_each(|id| self.registry.sync_head(id));
     }
 
-    /// Verifies a seeded head by the state of the members' replicas; see [`Heads::agree`].
+    /// Verifies a seeded head by the state of the members' replicas; see [`Heads::verify_against_replicas`].
     pub(crate) fn verify_head(&self, id: DbId, since: u64, last: u64, checksum: DbChecksum) -> bool {
         // Hold the lock, so that no entry is dispatched concurrently.
         let _state = lock(&self.state);
-        let is_agreed = self.context.heads().agree(id, since, last, checksum);
+        let is_agreed = self.context.heads().verify_against_replicas(id, since, last, checksum);
         self.registry.sync_head(id);
         is_agreed
     }
@@ -246,7 +246,7 @@ impl Machine {
                 Ok(Command::Transaction { head, body } | Command::Part { head, body }) => {
                     let txn = Transaction::decode(&body).map_err(malformed)?;
                     if !matches!(txn.piece(), Piece::Part { .. }) {
-                        self.commit_clock.record(position.index, date_of(&bytes));
+                        self.commit_clock.record(position.index, timestamp_of(&bytes));
                     }
                     let logged = Logged { position, head, body: body.clone() };
                     self.registry.dispatch(head.database, state.dispatched, |heads| {
@@ -321,7 +321,7 @@ impl Machine {
     /// The manifest for the present state; `None` if there is no position yet.
     fn next_manifest(&self, state: &State) -> Option<Manifest> {
         let mut position = state.dispatched?;
-        let databases = self.registry.known();
+        let databases = self.registry.manifest_entries();
         for complete in databases.iter().filter_map(|database| database.lacks_after) {
             if complete.index < position.index {
                 position = complete;
@@ -394,7 +394,7 @@ impl StateMachine for Machine {
         self.abridged(command)
     }
 
-    fn complete(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
+    fn restore_abridged(&self, abridged: &Bytes, max: usize) -> Option<Bytes> {
         self.completed(abridged, max)
     }
 
@@ -532,12 +532,12 @@ mod tests {
     async fn a_database_that_a_snapshot_prepared_makes_way_for_an_older_one_of_its_name() {
         let dir = tempfile::tempdir().unwrap();
         let first = machine(dir.path());
-        let named = [Described { id: DbId(3), name: "x".into(), page_size: PageSize::DEFAULT }];
-        first.registry.expect(&named).unwrap();
+        let named = [DbDescriptor { id: DbId(3), name: "x".into(), page_size: PageSize::DEFAULT }];
+        first.registry.register_arrivals(&named).unwrap();
         first.registry.prepare(&named[0]).unwrap();
         assert_eq!(apply(&first, &[(1, create()), (2, drop_of(1)), (3, create())]), Some(3));
         let database = first.registry.open(DbId(3)).await.unwrap().unwrap();
-        assert_eq!(database.displaced(), None);
+        assert_eq!(database.find_lost_file(), None);
     }
 
     /// A transaction of one page on a database that has one, on top of `base`.
@@ -580,7 +580,7 @@ mod tests {
         apply(&machine, &[(1, create("busy")), (2, create("a")), (3, create("b"))]);
         let checkpoint = async |machine: &Machine, id: u64| {
             let database = machine.registry.open(DbId(id)).await.unwrap().unwrap();
-            database.settled().await;
+            database.wait_until_applied().await;
             assert_eq!(database.fenced(), None);
             tokio::task::spawn_blocking(move || while !database.checkpoint().unwrap() {}).await.unwrap();
         };
@@ -606,7 +606,7 @@ mod tests {
         assert_eq!(stored(&machine), 6);
         apply(&machine, &[(9, write(2, 5, 9))]);
         let b = machine.registry.open(DbId(3)).await.unwrap().unwrap();
-        b.settled().await;
+        b.wait_until_applied().await;
         drop(b);
         assert_eq!(stored(&machine), 6);
         checkpoint(&machine, 3).await;
@@ -631,7 +631,7 @@ mod tests {
         busy(&machine, 11).await;
         assert_eq!(stored(&machine), 11);
         apply(&machine, &[(12, write(3, 7, 12))]);
-        b.settled().await;
+        b.wait_until_applied().await;
         busy(&machine, 13).await;
         assert_eq!(stored(&machine), 11);
     }

@@ -20,7 +20,7 @@
 //! one removed member. Version 2 has none of these fields. Both are still written for snapshots that go to nodes of
 //! earlier versions.
 
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::head_table::HeadTable;
 use quire_node_core::settings::ClusterSettings;
 use quire_node_util::files::replace_file;
@@ -49,7 +49,7 @@ pub struct Manifest {
     /// The membership at that entry, in Raft's encoding.
     pub membership: Vec<u8>,
     /// The databases that exist.
-    pub(crate) databases: Vec<Described>,
+    pub(crate) databases: Vec<DbDescriptor>,
     /// Databases that were dropped by entries after the position.
     pub(crate) dropped: Vec<Dropped>,
     /// Ids of removed members, which are never used again.
@@ -118,7 +118,7 @@ impl Manifest {
         out.extend_from_slice(&(self.membership.len() as u32).to_le_bytes());
         out.extend_from_slice(&self.membership);
         out.extend_from_slice(&(self.databases.len() as u32).to_le_bytes());
-        for Described { id, name, page_size } in &self.databases {
+        for DbDescriptor { id, name, page_size } in &self.databases {
             out.extend_from_slice(&id.0.to_le_bytes());
             out.extend_from_slice(&page_size.get().to_le_bytes());
             out.extend_from_slice(&(name.len() as u16).to_le_bytes());
@@ -189,7 +189,7 @@ impl Manifest {
             let id = DbId(u64(take(8)?));
             let page_size = PageSize::new(u32(take(4)?)).ok_or_else(|| err(0, "invalid page size"))?;
             let len = u16(take(2)?);
-            databases.push(Described { id, name: name(take(usize::from(len))?)?, page_size });
+            databases.push(DbDescriptor { id, name: name(take(usize::from(len))?)?, page_size });
         }
         let mut dropped = Vec::new();
         for _ in 0..u32(take(4)?) {
@@ -263,8 +263,8 @@ mod tests {
             position: Some(LogPosition { term: 3, leader: 2, index: 77 }),
             membership: vec![1, 2, 3],
             databases: vec![
-                Described { id: DbId(4), name: "main".into(), page_size: PageSize::DEFAULT },
-                Described { id: DbId(9), name: "b".into(), page_size: PageSize::DEFAULT },
+                DbDescriptor { id: DbId(4), name: "main".into(), page_size: PageSize::DEFAULT },
+                DbDescriptor { id: DbId(9), name: "b".into(), page_size: PageSize::DEFAULT },
             ],
             dropped: vec![
                 Dropped { id: DbId(5), by: Some(80), name: "b".into() },

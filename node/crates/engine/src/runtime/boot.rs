@@ -90,7 +90,7 @@ impl Boot {
 
 /// The id and the start time of the current boot.
 fn now() -> Option<(String, SystemTime)> {
-    if let Some(began) = fault::booted() {
+    if let Some(began) = fault::boot_time_override() {
         return Some((format!("{began:?}"), began));
     }
     let uptime = std::fs::read_to_string("/proc/uptime").ok()?;

@@ -11,7 +11,7 @@ use super::pairs::State;
 use super::world::{COMMIT_DEADLINE, World, note};
 use crate::runtime::clock;
 use quire_vfs::format::append::Appender;
-use quire_vfs::format::transaction::{Before, Piece, TxnId, encode_piece};
+use quire_vfs::format::transaction::{PartTotals, Piece, TxnId, encode_piece};
 use quire_vfs::format::wal::Salts;
 use quire_vfs::format::wal_index::{self, IndexHeader, WalIndex};
 use quire_vfs::format::{FrameNo, PageNo};
@@ -363,7 +363,7 @@ impl App {
         // Simulated large transactions are sent in parts of one or two pages.
         let is_large = self.world.rng(|rng| rng.chance(self.world.profile.large));
         let per_part = if is_large { 1 + self.world.rng(|rng| rng.index(2)) } else { usize::MAX };
-        let (mut rest, mut before) = (&written.pages[..], Before::default());
+        let (mut rest, mut before) = (&written.pages[..], PartTotals::default());
         while rest.len() > per_part {
             let part = encode(Piece::Part { sequence: before.parts }, &rest[..per_part]);
             match self

@@ -91,7 +91,7 @@ pub(super) async fn audit(world: Arc<World>) {
             step(&world, node);
             let Some(live) = world.live(node) else { continue };
             for database in live.node.registry().open_databases() {
-                if !is_served(&database) || database.displaced().is_some() {
+                if !is_served(&database) || database.find_lost_file().is_some() {
                     continue;
                 }
                 let Some(found) = database.visible_pages() else { continue };

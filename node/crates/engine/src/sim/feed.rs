@@ -73,7 +73,7 @@ impl World {
 pub(super) async fn run(world: Arc<World>, id: u64, node: Arc<Node>, dir: PathBuf) {
     let images = Arc::new(Mutex::new(Pool::new(SpillFile::new(&dir).unwrap(), MAX_MEMORY_BYTES)));
     let (followers, chains) = (BTreeMap::new(), BTreeMap::new());
-    let next = node.machine().durable().map_or(0, |at| at.index + 1);
+    let next = node.machine().durable_position().map_or(0, |at| at.index + 1);
     let mut feed = Feed { world: world.clone(), id, next, followers, chains, images };
     loop {
         let lag = |rng: &mut quire_raft::rng::Rng| match rng.chance(100) {

@@ -147,7 +147,7 @@ impl World {
     pub(crate) fn purge(&self, id: u64, early_purge: u64) {
         let mut inner = self.inner();
         for member in inner.members.values_mut() {
-            if let Some(at) = member.live.as_ref().and_then(|live| live.machine.durable()) {
+            if let Some(at) = member.live.as_ref().and_then(|live| live.machine.durable_position()) {
                 member.durable = member.durable.max(at.index + 1);
             }
         }

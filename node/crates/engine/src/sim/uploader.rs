@@ -89,7 +89,7 @@ impl Uploader<'_> {
     /// Archives all pages of a database, if it can be read.
     async fn begin(&mut self, id: DbId) {
         let Ok(Some(database)) = self.node.registry().open(id).await else { return };
-        database.fresh().await;
+        database.wait_until_fresh().await;
         let read = self.node.context().on_thread(move || {
             let view = database
                 .wait_view()
@@ -113,7 +113,11 @@ impl Uploader<'_> {
 
     fn record(&self) {
         // An unfinished large transaction needs its first part again.
-        let next = self.chains.values().filter_map(|chain| chain.cursor.needs()).fold(self.next, u64::min);
+        let next = self
+            .chains
+            .values()
+            .filter_map(|chain| chain.cursor.first_needed_index())
+            .fold(self.next, u64::min);
         let last = self.chains.iter().map(|(id, chain)| (*id, chain.last)).collect();
         *self.world.archive.lock().unwrap() = Archived { next, last };
     }

@@ -132,7 +132,7 @@ pub(super) async fn receive(
             }
             Err(error) => return Err(error),
         };
-        task_database.keep_if_overruled(&view)?;
+        task_database.save_copy_if_outvoted(&view)?;
         let read = fenced || !view.consistent;
         let mut hashes = if read { view.read_hashes() } else { view.hashes.clone() };
         // Request the dirty pages again: the file may lack them, and the received pages must also lead to the new state

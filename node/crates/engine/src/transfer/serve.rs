@@ -69,7 +69,7 @@ async fn send_state(
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, async {
         let _ = dispatched.wait_for(|at| at.is_some_and(|at| at >= request.at_least)).await;
         let as_of = dispatched.borrow().unwrap_or_default();
-        database.settled().await;
+        database.wait_until_applied().await;
         as_of
     });
     let timed_out = |_| refused(format!("it hasn't applied entry {} yet", request.at_least));
@@ -84,7 +84,9 @@ async fn send_state(
         let view = database.wait_view()?;
         if !view.consistent {
             // An offline change hides the pages, but a probe needs only the replica's position and checksum.
-            if request.hashes == 0 && database.vote() == Some((view.position.index, view.checksum)) {
+            if request.hashes == 0
+                && database.last_index_and_checksum() == Some((view.position.index, view.checksum))
+            {
                 blocking::send(&frames, vec![offer(&view, as_of, view.pages).encode()]);
             }
             return Err(refused("it is replaying its log".into()));

@@ -186,7 +186,7 @@ pub(super) async fn backup(State(api): ApiState, uri: Uri, params: Params) -> Ht
     let options = BackupOptions::new(&params)?;
     if params.flag("redirect")
         && !params.flag("noleader")
-        && let Some((_, peer)) = leader::elsewhere(&api.node)
+        && let Some((_, peer)) = leader::remote(&api.node)
     {
         let to = format!("{}://{}{uri}", api.node.config().http_scheme(), peer.http_addr);
         return Ok((StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, to)]).into_response());
@@ -229,7 +229,7 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
         let up_to_date = Box::pin(async {
             let index = cluster::call_leader(node, PeerRequest::Barrier, CATCH_UP_TIMEOUT).await.ok()?;
             node.wait_dispatched(index).await;
-            node.registry().find(name).await.ok()??.fresh().await;
+            node.registry().find(name).await.ok()??.wait_until_fresh().await;
             Some(())
         });
         let is_known = node.registry().id_of(name).is_some();
@@ -248,7 +248,7 @@ async fn open_current(api: &Arc<Api>, name: &str, skip_catch_up: bool) -> Result
 
 /// Fails unless the disk has space for a vacuumed copy of a database of this size.
 fn check_free_space(staging: &Path, bytes: u64) -> Result<(), BackupError> {
-    let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), limits::free(staging)?);
+    let (need, free) = (bytes.saturating_add(DISK_RESERVE_BYTES), limits::free_disk_bytes(staging)?);
     if need <= free {
         return Ok(());
     }
@@ -282,7 +282,9 @@ fn open(
         Format::Sql(tables) => {
             let connection = origin.connect()?;
             connection.execute_batch("BEGIN").map_err(dump::DumpError::from)?;
-            if let Some(table) = dump::missing(&connection, tables).map_err(dump::DumpError::from)? {
+            if let Some(table) =
+                dump::first_missing_table(&connection, tables).map_err(dump::DumpError::from)?
+            {
                 return Err(BackupError::NoSuchTable(table.clone()));
             }
             Source::Sql(connection, tables.clone())
@@ -392,7 +394,7 @@ mod tests {
     #[test]
     fn vacuum_requires_free_space() {
         let dir = tempfile::tempdir().unwrap();
-        let free = limits::free(dir.path()).unwrap();
+        let free = limits::free_disk_bytes(dir.path()).unwrap();
         check_free_space(dir.path(), 0).unwrap();
         for bytes in [free, u64::MAX] {
             let why = check_free_space(dir.path(), bytes).unwrap_err().to_string();

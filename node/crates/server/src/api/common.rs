@@ -51,7 +51,7 @@ pub(super) type ApiState = State<Arc<Api>>;
 
 impl Api {
     pub(super) fn new(node: Arc<Node>, sql: Arc<Service>, feeds: Arc<Feeds>, auth: Option<Arc<Auth>>) -> Api {
-        let staging = crate::backup::load::staging(&node.config().data_dir).unwrap_or_else(|why| {
+        let staging = crate::backup::load::reset_staging_dir(&node.config().data_dir).unwrap_or_else(|why| {
             // Requests that need the directory will fail with their own error.
             error!("the staging directory can't be used: {why}");
             node.config().data_dir.join("staging")

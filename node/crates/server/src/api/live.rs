@@ -83,7 +83,7 @@ pub(super) async fn follow(
         Err(refused) => return refused.into_response(),
     };
     let (from, mut older) = (tail.index(), None);
-    if let Some(oldest) = tail.gone() {
+    if let Some(oldest) = tail.oldest_if_trimmed() {
         // Entries before this database's creation can only belong to an earlier database with the same name.
         let source = match from < id.0 {
             true => Err(OlderChangesError::NoSource),
@@ -425,7 +425,7 @@ impl FeedStream {
         let (is_last, is_idle) = match &step {
             TailItem::Record(_) => (false, false),
             // A heartbeat would claim that the feed is up to date.
-            TailItem::Wait if leader::is_given_up(&stream.api.node) => {
+            TailItem::Wait if leader::is_election_overdue(&stream.api.node) => {
                 let line =
                     json!({ "error": "this node has no leader, and may lack changes: try another node" });
                 stream.lines.send(line.to_string().as_bytes(), None)?;

@@ -57,7 +57,7 @@ pub(super) async fn boot(State(api): ApiState, params: Params, request: Request)
 async fn serve(api: Arc<Api>, params: Params, request: Request, is_boot: bool) -> HttpResult {
     let name = common::database_name(&params)?;
     // Refuses before the body is sent, if the cluster can't write.
-    if leader::is_given_up(&api.node) {
+    if leader::is_election_overdue(&api.node) {
         return Err(Refused::unavailable("leader not found"));
     }
     let timeout = common::operation_timeout(&params)?;
@@ -128,7 +128,7 @@ async fn run_load(
     let (database, written) = if kind == UploadKind::Script && !params.flag("replace") && existing.is_some() {
         let database = catalog::open(node, name, false, None).await?;
         let target = permit.target(&database);
-        let written = permit.blocking(move || load::add(&staged, &target, &stop)).await??;
+        let written = permit.blocking(move || load::apply_script(&staged, &target, &stop)).await??;
         (database, Some(written))
     } else {
         let page_size = existing.as_ref().map(|database| database.page_size);
@@ -160,7 +160,7 @@ async fn run_load(
         })?;
         (database, written)
     };
-    database.settled().await;
+    database.wait_until_applied().await;
     let status = database.status();
     info!(database = name, bytes, index = status.index, pages = status.pages, "loaded");
     let kind = if kind == UploadKind::File { "file" } else { "script" };

@@ -4,7 +4,7 @@
 use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
 use crate::feed::member::PeerFeed;
-use crate::feed::records::{Events, TakeRecord};
+use crate::feed::records::{Events, RecordSink};
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::changes::{ChangeFilter, Changes, ChangesError, Event};
 use quire_node_archive::history::diff::CancelCheck;
@@ -72,7 +72,7 @@ impl ArchivedChanges {
         &self,
         tables: Vec<String>,
         check_cancelled: CancelCheck<'_>,
-        take: TakeRecord<'_>,
+        take: RecordSink<'_>,
     ) -> io::Result<()> {
         let mut events: Option<Events> = None;
         let filter = ChangeFilter { tables, ..ChangeFilter::default() };

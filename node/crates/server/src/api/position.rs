@@ -33,13 +33,13 @@ pub(super) async fn check(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> R
         }
     }
     check_epoch(node, from, epoch).await?;
-    node.settings().cluster().borrow().lost(from).map_or(Ok(()), |why| Err(gone(&why)))
+    node.settings().cluster().borrow().lost_entry_reason(from).map_or(Ok(()), |why| Err(gone(&why)))
 }
 
 /// The part of [`check`] that needs the epoch in which the position was read.
 pub(super) async fn check_epoch(node: &Arc<Node>, from: u64, epoch: Option<&str>) -> Result<(), Refused> {
     let Some(epoch) = epoch.filter(|epoch| !epoch.is_empty()) else { return Ok(()) };
-    let foreign = || node.settings().cluster().borrow().foreign(epoch, from);
+    let foreign = || node.settings().cluster().borrow().foreign_entry_reason(epoch, from);
     if foreign().is_some() {
         // This node may have yet to apply the entry that begins the epoch.
         let deadline = Instant::now() + CONFIRM_TIMEOUT;

@@ -7,7 +7,7 @@ use super::common::{ARCHIVE_TIMEOUT, Api};
 use super::refused::Refused;
 use super::upload::LoadPermit;
 use crate::backup::revert::{Policy, RevertError};
-use crate::backup::revert_job::{RevertJob, read_history};
+use crate::backup::revert_job::{RevertJob, read_key_history};
 use crate::backup::stop::Stop;
 use axum::Json;
 use axum::http::StatusCode;
@@ -60,7 +60,7 @@ pub(super) async fn run<T: Send + 'static>(
                 let (stop, staging) = (Stop::after(remaining()), api.staging.clone());
                 let _cancel = stop.cancel_on_drop();
                 let read = permit.blocking(move || {
-                    read_history(&changes, &mut job.policy.history, &staging, &stop);
+                    read_key_history(&changes, &mut job.policy.history, &staging, &stop);
                     job
                 });
                 job = read.await?;

@@ -24,7 +24,7 @@ pub(super) async fn import(State(api): ApiState, params: Params, request: Reques
     let node = &api.node;
     let is_preview = params.flag("preview");
     // Without a leader, reject the request before the client sends the body.
-    if !is_preview && leader::is_given_up(node) {
+    if !is_preview && leader::is_election_overdue(node) {
         return Err(Refused::unavailable("leader not found"));
     }
     let job = ImportJob { options: options(&params)?, is_preview, foreign_keys: node.config().foreign_keys };

@@ -142,7 +142,7 @@ fn read(cert: &Path, key: &Path) -> Result<Arc<ServerConfig>, TlsError> {
 fn connection_limit() -> usize {
     const RESERVED_FDS: u64 = 512;
     // Use at most half of the remaining descriptors: a reader or a writer may need files for its request.
-    let connections = quire_node_util::limits::open_files().saturating_sub(RESERVED_FDS) / 2;
+    let connections = quire_node_util::limits::raise_open_file_limit().saturating_sub(RESERVED_FDS) / 2;
     usize::try_from(connections).unwrap_or(MAX_CONNECTIONS).clamp(64, MAX_CONNECTIONS)
 }
 

@@ -20,7 +20,7 @@ pub(super) async fn reap() -> Json<Value> {
 pub(super) async fn take(State(api): ApiState, params: Params) -> Result<StatusCode, Refused> {
     let trailing = params.get("trailing_logs").map(str::parse).transpose();
     let trailing = trailing.map_err(|_| "trailing_logs=N: give a number of entries")?.unwrap_or(0);
-    match checkpointer::snapshot(&api.node, trailing)
+    match checkpointer::checkpoint_and_purge(&api.node, trailing)
         .await
         .map_err(|error| Refused::unavailable(error.to_string()))?
     {

@@ -96,7 +96,7 @@ pub(super) async fn readyz(State(api): ApiState, params: Params) -> HttpResult {
         line("sync", behind);
     }
     line("member", node.leadership().removed());
-    if let Some(why) = node.raft().rolled_back() {
+    if let Some(why) = node.raft().rollback_reason() {
         line("log", Some(why));
     }
     line("store", (!node.is_ready()).then(|| "is replaying the log".to_owned()));
@@ -133,10 +133,10 @@ async fn confirmed(
     waits_for_leader: bool,
     deadline: tokio::time::Instant,
 ) -> Result<u64, LeaderCheckError> {
-    if !waits_for_leader && !node.leadership().leads_alone() && leader::current(node).is_none() {
+    if !waits_for_leader && !node.leadership().leads_without_quorum() && leader::current(node).is_none() {
         return Err(LeaderCheckError::Unknown);
     }
-    if !waits_for_leader && node.leadership().leads_alone() {
+    if !waits_for_leader && node.leadership().leads_without_quorum() {
         return Err(LeaderCheckError::NoQuorum);
     }
     confirmed::newest(node, read_index, deadline).await.map_err(LeaderCheckError::Unconfirmed)
@@ -211,11 +211,11 @@ fn describe(Api { node, sql, feeds, .. }: &Api) -> Value {
             "fsm_index": status.applied_index,
             "db_applied_index": main.map(|db| db.index),
             "ready": report::is_ready(node),
-            "rolled_back": node.raft().rolled_back(),
+            "rolled_back": node.raft().rollback_reason(),
             "removed": node.leadership().removed(),
             "raft": raft(&status),
             "round_trips_ms": round_trips(node),
-            "too_far": node.raft().too_far(),
+            "too_far": node.raft().distance_warning(),
             "log_bytes": node.raft().log_bytes(),
             "sqlite3": {
                 "version": rusqlite::version(),
@@ -283,7 +283,7 @@ pub(super) async fn nodes(State(api): ApiState, params: Params) -> HttpResult {
     let probes = members.map(async |(id, peer)| {
         let mut entry = probe(node, &status, *id, peer, timeout).await;
         if params.flag("details") && entry["reachable"] == true {
-            match report::of(node, *id, None, timeout).await {
+            match report::fetch(node, *id, None, timeout).await {
                 Ok(details) => entry["details"] = details,
                 Err(why) => entry["details_error"] = Value::String(why.to_string()),
             }

@@ -69,7 +69,7 @@ impl LoadPermit {
         let at = self.target(database);
         let (done, commit) =
             self.blocking(move || work(&at, &stop).map(|done| (done, at.last_commit()))).await??;
-        database.settled().await;
+        database.wait_until_applied().await;
         let status = database.status();
         Ok((done, DatabaseStatus { index: commit.unwrap_or(status.index), ..status }))
     }

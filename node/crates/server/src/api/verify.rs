@@ -28,10 +28,11 @@ pub(super) async fn result(State(api): ApiState, params: Params) -> HttpResult {
         return Ok(body(&report::verification(&api.node, index), params.flag("pretty")));
     }
     let members = api.node.raft_status().peers.into_keys();
-    let reports = members.map(async |id| match report::of(&api.node, id, Some(index), PROBE_TIMEOUT).await {
-        Ok(report) => report,
-        Err(why) => json!({ "node_id": id, "index": index, "complete": false, "error": why.to_string() }),
-    });
+    let reports =
+        members.map(async |id| match report::fetch(&api.node, id, Some(index), PROBE_TIMEOUT).await {
+            Ok(report) => report,
+            Err(why) => json!({ "node_id": id, "index": index, "complete": false, "error": why.to_string() }),
+        });
     let reports = futures_util::future::join_all(reports).await;
     Ok(body(&json!({ "index": index, "nodes": reports }), params.flag("pretty")))
 }

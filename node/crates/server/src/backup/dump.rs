@@ -157,7 +157,7 @@ fn statement(sql: &[u8], out: &mut impl Write) -> io::Result<()> {
     let mut splitter = Splitter::default();
     sql.iter().for_each(|byte| _ = splitter.feed(*byte));
     out.write_all(sql)?;
-    writeln!(out, "{};", splitter.closing())
+    writeln!(out, "{};", splitter.comment_terminator())
 }
 
 /// Writes the rows of a table, without generated columns.

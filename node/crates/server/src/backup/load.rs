@@ -20,7 +20,7 @@ use quire_node_engine::db::DbError;
 use quire_node_engine::db::own_writer::{GateLog, GateResponses};
 use quire_node_engine::gate::own::WriteTarget;
 use quire_node_util::journal_mode::{JournalMode, VERSIONS, set_journal};
-use quire_node_util::limits::free;
+use quire_node_util::limits::free_disk_bytes;
 use quire_node_util::text;
 use quire_vfs::format::PageSize;
 use quire_vfs::format::database::{DatabaseHeader, MAGIC};
@@ -114,7 +114,7 @@ pub(crate) fn reset_staging_dir(data_dir: &Path) -> io::Result<PathBuf> {
 }
 
 fn check_space(path: &Path, need: u64) -> Result<(), LoadError> {
-    let free = free(path)?;
+    let free = free_disk_bytes(path)?;
     if need > free { Err(LoadError::NoSpace { need, free }) } else { Ok(()) }
 }
 
@@ -401,7 +401,7 @@ fn build_from_script(
     page_size: PageSize,
     stop: &Stop,
 ) -> Result<ScriptResult, LoadError> {
-    let available = free(into.parent().unwrap_or(into))? / (SPACE_FACTOR + 1);
+    let available = free_disk_bytes(into.parent().unwrap_or(into))? / (SPACE_FACTOR + 1);
     let mut connection = open_staged(into)?;
     let max_pages = available / u64::from(page_size.get()) + 1;
     // The file needn't survive a crash. But it needs a journal, as ROLLBACK TO has no effect without one.

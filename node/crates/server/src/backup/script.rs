@@ -167,7 +167,7 @@ impl Runner<'_> {
         }
         // The last statement needs no semicolon.
         self.statement()?;
-        match self.nesting.begun() {
+        match self.nesting.outermost_begin_line() {
             Some(line) => Err(ScriptError::CutOff { line }),
             None => Ok(()),
         }
@@ -201,7 +201,7 @@ impl Runner<'_> {
         let steps = std::mem::take(&mut lock(self.log).steps);
         for step in steps {
             let savepoint_sql =
-                self.nesting.take(step, line).map_err(|why| self.error(None, why.to_string()))?;
+                self.nesting.apply(step, line).map_err(|why| self.error(None, why.to_string()))?;
             let done = self.connection.execute_batch(&savepoint_sql);
             done.map_err(|error| self.error(None, error.to_string()))?;
         }
@@ -280,7 +280,7 @@ fn authorize_action(action: &AuthAction<'_>, log: &mut AuthorizerLog) -> Authori
             log.steps.extend(TxnEffect::of(*operation, None));
             return Authorization::Ignore;
         }
-        AuthAction::Savepoint { savepoint_name, .. } if nesting::is_ours(savepoint_name) => {
+        AuthAction::Savepoint { savepoint_name, .. } if nesting::is_internal_savepoint(savepoint_name) => {
             return Authorization::Allow;
         }
         AuthAction::Savepoint { operation, savepoint_name } => {
@@ -302,7 +302,7 @@ fn authorize_action(action: &AuthAction<'_>, log: &mut AuthorizerLog) -> Authori
             if is(&IGNORED_PRAGMAS) && (pragma_value.is_some() || is(&["wal_checkpoint"])) {
                 return Authorization::Ignore;
             }
-            if pragma_value.is_none() || is(&DUMP_PRAGMAS) || guard::is_harmless(pragma_name) {
+            if pragma_value.is_none() || is(&DUMP_PRAGMAS) || guard::is_harmless_pragma(pragma_name) {
                 return Authorization::Allow;
             }
             why = format!("PRAGMA {pragma_name} can't be set by a script");

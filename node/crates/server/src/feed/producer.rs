@@ -100,6 +100,6 @@ impl FeedProducer {
     /// transaction.
     pub(super) fn evict_durable(&mut self, durable: u64) -> bool {
         self.before.advance_durable(durable);
-        self.before.is_empty() && self.cursor.needs().is_none()
+        self.before.is_empty() && self.cursor.first_needed_index().is_none()
     }
 }

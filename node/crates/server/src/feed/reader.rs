@@ -8,7 +8,7 @@ use super::error::FeedError;
 use super::producer::FeedProducer;
 use super::store::{Feeds, GAP_MESSAGE};
 use quire_node_archive::history::overlay::{MAX_MEMORY_BYTES, Pool, SharedPool};
-use quire_node_core::command::{Command, DbId, date_of};
+use quire_node_core::command::{Command, DbId, timestamp_of};
 use quire_node_engine::db::database::Database;
 use quire_node_engine::db::storage::feed_watermark::FeedWatermark;
 use quire_node_engine::node::Node;
@@ -69,7 +69,7 @@ fn apply_setting(node: &Node, feeds: &Feeds) {
         node.context().feed_watermark.get_or_init(|| FeedWatermark::new(Vec::new())),
         FeedWatermark::new(names.clone()),
     );
-    let databases = node.registry().known().into_iter().map(|known| known.database);
+    let databases = node.registry().manifest_entries().into_iter().map(|known| known.database);
     let switched: Vec<_> =
         databases.filter(|database| watermark.has(&database.name) != next.has(&database.name)).collect();
     // Reset before clients can open a newly enabled feed. Reset disabled feeds again after the switch, as a
@@ -106,7 +106,7 @@ struct Reader {
 
 impl Reader {
     fn new(node: Arc<Node>, feeds: Arc<Feeds>, backoff: Duration) -> Reader {
-        let durable = node.machine().durable().map_or(0, |position| position.index);
+        let durable = node.machine().durable_position().map_or(0, |position| position.index);
         // Resume after the durable position, or after the last entry read if that is earlier: the node may have
         // received databases that are ahead of the feed.
         let read = Some(*feeds.position().borrow()).filter(|read| *read > 0);
@@ -210,8 +210,8 @@ impl Reader {
         };
         match Command::decode(bytes).map_err(io::Error::other)? {
             Command::Transaction { head, body } => {
-                let time =
-                    date_of(bytes).unwrap_or_else(|| self.node.machine().commit_clock().time(position.index));
+                let time = timestamp_of(bytes)
+                    .unwrap_or_else(|| self.node.machine().commit_clock().time(position.index));
                 let node = self.node.clone();
                 self.with_producer(head.database, open, |producer, database| {
                     producer.transaction((&node, database), (position, time), &head, &body)

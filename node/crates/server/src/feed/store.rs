@@ -118,7 +118,14 @@ impl Feeds {
     pub(crate) fn new(data_dir: &Path, max_bytes: u64) -> Feeds {
         let (all, position) = (Mutex::default(), watch::Sender::default());
         let segment = AtomicU64::new(segment_bytes(max_bytes));
-        Feeds { directory: directory(data_dir), max_bytes, segment, free: limits::free, all, position }
+        Feeds {
+            directory: directory(data_dir),
+            max_bytes,
+            segment,
+            free: limits::free_disk_bytes,
+            all,
+            position,
+        }
     }
 
     /// Watches the index of the last entry that was read.

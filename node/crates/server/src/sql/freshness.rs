@@ -53,7 +53,7 @@ async fn open_or_create(
         biased;
         opened = opening => opened,
         // Only the leader knows databases that are new to this node.
-        () = leader::given_up(node), if node.registry().id_of(name).is_none() => {
+        () = leader::wait_election_overdue(node), if node.registry().id_of(name).is_none() => {
             return Err(Reply::unavailable(NO_LEADER));
         }
     };
@@ -88,7 +88,7 @@ pub(super) async fn wait_until_fresh(
     }
     let remaining = deadline.saturating_duration_since(Instant::now());
     if options.redirect
-        && let Some((_, peer)) = leader::elsewhere(node)
+        && let Some((_, peer)) = leader::remote(node)
     {
         return Err(Reply::Redirect(peer.http_addr));
     }
@@ -108,7 +108,7 @@ pub(super) async fn wait_until_fresh(
     };
     let index = tokio::select! {
         biased;
-        () = leader::given_up(node) => return Err(Reply::unavailable(NO_LEADER)),
+        () = leader::wait_election_overdue(node) => return Err(Reply::unavailable(NO_LEADER)),
         index = leader_index => index,
     };
     let index = index.map_err(|why| match leader::current(node) {
@@ -129,7 +129,7 @@ async fn wait_applied(
         if node.dispatched_index() < index {
             node.wait_dispatched(index).await;
         }
-        database.fresh().await;
+        database.wait_until_fresh().await;
     };
     let is_timed_out = tokio::time::timeout_at(deadline.into(), applied).await.is_err();
     // While the database's files are being replaced, its entries are queued elsewhere.
@@ -159,8 +159,8 @@ async fn check_staleness(node: &Arc<Node>, database: &Database, options: &Option
     if node.leadership().leading().is_ok() {
         return Ok(());
     }
-    if node.raft().rolled_back().is_some()
-        || node.raft().leader_contact().await.is_none_or(|since| since > freshness)
+    if node.raft().rollback_reason().is_some()
+        || node.raft().time_since_leader_or_vote().await.is_none_or(|since| since > freshness)
     {
         return stale;
     }

@@ -327,7 +327,7 @@ impl Readers {
         pooled.guard.interrupt_flag().store(false, Relaxed);
         let began = Instant::now();
         // An inline read must not wait for memory or for a writer.
-        let _turns = memory::take_turns(|| true);
+        let _throttle = memory::throttle_long_values(|| true);
         pooled.connection.busy_timeout(Duration::ZERO).ok()?;
         let mut json = run::begin(&request.output);
         let runner = Runner::of(&pooled, request);
@@ -453,7 +453,7 @@ fn serve(pooled: &PooledConnection, request: &Request, stream: &mut Stream, dead
     let mut json = run::begin(&request.output);
     let mut error = None;
     let guard = pooled.guard.clone();
-    let _turns = memory::take_turns(move || guard.should_interrupt());
+    let _throttle = memory::throttle_long_values(move || guard.should_interrupt());
     pooled.guard.leave();
     if request.transaction
         && let Err(why) = pooled.connection.execute_batch("BEGIN")

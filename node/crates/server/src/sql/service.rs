@@ -236,7 +236,7 @@ impl Service {
             pending: Arc::new(PendingRequests::new()?),
             runtime: runtime.clone(),
         };
-        let idle = node.config().keep.idle_timeout.min(IDLE_TIMEOUT);
+        let idle = node.config().open_limits.idle_timeout.min(IDLE_TIMEOUT);
         let service = Arc::new(Service {
             settings,
             idle,
@@ -314,7 +314,7 @@ impl Service {
         }
         // Remove databases that were dropped meanwhile.
         databases.retain(|id, _| node.registry().contains(*id));
-        self.evict_idle(&mut databases, node.config().keep.max_open);
+        self.evict_idle(&mut databases, node.config().open_limits.max_open);
         let source = Source::Database(database.clone());
         let entry = DatabaseEntry {
             used: Instant::now(),
@@ -461,7 +461,7 @@ impl Service {
                 let origin = Some(Origin { node: node.id(), number: registered.number });
                 Some(self.write_locally(context, origin).await)
             } else {
-                match leader::elsewhere(node) {
+                match leader::remote(node) {
                     Some((_, peer)) if options.redirect => {
                         return (WriteOutcome::Other(Reply::Redirect(peer.http_addr)), None);
                     }
@@ -475,7 +475,7 @@ impl Service {
                         }
                         response
                     }
-                    None if leader::is_given_up(node) => {
+                    None if leader::is_election_overdue(node) => {
                         return (WriteOutcome::Other(Reply::unavailable(NO_LEADER)), None);
                     }
                     None => None,
@@ -573,7 +573,7 @@ impl Service {
                 let why = format!("the request exceeds {limit} MiB, the limit for messages between nodes");
                 Reply::Failed { status: 413, message: why, retry: false }.into()
             }
-            Err(RequestError::Older) => return None,
+            Err(RequestError::PeerTooOld) => return None,
             Err(error @ RequestError::Unreachable(_)) => unreachable(&error.to_string()),
             Err(error) => unknown(&error.to_string()),
         })

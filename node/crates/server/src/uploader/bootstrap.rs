@@ -21,7 +21,7 @@ use quire_node_archive::history::restore::{RestoreProgress, restore};
 use quire_node_archive::store::{
     Archive, ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL,
 };
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::settings::{EPOCH_SPAN, Epoch};
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
 use quire_node_engine::cluster::settings::epoch_id;
@@ -81,7 +81,7 @@ struct Source {
 struct Restoration {
     epochs: Vec<Epoch>,
     position: LogPosition,
-    databases: Vec<(Described, RestoredFile)>,
+    databases: Vec<(DbDescriptor, RestoredFile)>,
 }
 
 /// Starts a cluster of these voters from their archive, or else from the archive in `--restore-from`. Returns false if
@@ -176,7 +176,7 @@ async fn try_restore(node: &Node, source: &Source) -> Result<Option<Restoration>
         check_lease(node, &old, voters)?;
     }
     // Check that every database is restorable before writing anything.
-    for name in archive.existing().await? {
+    for name in archive.existing_databases().await? {
         History::look_up(&archive.of(&name), PointInTime::Newest, false).await?;
     }
 
@@ -303,8 +303,8 @@ async fn restore_all(
     archive: &Archive,
     manifest: &ArchiveManifest,
     position: LogPosition,
-) -> Result<Vec<(Described, RestoredFile)>, ArchiveError> {
-    let (names, staging) = (archive.existing().await?, staging_dir(node));
+) -> Result<Vec<(DbDescriptor, RestoredFile)>, ArchiveError> {
+    let (names, staging) = (archive.existing_databases().await?, staging_dir(node));
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -329,7 +329,7 @@ async fn restore_all(
             .filter(|(_, archived)| archived.name == name)
             .max_by_key(|(_, archived)| archived.last);
         let id = DbId(id.map(|(id, _)| *id).or_else(|| unused.next()).unwrap_or(position.index));
-        let database = Described { id, name, page_size: state.page_size };
+        let database = DbDescriptor { id, name, page_size: state.page_size };
         let imported = import_file(&file, node.registry().directory(), &database, position, state.checksum);
         let (first_page, pages) = imported.map_err(|error| ArchiveError::Node(error.to_string()))?;
         let file =
@@ -342,7 +342,7 @@ async fn restore_all(
 /// Archives a no-op transaction at entry `first`: it rewrites page 1 unchanged.
 async fn append_noop(
     archive: &Archive,
-    database: &Described,
+    database: &DbDescriptor,
     file: &RestoredFile,
     first: u64,
 ) -> Result<(), ArchiveError> {

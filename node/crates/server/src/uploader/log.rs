@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::view::{HistoricalView, LocalPages, LocalReplica};
-use quire_node_core::command::{Command, date_of};
+use quire_node_core::command::{Command, timestamp_of};
 use quire_node_core::cursor::{Cursor, Effect};
 use quire_node_engine::node::Node;
 use quire_raft::{Committed, Payload};
@@ -72,7 +72,7 @@ pub(super) async fn add_recent(
                             }
                             view.apply(&txn);
                             (view.index, view.checksum) = (position.index, None);
-                            let date = date_of(&bytes);
+                            let date = timestamp_of(&bytes);
                             let date =
                                 date.unwrap_or_else(|| node.machine().commit_clock().time(position.index));
                             view.time = view.time.max(date);

@@ -7,7 +7,7 @@ use quire_node_archive::compaction::survey::{Survey, survey};
 use quire_node_archive::store::{ArchiveManifest, ArchiveWriter, Archived, MANIFEST_REFRESH_INTERVAL};
 use quire_node_archive::{ArchiveError, compaction};
 use quire_node_core::command::DbId;
-use quire_node_engine::node::archived::{ArchiveStatus, Ending};
+use quire_node_engine::node::archived::{ArchiveStatus, ShutdownPhase};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,9 +39,9 @@ impl Uploader<'_> {
             self.delayed.values().next().map(|delayed| format!("{}: {}", delayed.name, delayed.why));
         self.node.archive().update(|status| {
             (status.waits_since, status.delayed) = (oldest, delayed);
-            status.reached(index);
+            status.record_archived(index);
         });
-        if self.node.archive().ending() == Ending::Now {
+        if self.node.archive().shutdown_phase() == ShutdownPhase::FinalUpload {
             return Ok(());
         }
         self.start_due_snapshot().await;
@@ -87,7 +87,7 @@ impl Uploader<'_> {
         let is_same =
             self.written.as_ref().is_some_and(|written| written.without_times() == manifest.without_times());
         let archive = self.node.archive();
-        let is_due = archive.ending() == Ending::Now
+        let is_due = archive.shutdown_phase() == ShutdownPhase::FinalUpload
             || archive.status().is_some_and(|status| status.has_failed())
             || self.manifest_written_at.elapsed() >= MANIFEST_REFRESH_INTERVAL;
         if is_same && !is_due {
@@ -95,7 +95,7 @@ impl Uploader<'_> {
             return Ok(());
         }
         self.archive.write_manifest(&manifest, false).await?;
-        archive.update(ArchiveStatus::written);
+        archive.update(ArchiveStatus::record_write);
         observe(self.node, Some(&manifest))?;
         (self.written, self.manifest_written_at) = (Some(manifest), Instant::now());
         Ok(())
@@ -105,7 +105,7 @@ impl Uploader<'_> {
         let now = self.node.machine().commit_clock().now();
         let dispatched = self.node.dispatched_index();
         // The next leader must reread an unfinished large transaction from its first part.
-        let needed = self.states.values().filter_map(|state| state.cursor.needs()).min();
+        let needed = self.states.values().filter_map(|state| state.cursor.first_needed_index()).min();
         let missing = self.first_unarchived();
         let index = needed.unwrap_or(self.next).min(missing) - 1;
         let unread = (self.next <= dispatched).then(|| self.node.machine().commit_clock().time(self.next));
@@ -137,7 +137,7 @@ impl Uploader<'_> {
             uncertain: self.node.archive().uncertain().clone(),
             ..ArchiveManifest::default()
         };
-        let stopped = self.node.archive().ending() == Ending::Now;
+        let stopped = self.node.archive().shutdown_phase() == ShutdownPhase::FinalUpload;
         let epochs = self.node.settings().cluster().borrow().epochs.clone();
         manifest.claim(epochs, ArchiveWriter { stopped, ..lineage::writer(self.node) });
         manifest

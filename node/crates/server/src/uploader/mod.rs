@@ -34,10 +34,10 @@ use quire_node_archive::format::chain::header;
 use quire_node_archive::format::journal;
 use quire_node_archive::store::{Archive, ArchiveManifest};
 use quire_node_archive::{ArchiveError, compaction};
-use quire_node_core::command::{Command, DbId, date_of};
+use quire_node_core::command::{Command, DbId, timestamp_of};
 use quire_node_core::cursor::{Cursor, Effect};
 use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::Ending;
+use quire_node_engine::node::archived::ShutdownPhase;
 use quire_raft::{Committed, Payload, ServerState};
 use quire_vfs::format::transaction::Transaction;
 use snapshot::{DeferredSnapshot, SnapshotUpload};
@@ -61,7 +61,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether this node has to upload.
 pub(super) fn is_uploader(node: &Node) -> bool {
-    node.raft_status().state == ServerState::Leader || node.archive().ending() == Ending::Now
+    node.raft_status().state == ServerState::Leader
+        || node.archive().shutdown_phase() == ShutdownPhase::FinalUpload
 }
 
 pub(super) fn interval(node: &Node, archive: &Archive) -> Duration {
@@ -90,17 +91,18 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
     let mut uploader = Uploader::resume(node, archive).await?;
     let mut awaited = node.archive().watch_awaited();
     while is_uploader(node) {
-        let ending = node.archive().ending();
+        let ending = node.archive().shutdown_phase();
         uploader.interval = interval(node, archive);
         uploader.read_log().await?;
-        let due = uploader.start_uploads(|_| ending != Ending::No);
+        let due = uploader.start_uploads(|_| ending != ShutdownPhase::Running);
         uploader.run_maintenance().await?;
-        if ending == Ending::Now && uploader.is_complete() {
+        if ending == ShutdownPhase::FinalUpload && uploader.is_complete() {
             uploader.update_manifest().await?;
             let delayed = node.archive().status().and_then(|status| status.delayed);
             return delayed.map_or(Ok(true), |why| Err(ArchiveError::Node(why)));
         }
-        let poll_interval = if ending == Ending::Now { POLL_INTERVAL } else { MANIFEST_INTERVAL };
+        let poll_interval =
+            if ending == ShutdownPhase::FinalUpload { POLL_INTERVAL } else { MANIFEST_INTERVAL };
         let (next, now) = (uploader.next, Instant::now());
         let new_entries = async {
             node.wait_dispatched(next).await;
@@ -110,7 +112,7 @@ pub(super) async fn run_uploader(node: &Arc<Node>, archive: &Archive) -> Result<
             Some(done) = uploader.uploads.join_next() => uploader.finish_upload(done)?,
             () = new_entries => {}
             Ok(()) = awaited.changed() => {}
-            () = node.archive().ends(&ending) => {}
+            () = node.archive().wait_phase_change(&ending) => {}
             () = sleep_until(due.unwrap_or(now + poll_interval)) => {}
         }
     }
@@ -282,7 +284,7 @@ impl<'a> Uploader<'a> {
                     };
                     uploader.states.insert(DbId(id), state);
                 }
-                let known = node.registry().known().into_iter();
+                let known = node.registry().manifest_entries().into_iter();
                 // Databases created after the manifest's index will be found in the log.
                 let missing: Vec<_> = known
                     .map(|known| (known.database.id, known.database.name))
@@ -348,7 +350,8 @@ impl<'a> Uploader<'a> {
         let malformed =
             |error: &dyn std::fmt::Display| ArchiveError::Node(format!("log entry {position}: {error}"));
         let node = self.node;
-        let time = || date_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
+        let time =
+            || timestamp_of(bytes).unwrap_or_else(|| node.machine().commit_clock().time(position.index));
         match Command::decode(bytes).map_err(|error| malformed(&error))? {
             Command::CreateDatabase { name, .. } => {
                 // If the name is taken, the new database never gets a transaction.

@@ -9,7 +9,7 @@ use quire_node_archive::store::{Archive, ArchiveManifest, MANIFEST_REFRESH_INTER
 use quire_node_core::uncertain::{UncertainPeriod, Uncertainty};
 use quire_node_engine::cluster::{PeerRequest, PeerResponse, call};
 use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::Ending;
+use quire_node_engine::node::archived::ShutdownPhase;
 use quire_raft::{NodeId, ServerState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub(super) fn record_failure(node: &Node, why: &str) {
     let archived = archive.status().and_then(|status| status.index).unwrap_or_default();
     let waiting_since = (is_uploader(node) && dispatched > archived)
         .then(|| node.machine().commit_clock().time(archived + 1));
-    archive.failed(why.to_owned(), dispatched, waiting_since);
+    archive.record_failure(why.to_owned(), dispatched, waiting_since);
 }
 
 /// Records the manifest that was just read or written. Fails if it existed before and is missing now.
@@ -61,7 +61,7 @@ pub(super) fn observe(node: &Node, manifest: Option<&ArchiveManifest>) -> Result
     let complete_until = manifest.and_then(|manifest| manifest.time.filter(|_| manifest.open.is_empty()));
     node.archive().update(|status| status.complete_until = complete_until);
     audit(node);
-    if node.archive().found(manifest.map(|manifest| manifest.index)) {
+    if node.archive().observe_record(manifest.map(|manifest| manifest.index)) {
         Ok(())
     } else {
         Err(ArchiveError::ManifestMissing)
@@ -143,7 +143,8 @@ pub(super) async fn hand_over_to_longer_log(node: &Arc<Node>, next: u64) -> bool
 }
 
 fn is_leading(node: &Node) -> bool {
-    node.raft_status().state == ServerState::Leader && node.archive().ending() == Ending::No
+    node.raft_status().state == ServerState::Leader
+        && node.archive().shutdown_phase() == ShutdownPhase::Running
 }
 
 async fn transfer_leadership(node: &Node, to: NodeId, why: &str) -> bool {

@@ -86,7 +86,7 @@ impl Uploader<'_> {
         }
         let oldest = self.oldest_pending_time();
         self.node.archive().update(|status| {
-            status.uploaded(done.files);
+            status.record_upload(done.files);
             status.waits_since = oldest;
             if let Some(waited) = waited {
                 status.delay_ms = now().saturating_sub(waited.time);

@@ -6,7 +6,7 @@ use super::log::{add_recent, local_pages};
 use futures_util::future::BoxFuture;
 use quire_node_archive::ArchiveError;
 use quire_node_archive::history::changes::Changes;
-use quire_node_archive::history::last::{before_last, is_before_creation};
+use quire_node_archive::history::last::{index_before_last, is_before_creation};
 use quire_node_archive::history::locate::History;
 use quire_node_archive::history::point_in_time::PointInTime;
 use quire_node_archive::history::view::HistoricalView;
@@ -134,12 +134,14 @@ impl ViewResolver {
         if let (PointInTime::Entry(index), None) = (from, last) {
             // A reader that continues from this entry into the next epoch may keep rows that the cluster has lost.
             let cluster = node.settings().cluster().borrow().clone();
-            if let Some(why) = cluster.lost(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN) {
+            if let Some(why) =
+                cluster.lost_entry_reason(index).filter(|_| through / EPOCH_SPAN > index / EPOCH_SPAN)
+            {
                 return Err(ArchiveError::Missing(why));
             }
         }
         let from = match last {
-            Some(last) => PointInTime::Entry(Box::pin(before_last(&folder, last, through)).await?),
+            Some(last) => PointInTime::Entry(Box::pin(index_before_last(&folder, last, through)).await?),
             None => from,
         };
         let base = match is_before_creation(&folder, from).await? {
@@ -216,7 +218,7 @@ async fn last_needed_entry(
             index
         }
         PointInTime::Entry(index) => index,
-        PointInTime::Time(time) => match node.machine().commit_clock().last_by(time) {
+        PointInTime::Time(time) => match node.machine().commit_clock().last_index_by(time) {
             Some(index) => index,
             None => newest().await?,
         },

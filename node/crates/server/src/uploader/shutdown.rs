@@ -4,7 +4,7 @@
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};
 use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::Ending;
+use quire_node_engine::node::archived::ShutdownPhase;
 use quire_raft::NodeId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(crate) async fn last_node(node: &Arc<Node>, deadline: Instant) -> Option<Las
     if has_successor(node).await {
         return None;
     }
-    node.archive().end(Ending::Soon);
+    node.archive().set_shutdown_phase(ShutdownPhase::Stopping);
     Some(LastNode { node, deadline })
 }
 
@@ -83,13 +83,13 @@ impl LastNode<'_> {
     /// Uploads the rest, after Raft has stopped.
     pub(crate) async fn finish(self) {
         let archive = self.node.archive();
-        archive.end(Ending::Now);
-        let done = archive.over(self.remaining().max(MIN_FLUSH_TIME)).await;
+        archive.set_shutdown_phase(ShutdownPhase::FinalUpload);
+        let done = archive.wait_final_upload(self.remaining().max(MIN_FLUSH_TIME)).await;
         let Err(why) = done else {
             return info!("all committed transactions are archived");
         };
         // Cancels uploads that still run, so that they can be aborted.
-        archive.end(Ending::Over(Err(why.clone())));
+        archive.set_shutdown_phase(ShutdownPhase::Done(Err(why.clone())));
         let status = archive.status().unwrap_or_default();
         let why = status.error.unwrap_or_else(|| why.to_string());
         warn!(

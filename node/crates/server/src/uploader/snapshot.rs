@@ -61,7 +61,7 @@ impl Uploader<'_> {
         self.flush(|_| true).await?;
         self.next = self.node.dispatched_index() + 1;
         self.states.clear();
-        for known in self.node.registry().known() {
+        for known in self.node.registry().manifest_entries() {
             self.snapshot_or_defer(known.database.id, &known.database.name).await;
         }
         Ok(())
@@ -105,7 +105,7 @@ impl Uploader<'_> {
             let database =
                 self.node.registry().open(id).await.map_err(|error| UnreadableError::Open(error.into()))?;
             if let Some(database) = &database {
-                database.fresh().await;
+                database.wait_until_fresh().await;
             }
             Ok(database)
         };
@@ -144,7 +144,7 @@ impl Uploader<'_> {
         let (archive, node, database) = (self.archive.clone(), self.node.clone(), database.clone());
         self.snapshots.spawn(async move {
             let done = upload_snapshot(&archive, &database, view, time).await;
-            node.archive().update(|status| status.uploaded(*done.as_ref().unwrap_or(&0)));
+            node.archive().update(|status| status.record_upload(*done.as_ref().unwrap_or(&0)));
             SnapshotUpload { id, index: last, done }
         });
     }
@@ -214,7 +214,7 @@ impl Uploader<'_> {
         else {
             return;
         };
-        let known = self.node.registry().known();
+        let known = self.node.registry().manifest_entries();
         let is_known = |name: &str| {
             known.iter().any(|known| known.database.name == name)
                 || self.states.values().any(|state| state.name == name)

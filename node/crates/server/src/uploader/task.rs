@@ -7,7 +7,7 @@ use quire_node_archive::ArchiveError;
 use quire_node_archive::store::{Archive, abort_unfinished};
 use quire_node_engine::cluster::{self, PeerRequest, PeerResponse};
 use quire_node_engine::node::Node;
-use quire_node_engine::node::archived::{Ending, FinalUploadError, LeaderReport};
+use quire_node_engine::node::archived::{FinalUploadError, LeaderReport, ShutdownPhase};
 use quire_raft::{NodeId, ServerState};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ async fn maintain(node: Arc<Node>, url: String) {
     let _ = node.consensus().watch().wait_for(|status| !status.voters.is_empty()).await;
     let mut backoff = MIN_BACKOFF;
     loop {
-        let (began, ending) = (Instant::now(), node.archive().ending());
+        let (began, ending) = (Instant::now(), node.archive().shutdown_phase());
         let done = async {
             let archive = open(&node, &url).await;
             if let Err(ArchiveError::DirectoryMissing(_)) = &archive {
@@ -109,19 +109,21 @@ async fn maintain(node: Arc<Node>, url: String) {
         let has_manifest_changed = matches!(done, Err(ArchiveError::ManifestChanged));
         let why = match done {
             Ok(false) => continue,
-            Ok(true) => return node.archive().end(Ending::Over(Ok(()))),
+            Ok(true) => return node.archive().set_shutdown_phase(ShutdownPhase::Done(Ok(()))),
             Err(why) => why.to_string(),
         };
         warn!("the archive: {why}");
         record_failure(&node, &why);
-        if ending == Ending::Now && !has_manifest_changed {
-            return node.archive().end(Ending::Over(Err(FinalUploadError::Failed(why))));
+        if ending == ShutdownPhase::FinalUpload && !has_manifest_changed {
+            return node
+                .archive()
+                .set_shutdown_phase(ShutdownPhase::Done(Err(FinalUploadError::Failed(why))));
         }
         if began.elapsed() > MAX_BACKOFF || has_manifest_changed {
             backoff = MIN_BACKOFF;
         }
         // A stopping node has no time for a backoff.
-        let _ = timeout(backoff, node.archive().ends(&ending)).await;
+        let _ = timeout(backoff, node.archive().wait_phase_change(&ending)).await;
         backoff = (2 * backoff).min(MAX_BACKOFF);
     }
 }
@@ -147,7 +149,7 @@ async fn open(node: &Node, url: &str) -> Result<Archive, ArchiveError> {
 async fn role_changed(node: &Node, was_uploader: bool) {
     let mut raft = node.consensus().watch();
     while is_uploader(node) == was_uploader {
-        let ending = node.archive().ending();
+        let ending = node.archive().shutdown_phase();
         tokio::select! {
             changed = raft.changed() => {
                 if changed.is_err() {
@@ -155,7 +157,7 @@ async fn role_changed(node: &Node, was_uploader: bool) {
                     return std::future::pending().await;
                 }
             }
-            () = node.archive().ends(&ending) => {}
+            () = node.archive().wait_phase_change(&ending) => {}
         }
     }
 }
@@ -183,11 +185,11 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
     let mut raft = node.consensus().watch();
     let (mut awaited, interval) = (node.archive().watch_awaited(), interval(node, archive));
     while !is_uploader(node) {
-        let ending = node.archive().ending();
+        let ending = node.archive().shutdown_phase();
         // Ask the leader first, as this node may not reach the archive.
         let report = tokio::select! {
             report = leader_report(node) => report,
-            () = node.archive().ends(&ending) => None,
+            () = node.archive().wait_phase_change(&ending) => None,
         };
         if let Some((leader, report)) = report {
             node.archive().update(|status| status.record_report(leader, report));
@@ -212,7 +214,7 @@ async fn follow(node: &Arc<Node>, archive: &Archive) -> Result<bool, ArchiveErro
         };
         tokio::select! {
             Ok(_) = raft.wait_for(|status| status.state == ServerState::Leader) => {}
-            () = node.archive().ends(&ending) => {}
+            () = node.archive().wait_phase_change(&ending) => {}
             () = next => {}
         }
     }

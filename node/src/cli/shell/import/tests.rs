@@ -130,7 +130,7 @@ impl ImportTarget for Local<'_> {
 
     fn run(&mut self, statements: &[Value]) -> Result<Option<(usize, String)>, ImportError> {
         for mut statement in parse_json(json!(statements).to_string().as_bytes()).unwrap() {
-            statement.params.iter_mut().for_each(Param::read_literal);
+            statement.params.iter_mut().for_each(Param::convert_blob_literal);
             let values = statement.params.iter().map(|param| &param.value);
             self.0.execute(&statement.sql, rusqlite::params_from_iter(values)).unwrap();
         }

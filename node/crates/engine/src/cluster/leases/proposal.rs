@@ -7,7 +7,7 @@ use crate::node::Node;
 use crate::runtime::clock;
 use crate::runtime::consensus::replaced;
 use bytes::Bytes;
-use quire_node_core::command::{date, set_base};
+use quire_node_core::command::{set_base, set_timestamp};
 use quire_node_core::lease::{SessionId, Who};
 use quire_node_writers::{Base, LinkTo, ProposalHeader, Route, SharedProposal, prefetch};
 use quire_raft::{LogPosition, Message, NodeId, ProposeError, RequestError};
@@ -139,11 +139,11 @@ async fn propose_locally(
     command: Bytes,
     appended: Option<oneshot::Sender<LogPosition>>,
 ) -> ProposalFate {
-    let proposal = database.write_path(|path| path.proposal_of(id));
+    let proposal = database.write_path(|path| path.proposal_number(id));
     // The leader's clock timestamps the entry for all nodes, and for the archive.
     match node
         .consensus()
-        .propose_observed(date(command, node.machine().commit_clock().now()), appended)
+        .propose_observed(set_timestamp(command, node.machine().commit_clock().now()), appended)
         .await
     {
         Ok(_) => {
@@ -212,7 +212,7 @@ pub(crate) async fn propose(
     };
     let response = match send(node, route, request(ahead), &command).await {
         // An older node doesn't grant leases ahead.
-        Err(Failure::Request(RequestError::Older)) => send(node, route, request(None), &command).await,
+        Err(Failure::Request(RequestError::PeerTooOld)) => send(node, route, request(None), &command).await,
         response => response,
     };
     if let Some((_, ticket)) = ahead {
@@ -313,7 +313,7 @@ fn fate(Route { lessor, .. }: Route, response: Result<LeaseResponse, Failure>) -
         }
         Err(Failure::Replaced) => ProposalFate::Unknown(format!("node {lessor} no longer leads")),
         Err(Failure::Request(
-            error @ (RequestError::TooLarge { .. } | RequestError::Unreachable(_) | RequestError::Older),
+            error @ (RequestError::TooLarge { .. } | RequestError::Unreachable(_) | RequestError::PeerTooOld),
         )) => ProposalFate::NotProposed(format!("the leader (node {lessor}): {error}")),
         Err(Failure::Request(error)) => ProposalFate::Unknown(format!("the leader (node {lessor}): {error}")),
     }

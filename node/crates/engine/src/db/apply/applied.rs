@@ -177,7 +177,7 @@ impl Applied {
     /// Pages that no checkpoint has copied yet are never omitted: SQLite's checkpoint skips a page that is rewritten
     /// meanwhile, even if its content is unchanged.
     pub(crate) fn omittable_pages(&self, delta: &HashDelta) -> Vec<PageNo> {
-        let mut known = self.hashes.known(delta);
+        let mut known = self.hashes.unchanged_pages(delta);
         known.retain(|page| !self.dirty.contains(page) && !self.copying.contains(page));
         known
     }

@@ -132,7 +132,7 @@ mod tests {
     use quire_node_core::head::Head;
     use quire_node_core::head_table::HeadTable;
     use quire_node_core::heads::Heads;
-    use quire_vfs::format::transaction::{Before, Piece, Transaction, TxnId, encode_piece};
+    use quire_vfs::format::transaction::{PartTotals, Piece, Transaction, TxnId, encode_piece};
     use quire_vfs::format::{FrameNo, PageNo};
     use quire_vfs::gate::proto::{Outcome, WalTarget};
 
@@ -181,7 +181,7 @@ mod tests {
         decide_without_dispatch(&database, logged(&database, 2, Piece::Part { sequence: 0 }));
         decide_and_dispatch(
             &database,
-            logged(&database, 3, Piece::Last(Before { parts: 1, pages: 1, fills: 0 })),
+            logged(&database, 3, Piece::Last(PartTotals { parts: 1, pages: 1, fills: 0 })),
         );
         database.wait_until_fresh().await;
         assert!(database.fenced().is_some_and(|why| why.contains("entry 3 commits a large transaction")));
@@ -239,7 +239,7 @@ mod tests {
         registry.sync_head(database.id);
         assert!(database.is_unverified());
         let (_, checksum) = database.last_index_and_checksum().unwrap();
-        assert!(database.context.heads().agree(database.id, 9, 5, DbChecksum(5)));
+        assert!(database.context.heads().verify_against_replicas(database.id, 9, 5, DbChecksum(5)));
         registry.sync_head(database.id);
         database.wait_until_fresh().await;
         assert!(database.fenced().is_some());

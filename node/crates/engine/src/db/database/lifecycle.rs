@@ -5,14 +5,14 @@ use crate::db::apply::parts::RunParts;
 use crate::db::apply::queue::Work;
 use crate::db::repair::verification::Verification;
 use crate::db::storage::side_file::{Durable, ScrubMark};
-use quire_node_core::command::Described;
+use quire_node_core::command::DbDescriptor;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// The state kept in memory while a database is closed, or its files are rebuilt.
 #[derive(Clone, Debug)]
 pub(crate) struct DatabaseSummary {
-    pub database: Described,
+    pub database: DbDescriptor,
     pub durable: Durable,
     pub scrub: ScrubMark,
     pub verifications: VecDeque<Verification>,
@@ -42,7 +42,7 @@ impl Database {
         let state = self.state();
         let durable = state.applied.durable();
         DatabaseSummary {
-            database: Described { id: self.id, name: self.name.clone(), page_size: self.page_size },
+            database: DbDescriptor { id: self.id, name: self.name.clone(), page_size: self.page_size },
             durable: Durable { stamp: self.external.stamp_to_store(durable.stamp), ..durable },
             scrub: state.health.scrub_mark(),
             verifications: state.health.verifications().clone(),

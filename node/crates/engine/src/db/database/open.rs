@@ -18,7 +18,7 @@ use crate::db::storage::side_file::{Contents, RING_LEN, Record, SideFile};
 use crate::db::storage::wal::Wal;
 use crate::runtime::boot::Boot;
 use crate::runtime::holds;
-use quire_node_core::command::Described;
+use quire_node_core::command::DbDescriptor;
 use quire_node_core::recovery::{self, WalPlan};
 use quire_node_writers::{ClusterView, WritePath};
 use quire_vfs::format::transaction::TxnId;
@@ -37,9 +37,9 @@ impl Database {
     pub(crate) fn open(
         context: Arc<Context>,
         path: &Path,
-        database: &Described,
+        database: &DbDescriptor,
     ) -> Result<Arc<Database>, DbError> {
-        let &Described { id, ref name, page_size } = database;
+        let &DbDescriptor { id, ref name, page_size } = database;
         let gate_lock = GateLock::open(path, true).map_err(DbError::io(path, "opening the gate file"))?;
         // SAFETY: the functions are those of the SQLite that is linked into this program.
         let holder = unsafe { Holder::open(&crate::db::sql::api(), path)? };

@@ -15,7 +15,7 @@ use crate::db::storage::side_file::{Durable, SideFile};
 use crate::db::storage::stamp::Stamp;
 use crate::db::storage::wal::{Wal, wal_path};
 use crate::node::machine::Machine;
-use quire_node_core::command::{DbId, Described, TransactionHead};
+use quire_node_core::command::{DbDescriptor, DbId, TransactionHead};
 use quire_node_core::lease::Lease;
 use quire_raft::LogPosition;
 use quire_vfs::format::checksum::PageHashes;
@@ -91,7 +91,7 @@ async fn close(database: Arc<Database>) {
 }
 
 fn open(path: &Path) -> Result<Arc<Database>, DbError> {
-    Database::open(context(), path, &Described { id: DbId(1), name: "x".into(), page_size: SIZE })
+    Database::open(context(), path, &DbDescriptor { id: DbId(1), name: "x".into(), page_size: SIZE })
 }
 
 /// A database that was restarted while a checkpoint up to entry 20 was under way.

@@ -180,7 +180,7 @@ impl Database {
         let before = match state.apply.head().and_then(|at| at.head.runs.open().copied()) {
             _ if sequence == 0 => 0,
             Some(run) if run.id == txn.id() && run.before.parts == sequence => run.before.pages,
-            _ => return Err(ProposalError::RunInterrupted),
+            _ => return Err(ProposalError::LargeTxnInterrupted),
         };
         let bytes = (u64::from(before) + txn.page_count() as u64) * u64::from(self.page_size.get());
         if bytes > max_bytes {
@@ -278,7 +278,7 @@ fn complete_delta(
     let entry = Candidate { index: u64::MAX, term, base, lease_term: term, is_chained: false };
     let is_complete = |last| state.apply.head().is_some_and(|at| at.head.runs.is_complete(&entry, &last));
     let before = state.apply.run().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
-    let before = before.ok_or(ProposalError::RunIncomplete)?;
+    let before = before.ok_or(ProposalError::LargeTxnIncomplete)?;
     // The VFS sends every page by which the database grew, all but the lock-byte page.
     let pages = txn.before().pages as usize + txn.page_count();
     if txn.db_size().saturating_sub(tip_size(state)) as usize > pages + 1 {

@@ -16,7 +16,7 @@ use crate::db::repair::rebuild::has_files;
 use crate::db::storage::creation::create_files;
 use crate::db::storage::database_path;
 use crate::runtime::blocking;
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_util::lock::lock;
 use quire_raft::LogPosition;
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ pub(super) const FILES_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A database that a snapshot names, and that this node doesn't have yet.
 #[derive(Debug)]
 pub(super) struct Arrival {
-    pub database: Described,
+    pub database: DbDescriptor,
     files: Files,
 }
 
@@ -47,7 +47,7 @@ enum Files {
 impl Registry {
     /// Registers the databases that a snapshot names and this node lacks as arriving. Discards arriving databases that
     /// the snapshot doesn't name. Blocks.
-    pub(crate) fn register_arrivals(&self, named: &[Described]) -> Result<(), DbError> {
+    pub(crate) fn register_arrivals(&self, named: &[DbDescriptor]) -> Result<(), DbError> {
         let ids: BTreeSet<_> = named.iter().map(|database| database.id).collect();
         let stale: Vec<_> = {
             let mut slots = self.wait_for_arriving_files(|_| true);
@@ -67,8 +67,8 @@ impl Registry {
     }
 
     /// Opens the files of an arriving database, and creates them if necessary. Blocks.
-    pub(crate) fn prepare(self: &Arc<Self>, described: &Described) -> Result<Arc<Database>, DbError> {
-        let &Described { id, ref name, page_size } = described;
+    pub(crate) fn prepare(self: &Arc<Self>, described: &DbDescriptor) -> Result<Arc<Database>, DbError> {
+        let &DbDescriptor { id, ref name, page_size } = described;
         self.evict_lru();
         let path = database_path(&self.directory, name);
         let arrival = |files| Slot::Arriving(Arrival { database: described.clone(), files });
@@ -160,7 +160,7 @@ impl Registry {
     pub(crate) fn insert_arriving(&self, id: DbId, name: &str, is_busy: bool) {
         let files = if is_busy { Files::Busy } else { Files::None };
         let page_size = quire_vfs::format::PageSize::DEFAULT;
-        let arrival = Arrival { database: Described { id, name: name.to_owned(), page_size }, files };
+        let arrival = Arrival { database: DbDescriptor { id, name: name.to_owned(), page_size }, files };
         lock(&self.slots).put(id, Slot::Arriving(arrival));
         self.moved.notify_all();
     }

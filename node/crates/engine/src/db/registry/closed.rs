@@ -17,7 +17,7 @@ use crate::db::storage::creation::empty_state;
 use crate::db::storage::incoming::incoming_path;
 use crate::db::storage::side_file::{Durable, ScrubMark, SideFile};
 use crate::db::storage::wal::wal_path;
-use quire_node_core::command::Described;
+use quire_node_core::command::DbDescriptor;
 use quire_node_core::heads::HeadAt;
 use quire_raft::LogPosition;
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ use std::path::Path;
 /// A closed database, without its files.
 #[derive(Clone, Debug)]
 pub(super) struct Closed {
-    pub database: Described,
+    pub database: DbDescriptor,
     pub durable: Durable,
     /// The progress of the background scrub.
     pub scrub: ScrubMark,
@@ -40,7 +40,7 @@ pub(super) struct Closed {
 
 impl Closed {
     /// A database whose file has exactly the durable state.
-    pub(super) fn new(database: Described, durable: Durable, scrub: ScrubMark) -> Closed {
+    pub(super) fn new(database: DbDescriptor, durable: Durable, scrub: ScrubMark) -> Closed {
         Closed {
             database,
             durable,
@@ -52,14 +52,14 @@ impl Closed {
     }
 
     /// The initial state of the database that the entry at `position` creates, for use before its files exist.
-    pub(super) fn before_creation(position: LogPosition, database: Described) -> Closed {
+    pub(super) fn before_creation(position: LogPosition, database: DbDescriptor) -> Closed {
         let (.., durable) = empty_state(position, database.page_size);
         Closed::new(database, durable, ScrubMark::default())
     }
 
     /// Reads the files of a database that this process doesn't have open. `None` if it wasn't closed cleanly, or if
     /// another program has changed it: then it has to be opened and inspected.
-    pub(super) fn find(path: &Path, database: &Described) -> Result<Option<Closed>, DbError> {
+    pub(super) fn find(path: &Path, database: &DbDescriptor) -> Result<Option<Closed>, DbError> {
         let (durable, published, scrub) = SideFile::read_summary(path, database.id, database.page_size)?;
         let index = durable.position.index;
         let has_wal = match std::fs::metadata(wal_path(path)) {

@@ -292,7 +292,7 @@ mod tests {
         before.context.flushed.set(tokio::sync::watch::Sender::new(3).subscribe()).unwrap();
         let stored = tokio::task::spawn_blocking(move || {
             machine.store_manifest().unwrap();
-            machine.durable()
+            machine.durable_position()
         });
         assert_eq!(stored.await.unwrap(), Some(at(1)));
         drop(before);

@@ -8,7 +8,7 @@ use crate::db::registry::closed::Closed;
 use crate::db::repair::offline::kept;
 use crate::db::repair::verification::Verification;
 use crate::db::storage::side_file::Durable;
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::head::UNVERIFIED;
 use quire_node_core::heads::Fate;
 use quire_node_util::lock::lock;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// A database in the manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManifestEntry {
-    pub database: Described,
+    pub database: DbDescriptor,
     /// The last entry up to which the database file is complete, if later entries were dispatched to the database.
     pub(crate) lacks_after: Option<LogPosition>,
 }
@@ -140,7 +140,10 @@ impl Registry {
                 _ => (slot.unopened()?.durable.position, false),
             };
             let lacks_after = if is_dirty { slots.retention.after(id, durable) } else { None };
-            Some(ManifestEntry { database: Described { id, name: name.to_owned(), page_size }, lacks_after })
+            Some(ManifestEntry {
+                database: DbDescriptor { id, name: name.to_owned(), page_size },
+                lacks_after,
+            })
         };
         let mut all: Vec<_> = slots.iter().filter_map(|(id, slot)| of(id, slot)).collect();
         for dropped in slots.dropped() {
@@ -182,7 +185,11 @@ impl Registry {
         let heads = self.context.heads();
         let wanted = slots.names.iter().filter(|(_, database)| one.is_none_or(|one| one == **database));
         let fate = |(name, database): (&String, &DbId)| {
-            (name.clone(), heads.fate(*database, id), base.map(|base| heads.reaches(*database, base)))
+            (
+                name.clone(),
+                heads.fate(*database, id),
+                base.map(|base| heads.remembers_commits_on(*database, base)),
+            )
         };
         wanted.map(fate).collect()
     }

@@ -29,7 +29,7 @@ use crate::db::storage::database_path;
 use crate::db::storage::side_file::{Durable, ScrubMark};
 use crate::runtime::boot::Boot;
 use crate::runtime::clock;
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::heads::Heads;
 use quire_node_util::files::sync_dir;
 use quire_node_util::lock::lock;
@@ -362,7 +362,7 @@ impl Registry {
 impl Registry {
     /// Registers a database at startup. It stays closed only if it was closed cleanly, its files are unchanged, and
     /// enough databases are open. A failure to open it is retried later.
-    pub(crate) fn start(&self, database: &Described) {
+    pub(crate) fn start(&self, database: &DbDescriptor) {
         let path = database_path(&self.directory, &database.name);
         // Ignore errors, as opening the files reports them.
         let closed = Closed::find(&path, database).ok().flatten();
@@ -440,7 +440,7 @@ impl Registry {
             return Ok(false);
         }
         let step = if slots.is_being_dropped(name) { Step::Blocked } else { Step::Creating };
-        let database = Described { id, name: name.to_owned(), page_size };
+        let database = DbDescriptor { id, name: name.to_owned(), page_size };
         let closed = Closed::before_creation(position, database.clone());
         slots.put(id, Slot::Moving(Moving::new(closed, step)));
         let other = slots.take_arriving_files(name);

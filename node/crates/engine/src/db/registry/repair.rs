@@ -10,7 +10,7 @@ use crate::db::repair::on_open::{is_side_file_error, rebuild_side_file, repair_f
 use crate::db::storage::database_path;
 use crate::db::storage::side_file::SideFile;
 use crate::runtime::blocking;
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_util::files::beside;
 use quire_node_util::lock::lock;
 use quire_raft::LogPosition;
@@ -22,8 +22,8 @@ const MAX_CHECKED_PER_PASS: usize = 256;
 
 impl Registry {
     /// Opens a database's files, and repairs or rebuilds them if necessary.
-    pub(super) fn open_files(&self, described: &Described) -> Result<Arc<Database>, DbError> {
-        let &Described { id, ref name, page_size } = described;
+    pub(super) fn open_files(&self, described: &DbDescriptor) -> Result<Arc<Database>, DbError> {
+        let &DbDescriptor { id, ref name, page_size } = described;
         let path = database_path(&self.directory, name);
         let open = || Database::open(self.context.clone(), &path, described);
         let mut missing = repair_files(&path, page_size)?;
@@ -53,7 +53,7 @@ impl Registry {
     }
 
     /// Registers a database that can't be opened now.
-    pub(super) fn insert_unopened(&self, database: &Described, why: String) {
+    pub(super) fn insert_unopened(&self, database: &DbDescriptor, why: String) {
         error!(database = database.name, "{why}");
         let path = database_path(&self.directory, &database.name);
         let position = LogPosition { index: database.id.0, ..LogPosition::default() };

@@ -70,7 +70,7 @@ mod tests {
     use crate::db::apply::entry::Logged;
     use crate::db::registry::closed::Closed;
     use bytes::Bytes;
-    use quire_node_core::command::{Described, TransactionHead};
+    use quire_node_core::command::{DbDescriptor, TransactionHead};
     use quire_raft::LogPosition;
     use quire_vfs::format::PageSize;
     use quire_vfs::format::checksum::DbChecksum;
@@ -93,7 +93,7 @@ mod tests {
         for index in 1..=databases {
             let position = LogPosition { index, ..LogPosition::default() };
             let (id, name, page_size) = (DbId(index), format!("db{index}"), PageSize::DEFAULT);
-            let closed = Closed::before_creation(position, Described { id, name, page_size });
+            let closed = Closed::before_creation(position, DbDescriptor { id, name, page_size });
             slots.put(DbId(index), Slot::Moving(Moving::new(closed, Step::Busy)));
         }
         slots

@@ -3,7 +3,7 @@
 use super::database_path;
 use crate::db::DbError;
 use crate::db::storage::side_file::{Durable, SideFile, Stamp, side_path};
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_util::files::{beside, remove_if_there, sync_dir};
 use quire_node_util::journal_mode::{JournalMode, set_journal};
 use quire_raft::LogPosition;
@@ -62,7 +62,7 @@ pub struct RestoredFile {
 pub fn import_file(
     restored: &Path,
     directory: &Path,
-    database: &Described,
+    database: &DbDescriptor,
     position: LogPosition,
     checksum: DbChecksum,
 ) -> Result<(Vec<u8>, u32), DbError> {

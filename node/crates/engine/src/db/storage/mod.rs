@@ -27,7 +27,7 @@ use crate::runtime::blocking;
 use bytes::Bytes;
 use files::WritableFiles;
 use identity::Identities;
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_util::files::remove_if_there;
 use quire_node_util::lock::try_lock;
 use quire_vfs::format::transaction::Transaction;
@@ -65,7 +65,7 @@ pub struct Storage {
 impl Storage {
     /// Takes over the files of a database that was just opened and recovered.
     pub(in crate::db) fn new(
-        database: &Described,
+        database: &DbDescriptor,
         (holder, gate_lock): (Holder, GateLock),
         (wal, side): (Wal, SideFile),
         repair_requests: tokio::sync::mpsc::UnboundedSender<DbId>,

@@ -101,7 +101,7 @@ mod tests {
             &[(1, create("other")), (2, create("a")), (3, create("b")), (4, fill(2, 2, &values))],
         );
         let a = machine.registry.open(DbId(2)).await.unwrap().unwrap();
-        a.settled().await;
+        a.wait_until_applied().await;
         let _others =
             (machine.registry.open(DbId(1)).await.unwrap(), machine.registry.open(DbId(3)).await.unwrap());
 

@@ -27,7 +27,7 @@ use crate::runtime::clock;
 use crate::runtime::consensus::Consensus;
 use crate::transfer::{self, TransferError};
 use bytes::Bytes;
-use quire_node_core::command::{DbId, Described};
+use quire_node_core::command::{DbDescriptor, DbId};
 use quire_node_core::head::Head;
 use quire_node_core::head_table::HeadTable;
 use quire_node_core::settings::{ClusterSettings, Epoch};
@@ -108,12 +108,12 @@ impl Machine {
     }
 
     /// Marks the snapshot's databases that this node lacks as arriving. `at` is the snapshot's index. Blocks.
-    fn mark_arriving(&self, named: &[Described], at: u64) -> io::Result<()> {
-        self.registry.expect(named).map_err(io::Error::other)?;
+    fn mark_arriving(&self, named: &[DbDescriptor], at: u64) -> io::Result<()> {
+        self.registry.register_arrivals(named).map_err(io::Error::other)?;
         // The log is applied concurrently, so mark first and check for dropped databases second. If a database is
         // dropped after this check, the drop clears its mark.
         if let Err(error) = named.iter().try_for_each(|database| self.ensure_not_dropped(database, at)) {
-            self.registry.expect(&[]).map_err(io::Error::other)?;
+            self.registry.register_arrivals(&[]).map_err(io::Error::other)?;
             return Err(error);
         }
         // Wait until dropped databases are removed, as an arriving database may reuse one's name.
@@ -123,7 +123,7 @@ impl Machine {
 
     /// Fails if this node has already applied the log up to the snapshot's index `at`, and the database `named` has been
     /// dropped since.
-    fn ensure_not_dropped(&self, named: &Described, at: u64) -> io::Result<()> {
+    fn ensure_not_dropped(&self, named: &DbDescriptor, at: u64) -> io::Result<()> {
         // While the lock is held, no batch of entries is half applied.
         let state = lock(&self.state);
         let is_passed = state.dispatched.is_some_and(|dispatched| dispatched.index >= at);
@@ -177,7 +177,7 @@ impl Machine {
         consensus: &Arc<dyn Consensus>,
         from: NodeId,
         at_least: u64,
-        described: &Described,
+        described: &DbDescriptor,
     ) -> Result<u64, FetchError> {
         let existing =
             self.registry.open(described.id).await.map_err(|error| FetchError::Failed(error.to_string()))?;
@@ -269,7 +269,7 @@ impl Machine {
     pub fn open_restored(
         &self,
         position: LogPosition,
-        databases: &[(Described, RestoredFile)],
+        databases: &[(DbDescriptor, RestoredFile)],
         epochs: Vec<Epoch>,
     ) -> Bytes {
         let LogPosition { term, index, .. } = position;
@@ -315,7 +315,7 @@ impl Machine {
         // The manifest must not name a dropped database.
         self.registry.wait_dropped();
         let _guard = blocking::lock(&self.storing);
-        let databases = self.registry.known();
+        let databases = self.registry.manifest_entries();
         let removed = snapshot.removed.union(&lock(&self.state).removed).copied().collect();
         let manifest = Manifest {
             position: applied.position,
@@ -358,7 +358,7 @@ mod tests {
     async fn a_database_that_the_log_has_dropped_does_not_arrive() {
         let dir = tempfile::tempdir().unwrap();
         let machine = machine(dir.path());
-        let named = [Described { id: DbId(1), name: "x".into(), page_size: PageSize::DEFAULT }];
+        let named = [DbDescriptor { id: DbId(1), name: "x".into(), page_size: PageSize::DEFAULT }];
         apply(&machine, &[(1, create())]);
         machine.mark_arriving(&named, 1).unwrap();
         apply(&machine, &[(2, drop_of(1))]);
@@ -377,9 +377,9 @@ mod tests {
         let (id, obstacle) = (DbId(3), dir.path().join("db/x.db-gate"));
         std::fs::create_dir(&obstacle).unwrap();
         let position = Some(LogPosition { term: 1, leader: 1, index: 5 });
-        let database = Described { id, name: "x".into(), page_size: PageSize::DEFAULT };
+        let database = DbDescriptor { id, name: "x".into(), page_size: PageSize::DEFAULT };
         let manifest = Manifest { position, databases: vec![database.clone()], ..Manifest::default() };
-        machine.registry.expect(&manifest.databases).unwrap();
+        machine.registry.register_arrivals(&manifest.databases).unwrap();
         let why = machine.registry.prepare(&database).unwrap_err().to_string();
         assert!(machine.settle(id, "x", 5, Err(FetchError::Failed(why.clone()))).await.is_err(), "at first");
         lock(&machine.fetches).failing.insert(id, clock::now() - FETCH_TIMEOUT);

@@ -52,7 +52,7 @@ impl ImportTarget for Writer<'_> {
         let text = serde_json::to_vec(statements).map_err(std::io::Error::from)?;
         let statements = parse_json(&text).map_err(|error| LoadError::Rows(error.to_string()))?;
         for (at, mut statement) in statements.into_iter().enumerate() {
-            statement.params.iter_mut().for_each(Param::read_literal);
+            statement.params.iter_mut().for_each(Param::convert_blob_literal);
             let values = statement.params.iter().map(|param| &param.value);
             let run = |sql| self.connection.prepare_cached(sql)?.execute(params_from_iter(values));
             let Err(error) = run(&statement.sql) else { continue };
