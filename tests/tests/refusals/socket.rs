@@ -346,7 +346,7 @@ fn invalid_part_sequences_are_refused() {
     accepted(&mut raw, &part(0, 3, token), 0);
     refused(&mut raw, &last(2, 5, token), "the parts before its last one are void");
     refused(&mut raw, &last(1, 3, token), "the parts before its last one are void");
-    refused(&mut raw, &part(1, 3, token), "does not continue");
+    refused(&mut raw, &part(1, 3, token), "doesn't continue");
     refused(&mut raw, &part(1, 4, token), "void");
     refused(&mut raw, &last(1, 4, token), "void");
     accepted(&mut raw, &part(0, 3, token), 0);

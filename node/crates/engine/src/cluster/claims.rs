@@ -263,7 +263,7 @@ impl Drop for Claim {
 
 #[cfg(test)]
 mod tests {
-    use super::reachable;
+    use super::advertised_address;
 
     #[test]
     fn an_app_that_listens_everywhere_is_reached_at_its_node() {

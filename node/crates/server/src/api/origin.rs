@@ -40,7 +40,7 @@ pub(super) fn has_untrusted_host(uri: &Uri, headers: &HeaderMap, is_own: impl Fn
 }
 
 /// The site of the page that sent a request, if it is listed in `sites`.
-pub(super) fn allowed<'a>(headers: &'a HeaderMap, sites: &[String]) -> Option<&'a HeaderValue> {
+pub(super) fn allowed_site<'a>(headers: &'a HeaderMap, sites: &[String]) -> Option<&'a HeaderValue> {
     let site = headers.get(header::ORIGIN)?;
     let text = site.to_str().ok()?;
     sites.iter().any(|allowed_site| allowed_site.eq_ignore_ascii_case(text)).then_some(site)

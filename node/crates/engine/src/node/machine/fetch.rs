@@ -381,9 +381,12 @@ mod tests {
         let manifest = Manifest { position, databases: vec![database.clone()], ..Manifest::default() };
         machine.registry.register_arrivals(&manifest.databases).unwrap();
         let why = machine.registry.prepare(&database).unwrap_err().to_string();
-        assert!(machine.settle(id, "x", 5, Err(FetchError::Failed(why.clone()))).await.is_err(), "at first");
+        assert!(
+            machine.handle_fetch_result(id, "x", 5, Err(FetchError::Failed(why.clone()))).await.is_err(),
+            "at first"
+        );
         lock(&machine.fetches).failing.insert(id, clock::now() - FETCH_TIMEOUT);
-        machine.settle(id, "x", 5, Err(FetchError::Failed(why))).await.unwrap();
+        machine.handle_fetch_result(id, "x", 5, Err(FetchError::Failed(why))).await.unwrap();
         machine.install_all(manifest.applied(), &manifest.encode().into()).await.unwrap();
         assert_eq!(machine.durable_position(), position);
         assert!(machine.registry.open(id).await.is_err());
