@@ -1,7 +1,7 @@
 //! The app's connection (`sqlite3*`) that calls the VFS, and what it is doing.
 
 use super::ffi::{Api, Statements};
-use super::write_intent::Fingerprint;
+use super::write_intent::{Fingerprint, always_writes};
 use std::ffi::{CStr, c_int, c_void};
 use std::marker::PhantomData;
 use std::ptr::null_mut;
@@ -70,12 +70,22 @@ impl Caller<'_> {
 
     /// The fingerprint of a running statement that writes, among the `limit` newest statements.
     pub(super) fn write_fingerprint(&self, limit: usize) -> Option<Fingerprint> {
-        self.running(limit).find(|statement| !statement.is_read_only())?.fingerprint()
+        self.running(limit)
+            .find(|statement| !statement.is_read_only())?
+            .text()
+            .filter(|sql| always_writes(sql))
+            .map(Fingerprint::of)
     }
 
     /// Whether statements may be running besides the statement that ends the transaction.
     pub(super) fn has_open_cursors(&self) -> bool {
         self.functions.is_none() || self.running(usize::MAX).nth(1).is_some()
+    }
+
+    /// Whether a read-only SQL statement is running.
+    pub(super) fn is_running_query(&self) -> bool {
+        self.running(usize::MAX)
+            .any(|statement| statement.is_read_only() && statement.fingerprint().is_some())
     }
 
     /// Makes all running statements fail at their next step.
@@ -107,7 +117,7 @@ struct Running<'a> {
     functions: &'a Statements,
 }
 
-impl Running<'_> {
+impl<'a> Running<'a> {
     fn is_read_only(&self) -> bool {
         // SAFETY: the statement is valid for as long as its `Caller`.
         unsafe { (self.functions.stmt_readonly)(self.statement) != 0 }
@@ -115,10 +125,14 @@ impl Running<'_> {
 
     /// `None` for SQLite's internal statements, which have no text.
     fn fingerprint(&self) -> Option<Fingerprint> {
+        self.text().map(Fingerprint::of)
+    }
+
+    fn text(&self) -> Option<&'a [u8]> {
         // SAFETY: the statement and its text are valid for as long as its `Caller`.
         unsafe {
             let text = (self.functions.sql)(self.statement);
-            (!text.is_null()).then(|| Fingerprint::of(CStr::from_ptr(text).to_bytes()))
+            (!text.is_null()).then(|| CStr::from_ptr(text).to_bytes())
         }
     }
 }

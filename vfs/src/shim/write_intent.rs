@@ -52,6 +52,24 @@ static WRITERS: [AtomicU64; MAX_FINGERPRINTS] = [const { AtomicU64::new(0) }; MA
 /// Whether any statement has written. Lets a process that only reads skip examining its statements.
 static HAS_WRITERS: AtomicBool = AtomicBool::new(false);
 
+/// Whether a statement that isn't read-only writes each time it runs. DDL may not: `CREATE TABLE IF NOT EXISTS` would
+/// keep a turn for as long as its transaction reads.
+pub(super) fn always_writes(sql: &[u8]) -> bool {
+    let mut rest = sql.trim_ascii_start();
+    // ORMs begin statements with comments.
+    while let Some(end) = [(&b"--"[..], &b"\n"[..]), (b"/*", b"*/")]
+        .iter()
+        .find(|(start, _)| rest.starts_with(start))
+        .map(|it| it.1)
+    {
+        let at = rest.windows(end.len()).position(|window| window == end);
+        rest = at.map_or(&[][..], |at| rest[at + end.len()..].trim_ascii_start());
+    }
+    let begins_with =
+        |word: &&str| rest.get(..word.len()).is_some_and(|it| it.eq_ignore_ascii_case(word.as_bytes()));
+    ["insert", "update", "delete", "replace", "with", "begin"].iter().any(begins_with)
+}
+
 impl Fingerprint {
     fn on(self, database: &str) -> Fingerprint {
         Fingerprint(xxhash_rust::xxh3::xxh3_64_with_seed(database.as_bytes(), self.0))
@@ -141,6 +159,17 @@ impl WriteIntentPredictor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_data_changes_and_begin_always_write() {
+        for sql in [" insert into t values (1)", "/* app:a */ -- b\n UPDATE t SET a = 1", "BEGIN IMMEDIATE"] {
+            assert!(always_writes(sql.as_bytes()), "{sql}");
+        }
+        for sql in ["CREATE TABLE IF NOT EXISTS t(a)", "/* insert */ DROP TABLE IF EXISTS t", "/* insert", ""]
+        {
+            assert!(!always_writes(sql.as_bytes()), "{sql}");
+        }
+    }
 
     #[test]
     fn fingerprints_ignore_literals() {

@@ -157,3 +157,50 @@ fn data_version_changes_only_by_other_connections() {
         assert_ne!(version(&db), before);
     }
 }
+
+/// Each retry took a published snapshot and got a turn on the tip, for as long as other writers kept the chain filled.
+#[test]
+fn a_writer_that_cannot_be_predicted_begins_on_the_tip_when_it_retries() {
+    let rig = Rig::start(&[]);
+    let (first, mut restored) = (rig.open(), connect(&rig.uri("")));
+    run(&first, "INSERT INTO t VALUES (1, 0)").unwrap();
+    let mut source = Connection::open_in_memory().unwrap();
+    rusqlite::backup::Backup::new(&first, &mut source).unwrap().step(-1).unwrap();
+    run(&source, "INSERT INTO t VALUES (7, 0)").unwrap();
+    let unknown = connect(&rig.uri(""));
+    run(&unknown, KEYS).unwrap();
+    rig.pause_quorum();
+    let pending = rig.propose(first, APPEND);
+
+    // The statement is older than those that a connection which has never written examines.
+    let before = rig.last_log_index();
+    let old_statement = thread::spawn(move || {
+        let mut insert = unknown.prepare("INSERT INTO t(v, k) VALUES (NULL, 3)").unwrap();
+        let _newer: Vec<_> = (0..8).map(|_| unknown.prepare(KEYS).unwrap()).collect();
+        insert.execute([])
+    });
+    rig.test.wait("the statement's proposal", || rig.last_log_index() > before);
+    // A backup runs no statement at all.
+    let backup =
+        thread::spawn(move || rusqlite::backup::Backup::new(&source, &mut restored).unwrap().step(-1));
+    rig.test.wait("the backup's proposal", || rig.last_log_index() > before + 1);
+
+    rig.resume_quorum();
+    pending.finish().1.unwrap();
+    old_statement.join().unwrap().unwrap();
+    assert_eq!(backup.join().unwrap().unwrap(), rusqlite::backup::StepResult::Done);
+    rig.assert_keys(&[1, 7]);
+}
+
+/// The statement had written once, so it got a turn. With a warm cache, no read showed that it had no use for it.
+#[test]
+fn ddl_that_changes_nothing_holds_no_turn() {
+    const CREATE: &str = "CREATE TABLE IF NOT EXISTS other(a)";
+    let rig = Rig::start(&[]);
+    let (reader, writer) = (rig.open(), rig.open());
+    run(&reader, CREATE).unwrap();
+    run(&reader, &format!("BEGIN; {CREATE}")).unwrap();
+    run(&writer, APPEND).unwrap();
+    run(&reader, "COMMIT").unwrap();
+    rig.assert_keys(&[1]);
+}

@@ -73,7 +73,10 @@ pub(super) struct Pipelined {
     private: PrivateWal,
     /// The real header of the state that SQLite has cached, if a published header describes exactly that state.
     cached: Option<IndexHeader>,
+    /// Whether the connection has ever requested WRITE.
     has_written: bool,
+    /// Whether its last request failed because the snapshot was not the tip.
+    was_stale: bool,
     /// The result of confirming the freshness of the next read transaction.
     freshness: Option<Result<(), c_int>>,
     /// The turn that the next read transaction begins with.
@@ -174,6 +177,7 @@ impl Connection {
             private: PrivateWal::new(page_size, directory),
             cached: None,
             has_written: false,
+            was_stale: false,
             freshness: None,
             granted: None,
             failed_attempts: 0,
@@ -252,12 +256,19 @@ impl Connection {
         self.fingerprint = caller.first_read_fingerprint();
         let (fingerprint, reads_first) = match self.fingerprint {
             Some(first_read) => (Some(first_read).filter(|it| predictor().predicts_write(*it))?, true),
-            None => (write_intent::known_writer(name, || caller.write_fingerprint(scan_limit))?, false),
+            None => match write_intent::known_writer(name, || caller.write_fingerprint(scan_limit)) {
+                Some(statement) => (statement, false),
+                // DDL, blobs and backups aren't learned. Their retry gets a reservation, which expires if this is a
+                // reader after all.
+                None if pipelined.was_stale && !caller.is_running_query() => (Fingerprint::of(b""), true),
+                None => return None,
+            },
         };
         let reserving = Reserving::begin(caller.address(), name)?;
         // Confirm freshness before requesting the turn, as confirmation may take a round trip.
         let freshness = confirmed.unwrap_or_else(|| self.confirm_freshness());
-        self.pipelined.as_mut()?.freshness = Some(freshness);
+        let pipelined = self.pipelined.as_mut()?;
+        (pipelined.freshness, pipelined.was_stale) = (Some(freshness), false);
         freshness.ok()?;
         Some(PendingReservation {
             fingerprint,
@@ -374,7 +385,10 @@ impl Connection {
                 if let Some(statement) = caller.write_fingerprint(usize::MAX) {
                     write_intent::learn_writer(&self.gate.info().name, statement);
                 }
-                self.acquire_turn(reserved.map(|(grant, _)| grant))?
+                let acquired = self.acquire_turn(reserved.map(|(grant, _)| grant));
+                let pipelined = self.pipelined.as_mut().ok_or(SQLITE_IOERR_SHMLOCK)?;
+                (pipelined.has_written, pipelined.was_stale) = (true, acquired == Err(SQLITE_BUSY_SNAPSHOT));
+                acquired?
             }
         };
         let frames = self.frames().map(|(all, _)| all);
