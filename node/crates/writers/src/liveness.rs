@@ -45,6 +45,8 @@ pub struct LongWriter {
 pub(crate) struct ProbedHolder {
     token: u64,
     writer: LongWriter,
+    /// Whether its node denied the last probe.
+    was_denied: bool,
 }
 
 impl fmt::Display for LongWriter {
@@ -92,8 +94,21 @@ impl Transition<'_> {
         // Keep the earlier description, because waiting apps have already received it.
         let mut writer = previous.map_or(LongWriter { node: who.node, pid: 0, since }, |it| it.writer);
         writer.pid = reply.map(|reply| reply.pid).filter(|pid| *pid != 0).unwrap_or(writer.pid);
-        self.lessor.probed = Some(ProbedHolder { token, writer });
+        self.lessor.probed = Some(ProbedHolder { token, writer, was_denied: false });
         self.poll();
+    }
+
+    /// Records that the holder's node doesn't know the lease. The second time in a row ends it; the first time, the grant
+    /// may still be on its way.
+    pub fn record_denial(&mut self, token: u64) {
+        if self.lessor.probed.is_some_and(|probed| probed.token == token && probed.was_denied) {
+            self.lessor.leases.release(token, false, self.now);
+            return self.poll();
+        }
+        self.record_probe(token, None);
+        if let Some(probed) = self.lessor.probed.as_mut().filter(|probed| probed.token == token) {
+            probed.was_denied = true;
+        }
     }
 }
 

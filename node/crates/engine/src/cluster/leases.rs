@@ -55,6 +55,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 const SETTLE_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The response to a probe of an unknown lease. It is part of the protocol.
+const NO_SUCH_LEASE: &str = "it has no such lease";
 /// A token that no lease has.
 const NO_TOKEN: u64 = 0;
 
@@ -137,7 +139,7 @@ async fn handle(node: &Arc<Node>, from: NodeId, request: LeaseRequest) -> LeaseR
         }
         LeaseRequest::Probe { token, session, .. } => match database.probe_writer(session, token) {
             Some(reply) => LeaseResponse::Probed(reply),
-            None => LeaseResponse::refused("the session holds no lease with this token"),
+            None => LeaseResponse::refused(NO_SUCH_LEASE),
         },
         LeaseRequest::Settle { token, incarnation, id, .. } => {
             settle_locally(node, &database, (from, incarnation, token), id).await
@@ -185,7 +187,10 @@ impl Leases for Node {
     fn probe(self: Arc<Self>, database: Arc<Database>, who: Who, token: u64) {
         self.clone().spawn(async move {
             let reply = probe(&self, database.id, who, token).await;
-            database.write_path(|path| path.record_probe(token, reply));
+            database.write_path(|path| match reply {
+                Err(ProbeFailure::Denied) => path.record_denial(token),
+                reply => path.record_probe(token, reply.ok()),
+            });
         });
     }
 
@@ -194,16 +199,29 @@ impl Leases for Node {
     }
 }
 
-/// Checks with the node of a lease's holder whether it is alive. `None`: that node doesn't respond, or knows no such
-/// lease.
-pub(crate) async fn probe(node: &Node, database: DbId, who: Who, token: u64) -> Option<ProbeReply> {
+/// Why a liveness probe has no reply.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ProbeFailure {
+    /// The holder's node doesn't know the lease, for example after a restart.
+    Denied,
+    NoResponse,
+}
+
+/// Checks with the node of a lease's holder whether it is alive.
+pub(crate) async fn probe(
+    node: &Node,
+    database: DbId,
+    who: Who,
+    token: u64,
+) -> Result<ProbeReply, ProbeFailure> {
     let request = LeaseRequest::Probe { database, token, session: who.session };
     let response = node.consensus().request(who.node, request.message(), REQUEST_TIMEOUT).await;
     match response.map(|bytes| LeaseResponse::decode(&bytes)) {
-        Ok(Some(LeaseResponse::Probed(reply))) => Some(reply),
+        Ok(Some(LeaseResponse::Probed(reply))) => Ok(reply),
         response => {
             debug!(%database, node = who.node, "the writer's liveness probe failed: {response:?}");
-            None
+            let is_denied = matches!(response, Ok(Some(LeaseResponse::Refused(refusal))) if refusal.message == NO_SUCH_LEASE);
+            Err(if is_denied { ProbeFailure::Denied } else { ProbeFailure::NoResponse })
         }
     }
 }

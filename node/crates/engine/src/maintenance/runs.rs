@@ -52,7 +52,7 @@ async fn is_abandoned(node: &Node, id: DbId, idle: Duration) -> bool {
         LargeTxnWriterState::Active => false,
         LargeTxnWriterState::Remote(who, token) => {
             idle >= node.context().settings.lease_timeout.silence
-                && leases::probe(node, id, who, token).await.is_none()
+                && leases::probe(node, id, who, token).await.is_err()
         }
     }
 }

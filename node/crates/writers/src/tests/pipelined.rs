@@ -292,3 +292,15 @@ fn a_failed_proposal_ends_its_shared_lease_and_the_proposals_that_wait() {
     assert!(matches!(second.try_recv(), Ok(Err(ProposalError::LeaseExpired(_)))));
     assert!(!node.step(|path| path.is_lease_held()));
 }
+
+/// A busy follower nearly always holds a shared lease. After its restart, all writers waited for the silence timeout.
+#[test]
+fn a_lease_ends_when_its_node_denies_it_twice() {
+    let mut node = Fixture::new(true);
+    let _lease = node.acquire_on_node_2();
+    let mut waiting = node.acquire(5, TIMEOUT);
+    node.step(|path| path.record_denial(1));
+    assert!(waiting.try_recv().is_err());
+    node.step(|path| path.record_denial(1));
+    assert_eq!(granted(waiting), 2);
+}
