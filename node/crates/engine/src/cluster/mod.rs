@@ -7,7 +7,8 @@
 //! | `client` | sends requests to the leader, or to another node |
 //! | [`serve`] | handles requests on this node |
 //! | [`join`] | a node enters a cluster, or starts one with others |
-//! | [`membership`] | on the leader: members join, move and are removed; leadership is transferred |
+//! | [`membership`] | on the leader: members join, move and are removed |
+//! | `handover` | on the leader: transfers the leadership between transactions |
 //! | [`catalog`] | the cluster's databases: created, opened, dropped, verified |
 //! | `settings` | the settings that all nodes share |
 //! | `claims` | apps that run on one node at a time |
@@ -26,6 +27,7 @@ pub mod catalog;
 pub(crate) mod claims;
 mod client;
 pub mod clocks;
+pub(crate) mod handover;
 pub mod join;
 pub mod leases;
 pub mod membership;

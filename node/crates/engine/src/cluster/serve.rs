@@ -89,7 +89,7 @@ async fn try_serve(node: &Arc<Node>, request: PeerRequest) -> Result<PeerRespons
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::StepDown { to } => {
-            node.consensus().hand_over(to).await?;
+            super::handover::hand_over(node, to).boxed().await?;
             return Ok(PeerResponse::Index(0));
         }
         PeerRequest::Configure(change) => return settings::serve(node, change).await,

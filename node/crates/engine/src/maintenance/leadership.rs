@@ -1,24 +1,16 @@
 //! Moves the leadership to where the writes are, and away from nodes that the setting `leader` excludes. A commit on
 //! the leader takes one round trip, and one on a follower two.
-//!
-//! A transfer happens between transactions, and is abandoned if it would make a transaction fail:
-//!
-//! 1. The leader notifies all members, and the successor confirms that it is healthy. For the next seconds, their
-//!    writers wait longer for a lease, even without a busy timeout.
-//! 2. The leader stops granting leases, and waits briefly for the open transactions.
-//! 3. It hands over. The writers that wait turn to the new leader.
 
-use crate::cluster::{self, PeerRequest, PeerResponse};
+use crate::cluster::handover::try_hand_over;
 use crate::config::leader::LeaderPolicy;
 use crate::node::Node;
 use crate::runtime::clock;
-use futures_util::future::join_all;
-use quire_raft::{NodeId, RaftError};
+use quire_raft::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
-use tracing::{debug, info};
+use tokio::time::sleep;
+use tracing::{debug, info, warn};
 
 /// How often the leader checks whether another node should lead.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,25 +20,6 @@ const MIN_COMMITS: u64 = 20;
 const DOMINANT_SHARE: u64 = 90;
 /// The delay before a failed transfer to a preferred node is retried. Each attempt may delay writers.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
-/// Timeout for the members to acknowledge the notification.
-const NOTIFY_TIMEOUT: Duration = Duration::from_millis(500);
-/// The delay before grants pause, so that writers queued before the notification, with the usual deadline, get their
-/// turn.
-const NOTICE_PERIOD: Duration = Duration::from_millis(120);
-/// How long writers are delayed while open transactions end.
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(400);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
-
-/// Why a leadership transfer failed.
-#[derive(Debug, thiserror::Error)]
-enum TransferError {
-    #[error("it can't lead now: {0:?}")]
-    Unfit(Box<PeerResponse>),
-    #[error("a transaction is still open")]
-    Busy,
-    #[error(transparent)]
-    Raft(#[from] RaftError),
-}
 
 /// The commits of each node in one term, since some time.
 #[derive(Debug)]
@@ -80,7 +53,7 @@ impl Window {
 
 /// Transfers the leadership when another node should have it, for as long as the node runs.
 pub async fn balance(node: Arc<Node>) {
-    let mut window = Window::new(0, clock::now());
+    let (mut window, mut has_warned) = (Window::new(0, clock::now()), false);
     loop {
         sleep(CHECK_INTERVAL).await;
         let commits = node.leadership().take_commits();
@@ -90,9 +63,16 @@ pub async fn balance(node: Arc<Node>) {
         }
         let writer = window.observe(commits, node.config().leader_window, clock::now());
         let policy = node.settings().get(|shared| shared.leader.clone());
+        let excludes_all =
+            !policy.allows(node.id()) && !node.raft_status().voters.iter().any(|&id| policy.allows(id));
+        if !std::mem::replace(&mut has_warned, excludes_all) && excludes_all {
+            warn!(
+                "the setting `leader` allows no voter, so it has no effect; correct it with `quire config set leader`"
+            );
+        }
         let candidates = candidates(&node, &policy, writer);
         for &to in &candidates {
-            match transfer(&node, to).await {
+            match try_hand_over(&node, to).await {
                 Ok(()) if Some(to) == writer => {
                     info!(to, "leadership transferred: that node makes nearly all commits")
                 }
@@ -123,35 +103,6 @@ fn candidates(node: &Node, policy: &LeaderPolicy, writer: Option<NodeId>) -> Vec
     voters.retain(|&id| node.consensus().is_responsive(id));
     voters.sort_by_key(|id| std::cmp::Reverse((Some(*id) == writer, status.replication.get(id).copied())));
     voters
-}
-
-async fn transfer(node: &Arc<Node>, to: NodeId) -> Result<(), TransferError> {
-    let status = node.raft_status();
-    let members =
-        status.peers.keys().copied().filter(|&id| id != node.id() && node.consensus().is_responsive(id));
-    let notify = async |id| (id, cluster::call(node, id, &PeerRequest::ExpectTransfer, NOTIFY_TIMEOUT).await);
-    let responses = join_all(members.map(notify)).await;
-    match responses.into_iter().find(|(id, _)| *id == to).map(|(_, response)| response) {
-        Some(PeerResponse::Index(_)) => {}
-        Some(other) => return Err(TransferError::Unfit(other.into())),
-        None => return Err(TransferError::Unfit(PeerResponse::NotMember.into())),
-    }
-    node.leadership().expect_transfer();
-    sleep(NOTICE_PERIOD).await;
-
-    node.leadership().pause_grants(true);
-    let drained = async {
-        while node.registry().open_databases().iter().any(|db| db.write_path(|path| path.is_lease_held())) {
-            sleep(DRAIN_POLL_INTERVAL).await;
-        }
-    };
-    let result = match timeout(DRAIN_TIMEOUT, drained).await {
-        Ok(()) => node.consensus().hand_over(Some(to)).await.map(drop).map_err(TransferError::from),
-        Err(_) => Err(TransferError::Busy),
-    };
-    node.leadership().pause_grants(false);
-    node.registry().open_databases().iter().for_each(|database| database.poll_writers());
-    result
 }
 
 #[cfg(test)]
