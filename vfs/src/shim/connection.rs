@@ -165,6 +165,8 @@ impl Connection {
     pub(super) fn attach_handle(&mut self, slot: HandleSlot) {
         self.handle_slot = Some(slot);
         self.options.handles = self.options.handles.saturating_add(1);
+        // The new handle must not find undecided pages in the cache.
+        self.await_dependency();
     }
 
     pub(super) fn handle_slot(&self) -> Option<HandleSlot> {

@@ -343,7 +343,7 @@ impl QuireVfs {
     /// `name` must be a file name that SQLite passed to `xOpen`.
     unsafe fn request(&self, name: *const c_char, flags: c_int) -> Result<Option<OpenRequest>, UriError> {
         // SAFETY: as the caller vouches; parameters are C strings, or null if absent.
-        let (path, node, page_size, reads, session, at, pipeline, forbidden) = unsafe {
+        let (path, node, page_size, reads, session, at, pipeline, cache, forbidden) = unsafe {
             let parameter = |key: &CStr| {
                 let value = (self.api.uri_parameter)(name, key.as_ptr());
                 (!value.is_null()).then(|| CStr::from_ptr(value))
@@ -363,6 +363,7 @@ impl QuireVfs {
                 text(c"session"),
                 at,
                 text(c"pipeline"),
+                text(c"cache"),
                 forbidden,
             )
         };
@@ -390,6 +391,8 @@ impl QuireVfs {
         let session = session.map_err(|error| invalid("session", error))?;
         let pipeline = pipeline.map(|text| parse_switch(&text)).transpose();
         let pipeline = pipeline.map_err(|error| invalid("pipeline", error))?;
+        // Handles that open later would find undecided pages in the shared cache.
+        let pipeline = if cache.as_deref() == Some("shared") { Some(false) } else { pipeline };
         let create = flags & SQLITE_OPEN_CREATE != 0;
         let read_only = flags & SQLITE_OPEN_READONLY != 0;
         Ok(Some(OpenRequest { path, node, page_size, create, read_only, reads, session, at, pipeline }))

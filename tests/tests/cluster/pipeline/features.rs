@@ -108,7 +108,9 @@ fn memory_mapped_reads_skip_pages_that_the_tip_or_the_wal_replaces() {
 fn a_connection_with_a_shared_cache_does_not_begin_on_the_tip() {
     let rig = Rig::start(&[]);
     let writer = rig.open();
-    let shared = [(); 2].map(|()| connect(&rig.uri("&cache=shared")));
+    let first = connect(&rig.uri("&cache=shared"));
+    assert_eq!(mode(&first), "off", "a second handle may come at any time");
+    let shared = [first, connect(&rig.uri("&cache=shared"))];
     shared.iter().for_each(|db| drop(run(db, &format!("BEGIN IMMEDIATE; {APPEND}; COMMIT")).unwrap()));
     assert_eq!(mode(&shared[0]), "off");
     rig.pause_quorum();

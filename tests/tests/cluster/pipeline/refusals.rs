@@ -115,7 +115,7 @@ fn run_on_refused_tip(rig: &mut Rig, db: Connection, sql: &str) -> (Connection, 
 
 #[test]
 fn a_transaction_that_reads_first_sees_no_undecided_row() {
-    let mut rig = Rig::start(&[]);
+    let rig = Rig::start(&[]);
     let (db, other) = (rig.open(), rig.open());
     // After this conflict, a transaction that begins with the same query takes its turn before it reads.
     let begin = format!("BEGIN; {KEYS}");
@@ -124,8 +124,12 @@ fn a_transaction_that_reads_first_sees_no_undecided_row() {
     assert_eq!(error_code(run(&db, APPEND)), ErrorCode::DatabaseBusy);
     run(&db, "ROLLBACK").unwrap();
 
-    let (_, seen) = run_on_refused_tip(&mut rig, db, &begin);
-    assert!(!seen.contains(&99), "{seen:?}");
+    // It needs no quorum either, as it may be only a reader.
+    rig.pause_quorum();
+    let undecided = rig.propose(other, APPEND);
+    assert_eq!(run(&db, &begin).unwrap(), [1]);
+    rig.resume_quorum();
+    undecided.assert_committed();
 }
 
 #[test]

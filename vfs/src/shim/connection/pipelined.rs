@@ -280,7 +280,8 @@ impl Connection {
     }
 
     fn request_turn(&mut self, attempt: Attempt, reserves: bool) -> Result<Turn, Refusal> {
-        let overlap = self.overlap();
+        // A transaction that reads first may never write, and must not depend on a quorum for its reads.
+        let overlap = if reserves && self.fingerprint.is_some() { Overlap::Never } else { self.overlap() };
         let turn = pipeline(&mut *self.gate)?.begin(attempt.wait, reserves, overlap)?;
         self.record_grant();
         Ok(turn)
@@ -460,7 +461,7 @@ impl Connection {
 
     /// Waits for the undecided transactions in the snapshot. Returns false if they have failed, which voids the
     /// snapshot.
-    fn await_dependency(&mut self) -> bool {
+    pub(super) fn await_dependency(&mut self) -> bool {
         let Ok(read) = self.read_transaction() else { return false };
         let Some((base, id)) = read.dependency.take() else { return !read.is_void };
         let outcome = pipeline(&mut *self.gate).map(|gate| gate.await_transaction(base, id));
