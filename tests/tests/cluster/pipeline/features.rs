@@ -3,6 +3,7 @@
 use super::{APPEND, KEYS, NAME, Pending, Rig, assert_cannot_begin, connect, keys, mode, run};
 use quire_tests::http::{post, snapshot};
 use rusqlite::Connection;
+use std::thread;
 
 /// Inserts the keys from 1 to `count`, each with a value of `bytes` bytes.
 fn fill(count: u32, bytes: u32) -> String {
