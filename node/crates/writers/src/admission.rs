@@ -435,12 +435,15 @@ impl Transition<'_> {
             self.replica.fenced = Some(why.clone().into());
             self.actions.push(WriteAction::Fence(why));
         }
+        // After a repair, the leader's replica may be ahead of its head. Another lease would have the same head.
+        let would_repeat =
+            route.lessor == self.node && self.replica.head.is_some_and(|at| at.head.last == lease.head);
         if is_wanted && let Some(refusal) = self.unwritable() {
             self.writers.received = None;
             if let Some(waiter) = self.writers.waiters.remove(&session) {
                 self.refuse(waiter.reply, refusal);
             }
-        } else if !is_wanted || last > lease.head || self.stalled().is_some() {
+        } else if !is_wanted || last > lease.head && !would_repeat || self.stalled().is_some() {
             // The session is gone, another writer has committed since the grant, or a local app is stalled.
             self.writers.received = None;
             self.return_lease(route, false);
@@ -450,7 +453,7 @@ impl Transition<'_> {
             return true;
         } else {
             let is_busy = !self.replica.is_idle || self.pending.is_some() || self.writers.admitted.is_some();
-            if is_busy || !self.pipeline.chain.is_empty() || last < lease.head || self.replica.is_unproven {
+            if is_busy || !self.pipeline.chain.is_empty() || last != lease.head || self.replica.is_unproven {
                 return false;
             }
             self.writers.received = None;

@@ -86,6 +86,8 @@ struct Fixture {
     now: Instant,
     /// The replica's last entry, which is the head, and the last one that is published.
     position: (u64, u64),
+    /// How far the head is behind the replica instead.
+    head_lag: u64,
     is_idle: bool,
     divergence: Option<String>,
     fenced: Option<String>,
@@ -102,6 +104,7 @@ impl Fixture {
             cluster: Cluster { is_leader, ..Cluster::default() },
             now: Instant::now(),
             position: (1, 1),
+            head_lag: 0,
             is_idle: true,
             divergence: None,
             fenced: None,
@@ -113,10 +116,11 @@ impl Fixture {
 
     fn step<T>(&mut self, events: impl FnOnce(&mut Transition<'_>) -> T) -> T {
         let (last, published) = self.position;
+        let head = last - self.head_lag;
         let replica = ReplicaPosition {
             last,
             published,
-            head: Some(HeadAt { head: Head::created(last, DbChecksum(1)), index: last }),
+            head: Some(HeadAt { head: Head::created(head, DbChecksum(1)), index: head }),
             is_idle: self.is_idle,
             divergence: self.divergence.clone(),
             ..ReplicaPosition::default()
@@ -403,4 +407,16 @@ fn a_writer_without_a_busy_timeout_waits_for_a_leadership_transfer() {
     node.elapse(Duration::ZERO);
     node.grant(5, 1);
     assert_eq!(granted(grant), 1);
+}
+
+/// The leader granted a lease on its head, found it outdated, and granted it again, forever.
+#[test]
+fn a_leader_whose_replica_is_ahead_of_its_head_waits_for_the_log() {
+    let mut node = Fixture::new(true);
+    (node.position, node.head_lag) = ((2, 2), 1);
+    let mut grant = node.acquire(5, TIMEOUT);
+    assert_eq!(grant.try_recv(), Err(TryRecvError::Empty));
+    node.head_lag = 0;
+    node.elapse(Duration::ZERO);
+    assert_eq!(grant.try_recv().unwrap().unwrap().base, 2);
 }
