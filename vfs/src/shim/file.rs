@@ -315,7 +315,8 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         // This file control is the only way to fail a COMMIT that has written nothing.
         SQLITE_FCNTL_COMMIT_PHASETWO => {
             // SAFETY: SQLite passes an open file of ours.
-            if guard(1, || c_int::from(unsafe { with(file, Connection::has_void_snapshot) })) != 0 {
+            let is_void = guard(1, || c_int::from(unsafe { with(file, Connection::has_void_snapshot) })) != 0;
+            if is_void {
                 return SQLITE_IOERR_WRITE;
             }
         }

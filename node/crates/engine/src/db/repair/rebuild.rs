@@ -5,8 +5,7 @@
 //!
 //! 1. All pages are written to `NAME.db-renewing`, and their hashes to `NAME.db-renewed-quire`, synced. Then
 //!    `NAME.db-renewing` is renamed to `NAME.db-renewed`. After a crash from here on, the next startup performs the
-//! remaining steps ([`complete`]), as
-//!    the old files may be gone.
+//!    remaining steps ([`complete`]), as the old files may be gone.
 //! 2. The old wal-index is retired, which makes apps that still map it reopen the database.
 //! 3. The side file is replaced, then the database file; WAL and wal-index are removed. The database is
 //!    opened as after a start, which reads and checks all of it.
