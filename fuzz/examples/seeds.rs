@@ -32,7 +32,9 @@ fn transaction(page_size: PageSize, db_size: u32, pages: &[u32], fills: u32) -> 
         base: 2,
         lease_term: 3,
         checksum: DbChecksum(0x0123_4567_89ab_cdef),
-        origin: 1, is_chained: false };
+        origin: 1,
+        is_chained: false,
+    };
     let numbers: Vec<_> = pages.iter().map(|&page| PageNo(page)).collect();
     let mut body = Vec::new();
     encode_head(&mut body, TxnId([9; 16]), page_size, db_size, &numbers, fills);
@@ -107,7 +109,9 @@ fn main() -> std::io::Result<()> {
         pid: 1,
         page_size: Some(small),
         directory: (1, 2),
-        name: "main".into(), can_pipeline: false };
+        name: "main".into(),
+        can_pipeline: false,
+    };
     for (name, request) in [
         ("hello", Request::Hello(hello)),
         ("acquire", Request::Acquire { wait_ms: 5000 }),

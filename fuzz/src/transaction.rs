@@ -3,7 +3,7 @@
 
 use arbitrary::{Arbitrary, Unstructured};
 use quire_vfs::format::transaction::{
-    PartTotals, HEADER_SIZE, LAST_HEADER_SIZE, Piece, Transaction, TxnId, encode_piece, encoded_size,
+    HEADER_SIZE, LAST_HEADER_SIZE, PartTotals, Piece, Transaction, TxnId, encode_piece, encoded_size,
 };
 use quire_vfs::format::{PageNo, PageSize};
 
@@ -67,7 +67,11 @@ fn structured(input: &Input) {
         1 => Piece::Part { sequence: input.word },
         _ => {
             let pages = 1 + input.before.0 % 1000;
-            Piece::Last(PartTotals { parts: 1 + input.word % pages, pages, fills: input.before.1 % (pages + 1) })
+            Piece::Last(PartTotals {
+                parts: 1 + input.word % pages,
+                pages,
+                fills: input.before.1 % (pages + 1),
+            })
         }
     };
     let ahead = if let Piece::Last(before) = piece { before.pages } else { 0 };
