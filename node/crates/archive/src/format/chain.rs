@@ -156,7 +156,7 @@ impl ArchiveFiles {
 
     /// The last entry up to which both the LTX files and the journals continue from entry `at` without a gap. If `at`
     /// is 0, both chains start with the first files of the database created by entry `created`.
-    pub fn complete_after(&self, at: u64, created: u64) -> u64 {
+    pub fn last_contiguous_index(&self, at: u64, created: u64) -> u64 {
         let reach = |files: &[File]| {
             let first = files.iter().find(|file| file.is_initial() && file.max > created);
             let at = if at > 0 { at } else { first?.max };
@@ -270,16 +270,19 @@ mod tests {
     #[test]
     fn an_archive_resumes_where_both_kinds_of_files_end() {
         let all = files(&[(9, 1, 10), (0, 11, 20), (0, 21, 30), (JOURNAL, 1, 10), (JOURNAL, 11, 40)]);
-        assert_eq!([0, 10, 20].map(|at| all.complete_after(at, 5)), [30; 3]);
+        assert_eq!([0, 10, 20].map(|at| all.last_contiguous_index(at, 5)), [30; 3]);
         // These files belong to an earlier database with the same name.
-        assert_eq!(all.complete_after(0, 12), 0);
+        assert_eq!(all.last_contiguous_index(0, 12), 0);
         let started = files(&[(JOURNAL, 1, 10)]);
         assert_eq!(
-            (started.complete_after(0, 5), started.newest_ltx(), started.newest()),
+            (started.last_contiguous_index(0, 5), started.newest_ltx(), started.newest()),
             (0, None, Some(10))
         );
         let all = files(&[(9, 1, 10), (0, 21, 30), (JOURNAL, 1, 30)]);
-        assert_eq!((all.complete_after(10, 5), all.newest_ltx(), all.newest()), (10, Some(10), Some(30)));
+        assert_eq!(
+            (all.last_contiguous_index(10, 5), all.newest_ltx(), all.newest()),
+            (10, Some(10), Some(30))
+        );
     }
 
     #[test]

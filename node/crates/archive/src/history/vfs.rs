@@ -15,7 +15,7 @@ use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Duration;
 use tracing::error;
 
-const VFS_NAME: &std::ffi::CStr = c"quire-past";
+const VFS_NAME: &std::ffi::CStr = c"quire-history";
 
 /// The open views, by key.
 static OPEN_VIEWS: LazyLock<Mutex<HashMap<String, Weak<HistoricalView>>>> = LazyLock::new(Mutex::default);

@@ -486,7 +486,7 @@ impl Folder {
             Backend::Store(uploads) => {
                 let time = AttributeValue::from(rfc3339(time));
                 let attributes = Attributes::from_iter([(self.archive.dialect.timestamp_attribute(), time)]);
-                Upload::Store(uploads.send(path, attributes, file.size))
+                Upload::Store(uploads.begin_upload(path, attributes, file.size))
             }
         }
     }

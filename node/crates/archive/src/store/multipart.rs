@@ -57,7 +57,7 @@ impl UploadClient {
     }
 
     /// Starts a file of about `expected` bytes.
-    pub(super) fn send(&self, path: Path, attributes: Attributes, expected: u64) -> StoreUpload {
+    pub(super) fn begin_upload(&self, path: Path, attributes: Attributes, expected: u64) -> StoreUpload {
         let (uploads, part_size) = (self.clone(), part_size(expected));
         StoreUpload { uploads, path, attributes, part_size, buffer: Vec::new(), parts: None }
     }
@@ -263,7 +263,7 @@ mod tests {
         let uploads =
             UploadClient::new("", &StoreClient::new(Dialect::Azure, |_| builder.clone().build()).unwrap());
         let time = [(Attribute::Metadata("litestreamtimestamp".into()), "now")];
-        let upload = uploads.send(Path::from("a"), Attributes::from_iter(time), 0);
+        let upload = uploads.begin_upload(Path::from("a"), Attributes::from_iter(time), 0);
         assert_eq!(upload.begin().await.unwrap().count, 0);
     }
 
@@ -273,7 +273,7 @@ mod tests {
         let uploads = UploadClient::new("", &client);
         for size in [0, 1, MIN_PART_BYTES, MIN_PART_BYTES + 1, 3 * MIN_PART_BYTES - 5] {
             let content: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
-            let mut upload = uploads.send(Path::from("a"), Attributes::default(), 0);
+            let mut upload = uploads.begin_upload(Path::from("a"), Attributes::default(), 0);
             for piece in content.chunks(3 << 20) {
                 upload.put(piece).await.unwrap();
             }

@@ -1,4 +1,4 @@
-//! Lets one of two voters stop, although the remaining voter alone is no majority. The stopping node lends its vote (it
+//! Lets one of two voters stop, although the other one alone is not a majority. The stopping node lends its vote (it
 //! is demoted to a learner), and takes it back when it returns (`announce.rs`). Until then, only the remaining voter
 //! has everything that was committed.
 

@@ -116,13 +116,16 @@ async fn attempt(node: &Arc<Node>, database: &Arc<Database>) -> Result<Attempt, 
     let mut session = Session::of_node(node.clone());
     let pid = std::process::id();
     database.write_path(|path| path.connect(session.id, AppProcess { visible: Some(pid), reported: pid }));
-    let result = write(&mut session, database).await;
+    let result = commit_offline_change(&mut session, database).await;
     session.end(database);
     database.wait_until_applied().await;
     result
 }
 
-async fn write(session: &mut Session, database: &Arc<Database>) -> Result<Attempt, SessionError> {
+async fn commit_offline_change(
+    session: &mut Session,
+    database: &Arc<Database>,
+) -> Result<Attempt, SessionError> {
     let token = match session.wait_for_lease(database, LEASE_TIMEOUT, false).await? {
         Response::Granted { token, .. } => token,
         Response::Refused(refusal) => return Ok(Attempt::Retry(refusal.to_string())),

@@ -431,7 +431,7 @@ impl<'a> Uploader<'a> {
         let newest = files.newest().unwrap_or_default();
         // Files up to the database's creation belong to an earlier database of that name. An upload has two files, and
         // the second may be missing.
-        let complete = files.complete_after(state.archived, id.0);
+        let complete = files.last_contiguous_index(state.archived, id.0);
         if complete > state.archived.max(id.0) {
             state.cursor = Cursor::new(complete);
             (state.archived, state.sent) = (complete, complete);

@@ -333,7 +333,7 @@ impl<'a> Checkpoint<'a> {
                 index, "checkpoint: the change feed has not read this entry yet"
             );
         }
-        fault::point("checkpoint.fed");
+        fault::point("checkpoint.feed_read");
         has_read
     }
 

@@ -228,7 +228,7 @@ fn rows_that_triggers_change_are_named() {
 }
 
 #[test]
-fn a_trigger_that_ignores_a_row_is_no_success() {
+fn a_trigger_that_ignores_a_row_fails_the_revert() {
     let mut history = History::new(USERS);
     let deleted = history.commit("DELETE FROM notes");
     history.commit("CREATE TRIGGER closed BEFORE INSERT ON notes BEGIN SELECT raise(IGNORE); END");
