@@ -288,7 +288,7 @@ mod tests {
         assert!(!has_unhooked_sqlite(&program("shell", b"#!/bin/sh\nSQLite format 3\0")));
         assert!(!has_unhooked_sqlite(&dir.path().join("missing")));
         let old = program("old", b"\x7fELF\x01");
-        assert!(matches!(write_mode(&old, false), WriteMode::Extension(why) if why.contains("32 bits")));
+        assert!(matches!(write_mode(&old, false), WriteMode::Extension(why) if why.contains("32-bit")));
         for runtime_name in ["python3.13", "java", "Rscript"] {
             assert_eq!(write_mode(&program(runtime_name, &built_in), false), WriteMode::Direct);
         }

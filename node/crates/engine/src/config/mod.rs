@@ -376,7 +376,7 @@ mod tests {
             let why = refusal(|args| args.archive_interval = Some(seconds));
             assert_eq!(why.is_some(), is_refused, "{seconds}: {why:?}");
             assert!(
-                why.is_none_or(|why| why.contains("--archive-interval") && why.contains("from 1 to 3600"))
+                why.is_none_or(|why| why.contains("--archive-interval") && why.contains("range 1 to 3600"))
             );
         }
         let args: NodeArgs = toml::from_str("archive_interval = 30").unwrap();

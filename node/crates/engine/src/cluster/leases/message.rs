@@ -377,7 +377,7 @@ mod tests {
         bytes[1] = 2;
         assert_eq!(LeaseRequest::decode(&bytes.clone().into()), None);
         let why = decode_error(&bytes);
-        assert!(why.contains("version 2 ") && why.contains("but version 1;"), "{why}");
+        assert!(why.contains("supports version 1 ") && why.contains("not version 2;"), "{why}");
         assert!(!decode_error(&[9, VERSION]).contains("version") && !decode_error(&[1]).contains("version"));
     }
 
