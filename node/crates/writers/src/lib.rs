@@ -234,6 +234,8 @@ impl Transition<'_> {
                 self.refuse(waiter.reply, refusal.clone());
             }
         }
+        // Before admission, which waits for an empty chain.
+        self.complete_links();
         loop {
             self.poll_sequencer();
             self.grant_leases();

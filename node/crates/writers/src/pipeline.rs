@@ -326,13 +326,11 @@ impl Transition<'_> {
 }
 
 impl Transition<'_> {
-    /// Reports outcomes, passes the turn on, and returns or requests the lease. True if the lessor has to be polled
-    /// again.
+    /// Passes the turn on, and returns or requests the lease. True if the lessor has to be polled again.
     pub(crate) fn poll_pipeline(&mut self) -> bool {
         if self.pipeline.is_idle() {
             return false;
         }
-        self.complete_links();
         let unwritable = self.unwritable();
         if let Some(refusal) = &unwritable {
             self.refuse_queued(refusal, |_| true);
