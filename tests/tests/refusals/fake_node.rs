@@ -5,7 +5,7 @@ use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{Host, Load, Program, skip, uri};
 use quire_tests::{programs, scaled_timeout};
 use quire_vfs::format::PageSize;
-use quire_vfs::gate::proto::{MAX_SMALL, Outcome, Request, Response, Welcome, message_length};
+use quire_vfs::gate::proto::{MAX_SMALL, MAX_TURN, Outcome, Request, Response, Welcome, message_length};
 use std::fs::Permissions;
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -76,7 +76,7 @@ fn a_protocol_error_is_distinguished_from_an_unreachable_node() {
 
     let mut newer = welcome();
     newer[6..8].copy_from_slice(&99u16.to_le_bytes());
-    let long = (MAX_SMALL as u32 + 1).to_le_bytes().to_vec();
+    let long = (MAX_TURN as u32 + 1).to_le_bytes().to_vec();
     let outcome = Response::Outcome(Outcome::Committed(1)).encode();
     for (what, response, why) in [
         ("another version", newer, "the node speaks gate protocol 99, this VFS 3: use the libquire_vfs"),
