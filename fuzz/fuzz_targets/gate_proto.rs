@@ -37,6 +37,8 @@ fn request(message: &[u8]) {
                 assert!(!matches!(txn.piece(), Piece::Part { .. }) || txn.before().pages == 0);
             }
         }
+        // A transaction follows here, too. Unknown bits in the flags byte are ignored.
+        Request::Submit { .. } => assert_eq!(body[2..], message[2..COMMIT_PREFIX]),
         _ => {
             assert!(Request::decode(&message[..message.len() - 1]).is_err(), "truncated");
             assert!(Request::decode(&[message, &[0]].concat()).is_err(), "trailing byte");
