@@ -13,7 +13,7 @@ pub fn lease_request(bytes: Bytes) {
     };
     assert!(is_lease_request(&bytes));
     let mut again = request.encode().to_vec();
-    if let LeaseRequest::Propose { command, .. } = &request {
+    if let LeaseRequest::Propose { command, .. } | LeaseRequest::ProposeLink { command, .. } = &request {
         again.extend_from_slice(command);
     } else {
         assert_eq!(LeaseRequest::decode(&bytes.slice(..bytes.len() - 1)), None, "truncated");
