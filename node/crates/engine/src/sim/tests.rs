@@ -277,6 +277,13 @@ fn an_interrupted_transfer_of_nothing_needs_no_repair() {
     assert_eq!(run_seed(33772, None, false).failure, None);
 }
 
+/// A node refused a state because its log had advanced meanwhile. The state's file stayed sealed, and the next start took
+/// it for an interrupted repair.
+#[test]
+fn a_refused_state_needs_no_repair() {
+    assert_eq!(run_seed(500123, Some(25), false).failure, None);
+}
+
 /// A database that was opened again after the wall clock had stepped back began with lower tokens than before.
 #[tokio::test(start_paused = true)]
 async fn tokens_rise_although_the_clock_steps_back() {

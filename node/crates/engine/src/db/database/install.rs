@@ -49,8 +49,17 @@ impl Database {
 }
 
 impl Worker {
-    /// Installs a state.
-    pub(super) fn install(&self, received: &Received) -> Result<(), InstallError> {
+    /// Installs a state, and releases the transfer lock. Returns the index up to which the database is then complete.
+    pub(super) fn install(&self, received: Received) -> Result<u64, InstallError> {
+        let result = self.try_install(&received).map(|()| received.incoming.target.as_of);
+        // After an I/O error, the WAL may contain the state, so its file must stay sealed.
+        if let Err(InstallError::Moved(_) | InstallError::Behind(_) | InstallError::Fenced) = result {
+            received.incoming.unseal(self.database.id)?;
+        }
+        result
+    }
+
+    fn try_install(&self, received: &Received) -> Result<(), InstallError> {
         let Received { incoming, since, read, .. } = received;
         let mut state = self.database.state();
         let Target { position, as_of, .. } = incoming.target;

@@ -257,6 +257,8 @@ async fn a_repair_that_waited_for_the_gate_accounts_for_entries_discarded_meanwh
     app.unlock().unwrap();
     let result = installed.await.unwrap();
     assert!(matches!(result, Err(InstallError::Behind(20))), "{result:?}");
+    assert!(Incoming::find(&path, DbId(1), SIZE).unwrap().is_none(), "a refused state is unsealed");
+    assert_eq!(Staging::open(&path, DbId(1), SIZE).unwrap().len(), 2, "the next transfer reuses its pages");
     database.wait_until_applied().await;
     assert!(database.fenced().is_some() && behind_path(&path).exists());
     assert_eq!(database.state().applied.position(), at(1));

@@ -70,10 +70,7 @@ impl Worker {
             }
             Work::Drop => self.finish_drop(),
             Work::Install { received, done } => {
-                let result = self.install(&received).map(|()| received.incoming.target.as_of);
-                // Release the transfer lock, so that the incoming file may be written again.
-                drop(received);
-                let _ = done.send(result);
+                let _ = done.send(self.install(received));
             }
             Work::RepairIndex => {
                 self.lock_gate(None);

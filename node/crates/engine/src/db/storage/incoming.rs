@@ -347,6 +347,14 @@ impl Incoming {
         }
     }
 
+    /// Unseals the file of a state that was refused, so that a restart doesn't take it for an interrupted installation.
+    /// The next transfer reuses its pages.
+    pub(crate) fn unseal(self, id: DbId) -> Result<(), DbError> {
+        let Incoming { path, hashes, map, .. } = self;
+        drop(map);
+        Staging::unseal(&path, id, hashes.page_size()).map(drop)
+    }
+
     /// Removes the file, once the database file has the state.
     pub(crate) fn remove(&self) -> Result<(), DbError> {
         remove_if_there(&self.path).map(drop).map_err(DbError::io(&self.path, "removing it"))
