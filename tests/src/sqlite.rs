@@ -4,6 +4,7 @@
 use crate::hosts::{Host, Load, Program, skip};
 use crate::toolchains::ProgramGroup;
 use anyhow::anyhow;
+use std::ffi::OsStr;
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -35,7 +36,7 @@ impl Sqlite {
         found.collect()
     }
 
-    /// One of them: `oldest`, `distribution`, `newest`, or a version.
+    /// One of them: `oldest`, `distribution`, `newest`, `newest-library`, or a version.
     pub fn get(wanted: &str) -> anyhow::Result<Sqlite> {
         let (program, search_path) =
             if wanted == "distribution" { (Program::Python, None) } else { fetch(wanted)? };
@@ -55,7 +56,12 @@ impl Sqlite {
     }
 
     fn command(&self) -> Command {
-        let mut command = Command::new(Program::Python.path());
+        self.command_for(Program::Python.path())
+    }
+
+    /// A command that runs `program` with this SQLite. Only `oldest` and `newest-library` also apply to C programs.
+    pub fn command_for(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(program);
         if let Some((variable, search_path)) = &self.search_path {
             command.env(variable, search_path);
         }

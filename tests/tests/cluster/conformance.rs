@@ -10,6 +10,7 @@
 use quire_tests::cluster::TestCluster;
 use quire_tests::hosts::{skip, uri};
 use quire_tests::programs;
+use quire_tests::sqlite::Sqlite;
 use quire_tests::toolchains::{lock_build_dir, run_step};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -26,6 +27,8 @@ enum Target {
     Plain(PathBuf),
     /// A node's databases, through the extension.
     Extension(PathBuf),
+    /// As `Extension`, with another SQLite than the distribution's.
+    Version(PathBuf, Sqlite),
     /// A node's databases, through the supervisor.
     Supervised(PathBuf),
 }
@@ -66,14 +69,14 @@ fn build() -> anyhow::Result<TestPrograms> {
     };
     let speedtest = compile(source.join("test/speedtest1.c"))?;
     let mptester =
-        compile(with_long_timeouts(&source, &dir).map_err(|error| anyhow::anyhow!("mptest.c: {error}"))?)?;
+        compile(patch_mptester(&source, &dir).map_err(|error| anyhow::anyhow!("mptest.c: {error}"))?)?;
     Ok(TestPrograms { speedtest, mptester, scripts: source.join("mptest") })
 }
 
 /// Patches mptester's source to wait until its other processes have added their counters to the total. Unpatched, it
 /// waits only 0.1 s, since `trySql` never returns the `SQLITE_ROW` that its loop checks for. Also raises the 10 s
-/// timeouts, which are too short on a busy machine.
-fn with_long_timeouts(source: &Path, dir: &Path) -> std::io::Result<PathBuf> {
+/// timeouts, which are too short on a busy machine, and lets it run with any version of the library.
+fn patch_mptester(source: &Path, dir: &Path) -> std::io::Result<PathBuf> {
     const READS_THE_SUM: &str = r#"pStmt = prepareSql("SELECT nError, nTest FROM counters");"#;
     const WAITS: &str = r#"pStmt = prepareSql("SELECT 1 FROM client");
     for(iTimeout=60000; iTimeout>0 && sqlite3_step(pStmt)!=SQLITE_DONE; iTimeout-=10){
@@ -89,6 +92,11 @@ fn with_long_timeouts(source: &Path, dir: &Path) -> std::io::Result<PathBuf> {
         ("waitForClient(0, 2000,", "waitForClient(0, 60000,"),
         ("atoi(azArg[1]) : 10000;", "atoi(azArg[1]) : 60000;"),
         ("DEFAULT_TIMEOUT 10000", "DEFAULT_TIMEOUT 60000"),
+        ("strcmp(sqlite3_sourceid(), SQLITE_SOURCE_ID)!=0", "0"),
+        (
+            r#""With SQLite " SQLITE_VERSION " " SQLITE_SOURCE_ID "\n""#,
+            r#""With SQLite %s\n", sqlite3_libversion()"#,
+        ),
     ] {
         assert!(text.contains(short), "{short}");
         text = text.replace(short, long);
@@ -107,6 +115,9 @@ fn run(executable: &Path, target: &Target, name: &str, arguments: &[&str]) -> St
         Target::Extension(directory) => {
             (Command::new(executable), uri(&directory.join(format!("{name}.db"))))
         }
+        Target::Version(directory, sqlite) => {
+            (sqlite.command_for(executable), uri(&directory.join(format!("{name}-{}.db", sqlite.version))))
+        }
         Target::Supervised(directory) => {
             let mut command = Command::new(&programs().quire);
             command.env("XDG_CACHE_HOME", build_dir());
@@ -117,7 +128,7 @@ fn run(executable: &Path, target: &Target, name: &str, arguments: &[&str]) -> St
         }
     };
     command.env_remove("QUIRE_SOCKET").env_remove("QUIRE_DEFAULT_VFS").env_remove("QUIRE_EXTENSION");
-    if matches!(target, Target::Extension(_)) {
+    if matches!(target, Target::Extension(_) | Target::Version(..)) {
         command.env("QUIRE_EXTENSION", &programs().extension);
     }
     let output = command.arg(&database).args(arguments).stdin(Stdio::null()).output().unwrap();
@@ -157,7 +168,7 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
         Target::Extension(alone),
         Target::Extension(leading.clone()),
         Target::Supervised(leading),
-        Target::Extension(pipelined),
+        Target::Extension(pipelined.clone()),
     ];
     let everywhere = |run_at: &(dyn Fn(&Target) -> String + Sync), what: &str| {
         let verdicts: Vec<_> = std::thread::scope(|scope| {
@@ -180,6 +191,24 @@ fn sqlite_test_programs_pass_as_on_plain_files() {
             everywhere(&|target| run(&test_programs.mptester, target, script, &arguments), "Summary:");
         println!("{script}: {found}");
         assert!(found.contains("Summary: 0 errors out of"), "{found}");
+    }
+    // Pipelining relies on SQLite's locking order, so it also runs on the oldest and the newest version.
+    let versions = ["oldest", "newest-library"].into_iter().filter_map(|wanted| {
+        Sqlite::get(wanted).inspect_err(|why| skip(&format!("SQLite ({wanted}): {why}"))).ok()
+    });
+    for sqlite in versions {
+        let (version, target) = (sqlite.version.clone(), Target::Version(pipelined.clone(), sqlite));
+        for script in ["multiwrite01", "crash01"] {
+            let path = test_programs.scripts.join(format!("{script}.test"));
+            let arguments = ["--journalmode", "wal", "--repeat", repeat, path.to_str().unwrap()];
+            let printed = run(&test_programs.mptester, &target, script, &arguments);
+            assert_eq!(verdict(&printed, "With SQLite"), format!("With SQLite {version}"));
+            let found = verdict(&printed, "Summary:");
+            println!("{script}, pipelined on SQLite {version}: {found}");
+            assert!(found.contains("Summary: 0 errors out of"), "{found}");
+            clusters[2]
+                .assert_identical(&format!("{script}-{version}"), &["SELECT count(*) FROM sqlite_schema"]);
+        }
     }
     for name in ["speed-main", "multiwrite01", "crash01"] {
         clusters[2].assert_identical(name, &["SELECT count(*) FROM sqlite_schema"]);
