@@ -4,7 +4,8 @@
 //! acknowledgements, and with an empty log it could help elect a leader that lacks committed entries. The node can't
 //! detect this by itself. So a node with an empty log serves requests, but ignores Raft messages, until its caller
 //! knows that its id is new and calls [`crate::Raft::admit`]. The file `DIR/raft/log/admitted` records the admission,
-//! and is lost together with the log. A node with a vote, an entry or applied state needs no such file.
+//! and is lost together with the log. A node that has a vote, an entry or applied state counts as admitted without that
+//! file.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -13,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::log::LogStore;
 use crate::{AppliedState, LogError, RaftConfig};
 
-/// Only the file's existence counts, not its content.
+/// The content of the marker file, for the operator. Only the file's existence matters.
 const TEXT: &[u8] = b"this node may take part in Raft, though its log may still be empty\n";
 
 #[derive(Debug)]

@@ -40,7 +40,7 @@ pub struct RaftConfig {
 /// Bounds on memory and time; the defaults suit a production node.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Longest command in bytes. Default 64 MiB.
+    /// Maximum size of a command, in bytes. Default 64 MiB.
     pub command_bytes: usize,
     /// Total bytes of unresolved proposals on this node. Default 256 MiB.
     pub inflight_bytes: usize,

@@ -10,8 +10,8 @@
 //! - **A campaign** always begins with a pre-vote. A voter that still has a live leader refuses the pre-vote. So a
 //!   false alarm costs only a message, and a leader that reaches a majority keeps its leadership.
 //! - **Slots**: voters campaign one after the other, in id order, each with enough time to win, so that they don't
-//!   split the vote. They back off after each attempt. If the current term has no leader, a candidate has won a
-//!   pre-vote and may still win the election, so the voters wait for a full round of slots. A voter whose log is
+//!   split the vote. They back off after each attempt. A new term without a leader means that a candidate has won a
+//!   pre-vote and may still win the election, so the voters then wait for a full round of slots. A voter whose log is
 //!   shorter than this node's, such as a spare member (`majority.rs`), can't get this node's vote, so this node doesn't
 //!   wait for its slot to end.
 //!
@@ -73,7 +73,7 @@ struct LeaderContact {
     dead_term: Option<u64>,
     /// Election slots that candidates with a shorter log have used up since the leader's last message.
     forfeited_slots: u32,
-    /// When this node last led with a quorum; initially, when it started.
+    /// When a quorum last acknowledged this node as leader; initially, when it started.
     last_led: Instant,
     /// When the timer last ticked. A long gap means that this process was stalled, and could not hear from the leader.
     last_tick: Instant,
@@ -264,7 +264,7 @@ impl Elections {
         }
         let is_silent = status.leader.is_some_and(|leader| leader != self.node)
             && self.contact().dead_term != Some(status.term);
-        // A leader that is merely silent may come back.
+        // A leader that is silent, but not known to be dead, may come back: wait one more election timeout.
         let grace = if is_silent { self.timing.election() } else { Duration::ZERO };
         let slot = VOTE_SYNC_TIME + 2 * self.timing.round_trip();
         let due = schedule.due(Instant::now(), status, grace, slot);
@@ -320,7 +320,8 @@ struct Schedule {
 }
 
 impl Schedule {
-    /// The time until this node's slot. `grace` elapses before the first slot.
+    /// Schedules this node's campaign for the current term, if necessary, and returns the time until then. The first
+    /// slot begins after `grace`.
     fn due(&mut self, now: Instant, status: &RaftStatus, grace: Duration, slot: Duration) -> Duration {
         let rank = rank(status);
         let due = match self.due {

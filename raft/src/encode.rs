@@ -17,7 +17,7 @@ use crate::types::{Membership, StoredMembership, Vote, log_id};
 use crate::{LogPosition, Peer};
 
 const MEMBERSHIP_VERSION: u8 = 1;
-/// The most configurations and nodes that a reader accepts in a membership; leaders write fewer.
+/// Limits on the configurations and nodes in a decoded membership. Valid memberships stay below both.
 const MAX_CONFIGS: u32 = 8;
 const MAX_NODES: u32 = 1024;
 

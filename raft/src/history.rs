@@ -5,26 +5,27 @@
 //!
 //! # Divergence
 //! A leader has every committed entry. If its log contradicts an entry that this node knows to be committed, a majority
-//! has lost that entry and continued without it. This node's state then has effects that the cluster's lacks, and no
-//! replication can undo them. The node records the divergence in `DIR/diverged`, stops, and refuses to start again.
+//! has lost that entry and continued without it. This node has then applied changes that the rest of the cluster lacks,
+//! and replication can't undo them. The node records the divergence in `DIR/diverged`, stops, and refuses to start
+//! again.
 //!
 //! - Along a log, the leader id (term, node) never decreases. So two positions can contradict each other even if their
 //!   indexes differ.
-//! - A snapshot has one position only. Its offer carries the *boundaries* of the leader's history: the first and
-//!   the last entry of each earlier leader. Boundaries outlive purges, as they are stored in `DIR/history`
-//!   (`history/file.rs`).
+//! - A snapshot has only one position to check. So a snapshot offer also carries the *boundaries* of the leader's
+//!   history: the first and the last entry of each earlier leader. Boundaries outlive purges, as they are stored in
+//!   `DIR/history` (`history/file.rs`).
 //! - After a restore, a node can be elected twice in one term, and assign the same position to a different entry. So a
 //!   resent entry is compared with the stored entry.
-//! - A deposed leader's log may legitimately differ, but the entries that it reports as committed must match. A node
-//!   without a leader also stops on such a mismatch; otherwise its higher term would depose the leader of the running
-//!   cluster.
+//! - A deposed leader's log may legitimately differ, but the entries that it reports as committed must match. If they
+//!   don't, a node that has no live leader stops, because its higher term would otherwise depose the leader of the
+//!   running cluster.
 //!
 //! # Rollback
 //! A heartbeat names the last entry that this node has acknowledged to that leader. If the log lacks that entry, the
-//! log was rolled back. The node records the entry, and only then responds, which makes the leader send the log again
-//! (`net/appends.rs`). Until the node has caught up, it doesn't stand for election, and votes only for candidates that
-//! are at least as up to date as its log was before the rollback. Refusing all candidates would deadlock a cluster of
-//! two.
+//! log was rolled back. The node first records the entry's position, and then responds with a conflict, which makes the
+//! leader resend the log (`net/appends.rs`). Until the node has caught up, it doesn't stand for election, and votes
+//! only for candidates that are at least as up to date as its log was before the rollback. Refusing all candidates
+//! would deadlock a cluster of two.
 
 pub(crate) mod file;
 
@@ -46,8 +47,8 @@ use file::Record;
 /// checked.
 pub(crate) const MAX_BOUNDARIES: usize = 8192;
 
-/// Refuses the Raft directory of a node that has diverged from its cluster. [`crate::Raft::start`] also checks this;
-/// call this function to check before opening other files.
+/// Fails if the Raft directory belongs to a node that has diverged from its cluster. [`crate::Raft::start`] also checks
+/// this; call this function to check before opening other files.
 ///
 /// # Errors
 /// [`StartError::Diverged`], or [`StartError::Log`] if the directory can't be read.
@@ -94,8 +95,8 @@ impl History {
     }
 
     /// Whether this node may vote for a candidate whose log ends at `last`. That log must be long enough to hold the
-    /// entries that this node has lost or knows to be committed. Raft prefers a higher term to a longer log, which is
-    /// only correct within one history.
+    /// entries that this node has lost or knows to be committed. Raft's own rule prefers a higher term to a longer log,
+    /// which is safe only if no log has diverged.
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
         let last = last.map(position);
         let is_long_enough = self.committed().is_none_or(|committed| {
@@ -110,7 +111,7 @@ impl History {
         self.log.vote().is_some_and(|local| id(&local) > id(leader))
     }
 
-    /// Checks positions that a leader reports as committed.
+    /// Compares positions that a leader reports as committed with this node's history.
     pub(crate) fn check_committed(
         &self,
         positions: impl IntoIterator<Item = LogPosition>,

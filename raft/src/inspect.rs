@@ -202,7 +202,7 @@ impl Iterator for Records {
 pub struct VoteSlot {
     /// Incremented by each save.
     pub sequence: u64,
-    /// Term and node voted for, and whether that node is known to lead; `None` before the first vote.
+    /// The term, the node voted for, and whether that node has won the election; `None` before the first vote.
     pub vote: Option<(u64, NodeId, bool)>,
 }
 

@@ -39,7 +39,7 @@ pub struct ClusterKey {
     id: [u8; 16],
     /// The secret that signs this node's certificate.
     primary: KeySecret,
-    /// Further secrets that are trusted during a rotation.
+    /// Additional secrets that are trusted during a rotation.
     others: Vec<KeySecret>,
 }
 
@@ -140,7 +140,7 @@ impl ClusterKey {
         std::iter::once(&self.primary).chain(&self.others)
     }
 
-    /// The key after a phase of the rotation to `new`. Phases may be repeated, and rotations may overlap: the later
+    /// The key after a phase of the rotation to `new`. Phases may be repeated, and rotations may overlap: the newer
     /// secret wins, and the other rotation fails.
     pub fn rotated(&self, new: KeySecret, phase: KeyPhase) -> Result<ClusterKey, RotationError> {
         if new < self.primary {

@@ -16,7 +16,8 @@
 //! - Nothing is acknowledged, to a client or to a leader, before the local `fdatasync` that covers it has returned.
 //! - A failed write or sync is fatal: the store fails, the node stops ([`Raft::stopped`]), nothing is retried.
 //! - A node refuses to start on a corrupt log, and names file and offset. Only a torn tail is truncated.
-//! - A committed entry is never truncated or replaced. A node whose leader contradicts one stops (`history.rs`).
+//! - A committed entry is never truncated or replaced. A node stops if its leader contradicts such an entry
+//!   (`history.rs`).
 //! - Only peers with the cluster key get Raft messages; every length from the wire is checked before memory
 //!   is allocated for it.
 //! - Every wait has a deadline.
@@ -258,8 +259,8 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
-    /// Resolves when the state machine can accept more entries, which wait in the log meanwhile. Regaining capacity
-    /// must not depend on further entries.
+    /// Resolves when the state machine can accept more entries. Until then, committed entries wait in the log.
+    /// Regaining capacity must not depend on further entries.
     fn wait_for_capacity(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
@@ -289,7 +290,7 @@ pub trait StateMachine: Send + Sync + 'static {
         snapshot: Bytes,
     ) -> BoxFuture<'static, std::io::Result<()>>;
 
-    /// Discards the fetched state. Called once that state has been installed, or won't be.
+    /// Discards the fetched state. Called after the attempt to install it, whether or not that succeeded.
     fn abandon(&self);
 }
 

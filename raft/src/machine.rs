@@ -12,7 +12,7 @@
 //!
 //! # Invariants
 //! - Each entry is applied once per process, in log order.
-//! - A snapshot never claims more than the caller reported durable.
+//! - A snapshot's position never exceeds the position that the caller has reported as durable.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -135,7 +135,7 @@ impl Machine {
     /// Applies the committed entries that aren't applied yet, a few megabytes at a time. openraft would apply 64 at
     /// once, whatever their size.
     pub(crate) async fn replay(&mut self, log: &LogStore) -> io::Result<()> {
-        // Applying entries may make the state machine open files that show still later entries to be committed.
+        // Repeat: while applying entries, the state machine may open files that prove later entries to be committed.
         while let Some(committed) = self.committed(log).await? {
             let before = self.applied();
             self.replay_up_to(log, committed).await?;

@@ -1,6 +1,6 @@
 //! Detects commits before openraft does: the leader counts its members' responses as it reads them, and applies an
-//! entry once a majority has it. openraft reaches the same result a few task switches later, and the entries are
-//! skipped then.
+//! entry once a majority has it. openraft reaches the same result a few task switches later; `machine.rs` then skips
+//! the entries that are already applied.
 //!
 //! The tracker also identifies *spare* members, whose responses arrive after a majority already has the entry. They get
 //! entries in batches (`net/appends.rs`). Being spare affects when an entry is sent, never whether it is committed.

@@ -112,7 +112,7 @@ impl Raft {
         self.inner.elections.set_may_campaign(stand);
     }
 
-    /// Whether the cluster was recovered without this node id ([`crate::recover`]); it must never be used again.
+    /// Whether a recovery ([`crate::recover`]) has abandoned the node `id`. Such an id must never be used again.
     pub fn is_abandoned(&self, id: NodeId) -> bool {
         self.inner.abandoned.contains(&id)
     }

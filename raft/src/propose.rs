@@ -27,8 +27,8 @@ impl Raft {
         self.propose_observed(command, None).await
     }
 
-    /// As [`Raft::propose`]. `appended` gets the entry's position once it is in this node's log, and so before any
-    /// later proposal. The entry is neither durable nor committed by then.
+    /// As [`Raft::propose`]. `appended` gets the entry's position once the entry is in this node's log; any later
+    /// proposal is then ordered after it. The entry is neither durable nor committed by then.
     pub async fn propose_observed(
         &self,
         command: Bytes,

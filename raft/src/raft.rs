@@ -330,8 +330,9 @@ impl Raft {
         }
     }
 
-    /// Forms a new cluster whose log continues after `position`, of term 0. The state machine gets `snapshot` by
-    /// [`StateMachine::install`], without a fetch. The other voters receive the snapshot like any lagging member.
+    /// Forms a new cluster whose log continues after `position`, which must have term 0. The state machine gets
+    /// `snapshot` by [`StateMachine::install`], without a fetch. The other voters receive the snapshot like any lagging
+    /// member.
     pub async fn initialize_at(
         &self,
         position: LogPosition,
@@ -509,7 +510,7 @@ impl Raft {
         self.inner.status.clone()
     }
 
-    /// The round trip to each voter that this node was connected to.
+    /// The last measured round-trip time to each voter.
     pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
         self.inner.timing.round_trips()
     }
@@ -564,8 +565,8 @@ impl Raft {
     }
 
     /// Purges the log up to `upto`, inclusive. The caller guarantees that its state machine is durable up to that
-    /// index, as a member that lacks those entries will need that state. Returns once the purge has begun. A leader
-    /// defers the purge while it replicates those entries.
+    /// index, as a member that lacks the purged entries will get that state as a snapshot. Returns once the purge has
+    /// begun. A leader defers the purge while it replicates those entries.
     pub async fn purge(&self, upto: u64) -> RaftResult<()> {
         let _guard = self.inner.admin.lock().await;
         if self.inner.log.purged().is_some_and(|p| p.index >= upto) {
@@ -742,7 +743,7 @@ impl Raft {
     }
 
     /// Stops the node: the core, the endpoint, the log. A leader first transfers leadership, so that the cluster hardly
-    /// notices. The directory and the address are free when this returns, though the address may take slightly longer.
+    /// notices. The directory is unlocked when this returns; the UDP address may be released slightly later.
     ///
     /// On a full disk, the log waits for space, and the core waits for the log. So the log has to stop waiting first.
     pub async fn shutdown(&self) {

@@ -2,12 +2,12 @@
 //!
 //! The leader records its commit index, and then checks with all voters in parallel that they still follow it. If a
 //! majority does, no other leader can have committed anything before that point. This takes one round trip. openraft
-//! does the same with its heartbeats, but sends each only after the response to the previous one, so over a long
-//! distance a read would wait for two round trips.
+//! does the same with its heartbeats, but sends a heartbeat only after the response to the previous heartbeat, so over
+//! a long distance a read would wait for two round trips.
 //!
 //! If the voters are near and the leader needs only one of them for a majority, it contacts only the voter that most
-//! recently confirmed it. It contacts the other voters if that voter is slow. In such a cluster, reads are limited by
-//! CPU, not by latency.
+//! recently confirmed its leadership, and falls back to the others if that voter is slow. This saves CPU, which limits
+//! reads in such a cluster more than latency does.
 //!
 //! Nothing here waits for openraft's core, neither on the leader nor on the voters:
 //!
@@ -68,7 +68,7 @@ impl Raft {
     }
 
     /// The highest index that another node, or a local app, can know to be committed. On a leader that has committed an
-    /// entry of its term, no client can have read a later one.
+    /// entry of its term, no client can have read an entry above this index.
     pub fn announced_commit(&self) -> u64 {
         self.inner.links.announced.index()
     }

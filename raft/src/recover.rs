@@ -4,7 +4,7 @@
 //! node has seen. Nothing that is in the log is changed. At its next start the node elects itself, and so commits all
 //! of its log, including entries at its end that it never knew to be committed.
 //!
-//! The changes are made durable in this order, and a crash in between leaves the node as it was:
+//! The changes are made durable in this order, so a crash before step 3 leaves the recovery without effect:
 //!
 //! 1. `DIR/recovered` (`recovered.rs`): the ids of the members that are abandoned, valid only if the log has the entry
 //!    of step 3;
@@ -12,16 +12,17 @@
 //!    term;
 //! 3. the entry.
 //!
-//! A node that has diverged or was rolled back (`history.rs`) can be recovered, and the plan says so: its history
-//! becomes that of a cluster of its own. The divergence and rollback markers are cleared last; after a crash before
-//! that, run the recovery again.
+//! A node that has diverged or was rolled back (`history.rs`) can be recovered, and the [`RecoveryPlan`] reports that
+//! condition. The node's history then becomes the history of a separate cluster. The divergence and rollback markers
+//! are cleared last; after a crash before that, run the recovery again.
 //!
-//! # Members that come back A majority of the *old* members would elect a leader among themselves. That leader would
-//! still count this node as a member, and send it entries. Its term would eventually exceed any term that the recovery
-//! could choose, and a Raft node follows any leader with a higher term, even an unknown one. Therefore a recovered node
-//! ignores all Raft messages from the abandoned ids (`net/server.rs`), permanently, as no id is ever used again. The
-//! old members don't know nodes that join later. Other requests are served, so that an old member learns that it was
-//! removed.
+//! # Members that come back
+//! If a majority of the *old* members came back, they would elect a leader among themselves. That leader would still
+//! count this node as a member, and send it entries. Its term would eventually exceed any term that the recovery could
+//! choose, and a Raft node follows any leader with a higher term, even an unknown one. Therefore a recovered node
+//! ignores all Raft messages from the abandoned ids (`net/server.rs`), permanently, as no id is ever used again. Nodes
+//! that join later are safe, as the old members don't know them. Requests other than Raft messages are still served, so
+//! that an old member learns that it was removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

@@ -1,4 +1,4 @@
-//! What the node reports about itself.
+//! The Raft status of a node, and the task that publishes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

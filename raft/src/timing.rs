@@ -115,7 +115,7 @@ impl Timing {
         CoreTimes { heartbeat, election_min, election_max: self.liveness_timeout.max(2 * election_min) }
     }
 
-    /// Which voter is too far away for this node's timeouts, and what to do about it.
+    /// A warning with the remedy, if the round trip to a voter is too long for this node's timeouts.
     pub(crate) fn distance_warning(&self) -> Option<String> {
         let measured = self.measured();
         let (id, longest) = measured.round_trips.iter().max_by_key(|(_, round_trip)| **round_trip)?;

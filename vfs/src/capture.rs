@@ -13,12 +13,12 @@
 //!
 //! So a frame is identified by its offset in the file, and the last write to that offset wins. The pages of a
 //! transaction are known when its *commit frame* is written: the frame whose header carries a database size. That
-//! header is held back until the transaction's outcome is known; without it, no reader or recovery can treat the
-//! transaction as committed. Only page numbers are remembered here; the images are in the WAL file.
+//! header is held back until the transaction's outcome is known; without the header, no reader or recovery can treat
+//! the transaction as committed. Only page numbers are remembered here; the images are in the WAL file.
 //!
 //! **Is the page already written when the commit frame's header arrives?** The transaction must be read back as soon as
-//! both halves are written: after the second half, SQLite may publish it without another call. The previous write
-//! decides:
+//! both halves are written: after the second half, SQLite may publish the transaction without calling the VFS again.
+//! The answer depends on the previous write:
 //!
 //! - It wasn't this frame's page: the page is not written yet.
 //! - It was this frame's page, and the frame had no header yet: the page is written, as only a frame that has a header
@@ -39,8 +39,8 @@ pub enum Action {
     Forward,
     /// Hold the write back: it is the commit frame's header.
     Hold,
-    /// Pass the write to the file. The transaction is complete, and [`Capture::take_held`] may be written once its
-    /// outcome is known.
+    /// Pass the write to the file. The transaction is complete; once it has committed, write the header that
+    /// [`Capture::take_held`] returns.
     Commit(Commit),
     /// Hold the write back: it is the commit frame's header, and the page is already written. The transaction is
     /// complete, as with [`Action::Commit`].
@@ -98,7 +98,7 @@ enum State {
     Complete,
 }
 
-/// Follows the writes to the WAL from one grant of the write lock to its release.
+/// Tracks the writes to the WAL from the grant of the write lock until its release.
 #[derive(Debug)]
 pub struct Capture {
     page_size: PageSize,
@@ -116,7 +116,7 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// A transaction that begins after frame `max_frame` of the generation `salts`.
+    /// Starts capturing a transaction that follows frame `max_frame`, in the WAL generation with these `salts`.
     pub fn new(page_size: PageSize, max_frame: FrameNo, salts: Salts) -> Capture {
         let first = FrameNo(max_frame.0 + 1);
         Capture {
@@ -160,7 +160,7 @@ impl Capture {
             (0, FRAME_HEADER_SIZE) => {
                 let Some(&header) = head.first_chunk() else { return Err(shape) };
                 if FrameHeader::decode_unchecked(&header).page.0 == 0 || self.state != State::Writing {
-                    return Err(shape); // After a held header comes its page, or nothing.
+                    return Err(shape); // Only its page may follow a held header.
                 }
                 self.frame_header(frame, header, last_page_frame == Some(frame))
             }

@@ -1,8 +1,8 @@
 //! Protects processes that map a wal-index whose file is truncated.
 //!
 //! If a program truncates `NAME.db-shm`, other processes lose pages that they have mapped, and their next access raises
-//! SIGBUS, which kills them. With this handler, the access finds zeros instead, and the mapping counts as *lost*: no
-//! transaction begins on it any more, and reads in a running one return an error.
+//! SIGBUS, which kills them. With this module's SIGBUS handler, the access reads zeros instead, and the mapping is
+//! marked as *lost*: new transactions fail, and so do reads in running transactions.
 //!
 //! The handler is installed with the first mapping. It looks the address up in a table of mapped wal-index regions. For
 //! any other address it chains to the previous handler, as the Go and Java runtimes require, or takes the default
@@ -26,7 +26,7 @@ const SLOTS_PER_BLOCK: usize = 64;
 struct Slot {
     /// The region's start address; 0 if the slot is free.
     address: AtomicUsize,
-    /// The number of guards of the region. Changed only under [`TABLE_LOCK`].
+    /// The number of [`Guarded`] values for the region. Changed only under [`TABLE_LOCK`].
     users: AtomicUsize,
     is_lost: AtomicBool,
 }

@@ -1,9 +1,10 @@
 //! Keeps a database open for the node, as one file object of SQLite's default VFS. Through that object the node holds
-//! its reserved locks, maps the wal-index, and reads the database file.
+//! the locks that only it may take, maps the wal-index, and reads the database file.
 //!
 //! POSIX locks belong to the process: closing *any* descriptor of a file drops all of the process's locks on it. So the
-//! node must not open `NAME.db` or `NAME.db-shm` by any other means while it holds the database; the unix VFS tracks
-//! its descriptors for all file objects of the process. (The WAL carries no locks.)
+//! node must not open `NAME.db` or `NAME.db-shm` by any other means while it holds the database. Opening them through
+//! SQLite is safe, as the unix VFS tracks the descriptors of all file objects in the process. (The WAL file carries no
+//! locks.)
 
 use crate::format::wal_index::{self, REGION_SIZE, Region, WalIndex};
 use crate::format::{PageNo, PageSize};
@@ -79,7 +80,7 @@ fn is_locked(file: &std::fs::File, (start, len): (i64, i64)) -> std::io::Result<
 
 /// Returns `(has_file_open, has_index_mapped)`: whether other processes have a database file open, and whether they
 /// have its wal-index mapped. Except for short intervals, a SQLite connection has both or neither. This process must
-/// have neither file open, as the check would drop its locks.
+/// have neither file open, as closing the descriptors of this check would drop the process's locks.
 pub fn used_by_others(database: &Path) -> std::io::Result<(bool, bool)> {
     let open = |path: &Path| std::fs::OpenOptions::new().read(true).write(true).open(path);
     let is_in_use = |path: &Path, bytes| match open(path) {
@@ -99,9 +100,9 @@ pub enum IndexLock {
     Checkpoint,
     /// RECOVER: readers that find no valid header wait for its holder.
     Recover,
-    /// The reader slots 1 to 4, which a restart of the WAL needs to be free.
+    /// Reader slots 1 to 4, which must be free to restart the WAL.
     Readers,
-    /// All reader slots, which a checkpoint needs to be free. Readers in slot 0 read only the file.
+    /// All reader slots, which must be free for a checkpoint. Readers in slot 0 read only the database file.
     AllReaders,
 }
 
@@ -130,10 +131,10 @@ impl IndexLock {
 pub struct Holder {
     path: PathBuf,
     file: HostFile,
-    /// A descriptor of `-shm` for lock and size queries. Closed after `file`, when this process has no locks left to
-    /// lose.
+    /// A descriptor of `-shm` for lock and size queries. Closing it drops this process's locks on `-shm`, so it is
+    /// closed after `file`.
     shm: std::fs::File,
-    /// The memory behind `file`, and the name that the VFS keeps a pointer to.
+    /// The allocation behind `file`, and the file name, to which the VFS keeps a pointer.
     _memory: Box<[u128]>,
     _name: CString,
     regions: Mutex<Vec<Mapped>>,
@@ -277,7 +278,7 @@ impl Holder {
         self.file.unlock(SQLITE_LOCK_SHARED);
     }
 
-    /// Makes dropping the holder delete the wal-index. No other process may be using the index, which
+    /// Marks the wal-index for deletion when the holder is dropped. No other process may be using the index, which
     /// [`Holder::exclude_readers`] ensures.
     pub fn remove_index(&mut self) {
         self.removes_index = true;

@@ -1,11 +1,11 @@
 //! The extension as a PHP module that makes PHP's SQLite load it: `extension=…/libquire_vfs.so` in an ini file.
 //!
 //! PHP loads its modules once, at startup, so requests don't become slower. The environment and the extension's file
-//! are read at that time only: a PHP-FPM worker can't reach them, as it may run as another user, with an empty
-//! environment and within `open_basedir`.
+//! are read at that time only: a PHP-FPM worker may have no access to them, as it may run as another user, with an
+//! empty environment and within `open_basedir`.
 //!
 //! PHP accepts only modules that were built for its exact version. All modules of one PHP have the same version fields,
-//! so this one copies them from PHP's core. `zend_modules.h` has the layout, which PHP 7.0 to 8.5 share.
+//! so this module copies them from PHP's `core` module. `zend_modules.h` has the layout, which PHP 7.0 to 8.5 share.
 
 use libc::{RTLD_DEFAULT, dlsym};
 use std::ffi::{CStr, CString, c_char, c_int, c_void};

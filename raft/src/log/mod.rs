@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/raft/lock                          held exclusively by the process that has the log open
 //! DIR/raft/recovered                     members abandoned by a recovery         (../recovered.rs)
-//! DIR/raft/history, diverged             what outlives a purge or a rollback     (../history/file.rs)
+//! DIR/raft/history, diverged             boundaries, rollback, divergence        (../history/file.rs)
 //! DIR/raft/log/vote                      two vote slots                          (vote.rs)
 //! DIR/raft/log/admitted                  marker: the node takes part although its log is empty (../admission.rs)
 //! DIR/raft/log/0000000000000007.seg      segments: contiguous sequences          (segment.rs, record.rs)

@@ -7,8 +7,8 @@
 //! # Invariant
 //! Everything in an open log is durable, however the last process ended. That process may have been killed between a
 //! write and its sync, or a sync may have failed. Then the bytes that are read now may only be in the page cache, and
-//! the kernel may never write them, as it considers them clean. So this module syncs the directory before listing it,
-//! and repeats and syncs the last write to the log and to the vote file.
+//! after a failed sync the kernel considers them clean and never writes them. So this module syncs the directory before
+//! listing it, and repeats and syncs the last write to the log and to the vote file.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -218,7 +218,7 @@ struct Replay {
     locations: Locations,
     terms: Terms,
     purged: Option<LogPosition>,
-    /// Segment of the latest purge record, 0 for none.
+    /// The sequence number of the segment with the latest purge record; 0 if there is none.
     purge_segment: u64,
     /// 1 + the highest committed index seen.
     committed: u64,
@@ -226,7 +226,7 @@ struct Replay {
     end: u64,
     /// The offset at which the last write began.
     last_write: u64,
-    /// Whether the log ends without a mark record, so that nothing proves that its last record was durable.
+    /// Whether the log ends without a mark record, which would prove that the preceding record was durable.
     unmarked: bool,
 }
 

@@ -4,13 +4,13 @@
 //! match the seed in their segment's header, which is regenerated at each use.
 //!
 //! # Invariants
-//! - Segments are retired oldest first, one after the other, each name change durable before the next: after a crash
-//!   the remaining sequences are contiguous.
+//! - Segments are retired oldest first, and each rename or removal is durable before the next begins. So the sequence
+//!   numbers that remain after a crash are contiguous.
 //! - A file is reused only after its `.free` name is durable, and only if it has no readers; otherwise it is removed,
 //!   and its readers keep their open file.
-//! - [`Pool::growth_error`] is set from the first failure to prepare a spare until the next success. While the disk is full,
-//!   the log writer waits for a segment until space is freed or the log is closed. After any other failure, the writer
-//!   fails if it needs a segment and none is available or being recycled.
+//! - [`Pool::growth_error`] is set from the first failure to prepare a spare until the next success. While the disk is
+//!   full, the log writer waits for a segment until space is freed or the log is closed. After any other failure, the
+//!   writer fails if it needs a segment and none is available or being recycled.
 //! - A purge wakes a waiting writer ([`Pool::notify_purge`]), as it may free space. If the writer needs a file larger
 //!   than a spare, spares are removed, and no new spare is created.
 //!
@@ -390,7 +390,7 @@ impl Pool {
         self.lock().is_inline = true;
     }
 
-    /// Does what the preparer thread would have done by now.
+    /// Runs all pending preparer work on the caller's thread, for simulations.
     #[cfg(feature = "simulation")]
     pub(crate) fn catch_up(&self) {
         let mut s = self.lock();

@@ -18,7 +18,8 @@
 //!
 //! # Invariants
 //! - Both checksums depend on the *seed*, a random number in the segment's header that changes whenever a file is
-//!   recycled. So a record from a file's earlier use is never read as live, and no payload can pose as a record.
+//!   recycled. So a record from a file's earlier use is never read as live, and payload bytes are never mistaken for a
+//!   record.
 //! - A segment is append-only until it is recycled. Truncation and purge are records too ([`Kind::Base`],
 //!   [`Kind::Purge`]): no durable byte is ever overwritten, so a crash at any point leaves a prefix of what was
 //!   appended.
@@ -41,7 +42,7 @@ pub(crate) enum Kind {
     Command = 2,
     /// An entry with a membership.
     Membership = 3,
-    /// Truncation: entries at `index` and above are void, the next entry has index `index`.
+    /// Truncation: discards the entries at `index` and above, so the next entry gets that index.
     Base = 4,
     /// The purge mark: everything up to the record's position, inclusive, is gone.
     Purge = 5,

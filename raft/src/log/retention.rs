@@ -6,9 +6,9 @@
 //! searches in memory. Records that carry no entry (truncations, purge and other marks) and entries that were truncated
 //! are counted, as they take space; entries that aren't on disk yet are not.
 //!
-//! A purge frees space only in whole segments, and only from the front. So it frees space only if the first live entry
-//! is then in another segment. The best purge point is the entry just before a segment's first entry: the entries after
-//! it are in a segment that stays anyway, and a follower may still need them.
+//! A purge frees space only in whole segments, and only from the front. So it frees space only if it moves the first
+//! live entry to a later segment. The best purge point is the entry just before a segment's first entry: purging
+//! further would free nothing, as that segment is kept anyway, and a follower may still need its entries.
 
 use super::record::ALIGN;
 use super::segment::DATA_START;

@@ -26,8 +26,8 @@
 //!
 //! In the last segment, reading stops at the first bad record. The writer does one write, then one sync, and only then
 //! the next write; every record carries how far the segment was synced when it was written. So if any valid record with
-//! the same seed lies beyond the bad record and has `synced > bad offset`, the bad record had been durable: that is
-//! corruption, and the log is refused. Otherwise the bad record and all that follows belong to one unacknowledged
+//! the same seed lies beyond the bad record and has `synced > bad offset`, the bad record was once durable: that is
+//! corruption, and opening the log fails. Otherwise the bad record and all that follows belong to one unacknowledged
 //! write: a torn tail, which is zeroed. When the log goes idle, is closed, or was opened after a crash, a mark record
 //! is written, which protects the last records in the same way; only a flipped bit within the very last write before a
 //! crash is indistinguishable from a torn write. Losing a mark loses no data.
@@ -239,7 +239,8 @@ pub(crate) fn scan(
     }
 }
 
-/// Decides whether the first bad record is corruption, or a torn write that must be zeroed.
+/// Classifies the bytes from the first bad record on. Returns true for a torn write that must be zeroed, false for free
+/// space, and an error for corruption.
 fn classify_tail(rest: &[u8], bad_at: u64, seed: u64, bad: RecordError) -> Result<bool, Fault> {
     let marker = (seed as u32).to_le_bytes();
     let mut torn = bad != RecordError::NoRecord;

@@ -2,8 +2,8 @@
 //!
 //! The state has two views of the log. The *logical* log (`purged`, `last`, `terms`, `cache`) changes as soon as
 //! openraft calls the store: an appended entry is readable at once. The log writer advances the *physical* log
-//! (`locations`, `segments`) after its sync. Readers see only what is in the logical log. An entry that the cache has
-//! evicted was written before, so it has a location.
+//! (`locations`, `segments`) after its sync. Readers see only what is in the logical log. The cache only evicts entries
+//! that are on disk, so every uncached entry has a location.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::segment::{DATA_START, SegmentHeader};
 use crate::types::{Entry, Vote, position};
 use crate::{LogPosition, NodeId};
 
-/// Memory that an entry takes beyond its payload, roughly.
+/// The approximate memory overhead of an entry, in bytes.
 const ENTRY_OVERHEAD: usize = 160;
 
 /// A segment file in use.
@@ -55,7 +55,7 @@ impl Segment {
         self.end.load(Ordering::Acquire)
     }
 
-    /// Where the records of the segment after this one start in the record stream.
+    /// Where this segment's records end in the record stream, and the next segment's begin.
     pub(crate) fn stream_end(&self) -> u64 {
         self.start + (self.end() - DATA_START)
     }

@@ -94,7 +94,7 @@ impl LogStore {
         record::size(command) as u64
     }
 
-    /// The position of the entry at `index`, if it is in the log or the purge mark.
+    /// The position of the entry at `index`, if that entry is in the log or is the last purged entry.
     pub(crate) fn position_at(&self, index: u64) -> Option<LogPosition> {
         let s = self.shared.state();
         match s.purged {
@@ -144,7 +144,7 @@ impl LogStore {
         self.reader.clone()
     }
 
-    /// The purge mark.
+    /// The purge mark: the position of the last purged entry.
     pub(crate) fn purged(&self) -> Option<LogPosition> {
         self.shared.state().purged
     }
@@ -180,7 +180,7 @@ impl LogStore {
         self.shared.state().vote
     }
 
-    /// The term of the vote.
+    /// The term of the stored vote; 0 if there is none.
     pub(crate) fn term(&self) -> u64 {
         self.shared.state().vote.map_or(0, |v| v.leader_id().term)
     }

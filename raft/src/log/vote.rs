@@ -19,9 +19,9 @@
 //!
 //! # Invariant
 //! A vote is acknowledged only when *both* slots hold it, written and synced one after the other. So one bad slot never
-//! loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if either is corrupted, the
-//! other has it. If both are bad, the log is refused. Opening the file rewrites both slots, a bad or outdated slot
-//! first, so that the vote that was read is durable, too (see `open.rs`).
+//! loses an acknowledged vote: if the newer slot is torn, its vote was never acknowledged; if either slot is corrupted
+//! later, the other has the vote. If both are bad, opening the log fails. Opening the file rewrites both slots, a bad
+//! or outdated slot first, so that the vote that was read is durable, too (see `open.rs`).
 
 use std::sync::Arc;
 

@@ -13,10 +13,11 @@
 //! - After any failure nothing is written or acknowledged again: every completion gets the error.
 //!
 //! On a full disk the writer waits until there is space for a segment, and acknowledges nothing meanwhile, votes
-//! included. Only purges that free a segment proceed: each segment keeps some bytes for them ([`PURGE_RESERVE_BYTES`]).
-//! A leader rarely has to wait, as proposals are refused earlier ([`Shared::check_space`]). A follower can't refuse its
-//! leader's entries, so it waits; the other voters form a majority without it, and it catches up later. If the log is
-//! closed first, or waiting is disabled, the append fails with [`std::io::ErrorKind::StorageFull`].
+//! included. Only purges that free a segment proceed: each segment reserves space for their records
+//! ([`PURGE_RESERVE_BYTES`]). A leader rarely has to wait, as proposals are refused earlier ([`Shared::check_space`]).
+//! A follower can't refuse its leader's entries, so it waits; the other voters form a majority without it, and it
+//! catches up later. If the log is closed first, or waiting is disabled, the append fails with
+//! [`std::io::ErrorKind::StorageFull`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -45,7 +46,7 @@ const RETAINED_BUFFER_BYTES: usize = 1 << 20;
 /// Writes are padded with zeros to a file system block boundary. To modify part of an uncached block, the kernel would
 /// first read it from disk, delaying the commit.
 const BLOCK_BYTES: u64 = 4096;
-/// Idle time after which a mark record protects the last entries.
+/// Idle time after which a mark record is written, to prove that the last entries were durable (`segment.rs`).
 const IDLE_MARK_DELAY: Duration = Duration::from_millis(500);
 
 /// Bytes at the end of each segment that are kept for two purge records.
@@ -95,7 +96,7 @@ pub(crate) struct Tail {
     pub(crate) synced: u64,
     /// The index after the last appended entry.
     pub(crate) next: u64,
-    /// Segment of the latest purge record.
+    /// The sequence number of the segment with the latest purge record.
     pub(crate) purge_segment: u64,
     /// A mark record is due.
     pub(crate) unmarked: bool,

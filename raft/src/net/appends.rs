@@ -7,9 +7,10 @@
 //! Under a steady stream of commits, only work that a commit waits for is done at once. The rest is batched:
 //!
 //! - A *spare* member, which isn't needed for a majority ([`Majority`]), gets an append every [`BATCH_INTERVAL`], and
-//!   syncs its log once for all entries in it. If another member falls silent, one commit waits for that batch.
+//!   syncs its log once for all entries in it. If a needed member stops responding, one commit is delayed until the
+//!   spare member's next batch.
 //! - Every member learns of commits every [`BATCH_INTERVAL`], and applies them together. openraft sends a request
-//!   without entries for each commit; most of these are merged with the next append.
+//!   without entries for each commit; most such requests are merged with the next append.
 //!
 //! If a client on the member waits for a commit ([`EagerMode`]), the member gets each entry at once, and this module
 //! sends it a *commit notice*, an append without entries, as soon as the leader has counted a majority.
@@ -112,7 +113,7 @@ struct PendingRequest {
     origin: Origin,
 }
 
-/// Which of openraft's requests a response belongs to.
+/// Who issued a request, which determines the responses that openraft expects.
 enum Origin {
     /// openraft sent this request.
     Core,

@@ -1,6 +1,7 @@
 //! Splits a byte stream into frames: a u32 length and that many bytes. Sans-io.
 //!
-//! It allocates memory for the bytes that have arrived and [`PREALLOCATE_BYTES`] more, whatever length the peer claims.
+//! Memory is allocated in step with the bytes that arrive ([`PREALLOCATE_BYTES`]), not by the length that the peer
+//! claims.
 
 use bytes::{Buf, Bytes, BytesMut};
 

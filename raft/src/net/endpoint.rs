@@ -2,9 +2,9 @@
 //!
 //! | setting | value | why |
 //! |---|---|---|
-//! | windows | 2 × the append window per stream, 4 × per connection | the byte window in `client.rs` is the limit, not QUIC's |
+//! | windows | 2 × the append window per stream, 4 × per connection | the append window (`appends.rs`) should be the limit, not QUIC's flow control |
 //! | initial congestion window | 256 KiB | packets are paced by window and round trip: with the default of 14 KB, a commit of a few pages takes two round trips over a long distance |
-//! | initial RTT | 20 ms | members of a cluster are near; the default of 333 ms slows loss recovery of the first packets |
+//! | initial RTT | 20 ms | members are usually close to each other; the default of 333 ms slows loss recovery of the first packets |
 //! | idle timeout | see [`idle_timeout`] | a dead peer's connection must close, so that pending requests fail |
 //! | keep-alive | a third of the idle timeout | an idle, healthy connection must stay open |
 //! | acknowledgements | after 64 packets or 5 ms | an append's response carries them; separate ACKs double the packets |

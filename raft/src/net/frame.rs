@@ -109,8 +109,8 @@ impl FrameReader {
 }
 
 impl Drop for FrameReader {
-    /// Reads the end of the stream, which comes with the last frame. Otherwise QUIC sends STOP_SENDING, an extra packet
-    /// for each request.
+    /// Consumes the end-of-stream marker, which arrives with the last frame. Otherwise QUIC sends STOP_SENDING, an
+    /// extra packet for each request.
     fn drop(&mut self) {
         let _ = self.stream.read_chunk(1, true).now_or_never();
     }

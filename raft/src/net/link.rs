@@ -30,7 +30,7 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// How long a peer gets unabridged commands after it failed to restore an abridged command.
 const ABRIDGE_COOLDOWN: Duration = Duration::from_secs(10);
-/// Delay before the next address of a name is tried in parallel with the previous one (RFC 8305).
+/// If a host name has several addresses, the delay between starting the connection attempts (RFC 8305).
 const CONNECT_STAGGER: Duration = Duration::from_millis(250);
 /// Once there are this many links, unused links (to members' former addresses) are evicted.
 const MAX_LINKS: usize = 1024;
@@ -38,7 +38,7 @@ const MAX_LINKS: usize = 1024;
 /// Why a link has no connection or can't open a stream. No request has been sent in either case.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LinkError {
-    /// A failed attempt to connect. All callers share its cause until the backoff ends.
+    /// A failed attempt to connect. Until the backoff ends, all callers get the same cause.
     #[error("{peer} at {addr}: {cause}")]
     Connect { peer: String, addr: String, cause: Arc<ConnectError> },
     #[error("the cluster key was rotated during the handshake")]
@@ -209,7 +209,8 @@ impl Links {
         self.close_matching(Some(peer), |_| true);
     }
 
-    /// Called when a peer connects. Closes the connections to its previous process, which would never respond.
+    /// Called when a peer connects. If the peer has restarted, closes the connections to its previous process, which
+    /// would never respond.
     pub(crate) fn close_stale(&self, peer: NodeId, connection: &Connection) {
         let process = tls::certificate(connection);
         self.close_matching(Some(peer), |other| tls::certificate(other) != process);
@@ -231,7 +232,7 @@ impl Links {
         }
     }
 
-    /// Drops all connections, as each would keep the socket open.
+    /// Drops all connections, because a remaining connection would keep the UDP socket open.
     pub(crate) fn clear(&self) {
         let links = std::mem::take(&mut *self.links.lock().unwrap_or_else(|e| e.into_inner()));
         for link in links.into_values() {

@@ -8,12 +8,12 @@
 //! | `link.rs` | keeps the connections to peers |
 //! | `client.rs`, `appends.rs`, `eager.rs` | openraft's network; one stream of appends; eager commit notification |
 //! | `server.rs` | the receiving side |
-//! | `snapshot.rs`, `bulk.rs` | both sides of a snapshot's transfer; its streams |
+//! | `snapshot.rs`, `bulk.rs` | sends and receives snapshots; streams for bulk data |
 //! | `distance.rs` | measures round-trip times to the voters |
 //! | `probe.rs` | probes whether a peer's port is closed |
 //!
 //! Up to three connections go from each node to each peer it talks to: *control* (votes, heartbeats, leader transfer),
-//! *data* (appends, forwarded requests), and *bulk* (snapshots and what they need). They are separate so that flow
+//! *data* (appends, forwarded requests), and *bulk* (snapshot offers and data). They are separate so that flow
 //! control and congestion on a bulk or data connection can't delay more urgent traffic.
 
 pub(crate) mod appends;

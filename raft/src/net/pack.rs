@@ -1,8 +1,8 @@
-//! Shrinks appends. Pure functions over bytes; `client.rs` packs, `server.rs` unpacks.
+//! Shrinks append requests. Pure functions over bytes; `appends.rs` packs, `server.rs` unpacks.
 //!
-//! - **Compressed**, to a distant member. A page hardly changes between two commits, so most of the next append was
-//!   sent before: all of a stream's appends share one zstd stream. Over a short distance, compression costs more time
-//!   than it saves.
+//! - **Compressed**, for a distant member. A page changes little between two commits, so most of an append repeats
+//!   earlier data. To exploit that, all appends of a stream share one zstd context. Over a short distance, compression
+//!   costs more time than it saves.
 //! - **Abridged**, where a long command consists of bytes that the member already has: the state machine shortens it on
 //!   the leader, and restores it on the member ([`crate::StateMachine::abridge`]). A digest verifies the result.
 //!
@@ -27,7 +27,7 @@ use crate::encode::Malformed;
 const COMPRESSION_MIN_RTT: Duration = Duration::from_millis(2);
 /// How often the round-trip time is sampled.
 const RTT_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Consecutive slow samples that enable compression: on busy machines, near peers sometimes seem distant.
+/// Compression starts after this many consecutive slow samples, as load can inflate a single sample.
 const MIN_SLOW_SAMPLES: u32 = 5;
 /// Longer messages aren't compressed, as that would delay the heartbeats on the same thread.
 const MAX_COMPRESSED_BYTES: usize = 512 << 10;

@@ -1,8 +1,9 @@
 //! Probes whether a remote UDP port is closed.
 //!
 //! A kernel responds to a packet to an unused port with an ICMP message, and the sender's kernel reports that on the
-//! socket that is connected to that address. QUIC's own socket isn't connected to any address, so it never gets the
-//! report. A refusal is only a hint, as a firewall may send one too. A missing response proves nothing.
+//! socket that is connected to that address. QUIC's own socket isn't connected to any address and never gets that
+//! report, so the probe uses a separate socket. A refusal is only a hint, as a firewall may send one too. A missing
+//! response proves nothing.
 
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

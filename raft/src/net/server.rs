@@ -5,8 +5,8 @@
 //!   the certificate.
 //! - A member that a recovery has abandoned may send requests, but no Raft messages.
 //! - This node accepts no Raft messages from any peer while it is not admitted (`admission.rs`), or while it is the
-//!   only voter. A sole voter is the only possible leader, so a peer that claims to lead belongs to another cluster, in
-//!   which a node with this id lost its disk.
+//!   only voter. A sole voter is the only possible leader, so a peer that claims to lead must belong to another
+//!   cluster, in which an earlier node with this id lost its disk.
 //! - A leader's messages are checked against this node's history (`history.rs`). A node that has diverged serves
 //!   nothing.
 //! - A malformed frame closes its connection, with one log line; other connections are unaffected.
@@ -49,8 +49,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the handler may take for a request.
 const HANDLER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Delays a conflict response during a rollback. An older leader would otherwise resend the same append in a tight
-/// loop.
+/// Delays a conflict response during a rollback. A leader that runs an older version would otherwise resend the same
+/// append in a tight loop.
 const ROLLBACK_BACKOFF: Duration = Duration::from_millis(500);
 /// Close code for a peer that doesn't follow the protocol.
 const PROTOCOL_ERROR_CODE: u32 = 1;
@@ -273,7 +273,7 @@ impl Server {
         }
     }
 
-    /// Builds the refusal of a vote request.
+    /// Builds a response that denies a vote request.
     async fn refusal(&self) -> Result<VoteResponse<C>, RaftError<C>> {
         let refusal = read_core_state(&self.core, |state| VoteResponse::new(state.vote_ref(), None, false));
         refusal.await.map_err(RaftError::Fatal)
@@ -353,8 +353,8 @@ impl Server {
         let window = Arc::new(Semaphore::new(self.append_window * 2));
         let limit = self.append_window as u32;
         let permits: Arc<Mutex<VecDeque<OwnedSemaphorePermit>>> = Arc::default();
-        // The error that ended the stream, and the stream's receiving half. If that half were dropped, the peer would
-        // stop reading responses.
+        // The error that ended the stream, and the stream's receiving half. That half is kept because dropping it would
+        // make the peer stop reading responses.
         let read_failure: Arc<Mutex<Option<(FrameError, FrameReader)>>> = Arc::default();
         let input = {
             let (server, permits, read_failure) = (self.clone(), permits.clone(), read_failure.clone());

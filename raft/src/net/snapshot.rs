@@ -20,7 +20,7 @@ use crate::history::History;
 use crate::types::{C, Snapshot, Vote, position};
 use crate::{NodeId, StateMachine};
 
-/// The maximum size of an offer, which describes a state.
+/// The maximum size of an offer, including the state machine's description of its state.
 const MAX_OFFER_BYTES: usize = 64 << 20;
 /// Longest frame of boundaries.
 const MAX_BOUNDARIES_BYTES: usize = 1 << 20;
@@ -61,7 +61,7 @@ impl Offers {
         offer
     }
 
-    /// The lowest index of an active offer that `is_kept` accepts.
+    /// The lowest index among the active offers for which `is_kept` is true.
     pub(crate) fn oldest(&self, is_kept: impl Fn(&u64) -> bool) -> Option<u64> {
         let offers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         offers.iter().filter_map(Weak::upgrade).map(|index| *index).filter(is_kept).min()

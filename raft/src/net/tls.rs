@@ -1,13 +1,13 @@
 //! Certificates and TLS configuration.
 //!
-//! From the cluster key every node derives the same Ed25519 CA key, so every node can issue its own leaf and trusts
-//! exactly the leaves that a holder of the key issued. A leaf is issued with a new key at each start and never leaves
-//! memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows the peer's id verifies
+//! From the cluster key every node derives the same Ed25519 CA key, so every node can issue its own leaf certificate,
+//! and trusts only certificates issued by a holder of the cluster key. A leaf is issued with a new key at each start
+//! and never leaves memory; it names `node-<id>.quire` and `cluster.quire`. A client that knows the peer's id verifies
 //! `node-<id>.quire`; a client that joins by address verifies `cluster.quire`. A server demands a certificate and takes
 //! the caller's id from its `node-<id>.quire` name.
 //!
 //! Validity runs from 1975 to 4096: trust rests on the key alone, and a node with a wrong clock (a board without a
-//! battery starts in 1980) must still find its cluster. To revoke certificates, rotate the cluster key.
+//! battery starts in 1980) must still be able to connect. To revoke certificates, rotate the cluster key.
 //!
 //! TLS 1.3 only, no session resumption, no early data: nothing is ever replayed.
 

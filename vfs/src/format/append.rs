@@ -3,13 +3,13 @@
 //! An [`Appender`] starts from the published wal-index header and turns pages into frames, one by one; it does no I/O.
 //! The caller must write in this order:
 //!
-//! 1. frames (and, at frame 1, the WAL header) into the WAL file, beyond `mxFrame`, where no reader looks;
+//! 1. frames (and, at frame 1, the WAL header) into the WAL file, beyond `mxFrame`, where readers ignore them;
 //! 2. [`wal_index::sweep`], then [`wal_index::append`] for each frame;
 //! 3. [`wal_index::publish`] of the header that [`Appender::finish`] returns.
 //!
-//! Before that, the caller repairs what a dead writer may have left: [`wal_index::recover_header`], and
-//! [`wal_index::finish_restart`] for a restart of the log that was interrupted. Both are cheap, so they run before
-//! every append.
+//! Before step 1, the caller repairs the effects of a crashed writer: [`wal_index::recover_header`] for a
+//! half-published header, and [`wal_index::finish_restart`] for an interrupted WAL restart. Both are cheap, so they run
+//! before every append.
 //!
 //! A writer that dies before step 3 leaves the published state unchanged.
 //!
@@ -71,8 +71,8 @@ impl Appender {
         (Appender { base, page_size, order, salts, sum, last: FrameNo(0) }, Some(bytes))
     }
 
-    /// The next frame. `commit_size` is the database's size in pages on the transaction's last frame and
-    /// 0 on all others.
+    /// Encodes the next frame's header. `commit_size` is the database's size in pages on the transaction's last frame
+    /// and 0 on all others.
     pub fn frame(&mut self, page: PageNo, data: &[u8], commit_size: u32) -> Frame {
         debug_assert_eq!(data.len(), self.page_size.bytes());
         let (header, sum) = FrameHeader { page, commit_size }.encode(data, self.salts, self.sum, self.order);

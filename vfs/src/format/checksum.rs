@@ -4,8 +4,8 @@
 //! XOR out the old hash of each page that it writes, and XOR in the new one. The [`PageHashes`] array keeps the current
 //! hash of every page.
 //!
-//! A page that exists (is inside the database) but was never written is hashed as all zeros; so is the
-//! lock-byte page. A truncated page is removed from the sum, and reads as zeros if the database grows again.
+//! A page within the database's size that was never written is hashed as all zeros, as is the lock-byte page. A
+//! truncated page is removed from the checksum, and reads as zeros if the database grows again.
 
 use super::{PageNo, PageSize};
 use std::fmt;
@@ -44,7 +44,7 @@ pub struct HashDelta {
 }
 
 impl PageHashes {
-    /// An empty database of that page size.
+    /// Creates the hashes of an empty database.
     pub fn new(page_size: PageSize) -> PageHashes {
         PageHashes { page_size, hashes: Vec::new(), sum: 0 }
     }
@@ -104,7 +104,7 @@ impl PageHashes {
         for hash in self.hashes.iter().skip(delta.new_len as usize) {
             sum ^= hash;
         }
-        // Pages by which the database grows and that the transaction doesn't write; usually there are none.
+        // New pages that the transaction doesn't write are hashed as zeros. Usually there are none.
         let mut zero = ZeroPage::new(self.page_size);
         let mut next = self.len() + 1;
         for &(page, hash) in &delta.pages {

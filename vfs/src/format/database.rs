@@ -1,4 +1,4 @@
-//! The first page of a database file (SQLite file format §1.3), as far as Quire reads or creates it.
+//! The first page of a database file (SQLite file format §1.3), limited to the fields that Quire uses.
 
 use super::{FormatError, PageSize, be32};
 

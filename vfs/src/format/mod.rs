@@ -27,7 +27,7 @@ pub struct PageNo(pub u32);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FrameNo(pub u32);
 
-/// The page that covers the byte at 1 GiB, where SQLite keeps its file locks; it never holds data.
+/// The file offset (1 GiB) at which SQLite takes its file locks. The page at this offset never holds data.
 /// Source: "The Lock-Byte Page", SQLite database file format §1.4.
 pub const LOCK_BYTE: u64 = 0x4000_0000;
 
@@ -73,7 +73,7 @@ impl PageSize {
         self.0
     }
 
-    /// The 16-bit form of database and wal-index headers, where 1 stands for 65536.
+    /// The 16-bit form of database and wal-index headers, where 1 means 65536.
     pub fn to_u16(self) -> u16 {
         ((self.0 & 0xff00) | (self.0 >> 16)) as u16
     }
@@ -112,7 +112,7 @@ impl fmt::Display for FrameNo {
     }
 }
 
-/// Malformed bytes: names the format, the offset and the fault.
+/// A decoding error: the format, the offset, and what is wrong there.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} is corrupt at byte {offset}: {reason}")]
 pub struct FormatError {
@@ -143,8 +143,8 @@ pub struct VersionError {
 }
 
 impl VersionError {
-    /// Checks the header that all of Quire's files share: 8 bytes of magic and a `u32` version. Data with a different
-    /// magic is not checked.
+    /// Checks the version in the header that all of Quire's files share: 8 bytes of magic and a `u32` version. Returns
+    /// `Ok` if the magic differs.
     pub fn check(what: &'static str, bytes: &[u8], magic: &[u8; 8], reads: u32) -> Result<(), VersionError> {
         match bytes.first_chunk::<12>() {
             Some(head) if head[..8] == magic[..] && le32(head, 8) != reads => {

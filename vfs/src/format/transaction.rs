@@ -18,7 +18,7 @@
 //!
 //! A *large* transaction travels in pieces, all with the same id and database size: parts with the sequences 0, 1, 2 …,
 //! followed by the last part, which records the totals of the earlier ones. The pages ascend across the pieces, too, so
-//! that each occurs once. A transaction that fits into one piece is never split.
+//! each page occurs once. A transaction that fits into one piece is never split.
 //!
 //! A *fill* is a page by which the database grew and which SQLite did not write: it is sent as zeros, so that no node
 //! keeps stale content in that page. So every page beyond the old size is included, except the lock-byte page. On the
@@ -175,7 +175,7 @@ pub fn omit_pages(bytes: &mut [u8], omitted: &[PageNo]) -> Result<(usize, u32), 
         kept.push(0);
     }
     bytes[12..16].copy_from_slice(&(kept.len() as u32).to_le_bytes());
-    // Everything moves towards the beginning, so no byte is overwritten before it is copied.
+    // Data only moves to lower offsets, so no byte is overwritten before it is copied.
     let (from, to) = (header + 4 * count, header + 4 * kept.len());
     for (new, old) in kept.iter().enumerate() {
         bytes.copy_within(header + 4 * old..header + 4 * (old + 1), header + 4 * new);
@@ -321,7 +321,8 @@ impl<'a> Transaction<'a> {
         self.images
     }
 
-    /// The all-zero pages beyond `old_size`. This is a superset of the fills, and writing it has the same effect.
+    /// The all-zero pages beyond `old_size`. These include all fills; the other pages among them are zeros too, so
+    /// rewriting them is harmless.
     pub fn fills(&self, old_size: u32) -> impl Iterator<Item = (PageNo, &'a [u8])> + use<'a> {
         let has_fills = self.fills > 0;
         self.pages().filter(move |(no, data)| has_fills && no.0 > old_size && data.iter().all(|&b| b == 0))

@@ -10,9 +10,9 @@
 //! 24  checksum over the first 24 bytes         24  the page
 //! ```
 //!
-//! A frame belongs to the log only if its salts are the header's and its checksum continues the chain; a transaction
-//! belongs to the log only if a commit frame closes it. The checksum is computed over 32-bit words in the byte order
-//! that the magic names, and stored big-endian.
+//! A frame belongs to the log only if its salts match the WAL header's and its checksum continues the chain; a
+//! transaction belongs to the log only if a commit frame closes it. The checksum is computed over 32-bit words in the
+//! byte order that the magic names, and stored big-endian.
 
 use super::{FormatError, FrameNo, PageNo, PageSize, be32};
 

@@ -21,7 +21,7 @@
 //! 10  checksum of words 0 to 9 (2)
 //! ```
 //!
-//! A writer fills in page numbers and hash slots first; they lie beyond `mxFrame`, so no reader looks at them. The
+//! A writer fills in page numbers and hash slots first; they lie beyond `mxFrame`, so readers ignore them. The
 //! writer then publishes the header: it stores copy 2, issues a memory barrier, and stores copy 1. A reader loads the
 //! copies in the opposite order, and retries unless both are equal and match their checksum.
 //!
@@ -173,7 +173,7 @@ fn store_copy(region0: &Region, copy: usize, words: &[u32; HEADER_WORDS]) {
     }
 }
 
-/// The words of header copy 1, valid or not. They show whether the index has changed.
+/// The words of header copy 1, without validation. Compare two results to detect that the index has changed.
 pub fn raw_header(region0: &Region) -> [u32; 12] {
     load_copy(region0, 0)
 }
@@ -183,7 +183,7 @@ pub fn raw_max_frame(raw: &[u32; 12]) -> FrameNo {
     FrameNo(raw[4])
 }
 
-/// Replaces the version in an index that no longer belongs to the database.
+/// Stored in the header's version field to mark an index that no longer belongs to the database.
 const RETIRED: u32 = u32::from_ne_bytes(*b"gone");
 
 /// Invalidates an index whose database has moved to new files. SQLite finds no valid header and retries, and the VFS
@@ -229,8 +229,8 @@ pub fn read_header(region0: &Region) -> Option<IndexHeader> {
 }
 
 /// Returns the header that the next writer continues from. No other writer may be active. If a writer died while
-/// publishing, only copy 2 may be new. Its frames were already written, so copy 2 replaces copy 1. If copy 2 is
-/// torn, nothing was published.
+/// publishing, copy 2 may be newer than copy 1. The frames that copy 2 covers were already written, so this function
+/// publishes it. If copy 2 is torn, copy 1 is restored.
 pub fn recover_header(region0: &Region) -> Option<IndexHeader> {
     if let Some(header) = read_header(region0) {
         return Some(header);
@@ -256,7 +256,7 @@ pub fn backfilled(region0: &Region) -> FrameNo {
     FrameNo(region0[BACKFILL].load(Ordering::Acquire))
 }
 
-/// Records that the database file has the frames up to this one.
+/// Records that the frames up to `frame` have been copied into the database file.
 pub fn set_backfilled(region0: &Region, frame: FrameNo) {
     region0[BACKFILL].store(frame.0, Ordering::Release);
 }
@@ -266,7 +266,7 @@ pub fn read_mark(region0: &Region, slot: usize) -> u32 {
     region0[READ_MARKS + slot].load(Ordering::Acquire)
 }
 
-/// Sets the mark of a slot, whose lock the caller holds exclusively.
+/// Sets the read mark of a slot. The caller must hold the slot's lock exclusively.
 pub fn set_read_mark(region0: &Region, slot: usize, frame: FrameNo) {
     region0[READ_MARKS + slot].store(frame.0, Ordering::Release);
 }
@@ -295,8 +295,8 @@ pub fn finish_restart(region0: &Region, header: IndexHeader) -> IndexHeader {
     header
 }
 
-/// Sets the checkpoint info as SQLite does for a fresh or restarted log: nothing backfilled, slot 0 for
-/// readers of the file alone, slot 1 at `max_frame`, the others unused.
+/// Sets the checkpoint info as SQLite does for a fresh or restarted log: nothing backfilled, slot 0 for readers that
+/// use only the database file, slot 1 at `max_frame`, the others unused.
 ///
 /// The caller holds the locks of slots 1 to 4 exclusively, or is the only user of the index.
 pub fn reset_checkpoint_info(region0: &Region, max_frame: FrameNo) {

@@ -1,8 +1,8 @@
 //! Works around the length limit of unix socket paths.
 //!
 //! A socket address holds 107 bytes of path (`unix(7)`, `sun_path`), and a data directory's path may be longer. In that
-//! case the directory is opened, and the socket is addressed as `/proc/self/fd/N/quire.sock`. It is still the same
-//! file, so a program without this workaround can connect by the ordinary path if that path is short enough.
+//! case the directory is opened, and the socket is addressed as `/proc/self/fd/N/quire.sock`. Both paths name the same
+//! socket, so a program without this workaround can connect by the ordinary path if that path is short enough.
 
 use nix::libc;
 use std::fs::File;

@@ -102,7 +102,7 @@ pub(super) struct Wire {
 }
 
 impl ClientError {
-    /// Whether the socket is missing or has no listener.
+    /// Whether connecting failed because the socket is missing or has no listener.
     pub fn is_unconnected(&self) -> bool {
         use io::ErrorKind::{ConnectionRefused, NotFound};
         matches!(self, ClientError::Connect { error, .. } if matches!(error.kind(), NotFound | ConnectionRefused))
@@ -263,7 +263,7 @@ impl SocketGate {
     ) -> Result<SocketGate, ClientError> {
         loop {
             let error = match SocketGate::open(socket.clone(), database.clone(), hello.clone(), claim) {
-                // Retry only if the marker shows that a node has used this directory.
+                // Retry only if the marker file shows that a node has used this directory.
                 Err(error) if error.is_node_down() && database.with_file_name(MARKER).exists() => error,
                 response => {
                     outages().remove(&socket);
@@ -289,7 +289,7 @@ impl SocketGate {
     fn wire(&mut self, deadline: Instant) -> Result<&Wire, ClientError> {
         let pid = std::process::id();
         if pid != self.pid {
-            // The connection and the lock belong to the parent (`super::fork`).
+            // This is a forked child: the connection and the lock belong to the parent (`super::fork`).
             self.wire = None;
             self.lock = None;
             self.pid = pid;
@@ -300,7 +300,7 @@ impl SocketGate {
             empty => {
                 let (wire, info, pipelining) = handshake(&self.socket, &self.hello, self.claim, deadline)?;
                 // If another file has the database's name by now, the database was dropped and recreated. SQLite still
-                // has the old file, whose pages must not get into the new one.
+                // has the old file open, and its pages must not be committed to the new database.
                 if self.identity != identity(&self.database) {
                     let why = format!(
                         "{} was dropped, and another database has its name now; close this connection",
@@ -381,7 +381,7 @@ impl SocketGate {
         }
     }
 
-    /// Fails if the connection was lost, as the lease ended with it.
+    /// Fails if the connection was lost, because that also ends the lease.
     fn check_connected(&self) -> Result<(), Refusal> {
         match &self.wire {
             Some(_) if self.pid == std::process::id() => Ok(()),
@@ -511,7 +511,7 @@ impl Gate for SocketGate {
                 Some(Err(self.protocol_error(format!("{other:?} in response to Reserve")).into_refusal()))
             }
             Err(error) => {
-                // If the node closes a new connection as well, it doesn't support Reserve.
+                // A node that doesn't support Reserve closes the connection, even after a reconnect.
                 self.lacks_reservations = error.is_node_down() && !error.is_unconnected();
                 Some(Err(error.into_refusal()))
             }
@@ -529,7 +529,7 @@ impl Gate for SocketGate {
                 Err(Refusal::new(RefusalCode::Unavailable, why))
             }
             Ok(other) => Err(self.protocol_error(format!("{other:?} in response to Part")).into_refusal()),
-            // The part may be in the log, but it has no effect without the final Commit.
+            // This is a definite refusal: the part may be in the log, but has no effect without the final Commit.
             Err(error) => Err(error.into_refusal()),
         }
     }

@@ -1,16 +1,16 @@
 //! Keeps forked children from inheriting certain descriptors.
 //!
 //! The node and the kernel consider a process gone when the last copy of its connection and its gate file is closed. A
-//! child created by `fork(2)` has copies of both. If it outlived a parent that was killed within a transaction, the
-//! parent would seem alive, and no app could write.
+//! child created by `fork(2)` has copies of both. If the child outlived a parent that was killed within a transaction,
+//! the parent would seem alive, and no app could write.
 //!
-//! So a table lists these descriptors, and before `fork` returns in a child, `/dev/null` replaces them under the same
-//! numbers. The objects that the child inherits therefore can't close an unrelated file, and they reconnect on first
-//! use (`SocketGate::wire`). The parent's connections are untouched.
+//! So these descriptors are registered in a table. Before `fork` returns in the child, a fork handler redirects each of
+//! them to `/dev/null`. The objects that the child inherits therefore can't close an unrelated file, and they reconnect
+//! on first use (`SocketGate::wire`). The parent's connections are untouched.
 //!
 //! A program may close descriptors that it didn't open, as daemons do at their start, and then open its own under the
-//! same numbers. So the table also has each open file's identity, and a number that now refers to another file is left
-//! alone.
+//! same numbers. So the table also records each file's device and inode, and a descriptor number that now refers to
+//! another file is left alone.
 //!
 //! A lock keeps threads from opening or closing such a descriptor while another thread forks. Programs that call
 //! `clone(2)` directly bypass the handlers. `execve(2)` needs no handling, as these descriptors are close-on-exec.
@@ -28,7 +28,7 @@ const FREE: i32 = -1;
 /// Marks a slot whose owner still exists, but whose descriptor was closed by other code.
 const LOST: i32 = -2;
 
-/// Device and inode. Sockets have them too.
+/// The device and inode numbers of an open file or socket.
 type Identity = (u64, u64);
 
 /// The identity of the file that `fd` refers to. Async-signal-safe.

@@ -78,7 +78,7 @@ impl HistoricalGate {
     fn page(&mut self, page: PageNo) -> Result<Vec<u8>, ClientError> {
         let pid = std::process::id();
         if pid != self.pid {
-            // The connection is the parent's (`super::fork`).
+            // This is a forked child: the connection belongs to the parent (`super::fork`).
             (self.wire, self.pid) = (None, pid);
         }
         let was_connected = self.wire.is_some();

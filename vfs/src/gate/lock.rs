@@ -1,9 +1,10 @@
 //! The gate lock: an OFD lock on the file `NAME.db-gate` beside a database. A process must hold it to change the WAL on
 //! this machine. An app holds it from its grant to its release; at other times the node's applier may take it.
 //!
-//! The kernel releases it exactly when its holder exits (`fcntl(2)`, "Open file description locks"). So a paused app
-//! keeps other writers out, and a dead app blocks no writer. Unlike a POSIX lock, it belongs to the open file, so two
-//! connections of one process exclude each other. A forked child doesn't share it ([`super::fork`]).
+//! The kernel releases the lock when its holder exits, and never earlier (`fcntl(2)`, "Open file description locks").
+//! So a paused app keeps other writers out, and a dead app blocks no writer. Unlike a POSIX lock, an OFD lock belongs
+//! to the open file, so two connections of one process exclude each other. A forked child doesn't inherit the lock
+//! ([`super::fork`]).
 
 use super::fork::Private;
 use nix::errno::Errno;
@@ -27,7 +28,7 @@ pub struct GateLock {
     file: Private,
 }
 
-/// The gate file of a database file.
+/// The path of a database's gate file.
 pub fn gate_path(database: &Path) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
     path.push("-gate");
@@ -38,7 +39,7 @@ pub fn gate_path(database: &Path) -> PathBuf {
 /// life of the process and its forks. SQLite without the extension never opens that file. The database works even if
 /// marking fails.
 pub fn mark(database: &Path) {
-    /// A process may have only some 65,000 mappings.
+    /// Linux limits a process to about 65,000 mappings.
     const MAX_MARKS: usize = 1024;
     // Hashes of the marked paths. Lock-free, because a fork could leave a lock held.
     static MARKED: [AtomicU64; MAX_MARKS] = [const { AtomicU64::new(0) }; MAX_MARKS];

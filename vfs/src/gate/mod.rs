@@ -25,7 +25,7 @@ use proto::{
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-/// The file that marks a directory of replicated databases.
+/// The name of the file that marks a directory of replicated databases.
 pub const MARKER: &str = ".quire";
 
 /// What an app learns when it opens a database.
@@ -133,7 +133,8 @@ pub trait Gate: Send {
     }
 }
 
-/// The requests of a connection that pipelines its commits. [`Gate::part`] and [`Gate::release`] work on a turn, too.
+/// The requests for pipelined commits, where a *turn* is the right to write the next transaction. [`Gate::part`] and
+/// [`Gate::release`] also accept a turn's grant.
 pub trait PipelineGate {
     /// The support for pipelining that the node reported in the handshake.
     fn pipelining(&self) -> Pipelining;
@@ -142,10 +143,10 @@ pub trait PipelineGate {
     /// again before a write.
     fn begin(&mut self, wait: Duration, reserves: bool, overlap: Overlap) -> Result<Turn, Refusal>;
 
-    /// Proposes a transaction, encoded as for [`Gate::commit`], and waits until it is published. The next turn begins
-    /// at once, unless the transaction `drains` the pipeline.
+    /// Proposes a transaction, encoded as for [`Gate::commit`], and waits until it is published. The next writer gets
+    /// its turn at once, unless `drains` is set: then that writer waits until this transaction is published.
     fn submit(&mut self, grant: &Grant, id: TxnId, drains: bool, message: Vec<u8>) -> Decided;
 
-    /// Waits for the outcome of transaction `id`, the tip of a turn with this `base`.
+    /// Waits for the outcome of transaction `id`. `base` is the base of the turn whose tip was that transaction.
     fn await_transaction(&mut self, base: u64, id: TxnId) -> Outcome;
 }

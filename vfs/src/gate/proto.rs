@@ -53,11 +53,11 @@
 //! `quire run --single` sends Claim instead of Hello, and nothing else. Claim requests the right to run an app that
 //! must run on one node of the cluster at a time. The node responds with Claim, and again whenever the claim's state
 //! changes. The claim ends with the connection. The app's own connections send `Request::UseClaim` after Welcome, and
-//! get no response to it. They can write only as long as the claim lasts.
+//! get no response to it. These connections can write only as long as the claim lasts.
 //!
-//! On another connection, every `quire run` sends Reports about its app instead of Hello; the first one is empty. The
-//! node responds to each with a Summary of its own state, and keeps the last Report until the connection ends.
-//! `node/crates/core/src/apps.rs` defines the JSON of both.
+//! Every `quire run` also opens a connection on which it sends Reports about its app instead of Hello; the first Report
+//! is empty. The node responds to each with a Summary of its own state, and keeps the last Report until the connection
+//! ends. `node/crates/core/src/apps.rs` defines the JSON of both.
 //!
 //! An app that reads before it writes may send Reserve before it reads. The node responds with Granted or Refused;
 //! Granted blocks other writers until Acquire, Release or a short timeout. Only Acquire grants the right to write. A
@@ -71,13 +71,13 @@
 //! To read at a point in time (`at=`), an app sends Historical instead of Hello; the node responds with Historical or
 //! Refused. Then the app sends Page for each page that it needs; the node responds with Page or Refused.
 //!
-//! A transaction with more pages than one message may have is sent as Parts, each of which is in the log before it is
-//! acknowledged, and a Commit with the last part. Without that Commit no part ever takes effect, so a failed Part is a
+//! A transaction that doesn't fit into one message is sent as Parts, followed by a Commit with the last part. The node
+//! acknowledges each Part once it is in the log. Without that Commit no part ever takes effect, so a failed Part is a
 //! definite refusal.
 //!
 //! An app whose connection broke while it waited for an Outcome reconnects, and sends Hello and then Resolve. The node
 //! closes a connection that violates this protocol. The fixed part of Commit and Part has the same length as a log
-//! entry's header, so that the node can overwrite it in place.
+//! entry's header, so that the node can replace it with that header in place.
 
 mod codec;
 mod pipeline;
@@ -101,10 +101,10 @@ pub const MAX_SMALL: usize = 4096;
 pub const MAX_RESPONSE: usize = MAX_SMALL;
 /// The longest Summary, and the longest Report after the first one.
 pub const MAX_REPORT: usize = 32 << 10;
-/// The longest message with a page of a historical state.
+/// The longest Page response, in bytes.
 pub const MAX_PAGE: usize = 8 + 65_536;
 
-/// In a [`RefusalCode::Busy`] message, separates the blocking writer from the time since which it has held the lease.
+/// The separator in a [`RefusalCode::Busy`] message between the lease's holder and the time when it got the lease.
 pub const SINCE: &str = ", since ";
 
 /// The position of a transaction's commit frame in the originating node's WAL. After a crash, this position shows
@@ -314,7 +314,7 @@ pub enum Request {
     },
     /// Waits until a pipelined transaction is published or refused.
     Await {
-        /// The base of the turn that wrote the transaction, or that had it as its tip.
+        /// The base of the turn that wrote the transaction, or of a later turn whose tip was the transaction.
         base: u64,
         /// The transaction's id.
         id: TxnId,
@@ -369,7 +369,7 @@ pub enum Response {
         token: u64,
         /// Index of the last entry applied.
         base: u64,
-        /// Pages in the database.
+        /// The database's size in pages.
         pages: u32,
     },
     /// The outcome of a Commit or Resolve, or the refusal of a Part.
@@ -402,7 +402,7 @@ pub enum Response {
     Published {
         /// The transaction's log index.
         index: u64,
-        /// The wal-index header, if it shows this transaction and no later one.
+        /// The wal-index header, if this transaction is the last one that it includes.
         header: Option<IndexHeader>,
     },
 }

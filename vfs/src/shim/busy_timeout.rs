@@ -2,9 +2,9 @@
 //!
 //! SQLite doesn't pass that timeout to a VFS. After each `SQLITE_BUSY` it calls the busy handler. The default one
 //! (`sqliteDefaultBusyCallback`) adds up its own sleeps, not the elapsed time, so time spent in the VFS isn't counted.
-//! But it sleeps through `xSleep` of the connection's VFS, which is Quire's. So after a BUSY from the gate, the VFS
-//! defers the sleep, and the next attempt spends that time queued at the gate, where the write lock can be granted at
-//! any time. The waits then add up to the sleeps, and thus to the timeout.
+//! But that handler sleeps by calling `xSleep` on the connection's VFS, which is Quire's. So after a BUSY from the
+//! gate, the VFS defers the sleep, and the next attempt spends that time queued at the gate, where the write lock can
+//! be granted at any time. The waits then add up to the sleeps, and thus to the timeout.
 //!
 //! | attempt | waits for |
 //! |---|---|
@@ -18,7 +18,8 @@ use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A writer's first wait, even without a busy timeout: another writer's transaction takes a round trip between nodes.
+/// How long the first attempt waits, even without a busy timeout, as another writer holds the lease for a round trip
+/// between nodes.
 const FIRST_WAIT: Duration = Duration::from_millis(100);
 /// The shortest wait: a busy node needs some time to respond.
 const MIN_WAIT: Duration = Duration::from_millis(20);
@@ -56,7 +57,7 @@ pub(super) struct BusyTimeout {
     last_busy: Option<Instant>,
     /// Time already waited that no requested sleep has accounted for yet.
     credit: Duration,
-    /// Sleeps that SQLite has requested and that have not been waited yet.
+    /// Sleep time that SQLite has requested, and that no attempt has spent waiting yet.
     debt: Duration,
     /// The snapshot was stale when the last grant arrived, so the node keeps the lease briefly for a retry.
     had_stale_grant: bool,
@@ -91,8 +92,8 @@ impl BusyTimeout {
         }
     }
 
-    /// Starts an attempt to acquire the gate. `None` means return BUSY at once: too little sleep is owed to be worth a
-    /// request.
+    /// Starts an attempt to acquire the gate. On `None`, the caller returns BUSY at once: the deferred sleep is too
+    /// short to justify a request to the node.
     pub(super) fn begin_attempt(&mut self, now: Instant) -> Option<Attempt> {
         let deferred = DEFERRED_SLEEP.take().filter(|(connection, _)| *connection == self.connection);
         let deferred = deferred.and_then(|(_, sleep)| sleep);

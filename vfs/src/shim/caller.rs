@@ -1,4 +1,4 @@
-//! The app's connection (`sqlite3*`) that calls the VFS, and what it is doing.
+//! The app's connection (`sqlite3*`) that calls the VFS, and the statements that it is running.
 
 use super::ffi::{Api, Statements};
 use super::write_intent::{Fingerprint, always_writes};
@@ -14,7 +14,7 @@ pub struct BusyHandler {
     argument: *mut c_void,
 }
 
-/// Where SQLite keeps the `sqlite3*` that is using a file, as `SQLITE_FCNTL_PDB` passes it.
+/// A pointer to SQLite's variable that holds the `sqlite3*` currently using a file, from `SQLITE_FCNTL_PDB`.
 #[derive(Clone, Copy, Debug)]
 pub struct HandleSlot(pub *const *mut c_void);
 
@@ -96,7 +96,7 @@ impl Caller<'_> {
         }
     }
 
-    /// The running statements among the `limit` newest ones.
+    /// The running statements among the connection's `limit` most recently prepared statements.
     fn running(&self, limit: usize) -> impl Iterator<Item = Running<'_>> {
         let mut statement = null_mut();
         let all = std::iter::from_fn(move || {

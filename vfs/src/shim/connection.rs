@@ -1,5 +1,5 @@
 //! The VFS's logic for one open database: which locks go to the gate, which writes are captured, and when the
-//! transaction commits. Safe code; the trampolines in [`super::file`] only translate.
+//! transaction commits. Safe code; the trampolines in [`super::file`] only convert arguments and results.
 
 mod pipelined;
 
@@ -27,7 +27,7 @@ use std::os::fd::BorrowedFd;
 use std::ptr::NonNull;
 use std::time::{Duration, Instant};
 
-/// A WAL counts as long when it reaches this multiple of its limit.
+/// Backpressure applies once the WAL reaches this multiple of its size limit.
 const LONG_WAL_FACTOR: u64 = 4;
 /// How long a transaction waits for a reservation before it reads without one.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,7 +51,7 @@ pub struct Connection {
     region0: Option<&'static Region>,
     /// All mapped regions.
     regions: Vec<Guarded>,
-    /// Reader slots that this connection has locked.
+    /// A bit mask of the reader slots that this connection has locked.
     read_locks: u8,
     /// The wal-index header when the read lock was taken: the snapshot that SQLite reads.
     snapshot: [u32; 12],
@@ -64,7 +64,7 @@ pub struct Connection {
     fingerprint: Option<Fingerprint>,
     /// The reservation that the transaction is waiting for.
     pending: Option<PendingReservation>,
-    /// The wal-index header when that wait began. SQLite has already read it.
+    /// The wal-index header when the wait for the reservation began. SQLite had read this header before the wait.
     header_before_reservation: Option<[u32; 12]>,
     /// The reservation that the transaction holds.
     reservation: Option<Reservation>,
@@ -183,7 +183,7 @@ impl Connection {
         self.log(code, &format!("{}: refused {what}", self.gate.info().name));
     }
 
-    /// The reason of the last refusal; empty if the connection has written since.
+    /// The reason for the last refusal; empty if the connection has written since.
     pub fn error(&self) -> String {
         self.error.borrow().clone()
     }
@@ -407,7 +407,7 @@ impl Connection {
 
     /// Called before SQLite takes a read lock. If the transaction is predicted to write, it requests a reservation
     /// before it reads. It waits through its busy handler, as `BEGIN IMMEDIATE` does, but gives up sooner and then
-    /// reads without one. If this returns true, the caller must call the busy handler, pass the result to
+    /// reads without a reservation. If this returns true, the caller must call the busy handler, pass the result to
     /// [`Connection::record_busy_handler_result`], and call this again.
     pub fn poll_reservation(&mut self, caller: &Caller<'_>) -> bool {
         if self.pipelined.is_some() {
@@ -455,7 +455,7 @@ impl Connection {
                         return Some(pending);
                     }
                 }
-                Some(Err(_)) => {} // Reads don't need the node.
+                Some(Err(_)) => {} // Read without a reservation: reads don't need the node.
             }
         } else if !pending.is_cancelled {
             return Some(pending);
@@ -510,7 +510,7 @@ impl Connection {
         self.wait_for_goal(ReadGoal::Newest, deadline)
     }
 
-    /// Frames in the WAL, and how many of them are not yet checkpointed.
+    /// The number of frames in the WAL, and how many of them are not yet checkpointed.
     fn frames(&self) -> Option<(u64, u64)> {
         let region0 = self.region0?;
         let last = wal_index::read_header(region0)?.max_frame.0;
@@ -549,10 +549,10 @@ impl Connection {
         false
     }
 
-    /// Called when a transaction that began with `before` frames in the WAL has ended, and holds no lock. If
-    /// transactions are large and follow each other at once, no writer ever finds the WAL fully checkpointed, and the
-    /// WAL grows far beyond its limit. So this connection waits for the node's checkpoint. In plain SQLite, the writer
-    /// would run the checkpoint itself, within COMMIT.
+    /// Called after a write transaction has released its locks; `before` is the WAL's length in frames when it began.
+    /// If transactions are large and follow each other at once, no writer ever finds the WAL fully checkpointed, and
+    /// the WAL grows far beyond its limit. So this connection waits for the node's checkpoint. In plain SQLite, the
+    /// writer would run the checkpoint itself, within COMMIT.
     fn apply_backpressure(&mut self, before: u64) {
         const BACKPRESSURE_TIMEOUT: Duration = Duration::from_secs(10);
         self.request_backpressure(before);
@@ -573,7 +573,8 @@ impl Connection {
         /// No further waits for this long after a timeout: a reader on an old snapshot may be blocking the checkpoint.
         const BACKPRESSURE_COOLDOWN: Duration = Duration::from_secs(30);
         let size = u64::from(self.gate.info().page_size.get());
-        // A single large transaction needn't wait: the next transaction finds the WAL checkpointed, or waits then.
+        // A single large transaction needn't wait: the next transaction finds the WAL checkpointed, or else waits when
+        // it ends.
         let is_wanted = before.saturating_mul(size) >= self.gate.info().wal_limit
             && self.is_wal_long()
             && self.backpressure_timed_out_at.is_none_or(|at| at.elapsed() >= BACKPRESSURE_COOLDOWN);
@@ -675,8 +676,8 @@ impl Connection {
         SQLITE_OK
     }
 
-    /// Keeps the calling handle from writing to another replicated database. Fails if the handle is already writing to
-    /// one.
+    /// Registers the calling handle as writing to this database. Fails if the handle is already writing to another
+    /// replicated database.
     fn register_writer(&self, handle: usize) -> Result<Option<Writing>, c_int> {
         let name = &self.gate.info().name;
         Writing::begin(handle, name).map_err(|conflict| {
@@ -709,8 +710,8 @@ impl Connection {
         code
     }
 
-    /// Updates the predictor after a grant with `token`. The reservation was used if it has the same token; otherwise
-    /// it expired.
+    /// Updates the predictor after a grant with `token`. A reservation with the same token was used; any other
+    /// reservation had expired.
     fn record_reservation_use(&self, reserved: Option<Grant>, token: u64) {
         match self.fingerprint.zip(reserved) {
             Some((fingerprint, reserved)) if reserved.token == token => predictor().record_write(fingerprint),
@@ -812,8 +813,8 @@ impl Connection {
             Action::Forward => {
                 let pace = self.writer.as_mut().map_or(&mut self.pace, |writer| &mut writer.pace);
                 match write_paced(pace, wal, data, offset) {
-                    // The header of a restarted WAL is synced, so that the first new frames never follow an
-                    // old header after a power cut.
+                    // The header of a restarted WAL is synced, so that a power cut can't leave new frames after the old
+                    // header.
                     SQLITE_OK if offset == 0 => wal.sync(SQLITE_SYNC_NORMAL),
                     code => code,
                 }
@@ -965,7 +966,7 @@ fn write_paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_i
     }
 }
 
-/// Splits a message between words, so that each line survives SQLite's buffer (`renderLogMsg`).
+/// Splits a message between words, so that each line fits into SQLite's log buffer (`renderLogMsg`).
 fn lines(message: &str) -> Vec<String> {
     const MAX_LINE_BYTES: usize = 190;
     let (mut lines, mut rest, mut prefix) = (Vec::new(), message, "quire: ");

@@ -2,8 +2,8 @@
 //!
 //! `sqlite3_load_extension` finds `sqlite3_extension_init`, or `sqlite3_quirevfs_init`, which it derives from the
 //! file's name. Both register the VFS `quire`, to be named in a connection string. `sqlite3_quiredefault_init` also
-//! makes it the default VFS, for hosts that can't name one; so does `QUIRE_DEFAULT_VFS=1`. The extension stays loaded
-//! for the life of the process.
+//! makes it the default VFS, for programs that can't select a VFS; so does `QUIRE_DEFAULT_VFS=1`. The extension stays
+//! loaded for the life of the process.
 //!
 //! The connection that loads the extension gets the SQL function `quire_error()`; see [`report`].
 
@@ -94,8 +94,8 @@ static LIBRARIES: [OnceLock<(usize, SqlFunctions)>; 4] = [const { OnceLock::new(
 /// One `quire_error()` per library, as an SQL function can't tell which library has called it.
 const QUIRE_ERROR: [Function; 4] = [quire_error::<0>, quire_error::<1>, quire_error::<2>, quire_error::<3>];
 
-/// Adds `quire_error()` to a connection, unless the connection is currently running that function. Connections of a
-/// fifth library in one process only have `PRAGMA quire_error`.
+/// Adds `quire_error()` to a connection, unless the connection is currently running that function. At most four SQLite
+/// libraries per process get the function; any others only have `PRAGMA quire_error`.
 unsafe fn add_functions(db: *mut c_void, table: *const ApiRoutines) {
     for (library, function) in LIBRARIES.iter().zip(QUIRE_ERROR) {
         // SAFETY: as the caller vouches.

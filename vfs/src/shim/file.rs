@@ -259,11 +259,12 @@ unsafe extern "C" fn main_truncate(file: *mut sqlite3_file, size: i64) -> c_int 
     })
 }
 
-/// In WAL mode, SQLite takes SHARED and keeps it. It requests a stronger lock only to leave WAL mode, for exclusive
-/// locking mode, or to clean up as the last connection, which is the node's task.
+/// In WAL mode, SQLite takes SHARED and keeps it. It requests a stronger lock only to leave WAL mode, to enter
+/// exclusive locking mode, or to clean up as the last connection. An app may do none of these, so such requests get
+/// BUSY.
 ///
 /// The node's `Holder` may hold EXCLUSIVE, to keep other processes from reading an incomplete database. The node's own
-/// connections read and checkpoint it without the lock, as the holder outlives them.
+/// connections read and checkpoint the database without SHARED, as the holder outlives them.
 unsafe extern "C" fn main_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
     if level > SQLITE_LOCK_SHARED {
         return SQLITE_BUSY;
@@ -333,7 +334,7 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
                 return SQLITE_OK;
             }
         }
-        // The convention for a shim: its own name before the name of what it wraps.
+        // By convention, a shim prepends its own name to that of the wrapped VFS.
         SQLITE_FCNTL_VFSNAME => {
             // SAFETY: the argument is a `char**` for a string from `sqlite3_mprintf`.
             unsafe {
@@ -368,7 +369,7 @@ unsafe extern "C" fn main_shm_map(
 ) -> c_int {
     guard(SQLITE_IOERR_SHMMAP, || {
         // SAFETY: SQLite passes an open file of ours and a valid out-pointer. A mapped region stays where it is until
-        // xShmUnmap, which takes it from the connection first.
+        // xShmUnmap, which first detaches it from the connection.
         unsafe {
             let private = || with(file, |c| Some(std::ptr::from_ref(c.private_region(region as usize)?)));
             if let Some(private) = private() {

@@ -1,5 +1,5 @@
-//! The shim: a VFS that wraps the default VFS of the host's SQLite. It only handles the main file and the WAL
-//! of replicated databases itself.
+//! The shim: a VFS that wraps the default VFS of the host's SQLite. The *host* is the program that has loaded this
+//! library. The shim intercepts only the main file and the WAL of replicated databases.
 //!
 //! | module | what it is |
 //! |---|---|

@@ -1,5 +1,5 @@
 //! Reads the pages of a complete transaction back from the WAL, and encodes them for the node, in as many
-//! pieces as necessary. Memory holds one piece at a time, and 12 bytes for each page.
+//! pieces as necessary. Memory use is one piece at a time, plus 12 bytes per page.
 
 use super::ffi::{SQLITE_FULL, SQLITE_OK};
 use crate::capture::Commit;
@@ -65,7 +65,7 @@ impl Pages {
         self.sources.len().saturating_sub(1) / self.per_piece
     }
 
-    /// Encodes a piece, after space for the message header. `read` fills a page from an offset of the WAL.
+    /// Encodes a piece, leaving space for the message header. `read` reads a page from the given WAL offset.
     pub(super) fn encode(
         &self,
         piece: usize,

@@ -1,9 +1,9 @@
 //! Intercepts some pragmas on replicated databases (`SQLITE_FCNTL_PRAGMA`): Quire's own, and those that would break
-//! replication. Many apps run the latter on each connection, so such a pragma returns the result that SQLite returns
-//! when it can't change the mode.
+//! replication. Many apps set `journal_mode` or `locking_mode` on each connection, so these pragmas don't fail: they
+//! return the unchanged mode, as SQLite does when it can't change a mode.
 //!
-//! SQLite runs such a pragma when the statement is prepared, and prepares it again for each execution, so hosts may
-//! cache the statement.
+//! SQLite runs an intercepted pragma when the statement is prepared, and prepares it again for each execution, so hosts
+//! may cache the statement.
 
 use super::connection::Connection;
 use super::reads::{ParseError, ReadLevel, parse_switch, parse_token};
@@ -38,7 +38,7 @@ pub enum PragmaError {
     /// This read-only pragma was given a value.
     #[error("{0} takes no value")]
     UnexpectedValue(String),
-    /// The connection has read already, without pipelining.
+    /// Pipelining was requested after the connection's first read.
     #[error(
         "quire_pipeline must be turned on before the connection's first read; or use the URI parameter pipeline=on"
     )]

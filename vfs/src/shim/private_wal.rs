@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicU32;
 
 /// The bytes of the WAL that are kept in memory. The rest of a large transaction goes to a temporary file.
 const MEMORY_BYTES: usize = 4 << 20;
-/// The memory that is kept between transactions.
+/// The buffer capacity that is retained between transactions.
 const RETAINED_BYTES: usize = 64 << 10;
 
 pub(super) struct PrivateWal {
@@ -51,7 +51,7 @@ impl PrivateWal {
         wal_index::read_header(&self.regions[0]).unwrap_or_else(IndexHeader::empty)
     }
 
-    /// Shows SQLite an empty WAL for a database of this size. The header differs from the previous header, so SQLite
+    /// Resets the WAL to empty, for a database of `pages` pages. The header differs from the previous header, so SQLite
     /// clears its page cache.
     pub(super) fn reset(&mut self, pages: u32) {
         let change = self.header().change.wrapping_add(1);

@@ -3,7 +3,7 @@
 //! | level | a read transaction sees |
 //! |---|---|
 //! | `local` | a committed state of the local replica, without contacting the node |
-//! | `session` | at least what the session's token names, and what this connection has committed |
+//! | `session` | at least the log index in the session's token, and what this connection has committed |
 //! | `bounded:T` | everything that was committed longer ago than T |
 //! | `linearizable` | everything that was committed before it began |
 //!
@@ -138,7 +138,7 @@ impl Reads {
         }
     }
 
-    /// Records a commit of this connection, which the local replica has immediately.
+    /// Records a commit of this connection. The local replica already has it, so it needs no confirmation.
     pub fn record_commit(&mut self, index: u64) {
         self.token = self.token.max(index);
         self.confirmed = self.confirmed.max(index);

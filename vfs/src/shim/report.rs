@@ -113,8 +113,8 @@ struct RateLimiter {
 static RATE_LIMITER: RateLimiter = RateLimiter { window: AtomicU64::new(0), lines: AtomicU64::new(0) };
 
 impl RateLimiter {
-    /// Returns `None` if the line must be dropped. Otherwise returns the number of lines dropped in the previous
-    /// window, once.
+    /// Returns `None` if the line must be dropped. Otherwise returns how many lines the previous window dropped if this
+    /// is a window's first line, or else 0.
     fn admit(&self, now: Duration) -> Option<u64> {
         let window = now.as_secs() / RATE_LIMIT_WINDOW.as_secs();
         let is_new = self.window.swap(window, Ordering::Relaxed) != window;

@@ -30,7 +30,7 @@ pub(super) struct SharedFiles {
 #[derive(Debug)]
 pub(super) struct Snapshot {
     pub header: IndexHeader,
-    /// The frames up to this one are in the database file.
+    /// The last frame that has been checkpointed into the database file.
     backfilled: FrameNo,
     slot: usize,
 }
@@ -71,7 +71,7 @@ impl SharedFiles {
             }
         };
         let is_backfilled = wal_index::backfilled(region0) == header.max_frame;
-        // Slot 0 is for readers of the database file alone. A checkpoint holds it while it copies.
+        // Slot 0 is for readers that ignore the WAL. A checkpoint holds it while it copies.
         let (slot, mark) = match is_backfilled && self.lock(0, SQLITE_SHM_SHARED)? {
             true => (0, wal_index::read_mark(region0, 0)),
             false => self.lock_mark(header.max_frame)?,

@@ -155,8 +155,8 @@ pub unsafe fn register(api: Api, opener: Opener, make_default: bool) -> Result<(
     }
     // SAFETY: as above. SQLite never frees a VFS.
     unsafe {
-        // Wraps the original VFS, not `quire`, which may come from another build of this library, with other
-        // structs.
+        // Wrap the host's VFS, not `quire`: that may come from another build of this library, with different struct
+        // layouts.
         let host = (api.vfs_find)(std::ptr::null());
         if host.is_null() {
             return Err(RegisterError::NoDefault);
@@ -263,7 +263,7 @@ pub fn open_gate(request: &OpenRequest, pid: u32, claim: Option<u64>) -> Result<
     Ok(Box::new(gate))
 }
 
-/// The socket that the app names, if any.
+/// The socket given by the URI parameter `node` or by `QUIRE_SOCKET`, if any.
 fn named_socket(request: &OpenRequest) -> Option<PathBuf> {
     let variable = || std::env::var_os("QUIRE_SOCKET").filter(|s| !s.is_empty()).map(PathBuf::from);
     request.node.clone().or_else(variable)
@@ -479,7 +479,7 @@ fn log_if_replaced(connection: &Connection, database: *const c_char) -> bool {
     is_replaced
 }
 
-/// Whether a path lies in the directory of a node, running or not.
+/// Whether a path names a `.db` file in a node's database directory. The node need not be running.
 fn is_replicated(path: &Path) -> bool {
     path.extension() == Some(OsStr::new(EXTENSION))
         && path.parent().is_some_and(|directory| directory.join(MARKER).exists())

@@ -23,8 +23,8 @@ const UNUSED_PENALTY: i8 = 1;
 /// Subtracted when the reservation expired before the transaction wrote.
 const EXPIRED_PENALTY: i8 = 2;
 const MAX_SCORE: i8 = 8;
-/// The score after expired reservations have reduced it to zero. Such slow transactions mostly block other writers, so
-/// this many conflicts are ignored before they get reservations again.
+/// Replaces a score that expired reservations have reduced to zero. Such slow transactions mostly block other writers,
+/// so this many conflicts are ignored before they get reservations again.
 const SUPPRESSED_SCORE: i8 = -32;
 /// The maximum number of tracked statements.
 const MAX_FINGERPRINTS: usize = 1024;
@@ -52,8 +52,8 @@ static WRITERS: [AtomicU64; MAX_FINGERPRINTS] = [const { AtomicU64::new(0) }; MA
 /// Whether any statement has written. Lets a process that only reads skip examining its statements.
 static HAS_WRITERS: AtomicBool = AtomicBool::new(false);
 
-/// Whether a statement that isn't read-only writes each time it runs. DDL may not: `CREATE TABLE IF NOT EXISTS` would
-/// keep a turn for as long as its transaction reads.
+/// Whether a statement that isn't read-only writes each time it runs. DDL might not write: `CREATE TABLE IF NOT EXISTS`
+/// would keep a turn for as long as its transaction reads.
 pub(super) fn always_writes(sql: &[u8]) -> bool {
     let mut rest = sql.trim_ascii_start();
     // ORMs begin statements with comments.
@@ -96,7 +96,7 @@ pub(super) fn known_writer(
     (key.writer_slot().load(Ordering::Relaxed) == key.0).then_some(key)
 }
 
-/// Records that a statement with this key has not written after all.
+/// Forgets a statement that was predicted to write, but didn't. `key` comes from [`known_writer`].
 pub(super) fn forget_writer(key: Fingerprint) {
     key.writer_slot().store(0, Ordering::Relaxed);
 }

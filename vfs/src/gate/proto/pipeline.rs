@@ -45,7 +45,7 @@ pub struct Turn {
     pub base: u64,
     /// The size of the tip, in pages.
     pub pages: u32,
-    /// The last transaction in the tip, if it went through this pipeline.
+    /// The id of the last transaction in the tip, if that transaction went through this node's pipeline.
     pub tip: Option<TxnId>,
     /// Whether every transaction in the tip is published, and so included in `header`.
     pub is_published: bool,
@@ -63,7 +63,8 @@ impl Turn {
     }
 
     /// Whether overlaying the undecided pages on a later `snapshot`, which the caller has locked, yields exactly the
-    /// tip. That is the case if they replace every page that was published in between, whichever transaction wrote it.
+    /// tip. That is the case if the undecided pages replace every page that any transaction has published between the
+    /// turn's header and `snapshot`.
     pub fn covers<I: WalIndex>(&self, index: &I, snapshot: &IndexHeader) -> bool {
         let is_replaced = |frame| {
             wal_index::page_of(index, FrameNo(frame)).is_ok_and(|page| self.undecided.get(page).is_some())
@@ -86,7 +87,7 @@ pub struct UndecidedPages {
 }
 
 impl UndecidedPages {
-    /// Adds a page. It must have a higher number than all before it, and the same size.
+    /// Adds a page. Pages must be added in ascending order, and have the same size.
     pub fn push(&mut self, page: PageNo, image: &[u8]) {
         self.numbers.push(page);
         self.images.extend_from_slice(image);
@@ -116,7 +117,7 @@ impl std::fmt::Debug for UndecidedPages {
 pub struct Decided {
     /// The outcome.
     pub outcome: Outcome,
-    /// The wal-index header, if it shows this transaction and no later one.
+    /// The wal-index header, if this transaction is the last one that it includes.
     pub header: Option<IndexHeader>,
 }
 

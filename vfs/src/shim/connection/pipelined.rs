@@ -1,8 +1,8 @@
 //! Pipelined commits: a transaction begins on the *tip*, the state after the transactions of this node that still wait
 //! for their quorum.
 //!
-//! SQLite sees a database file that contains the transaction's snapshot, and a private WAL. The connection changes no
-//! shared file and takes no write lock, so a stale or stopped connection can do no harm. The node publishes its
+//! SQLite sees a private WAL, and a virtual database file that holds the transaction's snapshot. The connection changes
+//! no shared file and takes no write lock, so a stale or stopped connection can do no harm. The node publishes its
 //! commits.
 //!
 //! ```text
@@ -13,11 +13,11 @@
 //! 1. **Predict.** SQLite takes its snapshot before it requests WRITE. So a statement that has written before waits for
 //!    its turn at the read lock. Any other statement waits at WRITE, and fails with BUSY if its snapshot is not the
 //!    tip.
-//! 2. **Begin.** The VFS takes a real snapshot, and checks that the turn's pages cover all that was published since the
-//!    turn. If that state differs from SQLite's page cache, the VFS changes the private header. SQLite notices that,
-//!    unlocks, and locks again.
-//! 3. **Until WRITE**, a read of an undecided page waits for the outcome, so a wrong prediction shows no undecided row.
-//!    Page 1 is exempt: a commit that changes more of page 1 than its counters drains the pipeline.
+//! 2. **Begin.** The VFS takes a real snapshot, and checks that the turn's pages replace every page that was published
+//!    since the turn was granted. If the resulting state differs from SQLite's page cache, the VFS changes the private
+//!    wal-index header. SQLite then clears its cache, and takes the read lock again.
+//! 3. **Until WRITE**, a read of an undecided page waits for the outcome, so a wrong prediction never exposes an
+//!    uncommitted row. Page 1 is exempt: a commit that changes more of page 1 than its counters drains the pipeline.
 //! 4. **Commit.** The VFS submits the pages, and waits until they are published.
 //! 5. **Without a commit**, the end of the transaction waits for the undecided transactions that it has read. If they
 //!    fail, the snapshot is *void*: an empty `COMMIT` fails, and so do open cursors.
@@ -48,10 +48,10 @@ use std::time::Instant;
 /// The fields of the database header that commits change routinely: change counter, size and freelist; and the version
 /// of the last writer.
 const COUNTERS: [Range<usize>; 2] = [24..40, 92..100];
-/// How many of its newest statements a connection that has never written examines for a prediction.
+/// On a connection that has never written, a prediction examines only this many of the newest statements.
 const READER_SCAN_LIMIT: usize = 4;
-/// How many attempts at a snapshot may fail in a row. SQLite gives up after 100, and must not give up between the read
-/// lock that changes its private header and the lock that it retries with.
+/// How many attempts at a snapshot may fail in a row. SQLite gives up after 100 attempts. A successful attempt may
+/// change the private header, which forces a retry, so this limit must leave SQLite some attempts.
 const MAX_SNAPSHOT_ATTEMPTS: u32 = 90;
 
 /// The inputs that decide whether a connection pipelines its commits. The mode is fixed at the first read.
@@ -71,11 +71,11 @@ pub(super) struct Options {
 pub(super) struct Pipelined {
     pub shared: SharedFiles,
     private: PrivateWal,
-    /// The real header of the state that SQLite has cached, if a published header describes exactly that state.
+    /// The shared wal-index header that matches SQLite's page cache exactly; `None` if no published header does.
     cached: Option<IndexHeader>,
     /// Whether the connection has ever requested WRITE.
     has_written: bool,
-    /// Whether its last request failed because the snapshot was not the tip.
+    /// Whether the last request for WRITE failed because the snapshot was not the tip.
     was_stale: bool,
     /// The result of confirming the freshness of the next read transaction.
     freshness: Option<Result<(), c_int>>,
@@ -87,7 +87,7 @@ pub(super) struct Pipelined {
     read: Option<ReadTransaction>,
 }
 
-/// The prediction for which a transaction got its turn before it has requested WRITE.
+/// Why a transaction got its turn early, before it requested WRITE.
 struct Prediction {
     fingerprint: Fingerprint,
     reads_first: bool,
@@ -97,13 +97,13 @@ struct Prediction {
 /// The state from SQLite's read lock to its release. With an open cursor, a read transaction may span several commits.
 #[derive(Default)]
 struct ReadTransaction {
-    /// `None` once nothing more will be read, so that a commit's wait blocks no checkpoint.
+    /// Released once nothing more will be read, so that waiting for a commit doesn't block checkpoints.
     snapshot: Option<Snapshot>,
     undecided: UndecidedPages,
     /// Page 1 before the commit, which SQLite reads again if the commit fails.
     first_page: Option<Vec<u8>>,
-    /// `tip` and `header` identify the state that SQLite sees: its last transaction, and its real header, as far as
-    /// they are known.
+    /// `tip` and `header` identify the state that SQLite sees: its last transaction and its shared wal-index header,
+    /// each if known.
     tip: Option<TxnId>,
     header: Option<IndexHeader>,
     /// The base and the id of the last transaction in the snapshot, until that transaction is known to be committed.
@@ -118,7 +118,7 @@ struct ReadTransaction {
     has_ended_turn: bool,
 }
 
-/// An error is the result code for SQLite.
+/// The error is a SQLite result code.
 type SqliteResult<T> = Result<T, c_int>;
 
 impl Pipelined {
@@ -220,7 +220,7 @@ impl Connection {
                     return false;
                 }
                 Err(refusal) => {
-                    // Reads don't need the node.
+                    // A transaction that reads first can continue without a turn: reads don't need the node.
                     let is_retried = match reads_first {
                         true => {
                             refusal.code == RefusalCode::Busy && pending.began.elapsed() < RESERVATION_TIMEOUT
@@ -258,8 +258,8 @@ impl Connection {
             Some(first_read) => (Some(first_read).filter(|it| predictor().predicts_write(*it))?, true),
             None => match write_intent::known_writer(name, || caller.write_fingerprint(scan_limit)) {
                 Some(statement) => (statement, false),
-                // DDL, blobs and backups aren't learned. Their retry gets a reservation, which expires if this is a
-                // reader after all.
+                // DDL, blob writes and backups are never recorded as writers. So the retry after a stale snapshot gets
+                // a reservation, which expires if the transaction only reads.
                 None if pipelined.was_stale && !caller.is_running_query() => (Fingerprint::of(b""), true),
                 None => return None,
             },
@@ -401,7 +401,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Gets a turn for a transaction that has its snapshot already, and perhaps a `reserved` turn.
+    /// Gets a turn for a transaction that already has its snapshot. `reserved` is its reservation, if it has one.
     fn acquire_turn(&mut self, reserved: Option<Grant>) -> SqliteResult<Grant> {
         let published = self.region0.and_then(wal_index::read_header);
         let &mut ReadTransaction { tip, header, .. } = self.read_transaction()?;
@@ -590,9 +590,9 @@ impl Pipelined {
         }
     }
 
-    /// Whether the page 1 at this offset of the private WAL may differ from the previous page 1 in more than its
-    /// counters. Such a commit must drain the pipeline: SQLite identifies a schema by its cookie, and the next schema
-    /// change would reuse the cookie if this commit failed.
+    /// Whether the new image of page 1, at `offset` in the private WAL, may differ from the previous image outside
+    /// [`COUNTERS`]. Such a commit must drain the pipeline: SQLite identifies a schema by its cookie, and the next
+    /// schema change would reuse the cookie if this commit failed.
     fn changes_schema_page(&mut self, offset: u64, size: usize) -> bool {
         let (mut before, mut after) = (vec![0; size], vec![0; size]);
         if self.read_page(PageNo(1), 0, &mut before) != SQLITE_OK
