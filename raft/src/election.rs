@@ -265,10 +265,10 @@ impl Elections {
         let is_silent = status.leader.is_some_and(|leader| leader != self.node)
             && self.contact().dead_term != Some(status.term);
         // A leader that is silent, but not known to be dead, may come back: wait one more election timeout.
-        let grace = if is_silent { self.timing.election() } else { Duration::ZERO };
-        let slot = VOTE_SYNC_TIME + 2 * self.timing.round_trip();
-        let due = schedule.due(Instant::now(), status, grace, slot);
-        let due = due.saturating_sub(slot * schedule.skipped(status, self.contact().forfeited_slots));
+        let grace = if is_silent { self.timing.election_timeout() } else { Duration::ZERO };
+        let slot = VOTE_SYNC_TIME + 2 * self.timing.longest_round_trip();
+        let due = schedule.plan_campaign(Instant::now(), status, grace, slot);
+        let due = due.saturating_sub(slot * schedule.skipped_slots(status, self.contact().forfeited_slots));
         if !due.is_zero() {
             return due;
         }
@@ -289,13 +289,13 @@ impl Elections {
             let contact = self.contact();
             (contact.at.elapsed(), contact.from)
         };
-        let late_threshold = 2 * (self.timing.heartbeat + self.timing.round_trip());
+        let late_threshold = 2 * (self.timing.heartbeat + self.timing.longest_round_trip());
         if silence < late_threshold {
             return late_threshold - silence;
         }
         // No message has arrived since this node started, so the leader's address is unknown.
         let Some(from) = from else { return PROBE_INTERVAL };
-        if !probe::refuses(from, PROBE_INTERVAL + 2 * self.timing.round_trip()).await {
+        if !probe::refuses(from, PROBE_INTERVAL + 2 * self.timing.longest_round_trip()).await {
             return PROBE_INTERVAL;
         }
         let mut contact = self.contact();
@@ -322,7 +322,13 @@ struct Schedule {
 impl Schedule {
     /// Schedules this node's campaign for the current term, if necessary, and returns the time until then. The first
     /// slot begins after `grace`.
-    fn due(&mut self, now: Instant, status: &RaftStatus, grace: Duration, slot: Duration) -> Duration {
+    fn plan_campaign(
+        &mut self,
+        now: Instant,
+        status: &RaftStatus,
+        grace: Duration,
+        slot: Duration,
+    ) -> Duration {
         let rank = rank(status);
         let due = match self.due {
             Some((term, due)) if term == status.term => due,
@@ -339,7 +345,7 @@ impl Schedule {
     }
 
     /// How many earlier slots this node skips in the first round, given that `forfeited` voters can't use their slots.
-    fn skipped(&self, status: &RaftStatus, forfeited: u32) -> u32 {
+    fn skipped_slots(&self, status: &RaftStatus, forfeited: u32) -> u32 {
         if self.attempts == 0 && status.leader.is_some() { forfeited.min(rank(status)) } else { 0 }
     }
 
@@ -400,8 +406,9 @@ mod tests {
     #[test]
     fn voters_campaign_in_separate_slots() {
         let now = Instant::now();
-        let first =
-            |node, leader| Schedule::default().due(now, &status(node, leader, 7), Duration::ZERO, SLOT);
+        let first = |node, leader| {
+            Schedule::default().plan_campaign(now, &status(node, leader, 7), Duration::ZERO, SLOT)
+        };
         let schedule = [1, 3, 4, 5].map(|node| first(node, Some(2)));
         assert!(schedule[0] <= SLOT / 4, "the first voter campaigns at once: {schedule:?}");
         assert!(schedule.windows(2).all(|two| two[1] > two[0] + SLOT / 2), "{schedule:?}");
@@ -410,26 +417,33 @@ mod tests {
     #[test]
     fn slots_of_lagging_voters_are_skipped_in_the_first_round() {
         let mut schedule = Schedule::default();
-        assert_eq!([0, 1, 9].map(|lost| schedule.skipped(&status(4, Some(2), 7), lost)), [0, 1, 2]);
-        assert_eq!(schedule.skipped(&status(4, None, 8), 1), 0, "a candidate has a majority's pre-votes");
+        assert_eq!([0, 1, 9].map(|lost| schedule.skipped_slots(&status(4, Some(2), 7), lost)), [0, 1, 2]);
+        assert_eq!(
+            schedule.skipped_slots(&status(4, None, 8), 1),
+            0,
+            "a candidate has a majority's pre-votes"
+        );
         schedule.record_campaign(Instant::now(), &status(4, Some(2), 7), SLOT);
-        assert_eq!(schedule.skipped(&status(4, Some(2), 7), 1), 0);
+        assert_eq!(schedule.skipped_slots(&status(4, Some(2), 7), 1), 0);
     }
 
     /// Regression: the old leader had no schedule yet, and campaigned immediately.
     #[test]
     fn the_old_leader_waits_for_its_successor() {
         let mut schedule = Schedule::default();
-        assert_eq!(schedule.due(Instant::now(), &status(1, None, 8), Duration::ZERO, SLOT), 5 * SLOT);
+        assert_eq!(
+            schedule.plan_campaign(Instant::now(), &status(1, None, 8), Duration::ZERO, SLOT),
+            5 * SLOT
+        );
     }
 
     #[test]
     fn campaigns_wait_for_a_candidate_and_back_off() {
         let now = Instant::now();
         let mut schedule = Schedule::default();
-        assert!(schedule.due(now, &status(3, Some(1), 7), Duration::ZERO, SLOT) < 2 * SLOT);
+        assert!(schedule.plan_campaign(now, &status(3, Some(1), 7), Duration::ZERO, SLOT) < 2 * SLOT);
         // Node 2 campaigns.
-        assert_eq!(schedule.due(now, &status(3, None, 8), Duration::ZERO, SLOT), 7 * SLOT);
+        assert_eq!(schedule.plan_campaign(now, &status(3, None, 8), Duration::ZERO, SLOT), 7 * SLOT);
         let delays: Vec<_> =
             (0..8).map(|_| schedule.record_campaign(now, &status(3, None, 8), SLOT)).collect();
         assert!(delays[0] >= 5 * SLOT && delays[2] >= 20 * SLOT, "{delays:?}");

@@ -173,7 +173,7 @@ impl History {
     }
 
     /// Records that this node has diverged from the cluster of `leader`. The caller stops the core.
-    pub(crate) async fn diverge(&self, leader: NodeId, Contradiction(first): Contradiction) {
+    pub(crate) async fn record_divergence(&self, leader: NodeId, Contradiction(first): Contradiction) {
         let (node, last) =
             (self.node, self.committed().map_or(first, |committed| committed.index.max(first)));
         let reason = format!(

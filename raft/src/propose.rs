@@ -56,7 +56,7 @@ impl Raft {
         let start = std::time::Instant::now();
         let unknown = |reason: String| ProposeError::Unknown { reason, position: None };
         while self.has_lost_quorum() {
-            if start.elapsed() >= inner.timing.election() {
+            if start.elapsed() >= inner.timing.election_timeout() {
                 return Err(ProposeError::NotLeader { leader: None });
             }
             tokio::time::sleep(LEASE_POLL_INTERVAL).await;
@@ -85,8 +85,8 @@ impl Raft {
                 }
                 Ok(Some(Err(ClientWriteError::ForwardToLeader(f)))) => {
                     // A new leader has no lease until a quorum has responded once.
-                    let is_new_leader =
-                        f.reason == ForwardReason::LeaseExpired && start.elapsed() < inner.timing.election();
+                    let is_new_leader = f.reason == ForwardReason::LeaseExpired
+                        && start.elapsed() < inner.timing.election_timeout();
                     if !is_new_leader || self.status().state != ServerState::Leader {
                         return Err(ProposeError::NotLeader { leader: self.leader_of(f) });
                     }

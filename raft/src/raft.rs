@@ -45,7 +45,7 @@ const MAX_CAUGHT_UP_LAG: u64 = 128;
 /// How long the core and the log may each take to stop at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest address of a member, in bytes.
-const MAX_ADDRESS: usize = 512;
+const MAX_ADDRESS_BYTES: usize = 512;
 /// The maximum number of members.
 const MAX_MEMBERS: usize = 256;
 
@@ -75,7 +75,7 @@ pub(crate) struct Inner {
     pub(crate) inflight: Arc<AtomicU64>,
     pub(crate) status: watch::Receiver<RaftStatus>,
     /// The voter that most recently confirmed this node's leadership.
-    pub(crate) follower: AtomicU64,
+    pub(crate) last_confirmer: AtomicU64,
     /// Serializes membership changes and purges.
     admin: tokio::sync::Mutex<()>,
 }
@@ -88,7 +88,7 @@ impl std::fmt::Debug for Raft {
 
 fn core_config(timing: &Timing) -> Result<openraft::Config, StartError> {
     let ms = |d: Duration| d.as_millis() as u64;
-    let times = timing.core();
+    let times = timing.core_timeouts();
     let core = openraft::Config {
         cluster_name: "quire".into(),
         heartbeat_interval: ms(times.heartbeat),
@@ -230,7 +230,7 @@ impl Raft {
             elections: elections.clone(),
             history: history.clone(),
             receiving: tokio::sync::Mutex::default(),
-            bulk: Semaphore::new(crate::net::server::MAX_BULK),
+            bulk: Semaphore::new(crate::net::server::MAX_BULK_STREAMS),
             append_frame: codec::max_append_frame(limits.command_bytes, limits.append_frame_bytes),
             append_window: limits.append_window_bytes,
             request_bytes: limits.request_bytes,
@@ -238,12 +238,12 @@ impl Raft {
             admission: admission.clone(),
             node_id: config.node_id,
             status: status.clone(),
-            bodies: Arc::new(Semaphore::new(limits.requests_inflight_bytes)),
+            request_budget: Arc::new(Semaphore::new(limits.requests_inflight_bytes)),
         };
         if let Some(endpoint) = endpoint.get() {
             tokio::spawn(Arc::new(server).run(endpoint));
         }
-        tokio::spawn(status::follow(core.clone(), timing.clone(), status_tx));
+        tokio::spawn(status::publish_updates(core.clone(), timing.clone(), status_tx));
         tracing::info!(node = config.node_id, addr = %endpoint.local_addr(), last = ?log.last(), "raft started");
         // Wait for the core's first metrics report; the status is not valid before it.
         let last_index = log.last().map(|p| p.index);
@@ -274,7 +274,7 @@ impl Raft {
             capacity,
             inflight,
             status,
-            follower: AtomicU64::default(),
+            last_confirmer: AtomicU64::default(),
             admin,
         };
         Ok(Raft { inner: Arc::new(inner) })
@@ -754,7 +754,7 @@ impl Raft {
         {
             // Best effort: if the transfer fails, the other voters elect a leader after their election timeouts.
             let transferred =
-                tokio::time::timeout(self.inner.timing.election(), self.transfer_leader(to)).await;
+                tokio::time::timeout(self.inner.timing.election_timeout(), self.transfer_leader(to)).await;
             tracing::info!(
                 to,
                 ok = matches!(transferred, Ok(Ok(()))),
@@ -915,8 +915,13 @@ pub(crate) async fn timed<T>(limit: Duration, what: &str, f: impl Future<Output 
 }
 
 fn check_peer(peer: &Peer) -> RaftResult<()> {
-    if peer.raft_addr.is_empty() || peer.raft_addr.len() > MAX_ADDRESS || peer.http_addr.len() > MAX_ADDRESS {
-        return Err(RaftError::Refused(format!("an address is empty or longer than {MAX_ADDRESS} bytes")));
+    if peer.raft_addr.is_empty()
+        || peer.raft_addr.len() > MAX_ADDRESS_BYTES
+        || peer.http_addr.len() > MAX_ADDRESS_BYTES
+    {
+        return Err(RaftError::Refused(format!(
+            "an address is empty or longer than {MAX_ADDRESS_BYTES} bytes"
+        )));
     }
     Ok(())
 }

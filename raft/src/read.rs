@@ -91,7 +91,7 @@ impl Raft {
     async fn confirm_quorum(&self, lead: LeaderView) -> bool {
         let LeaderView { vote, groups, peers, .. } = lead;
         let is_voter = |id: &NodeId| groups.iter().any(|group| group.contains(id));
-        let limit = self.inner.timing.core().heartbeat;
+        let limit = self.inner.timing.core_timeouts().heartbeat;
         let confirm = async |(id, peer): &(NodeId, Peer)| {
             let link = self.inner.links.to(Some(*id), &peer.raft_addr, Lane::Control);
             loop {
@@ -104,7 +104,7 @@ impl Raft {
         let mut confirmed = BTreeSet::from([self.node_id()]);
         let has_quorum = |confirmed: &BTreeSet<NodeId>| is_majority(&groups, |id| confirmed.contains(id));
         let other_voters = peers.iter().filter(|(id, _)| *id != self.node_id() && is_voter(id));
-        let last_confirmer = self.inner.follower.load(Ordering::Relaxed);
+        let last_confirmer = self.inner.last_confirmer.load(Ordering::Relaxed);
         let one_voter_suffices = !self.inner.timing.is_far(|_| true)
             && has_quorum(&BTreeSet::from([self.node_id(), last_confirmer]));
         let (first, mut fallback): (Vec<_>, Vec<_>) =
@@ -121,7 +121,7 @@ impl Raft {
             };
             match response {
                 Some((id, Follows::This)) => {
-                    self.inner.follower.store(id, Ordering::Relaxed);
+                    self.inner.last_confirmer.store(id, Ordering::Relaxed);
                     confirmed.insert(id);
                 }
                 Some((_, Follows::Another)) | None => return false,

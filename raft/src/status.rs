@@ -136,7 +136,7 @@ impl RaftStatus {
 const REPORT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Keeps `tx` up to date until the core ends, and logs changes of the leader and the membership.
-pub(crate) async fn follow(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sender<RaftStatus>>) {
+pub(crate) async fn publish_updates(core: Core, timing: Arc<Timing>, tx: Arc<watch::Sender<RaftStatus>>) {
     let mut metrics = core.metrics();
     loop {
         let status = RaftStatus::of(&core, &timing);

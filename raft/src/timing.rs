@@ -1,7 +1,7 @@
 //! Derives a node's timeouts from its round-trip times.
 //!
 //! openraft's own timeouts are fixed when its core starts, and its heartbeat interval is also the timeout of each
-//! heartbeat. So the core gets values sized for the longest supported round trip ([`Timing::core`]). This crate sends
+//! heartbeat. So the core gets values sized for the longest supported round trip ([`Timing::core_timeouts`]). This crate sends
 //! the heartbeats and runs the elections (`election.rs`), using the shorter values below.
 //!
 //! | time | value |
@@ -28,7 +28,7 @@ pub(crate) const NEAR_RTT: Duration = Duration::from_millis(5);
 
 /// The timeouts that openraft's core is configured with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CoreTimes {
+pub(crate) struct CoreTimeouts {
     pub(crate) heartbeat: Duration,
     pub(crate) election_min: Duration,
     pub(crate) election_max: Duration,
@@ -66,7 +66,7 @@ impl Timing {
     }
 
     /// Records the round trips to the connected voters. Disconnected voters keep their last value.
-    pub(crate) fn measure(&self, voters: impl Iterator<Item = (NodeId, Option<Duration>)>) {
+    pub(crate) fn record_round_trips(&self, voters: impl Iterator<Item = (NodeId, Option<Duration>)>) {
         let mut measured = self.measured();
         let before = std::mem::take(&mut measured.round_trips);
         let updated = voters.filter_map(|(id, now)| Some((id, now.or(before.get(&id).copied())?)));
@@ -85,22 +85,26 @@ impl Timing {
     }
 
     /// The longest round trip to a voter.
-    pub(crate) fn round_trip(&self) -> Duration {
+    pub(crate) fn longest_round_trip(&self) -> Duration {
         self.measured().longest
     }
 
     /// The shortest election timeout.
-    pub(crate) fn election(&self) -> Duration {
+    pub(crate) fn election_timeout(&self) -> Duration {
         if self.adapts { self.election.max(self.capped_rtt() * ELECTION_ROUND_TRIPS) } else { self.election }
     }
 
     /// How long a leader or member may be silent before it is considered down.
     pub(crate) fn liveness_timeout(&self) -> Duration {
-        if self.adapts { self.liveness_timeout.max(2 * self.election()) } else { self.liveness_timeout }
+        if self.adapts {
+            self.liveness_timeout.max(2 * self.election_timeout())
+        } else {
+            self.liveness_timeout
+        }
     }
 
     fn capped_rtt(&self) -> Duration {
-        self.round_trip().min(self.max_rtt())
+        self.longest_round_trip().min(self.max_rtt())
     }
 
     /// The longest round trip that this node's settings support.
@@ -109,10 +113,10 @@ impl Timing {
     }
 
     /// The timeouts for openraft's core, sized for the longest supported round trip.
-    pub(crate) fn core(&self) -> CoreTimes {
+    pub(crate) fn core_timeouts(&self) -> CoreTimeouts {
         let heartbeat = 2 * self.max_rtt();
         let election_min = self.election.max(self.max_rtt() * ELECTION_ROUND_TRIPS);
-        CoreTimes { heartbeat, election_min, election_max: self.liveness_timeout.max(2 * election_min) }
+        CoreTimeouts { heartbeat, election_min, election_max: self.liveness_timeout.max(2 * election_min) }
     }
 
     /// A warning with the remedy, if the round trip to a voter is too long for this node's timeouts.
@@ -162,14 +166,20 @@ mod tests {
     fn timeouts_grow_with_the_round_trip() {
         let timing = timing(|_| {});
         for (round_trip, election) in [(0, 500), (20, 500), (140, 500), (300, 900), (500, 1500)] {
-            timing.measure([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter());
-            assert_eq!((timing.election(), timing.liveness_timeout()), (ms(election), ms(2 * election)));
+            timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(round_trip)))].into_iter());
+            assert_eq!(
+                (timing.election_timeout(), timing.liveness_timeout()),
+                (ms(election), ms(2 * election))
+            );
             assert_eq!(timing.distance_warning(), None, "{round_trip} ms");
-            let core = timing.core();
+            let core = timing.core_timeouts();
             assert!(core.heartbeat * 3 / 4 > ms(round_trip), "a response arrives in time");
-            assert!(core.election_min >= timing.election() && core.election_max >= timing.liveness_timeout());
+            assert!(
+                core.election_min >= timing.election_timeout()
+                    && core.election_max >= timing.liveness_timeout()
+            );
         }
-        timing.measure([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter());
+        timing.record_round_trips([(2, Some(ms(1))), (3, Some(ms(800)))].into_iter());
         let why = timing.distance_warning().unwrap();
         assert!(why.contains("node 3 takes 800 ms") && why.contains("--heartbeat-ms 800"), "{why}");
     }
@@ -177,28 +187,28 @@ mod tests {
     #[test]
     fn explicit_timeouts_do_not_adapt() {
         let explicit = timing(|config| config.adapts = false);
-        explicit.measure([(2, Some(ms(300)))].into_iter());
-        assert_eq!((explicit.election(), explicit.liveness_timeout()), (ms(500), ms(1000)));
+        explicit.record_round_trips([(2, Some(ms(300)))].into_iter());
+        assert_eq!((explicit.election_timeout(), explicit.liveness_timeout()), (ms(500), ms(1000)));
         assert!(explicit.distance_warning().unwrap().contains("at least 900"));
         let far = timing(|config| {
             (config.adapts, config.heartbeat) = (false, ms(1000));
             (config.election_min, config.election_max) = (ms(5000), ms(10_000));
         });
-        far.measure([(2, Some(ms(900)))].into_iter());
+        far.record_round_trips([(2, Some(ms(900)))].into_iter());
         assert_eq!(far.distance_warning(), None);
         assert_eq!(
-            far.core(),
-            CoreTimes { heartbeat: ms(2000), election_min: ms(5000), election_max: ms(10_000) }
+            far.core_timeouts(),
+            CoreTimeouts { heartbeat: ms(2000), election_min: ms(5000), election_max: ms(10_000) }
         );
     }
 
     #[test]
     fn disconnected_voters_keep_their_rtt_and_removed_ones_are_forgotten() {
         let timing = timing(|_| {});
-        timing.measure([(2, Some(ms(5))), (3, Some(ms(300)))].into_iter());
-        timing.measure([(2, Some(ms(6))), (3, None)].into_iter());
+        timing.record_round_trips([(2, Some(ms(5))), (3, Some(ms(300)))].into_iter());
+        timing.record_round_trips([(2, Some(ms(6))), (3, None)].into_iter());
         assert_eq!(timing.round_trips(), [(2, ms(6)), (3, ms(300))].into());
-        timing.measure([(2, None)].into_iter());
-        assert_eq!(timing.round_trip(), ms(6));
+        timing.record_round_trips([(2, None)].into_iter());
+        assert_eq!(timing.longest_round_trip(), ms(6));
     }
 }

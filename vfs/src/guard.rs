@@ -37,7 +37,7 @@ impl Slot {
     }
 
     /// The signed offset of the region's start from `from`; `None` if the slot is free.
-    fn distance(&self, from: usize) -> Option<isize> {
+    fn offset_from(&self, from: usize) -> Option<isize> {
         let start = self.address.load(Ordering::Acquire);
         (start != 0).then(|| start.wrapping_sub(from).cast_signed())
     }
@@ -191,13 +191,13 @@ fn map_zero_page(address: usize) -> bool {
     const REGION: isize = REGION_SIZE.cast_signed();
     let page = PAGE_SIZE.load(Ordering::Relaxed);
     let start = address & !(page - 1);
-    if !slots().any(|slot| slot.distance(address).is_some_and(|at| at <= 0 && at > -REGION)) {
+    if !slots().any(|slot| slot.offset_from(address).is_some_and(|at| at <= 0 && at > -REGION)) {
         return false;
     }
     // Mark the regions as lost first, so that another thread that reads the zeros sees the mark, too. A page may be
     // larger than a region.
     for slot in slots() {
-        if slot.distance(start).is_some_and(|at| at < page.cast_signed() && at > -REGION) {
+        if slot.offset_from(start).is_some_and(|at| at < page.cast_signed() && at > -REGION) {
             slot.is_lost.store(true, Ordering::Release);
         }
     }

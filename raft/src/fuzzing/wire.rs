@@ -96,7 +96,7 @@ fn packed(stream: &Bytes) {
             Ok(Unpacked::Complete(append)) => assert_eq!(size.unwrap(), append.len()),
             Ok(Unpacked::Abridged(abridged)) => {
                 assert!(size.unwrap() <= MAX);
-                let full = abridged.complete(|command, max| (command.len() <= max).then(|| command.clone()));
+                let full = abridged.restore(|command, max| (command.len() <= max).then(|| command.clone()));
                 assert!(full.is_none_or(|full| full.len() <= MAX));
             }
             Err(_) => return,

@@ -43,7 +43,7 @@ pub(crate) trait DiskFile: Send + Sync {
     fn sync(&self) -> io::Result<()>;
 }
 
-const ZERO_CHUNK: usize = 1 << 20;
+const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
 /// The file system.
 pub(crate) struct RealDisk {
@@ -85,7 +85,7 @@ impl Disk for RealDisk {
         let path = self.root.join(name);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
         let fill = || -> io::Result<()> {
-            let zeros = vec![0; ZERO_CHUNK.min(len as usize)];
+            let zeros = vec![0; ZERO_CHUNK_BYTES.min(len as usize)];
             let mut at = 0;
             while at < len {
                 let n = zeros.len().min((len - at) as usize);

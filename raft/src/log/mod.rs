@@ -89,7 +89,7 @@ impl Shared {
         self.free_bytes.store(bytes, Ordering::Relaxed);
     }
 
-    fn check(&self) -> io::Result<()> {
+    fn check_not_failed(&self) -> io::Result<()> {
         match self.failed() {
             Some(why) => Err(io::Error::other(format!("the log failed earlier: {why}"))),
             None => Ok(()),

@@ -143,7 +143,7 @@ pub(crate) fn prepare(disk: Arc<dyn Disk>, options: &LogOptions) -> Result<(LogS
         synced: replay.end,
         next,
         purge_segment: replay.purge_segment,
-        unmarked: replay.unmarked,
+        needs_mark: replay.needs_mark,
     };
     let writer = Writer::new(shared.clone(), ops, options.owner, votes, tail);
     Ok((LogStore::new(shared, queue, options.read_bytes), writer))
@@ -227,14 +227,14 @@ struct Replay {
     /// The offset at which the last write began.
     last_write: u64,
     /// Whether the log ends without a mark record, which would prove that the preceding record was durable.
-    unmarked: bool,
+    needs_mark: bool,
 }
 
 impl Replay {
     /// Replays one record. Fails if it contradicts the earlier records.
     fn record(&mut self, segment: u64, offset: u64, h: &Header) -> Result<(), Fault> {
         self.committed = self.committed.max(h.committed);
-        (self.last_write, self.unmarked) = (h.synced, h.kind != Kind::Mark);
+        (self.last_write, self.needs_mark) = (h.synced, h.kind != Kind::Mark);
         if h.kind != Kind::Mark && h.position.index == u64::MAX {
             return Err(Fault::corrupt(offset, "the index is u64::MAX, which no entry can have"));
         }
@@ -346,7 +346,7 @@ fn replay_segment(
     let mut bytes = vec![0; header.file_bytes as usize];
     file.read_at(&mut bytes, 0).map_err(io)?;
     // If this segment has no record, the previous segment is sealed and nothing can be torn.
-    (replay.last_write, replay.unmarked) = (DATA_START, false);
+    (replay.last_write, replay.needs_mark) = (DATA_START, false);
     let visit = |at: u64, h: &Header, _: &[u8]| replay.record(header.sequence, at, h);
     let end = segment::scan(&bytes, header.seed, successor.map(|s| s.prev_end), visit);
     let end = end.map_err(|f| fault(disk, name, f))?;

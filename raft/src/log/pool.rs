@@ -50,8 +50,8 @@ struct State {
     /// A retired segment is being recycled.
     recycling: bool,
     /// The first retired segment could be neither renamed nor removed.
-    stuck: bool,
-    full: Option<(io::ErrorKind, String)>,
+    retire_failed: bool,
+    prepare_error: Option<(io::ErrorKind, String)>,
     /// Set while the writer waits for disk space, to the error that caused the wait.
     waiting: Option<String>,
     /// The writer is waiting for a file larger than a spare.
@@ -79,7 +79,7 @@ struct State {
 enum NextStep {
     Again,
     /// Wait until woken.
-    Wake,
+    Wait,
     /// Wait until woken, or for at most [`RETRY_INTERVAL`].
     Retry,
     End,
@@ -131,7 +131,7 @@ impl Pool {
     /// The error that currently keeps the log from growing, if any.
     pub(crate) fn growth_error(&self) -> Option<String> {
         let s = self.lock();
-        let full = s.full.as_ref().filter(|_| s.spares.is_empty()).map(|(_, why)| why.clone());
+        let full = s.prepare_error.as_ref().filter(|_| s.spares.is_empty()).map(|(_, why)| why.clone());
         s.waiting.clone().or(full)
     }
 
@@ -160,8 +160,8 @@ impl Pool {
     #[cfg(test)]
     pub(crate) fn is_idle(&self) -> bool {
         let s = self.lock();
-        let retiring = s.recycling || !(s.retired.is_empty() || s.stuck);
-        s.failed.is_some() || !retiring && (s.full.is_some() || s.oversized || !s.spares.is_empty())
+        let retiring = s.recycling || !(s.retired.is_empty() || s.retire_failed);
+        s.failed.is_some() || !retiring && (s.prepare_error.is_some() || s.oversized || !s.spares.is_empty())
     }
 
     #[cfg(test)]
@@ -257,8 +257,8 @@ impl Pool {
                 s = self.step(s).0;
                 continue;
             }
-            let is_recycling = s.recycling || !(s.retired.is_empty() || s.stuck);
-            if !is_recycling && let Some((kind, why)) = s.full.clone() {
+            let is_recycling = s.recycling || !(s.retired.is_empty() || s.retire_failed);
+            if !is_recycling && let Some((kind, why)) = s.prepare_error.clone() {
                 if !Self::begin_waiting(&mut s, kind, &why) {
                     return Err(io::Error::new(kind, why));
                 }
@@ -309,19 +309,19 @@ impl Pool {
                     }
                     return;
                 }
-                NextStep::Wake => self.wake.wait(s).unwrap_or_else(|e| e.into_inner()),
+                NextStep::Wait => self.wake.wait(s).unwrap_or_else(|e| e.into_inner()),
                 // Retiring a segment or closing the pool ends this wait early.
                 NextStep::Retry => {
                     self.wake.wait_timeout(s, RETRY_INTERVAL).unwrap_or_else(|e| e.into_inner()).0
                 }
             };
-            s.stuck = false;
+            s.retire_failed = false;
         }
     }
 
     /// Does one unit of the preparer's work, if there is any.
     fn step<'a>(&'a self, mut s: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, NextStep) {
-        if !s.stuck
+        if !s.retire_failed
             && let Some(mut segment) = s.retired.pop_front()
         {
             s.recycling = true;
@@ -332,14 +332,14 @@ impl Pool {
             s.recycling = false;
             match result {
                 Ok(Some(spare)) => {
-                    s.full = None;
+                    s.prepare_error = None;
                     s.spares.push(spare);
                 }
                 Ok(None) => {}
                 Err(StepError::Retryable(e)) => {
                     tracing::error!(error = %e, "can't retire a log segment; will retry");
                     s.retired.push_front(segment);
-                    s.stuck = true;
+                    s.retire_failed = true;
                 }
                 Err(StepError::Fatal(e)) => s.failed = Some(e.to_string()),
             }
@@ -350,7 +350,7 @@ impl Pool {
             return (s, NextStep::End);
         }
         if !s.spares.is_empty() || s.oversized {
-            let next = if s.stuck { NextStep::Retry } else { NextStep::Wake };
+            let next = if s.retire_failed { NextStep::Retry } else { NextStep::Wait };
             return (s, next);
         }
         s.next_name += 1;
@@ -360,7 +360,7 @@ impl Pool {
         s = self.lock();
         match prepared {
             Ok(spare) => {
-                if s.full.take().is_some() {
+                if s.prepare_error.take().is_some() {
                     tracing::info!("the log can grow again");
                 }
                 s.spares.push(spare);
@@ -373,10 +373,10 @@ impl Pool {
                 (s, NextStep::Again)
             }
             Err(StepError::Retryable(e)) => {
-                if s.full.is_none() {
+                if s.prepare_error.is_none() {
                     tracing::error!(error = %e, "can't prepare a log segment; writes will be refused");
                 }
-                s.full = Some((e.kind(), e.to_string()));
+                s.prepare_error = Some((e.kind(), e.to_string()));
                 s.failures += 1;
                 self.wake.notify_all();
                 (s, NextStep::Retry)
@@ -398,7 +398,7 @@ impl Pool {
             let next;
             (s, next) = self.step(s);
             if next != NextStep::Again {
-                s.stuck = false;
+                s.retire_failed = false;
                 return;
             }
         }

@@ -94,7 +94,7 @@ impl Log {
         let disk = disk.0.fork();
         let (store, writer) = prepared(&disk, node)?;
         let mut log = Log { disk, store, writer };
-        log.writer.begin();
+        log.writer.retire_leftovers();
         log.store.shared().pool.catch_up();
         Ok(log)
     }

@@ -99,7 +99,7 @@ pub(crate) struct Tail {
     /// The sequence number of the segment with the latest purge record.
     pub(crate) purge_segment: u64,
     /// A mark record is due.
-    pub(crate) unmarked: bool,
+    pub(crate) needs_mark: bool,
 }
 
 /// The state of the writer thread. [`Tail`] documents the fields of the same names.
@@ -116,9 +116,9 @@ pub(crate) struct Writer {
     purge_segment: u64,
     buf: Vec<u8>,
     location_changes: Vec<LocationChange>,
-    done: Vec<Completion>,
+    completions: Vec<Completion>,
     /// Records were written since the last mark record.
-    unmarked: bool,
+    needs_mark: bool,
 }
 
 impl Writer {
@@ -141,24 +141,24 @@ impl Writer {
             purge_segment: tail.purge_segment,
             buf: Vec::new(),
             location_changes: Vec::new(),
-            done: Vec::new(),
-            unmarked: tail.unmarked,
+            completions: Vec::new(),
+            needs_mark: tail.needs_mark,
         }
     }
 
     /// Runs until the queue is closed.
     pub(crate) fn run(mut self) {
-        self.begin();
+        self.retire_leftovers();
         loop {
             let backlog = self.backlog.pop_front();
             let first = match backlog.map_or_else(|| self.queue.recv_timeout(IDLE_MARK_DELAY), Ok) {
                 Ok(op) => op,
-                Err(RecvTimeoutError::Timeout) if !self.unmarked => match self.queue.recv() {
+                Err(RecvTimeoutError::Timeout) if !self.needs_mark => match self.queue.recv() {
                     Ok(op) => op,
                     Err(_) => break,
                 },
                 Err(RecvTimeoutError::Timeout) => {
-                    let result = self.in_batch(Writer::mark);
+                    let result = self.in_batch(Writer::write_mark);
                     self.complete_batch(result);
                     continue;
                 }
@@ -168,8 +168,8 @@ impl Writer {
                 break;
             }
         }
-        if self.unmarked && self.check().is_ok() {
-            let result = self.mark();
+        if self.needs_mark && self.check_not_failed().is_ok() {
+            let result = self.write_mark();
             self.complete_batch(result);
         }
         // Fail the operations that are still queued, so that their callers don't hang.
@@ -195,15 +195,15 @@ impl Writer {
     }
 
     /// Retires segments that a crash or a failure has left behind.
-    pub(crate) fn begin(&mut self) {
-        self.retire();
+    pub(crate) fn retire_leftovers(&mut self) {
+        self.retire_segments();
     }
 
     /// Processes one operation and those queued behind it as a batch. Returns true if the log was closed.
     fn run_batch(&mut self, first: Op) -> bool {
         let mut closing = false;
         let mut next = Some(first);
-        let mut result = self.check();
+        let mut result = self.check_not_failed();
         while let Some(op) = next.take() {
             closing |= matches!(op, Op::Close);
             result = self.handle(op, result);
@@ -227,14 +227,14 @@ impl Writer {
     /// Runs the writer's idle work on the caller's thread.
     #[cfg(feature = "simulation")]
     pub(crate) fn idle(&mut self) {
-        if self.unmarked && self.check().is_ok() {
-            let result = self.mark();
+        if self.needs_mark && self.check_not_failed().is_ok() {
+            let result = self.write_mark();
             self.complete_batch(result);
         }
     }
 
-    fn check(&self) -> io::Result<()> {
-        self.shared.check()
+    fn check_not_failed(&self) -> io::Result<()> {
+        self.shared.check_not_failed()
     }
 
     /// Adds an operation to the batch. After an earlier error, the operation is skipped and gets that error.
@@ -243,36 +243,36 @@ impl Writer {
         match op {
             Op::Append(entries, flushed) => {
                 let result = if ok { entries.iter().try_for_each(|e| self.append(e)) } else { batch_result };
-                self.done.push(Completion::Flushed(flushed));
+                self.completions.push(Completion::Flushed(flushed));
                 result
             }
             Op::Vote(vote, ack) => {
                 let result =
                     batch_result.and_then(|()| self.flush()).and_then(|()| self.votes.save(Some(vote)));
-                self.done.push(Completion::Ack(ack));
+                self.completions.push(Completion::Ack(ack));
                 result
             }
             Op::Base(next, ack) => {
-                let result = if ok { self.base(next) } else { batch_result };
-                self.done.extend(ack.map(Completion::Ack));
+                let result = if ok { self.truncate(next) } else { batch_result };
+                self.completions.extend(ack.map(Completion::Ack));
                 result
             }
             Op::Purge(upto) => {
                 let result = if ok { self.purge(upto) } else { batch_result };
-                self.done.push(Completion::Purged);
+                self.completions.push(Completion::Purged);
                 result
             }
             Op::Close => batch_result,
             #[cfg(test)]
             Op::Probe(ack) => {
-                self.done.push(Completion::Ack(ack));
+                self.completions.push(Completion::Ack(ack));
                 batch_result
             }
             #[cfg(test)]
             Op::Idle(ack) => {
-                self.done.push(Completion::Ack(ack));
+                self.completions.push(Completion::Ack(ack));
                 let result = batch_result.and_then(|()| self.flush());
-                if self.unmarked { result.and_then(|()| self.mark()) } else { result }
+                if self.needs_mark { result.and_then(|()| self.write_mark()) } else { result }
             }
         }
     }
@@ -295,7 +295,7 @@ impl Writer {
         Ok(())
     }
 
-    fn base(&mut self, next: u64) -> io::Result<()> {
+    fn truncate(&mut self, next: u64) -> io::Result<()> {
         self.put(Kind::Base, LogPosition { index: next, ..LogPosition::default() }, &[])?;
         self.location_changes.push(LocationChange::Base(next));
         self.next = next;
@@ -310,14 +310,14 @@ impl Writer {
         Ok(())
     }
 
-    fn mark(&mut self) -> io::Result<()> {
+    fn write_mark(&mut self) -> io::Result<()> {
         let fits = self.synced + record::size(0) as u64 + PURGE_RESERVE_BYTES <= self.active.bytes;
         if !fits && !self.shared.pool.has_spare() {
             // The mark can wait: it must not make the log fail on a full disk.
             return Ok(());
         }
         self.put(Kind::Mark, LogPosition::default(), &[])?;
-        self.unmarked = false;
+        self.needs_mark = false;
         self.flush()
     }
 
@@ -335,7 +335,7 @@ impl Writer {
         let committed = self.shared.state().committed.map_or(0, |p| p.index + 1);
         let header = Header { kind, len, position, synced: self.synced, committed };
         record::put(&mut self.buf, self.active.seed, &header, payload);
-        self.unmarked = true;
+        self.needs_mark = true;
         if kind.is_entry() {
             let offset = u32::try_from(offset / record::ALIGN as u64);
             let offset = offset.map_err(|_| io::Error::other("segment too long"))?;
@@ -388,7 +388,7 @@ impl Writer {
     fn roll(&mut self, size: u64, keep_from: u64) -> io::Result<()> {
         self.flush()?;
         // A purge in this batch may free a segment.
-        self.retire();
+        self.retire_segments();
         let spare = loop {
             match self.shared.pool.take(DATA_START + size + PURGE_RESERVE_BYTES)? {
                 Some(spare) => break spare,
@@ -440,7 +440,7 @@ impl Writer {
         let Some(upto) = upto.filter(|_| fits) else { return Ok(()) };
         self.purge(upto)?;
         self.flush()?;
-        self.retire();
+        self.retire_segments();
         self.backlog.retain(|op| !matches!(op, Op::Purge(other) if other.index <= upto.index));
         tracing::info!(upto = upto.index, "purged while waiting for disk space");
         Ok(())
@@ -455,13 +455,13 @@ impl Writer {
             let durable = self.shared.state().locations.next().saturating_sub(1);
             self.shared.flushed.send_if_modified(|f| std::mem::replace(f, durable) != durable);
         }
-        for done in std::mem::take(&mut self.done) {
+        for done in std::mem::take(&mut self.completions) {
             let result = result.as_ref().copied().map_err(|e| io::Error::new(e.kind(), e.to_string()));
             match done {
                 Completion::Flushed(f) => f.io_completed(result),
                 // The caller may have given up waiting; that does no harm.
                 Completion::Ack(a) => drop(a.send(result)),
-                Completion::Purged if result.is_ok() => self.retire(),
+                Completion::Purged if result.is_ok() => self.retire_segments(),
                 Completion::Purged => {}
             }
         }
@@ -470,7 +470,7 @@ impl Writer {
     fn fail(&mut self, e: &io::Error) {
         self.buf.clear();
         self.location_changes.clear();
-        self.unmarked = false;
+        self.needs_mark = false;
         let mut state = self.shared.state();
         if state.failed.is_none() {
             tracing::error!(error = %e, "the log failed; this node stops");
@@ -479,7 +479,7 @@ impl Writer {
     }
 
     /// Retires segments without live entries, oldest first.
-    fn retire(&mut self) {
+    fn retire_segments(&mut self) {
         let mut state = self.shared.state();
         let live = state.locations.first_segment();
         while let Some(oldest) = state.segments.front() {

@@ -26,7 +26,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult
 use tokio::sync::Semaphore;
 
 use super::client::{Error, network, stopped, unreachable};
-use super::codec::{self, CALL_BYTES};
+use super::codec::{self, MAX_CALL_BYTES};
 use super::eager::EagerMode;
 use super::frame::{self, FrameReader};
 use super::link::Link;
@@ -318,7 +318,7 @@ impl AppendStream {
             let wake = deadline.unwrap_or_else(|| Instant::now() + self.stall_timeout);
             tokio::select! {
                 biased;
-                response = self.responses.next(CALL_BYTES) => match self.handle_response(response) {
+                response = self.responses.next(MAX_CALL_BYTES) => match self.handle_response(response) {
                     Ok(Some(response)) => return Some(Ok(response)),
                     Ok(None) => {}
                     Err(error) => return Some(Err(error)),

@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes, BytesMut};
 /// The maximum number of bytes to allocate ahead of the data.
 pub(crate) const PREALLOCATE_BYTES: usize = 1 << 20;
 /// The size of a frame's length prefix.
-const LENGTH: usize = 4;
+const PREFIX_BYTES: usize = 4;
 
 /// A frame's length prefix exceeds the receiver's limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,27 +49,27 @@ impl Buffer {
     /// How many bytes must be buffered for [`Buffer::frame`] to return a frame. Fails if the frame is longer than
     /// `max`.
     pub(crate) fn wanted(&self, max: usize) -> Result<usize, FrameTooLong> {
-        let Some(length) = self.0.first_chunk::<LENGTH>() else { return Ok(LENGTH) };
+        let Some(length) = self.0.first_chunk::<PREFIX_BYTES>() else { return Ok(PREFIX_BYTES) };
         let length = u32::from_le_bytes(*length) as usize;
         if length > max {
             return Err(FrameTooLong { length, max });
         }
-        Ok(LENGTH + length)
+        Ok(PREFIX_BYTES + length)
     }
 
     /// The length of the next frame, if its prefix has arrived.
     pub(crate) fn length(&self, max: usize) -> Result<Option<usize>, FrameTooLong> {
-        Ok(self.wanted(max)?.checked_sub(LENGTH).filter(|_| self.0.len() >= LENGTH))
+        Ok(self.wanted(max)?.checked_sub(PREFIX_BYTES).filter(|_| self.0.len() >= PREFIX_BYTES))
     }
 
     /// The next frame, if it is complete.
     pub(crate) fn frame(&mut self, max: usize) -> Result<Option<Bytes>, FrameTooLong> {
         let wanted = self.wanted(max)?;
-        if self.0.len() < wanted || self.0.len() < LENGTH {
+        if self.0.len() < wanted || self.0.len() < PREFIX_BYTES {
             return Ok(None);
         }
-        self.0.advance(LENGTH);
-        Ok(Some(self.0.split_to(wanted - LENGTH).freeze()))
+        self.0.advance(PREFIX_BYTES);
+        Ok(Some(self.0.split_to(wanted - PREFIX_BYTES).freeze()))
     }
 
     /// Allocated bytes.

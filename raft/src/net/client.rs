@@ -15,7 +15,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetworkV2};
 
 use super::appends::{self, Member, RequestSink};
-use super::codec::{self, CALL_BYTES, Call, StreamKind};
+use super::codec::{self, Call, MAX_CALL_BYTES, StreamKind};
 use super::eager::EagerMode;
 use super::link::{Lane, Link, Links};
 use super::snapshot::{self, Offers, Sender};
@@ -116,7 +116,7 @@ impl Client {
         timeout: Duration,
         decode: fn(bytes::Bytes) -> Result<Option<T>, Malformed>,
     ) -> Result<T, Error> {
-        let exchange = self.control.exchange(StreamKind::Call, codec::call(&call).into(), CALL_BYTES);
+        let exchange = self.control.exchange(StreamKind::Call, codec::call(&call).into(), MAX_CALL_BYTES);
         let response = match tokio::time::timeout(timeout, exchange).await {
             Ok(Ok(response)) => response,
             Ok(Err(RequestError::Unreachable(e))) => return Err(unreachable(e)),
@@ -253,7 +253,7 @@ pub(crate) async fn confirm_leadership(
     let heartbeat =
         AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
     let exchange =
-        control.exchange(StreamKind::Call, codec::call(&Call::Append(heartbeat)).into(), CALL_BYTES);
+        control.exchange(StreamKind::Call, codec::call(&Call::Append(heartbeat)).into(), MAX_CALL_BYTES);
     let response = tokio::time::timeout(timeout, exchange).await.ok()?.ok()?;
     match codec::read_append_result(response).ok()?? {
         Ok(_) | Err(StreamAppendError::Conflict(_)) => Some(Follows::This),

@@ -46,7 +46,7 @@ use crate::{LogPosition, NodeId};
 /// The size of a stream's hello in bytes.
 pub(crate) const HELLO_BYTES: usize = 9;
 /// Longest frame on a call stream, and longest response to an append.
-pub(crate) const CALL_BYTES: usize = 64 << 10;
+pub(crate) const MAX_CALL_BYTES: usize = 64 << 10;
 /// The maximum number of entries in one append.
 const MAX_ENTRIES: u32 = 4096;
 /// An upper bound on the bytes of an append or an entry, excluding payloads.
@@ -66,7 +66,7 @@ pub(crate) enum StreamKind {
 
 /// The maximum size of an append frame. An entry that exceeds the usual frame limit is sent in a frame of its own.
 pub(crate) fn max_append_frame(command_bytes: usize, frame_bytes: usize) -> usize {
-    command_bytes.max(frame_bytes) + frame_bytes + CALL_BYTES
+    command_bytes.max(frame_bytes) + frame_bytes + MAX_CALL_BYTES
 }
 
 pub(crate) fn hello(kind: StreamKind, from: NodeId) -> [u8; HELLO_BYTES] {

@@ -34,7 +34,7 @@ pub(crate) async fn measure(links: Arc<Links>, timing: Arc<Timing>, mut status: 
             let connection = tokio::time::timeout(CONNECT_TIMEOUT, link.connection()).await;
             (*id, connection.ok().and_then(Result::ok).map(|connection| connection.rtt()))
         }));
-        timing.measure(measured.await.into_iter());
+        timing.record_round_trips(measured.await.into_iter());
         let too_far = timing.distance_warning();
         differing_samples = if too_far.is_some() == is_reported { 0 } else { differing_samples + 1 };
         if differing_samples == SAMPLES_BEFORE_REPORT {

@@ -22,7 +22,7 @@ use rustls::pki_types::UnixTime;
 use rustls::server::danger::ClientCertVerifier;
 use tokio::sync::watch;
 
-use super::socket::{MAX_PACKET, Sent, Socket};
+use super::socket::{MAX_PACKET_BYTES, Sent, Socket};
 use super::tls::{self, Tls};
 use crate::{ClusterKey, RaftConfig, StartError};
 
@@ -42,7 +42,7 @@ const ACK_DELAY: Duration = Duration::from_millis(5);
 const INITIAL_WINDOW: u64 = 256 << 10;
 
 /// The socket buffer size to request, in each direction.
-const SOCKET_BUFFER: libc::c_int = 4 << 20;
+const SOCKET_BUFFER_BYTES: libc::c_int = 4 << 20;
 /// How long to retry binding an address that a previous process still holds.
 const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -111,7 +111,7 @@ impl Endpoint {
 /// Requests socket buffers that hold a burst of appends: packets that overflow them are dropped, and loss costs
 /// milliseconds. The system's limits (`net.core.rmem_max`, `wmem_max`) apply, unless the process may exceed them.
 fn enlarge_buffers(socket: &UdpSocket) {
-    let size: libc::c_int = SOCKET_BUFFER;
+    let size: libc::c_int = SOCKET_BUFFER_BYTES;
     let set = |option: libc::c_int| {
         // SAFETY: the descriptor is open for as long as `socket` is borrowed; the value is a C int that lives across
         // the call, and its size is passed along.
@@ -179,7 +179,7 @@ pub(crate) async fn bind(config: &RaftConfig) -> Result<Endpoint, StartError> {
     // With a stable reset key, a restarted node can reset its peers' old connections.
     let reset_key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &config.key.reset_key(config.node_id));
     let mut endpoint_config = quinn::EndpointConfig::new(Arc::new(reset_key));
-    endpoint_config.max_udp_payload_size(MAX_PACKET).map_err(|e| network("packet size", &e))?;
+    endpoint_config.max_udp_payload_size(MAX_PACKET_BYTES).map_err(|e| network("packet size", &e))?;
     let socket = Arc::new(Socket::new(socket).map_err(|e| network("socket", &e))?);
     let sent = socket.sent.clone();
     let endpoint = quinn::Endpoint::new_with_abstract_socket(endpoint_config, Some(server), socket, runtime);
@@ -195,7 +195,7 @@ fn transport(config: &RaftConfig) -> Result<quinn::TransportConfig, StartError> 
     let mut acks = quinn::AckFrequencyConfig::default();
     acks.ack_eliciting_threshold(ACK_THRESHOLD.into()).max_ack_delay(Some(ACK_DELAY));
     let mut probes = quinn::MtuDiscoveryConfig::default();
-    probes.upper_bound(MAX_PACKET);
+    probes.upper_bound(MAX_PACKET_BYTES);
     let mut t = quinn::TransportConfig::default();
     let mut congestion = quinn::congestion::CubicConfig::default();
     congestion.initial_window(INITIAL_WINDOW);

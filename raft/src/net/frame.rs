@@ -103,7 +103,7 @@ impl FrameReader {
     }
 
     /// The next frame. The end of the stream is an error.
-    pub(crate) async fn one(&mut self, max: usize) -> Result<Bytes, FrameError> {
+    pub(crate) async fn expect_frame(&mut self, max: usize) -> Result<Bytes, FrameError> {
         self.next(max).await?.ok_or_else(|| FrameError::Gone("stream ended without a response".into()))
     }
 }
@@ -162,7 +162,8 @@ mod tests {
             write(&mut stream, vec![Bytes::from_static(b"word")]).await.unwrap();
             stream.finish().unwrap();
         };
-        let receive = async |stream| assert_eq!(FrameReader::new(stream).one(4).await.unwrap(), "word");
+        let receive =
+            async |stream| assert_eq!(FrameReader::new(stream).expect_frame(4).await.unwrap(), "word");
         for _ in 0..3 {
             let (outgoing, incoming) = client.open_bi().await.unwrap();
             send(outgoing).await;

@@ -389,7 +389,7 @@ impl Link {
         frame::write(&mut send, body).await.map_err(lost)?;
         // Fails only if the stream is gone, which the read reports.
         let _ = send.finish();
-        let response = recv.one(max).await.map_err(lost)?;
+        let response = recv.expect_frame(max).await.map_err(lost)?;
         self.unanswered.store(0, Ordering::Relaxed);
         Ok(response)
     }

@@ -169,13 +169,13 @@ pub(crate) struct Abridged {
 }
 
 impl Abridged {
-    /// Restores the append. `complete` gets each abridged command and its maximum length. Returns `None` if `complete`
+    /// Restores the append. `restore` gets each abridged command and its maximum length. Returns `None` if `restore`
     /// fails or the digest doesn't match.
-    pub(crate) fn complete(self, complete: impl Fn(&Bytes, usize) -> Option<Bytes>) -> Option<Bytes> {
+    pub(crate) fn restore(self, restore: impl Fn(&Bytes, usize) -> Option<Bytes>) -> Option<Bytes> {
         let mut all = BytesMut::with_capacity(self.len);
         for (is_abridged, piece) in &self.pieces {
             let remaining = self.len.checked_sub(all.len())?;
-            let restored = if *is_abridged { complete(piece, remaining)? } else { piece.clone() };
+            let restored = if *is_abridged { restore(piece, remaining)? } else { piece.clone() };
             if restored.len() > remaining {
                 return None;
             }
@@ -300,7 +300,7 @@ mod tests {
         assert!(Unpacker::size(&packed, max).unwrap() <= max);
         match unpacker.unpack(packed, max).unwrap() {
             Unpacked::Complete(append) => Some(append),
-            Unpacked::Abridged(abridged) => abridged.complete(complete),
+            Unpacked::Abridged(abridged) => abridged.restore(complete),
         }
     }
 
@@ -345,9 +345,9 @@ mod tests {
                 };
             let other =
                 |_: &Bytes, _| Some([vec![6; 3 * MIN_ABRIDGED_BYTES], b"new".to_vec()].concat().into());
-            assert_eq!(abridged().complete(other), None);
-            assert_eq!(abridged().complete(|_, _| None), None);
-            assert_eq!(abridged().complete(|_, max| Some(vec![7; max + 1].into())), None);
+            assert_eq!(abridged().restore(other), None);
+            assert_eq!(abridged().restore(|_, _| None), None);
+            assert_eq!(abridged().restore(|_, max| Some(vec![7; max + 1].into())), None);
         }
     }
 

@@ -25,7 +25,7 @@ use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteResponse};
 use quinn::{Connection, Endpoint, Incoming, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use super::codec::{self, CALL_BYTES, Call, StreamKind};
+use super::codec::{self, Call, MAX_CALL_BYTES, StreamKind};
 use super::frame::{self, FrameError, FrameReader};
 use super::link::Links;
 use super::pack::{Unpacked, Unpacker};
@@ -42,7 +42,7 @@ use crate::{LogPosition, NodeId, RaftStatus, RequestHandler, StateMachine};
 /// The maximum number of connections; more are refused.
 const MAX_CONNECTIONS: usize = 512;
 /// The maximum number of bulk streams served at once; more are queued.
-pub(crate) const MAX_BULK: usize = 8;
+pub(crate) const MAX_BULK_STREAMS: usize = 8;
 /// Bounds a handshake, during which an unauthenticated peer occupies a connection slot.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a peer may take to finish sending a frame, or to accept a response.
@@ -80,7 +80,7 @@ pub(crate) struct Server {
     pub(crate) admission: Arc<Admission>,
     pub(crate) node_id: NodeId,
     pub(crate) status: watch::Receiver<RaftStatus>,
-    pub(crate) bodies: Arc<Semaphore>,
+    pub(crate) request_budget: Arc<Semaphore>,
 }
 
 pub(crate) fn gone(e: impl std::fmt::Display) -> FrameError {
@@ -106,11 +106,11 @@ impl Server {
                 incoming.refuse();
                 continue;
             }
-            tokio::spawn(self.clone().connection(incoming));
+            tokio::spawn(self.clone().serve_connection(incoming));
         }
     }
 
-    async fn connection(self: Arc<Self>, incoming: Incoming) {
+    async fn serve_connection(self: Arc<Self>, incoming: Incoming) {
         let addr = incoming.remote_address();
         let connection = match tokio::time::timeout(HANDSHAKE_TIMEOUT, incoming).await {
             Ok(Ok(c)) => c,
@@ -148,7 +148,7 @@ impl Server {
                 Ok((send, recv)) => {
                     let (server, connection) = (self.clone(), connection.clone());
                     tokio::spawn(async move {
-                        match server.stream((peer, addr), send, FrameReader::new(recv)).await {
+                        match server.serve_stream((peer, addr), send, FrameReader::new(recv)).await {
                             Ok(()) => {}
                             Err(error @ (FrameError::Gone(_) | FrameError::MissingContent)) => {
                                 tracing::debug!(peer, %error, "stream ended");
@@ -166,7 +166,7 @@ impl Server {
         tracing::info!(peer, %addr, %reason, "peer disconnected");
     }
 
-    async fn stream(
+    async fn serve_stream(
         self: &Arc<Self>,
         (peer, addr): (NodeId, SocketAddr),
         send: SendStream,
@@ -187,13 +187,13 @@ impl Server {
             return Err(gone("this node is not admitted yet"));
         }
         match kind {
-            StreamKind::Call => self.call((peer, addr), send, recv).await,
-            StreamKind::Append => self.appends((peer, addr), send, recv, None).await,
+            StreamKind::Call => self.serve_call((peer, addr), send, recv).await,
+            StreamKind::Append => self.serve_appends((peer, addr), send, recv, None).await,
             StreamKind::Packed => {
                 let unpacker = Unpacker::new().map_err(gone)?;
-                self.appends((peer, addr), send, recv, Some(unpacker)).await
+                self.serve_appends((peer, addr), send, recv, Some(unpacker)).await
             }
-            StreamKind::Request => self.request(peer, send, recv).await,
+            StreamKind::Request => self.serve_request(peer, send, recv).await,
             StreamKind::Bulk => {
                 let _permit = self.bulk.acquire().await.map_err(gone)?;
                 self.handler.bulk(peer, Bulk::new(send, recv)).await;
@@ -224,7 +224,7 @@ impl Server {
     /// Stops this node if an append or a heartbeat contradicts its history.
     async fn check_append(&self, append: &AppendEntriesRequest<C>) -> Result<(), FrameError> {
         if let Some(contradiction) = self.history.check_log(append).await.map_err(gone)? {
-            return Err(self.diverge(&append.vote, contradiction).await);
+            return Err(self.stop_diverged(&append.vote, contradiction).await);
         }
         self.check_committed(&append.vote, append.leader_commit.as_ref().map(position)).await
     }
@@ -239,16 +239,16 @@ impl Server {
     ) -> Result<(), FrameError> {
         let contradiction = self.history.check_committed(committed);
         match contradiction.filter(|_| !self.history.is_deposed(leader) || self.elections.leader().is_err()) {
-            Some(contradiction) => Err(self.diverge(leader, contradiction).await),
+            Some(contradiction) => Err(self.stop_diverged(leader, contradiction).await),
             None => Ok(()),
         }
     }
 
-    async fn diverge(&self, leader: &Vote, contradiction: Contradiction) -> FrameError {
+    async fn stop_diverged(&self, leader: &Vote, contradiction: Contradiction) -> FrameError {
         let (history, core, leader) = (self.history.clone(), self.core.clone(), leader.leader_id().node_id);
         // Stop in a separate task, so that closing the stream doesn't cancel the shutdown.
         let stopping = tokio::spawn(async move {
-            history.diverge(leader, contradiction).await;
+            history.record_divergence(leader, contradiction).await;
             let _ = core.shutdown().await;
         });
         let _ = stopping.await;
@@ -279,13 +279,14 @@ impl Server {
         refusal.await.map_err(RaftError::Fatal)
     }
 
-    async fn call(
+    async fn serve_call(
         &self,
         (peer, addr): (NodeId, SocketAddr),
         mut send: SendStream,
         mut recv: FrameReader,
     ) -> Result<(), FrameError> {
-        let call = codec::read_call(with_timeout(TRANSFER_TIMEOUT, recv.one(CALL_BYTES)).await?)?;
+        let call =
+            codec::read_call(with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(MAX_CALL_BYTES)).await?)?;
         let response = match call {
             Call::Append(req) => {
                 self.check_sender(&req.vote, peer)?;
@@ -340,7 +341,7 @@ impl Server {
         respond(&mut send, response).await
     }
 
-    async fn appends(
+    async fn serve_appends(
         self: &Arc<Self>,
         (peer, addr): (NodeId, SocketAddr),
         mut send: SendStream,
@@ -368,13 +369,14 @@ impl Server {
                             reserve.await.map_err(gone)
                         };
                         let (permit, body) = match &mut unpacker {
-                            None => {
-                                (reserve(len).await?, with_timeout(TRANSFER_TIMEOUT, recv.one(max)).await?)
-                            }
+                            None => (
+                                reserve(len).await?,
+                                with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(max)).await?,
+                            ),
                             Some(unpacker) => {
-                                let packed = with_timeout(TRANSFER_TIMEOUT, recv.one(max)).await?;
+                                let packed = with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(max)).await?;
                                 let permit = reserve(Unpacker::size(&packed, max)?).await?;
-                                (permit, server.complete(unpacker.unpack(packed, max)?).await?)
+                                (permit, server.restore_append(unpacker.unpack(packed, max)?).await?)
                             }
                         };
                         let req = codec::read_append(body)?;
@@ -433,19 +435,19 @@ impl Server {
     }
 
     /// Restores the abridged commands of an append, if it has any.
-    async fn complete(&self, unpacked: Unpacked) -> Result<Bytes, FrameError> {
+    async fn restore_append(&self, unpacked: Unpacked) -> Result<Bytes, FrameError> {
         let abridged = match unpacked {
             Unpacked::Complete(append) => return Ok(append),
             Unpacked::Abridged(abridged) => abridged,
         };
         let machine = self.machine.clone();
-        let completing = tokio::task::spawn_blocking(move || {
-            abridged.complete(|command, max| machine.restore_abridged(command, max))
+        let restoring = tokio::task::spawn_blocking(move || {
+            abridged.restore(|command, max| machine.restore_abridged(command, max))
         });
-        completing.await.map_err(gone)?.ok_or(FrameError::MissingContent)
+        restoring.await.map_err(gone)?.ok_or(FrameError::MissingContent)
     }
 
-    async fn request(
+    async fn serve_request(
         &self,
         peer: NodeId,
         mut send: SendStream,
@@ -453,8 +455,8 @@ impl Server {
     ) -> Result<(), FrameError> {
         let read = async {
             let len = recv.length(self.request_bytes).await?.ok_or_else(|| gone("no request"))?;
-            let reserve = self.bodies.clone().acquire_many_owned(len as u32).await.map_err(gone)?;
-            Ok((reserve, recv.one(self.request_bytes).await?))
+            let reserve = self.request_budget.clone().acquire_many_owned(len as u32).await.map_err(gone)?;
+            Ok((reserve, recv.expect_frame(self.request_bytes).await?))
         };
         let (_permit, body) = with_timeout(TRANSFER_TIMEOUT, read).await?;
         let is_cancellable = self.handler.is_cancellable(&body);

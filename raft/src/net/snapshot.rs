@@ -123,7 +123,7 @@ pub(crate) async fn send(
             .await
             .map_err(network)?;
         loop {
-            let next = tokio::time::timeout(STALL_TIMEOUT, recv.one(MAX_RESPONSE_BYTES)).await;
+            let next = tokio::time::timeout(STALL_TIMEOUT, recv.expect_frame(MAX_RESPONSE_BYTES)).await;
             let response = read_snapshot_reply(next.map_err(|_| stalled())?.map_err(network)?);
             match response.map_err(|e| StreamingError::from(NetworkError::from_string(e)))? {
                 SnapshotReply::InProgress => {}
@@ -154,12 +154,13 @@ pub(crate) async fn receive(
     mut recv: FrameReader,
 ) -> Result<(), FrameError> {
     let boundaries = match kind {
-        StreamKind::SnapshotWithHistory => {
-            codec::read_boundaries(with_timeout(TRANSFER_TIMEOUT, recv.one(MAX_BOUNDARIES_BYTES)).await?)?
-        }
+        StreamKind::SnapshotWithHistory => codec::read_boundaries(
+            with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(MAX_BOUNDARIES_BYTES)).await?,
+        )?,
         _ => Vec::new(),
     };
-    let (vote, snapshot) = read_offer(with_timeout(TRANSFER_TIMEOUT, recv.one(MAX_OFFER_BYTES)).await?)?;
+    let (vote, snapshot) =
+        read_offer(with_timeout(TRANSFER_TIMEOUT, recv.expect_frame(MAX_OFFER_BYTES)).await?)?;
     server.check_sender(&vote, peer)?;
     // Check before fetching, as the state machine may use fetched data at once.
     let committed = boundaries.iter().copied().chain(snapshot.meta.last_log_id.as_ref().map(position));

@@ -17,7 +17,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 /// Payload of a UDP packet in a jumbo frame (9000 bytes, less the headers of IPv6 and UDP).
-pub(super) const MAX_PACKET: u16 = 8952;
+pub(super) const MAX_PACKET_BYTES: u16 = 8952;
 /// The maximum payload of one `sendmsg`, even if the kernel splits it into packets.
 const MAX_SEND_BYTES: usize = 65_507;
 
@@ -134,7 +134,7 @@ impl AsyncUdpSocket for Socket {
 
     fn max_transmit_segments(&self) -> usize {
         // quinn treats packets that the kernel refuses as lost: it slows down, and falls back to packets of 1200 bytes.
-        self.state.max_gso_segments().min(MAX_SEND_BYTES / usize::from(MAX_PACKET))
+        self.state.max_gso_segments().min(MAX_SEND_BYTES / usize::from(MAX_PACKET_BYTES))
     }
 
     fn max_receive_segments(&self) -> usize {
@@ -158,7 +158,7 @@ mod tests {
     async fn the_largest_burst_of_the_largest_packets_arrives() {
         let [from, to] = [(); 2].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
         let socket = Socket::new(from).unwrap();
-        let (packets, size) = (socket.max_transmit_segments(), usize::from(MAX_PACKET));
+        let (packets, size) = (socket.max_transmit_segments(), usize::from(MAX_PACKET_BYTES));
         let (destination, contents) = (to.local_addr().unwrap(), &vec![7; packets * size]);
         socket
             .try_send(&Transmit { destination, ecn: None, contents, segment_size: Some(size), src_ip: None })

@@ -7,7 +7,7 @@
 mod pipeline;
 
 use super::address::SocketPath;
-use super::fork::Private;
+use super::fork::PrivateFd;
 use super::lock::{GateLock, HELD};
 use super::proto::{
     self, Decided, Hello, NodeStatus, Outcome, Pipelining, ReadGoal, Refusal, RefusalCode, Request, Response,
@@ -96,7 +96,7 @@ fn connect_error_message(path: &Path, error: &io::Error) -> String {
 /// A connected socket with deadlines.
 #[derive(Debug)]
 pub(super) struct Wire {
-    fd: Private,
+    fd: PrivateFd,
     /// The longest message that the node may send.
     max: usize,
 }
@@ -130,7 +130,7 @@ impl Wire {
         let path = SocketPath::new(path)?;
         let address = UnixAddr::new(path.as_path())?;
         loop {
-            let fd = Private::new(|| Ok(socket(AddressFamily::Unix, SockType::Stream, flags, None)?))?;
+            let fd = PrivateFd::new(|| Ok(socket(AddressFamily::Unix, SockType::Stream, flags, None)?))?;
             match connect(fd.as_fd().as_raw_fd(), &address) {
                 Ok(()) => return Ok(Wire { fd, max }),
                 // EAGAIN: the listen backlog is full, as happens when the node is stopped.
@@ -234,7 +234,7 @@ impl SocketGate {
     ) -> Result<SocketGate, ClientError> {
         let (wire, info, pipelining) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
         let pid = std::process::id();
-        // Read the file's identity after the node has responded and before SQLite opens the file; see `wire`.
+        // Read the file's identity after the node has responded and before SQLite opens the file; for `ensure_connected`.
         let identity = identity(&database);
         let hello = Hello { create: false, ..hello };
         let (wire, lock, lacks_reservations) = (Some(wire), None, false);
@@ -286,7 +286,7 @@ impl SocketGate {
     }
 
     /// Returns the connection. Reconnects if it was lost or was inherited through a fork.
-    fn wire(&mut self, deadline: Instant) -> Result<&Wire, ClientError> {
+    fn ensure_connected(&mut self, deadline: Instant) -> Result<&Wire, ClientError> {
         let pid = std::process::id();
         if pid != self.pid {
             // This is a forked child: the connection and the lock belong to the parent (`super::fork`).
@@ -316,7 +316,7 @@ impl SocketGate {
 
     fn call(&mut self, message: &[u8], deadline: Instant) -> Result<Response, ClientError> {
         let socket = self.socket.clone();
-        let wire = self.wire(deadline)?;
+        let wire = self.ensure_connected(deadline)?;
         let result = exchange(wire, &socket, message, deadline);
         if matches!(result, Err(ClientError::Io { .. } | ClientError::Protocol { .. })) {
             self.wire = None;
@@ -351,7 +351,7 @@ impl SocketGate {
         }
     }
 
-    fn lock(&mut self) -> Result<bool, ClientError> {
+    fn try_lock_gate(&mut self) -> Result<bool, ClientError> {
         let err = |error| ClientError::Lock { path: self.database.clone(), error };
         let lock = match &mut self.lock {
             Some(lock) => lock,
@@ -368,7 +368,7 @@ impl SocketGate {
             Response::Refused(refusal) => return Err(refusal.into()),
             other => return Err(self.protocol_error(format!("{other:?} in response to Acquire"))),
         };
-        match self.lock() {
+        match self.try_lock_gate() {
             Ok(true) => Ok(grant),
             Ok(false) => {
                 self.release(grant, false);

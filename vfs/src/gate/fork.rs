@@ -6,7 +6,7 @@
 //!
 //! So these descriptors are registered in a table. Before `fork` returns in the child, a fork handler redirects each of
 //! them to `/dev/null`. The objects that the child inherits therefore can't close an unrelated file, and they reconnect
-//! on first use (`SocketGate::wire`). The parent's connections are untouched.
+//! on first use (`SocketGate::ensure_connected`). The parent's connections are untouched.
 //!
 //! A program may close descriptors that it didn't open, as daemons do at their start, and then open its own under the
 //! same numbers. So the table also records each file's device and inode, and a descriptor number that now refers to
@@ -129,43 +129,43 @@ fn register(fd: i32, identity: Identity) -> &'static Slot {
 }
 
 /// A descriptor that forked children don't inherit.
-pub struct Private {
+pub struct PrivateFd {
     fd: Option<OwnedFd>,
     slot: &'static Slot,
 }
 
 // SAFETY: `slot` points to a leaked allocation that holds only atomics and a pointer that never changes.
-unsafe impl Send for Private {}
+unsafe impl Send for PrivateFd {}
 // SAFETY: as above.
-unsafe impl Sync for Private {}
+unsafe impl Sync for PrivateFd {}
 
-impl std::fmt::Debug for Private {
+impl std::fmt::Debug for PrivateFd {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Private").field(&self.fd).finish()
+        f.debug_tuple("PrivateFd").field(&self.fd).finish()
     }
 }
 
-impl Private {
+impl PrivateFd {
     /// Opens a descriptor with `make`, and registers it.
-    pub fn new(make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<Private> {
+    pub fn new(make: impl FnOnce() -> io::Result<OwnedFd>) -> io::Result<PrivateFd> {
         register_fork_handlers(); // Before locking, or a concurrent fork could leave the child's lock held.
         let _lock = TableLock::acquire();
         ensure_dev_null()?;
         let fd = make()?;
         let identity = identity(fd.as_raw_fd()).ok_or_else(io::Error::last_os_error)?;
         let slot = register(fd.as_raw_fd(), identity);
-        Ok(Private { fd: Some(fd), slot })
+        Ok(PrivateFd { fd: Some(fd), slot })
     }
 }
 
-impl AsFd for Private {
+impl AsFd for PrivateFd {
     #[allow(clippy::expect_used, reason = "taken by `drop` alone")]
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_ref().expect("it is open").as_fd()
     }
 }
 
-impl Drop for Private {
+impl Drop for PrivateFd {
     fn drop(&mut self) {
         let _lock = TableLock::acquire();
         let is_owned = self.slot.tracked.owned_fd().is_some();
@@ -240,8 +240,8 @@ mod tests {
 
     #[test]
     fn slots_are_reused() {
-        let open = || Private::new(|| Ok(File::open("/dev/null")?.into()));
-        let numbers = |all: &[Private]| all.iter().map(|it| it.as_fd().as_raw_fd()).collect::<Vec<_>>();
+        let open = || PrivateFd::new(|| Ok(File::open("/dev/null")?.into()));
+        let numbers = |all: &[PrivateFd]| all.iter().map(|it| it.as_fd().as_raw_fd()).collect::<Vec<_>>();
         let three = [open().unwrap(), open().unwrap(), open().unwrap()];
         let is_registered = |fd: &i32| slots().any(|slot| slot.tracked.fd.load(Ordering::Relaxed) == *fd);
         assert!(numbers(&three).iter().all(is_registered));
@@ -276,13 +276,13 @@ mod tests {
         File::options().read(true).write(true).open(path).unwrap()
     }
 
-    fn socket() -> Private {
-        Private::new(|| Ok(std::os::unix::net::UnixDatagram::unbound()?.into())).unwrap()
+    fn socket() -> PrivateFd {
+        PrivateFd::new(|| Ok(std::os::unix::net::UnixDatagram::unbound()?.into())).unwrap()
     }
 
     /// Simulates a program that closes all descriptors and then reuses a number for its own file.
     fn take_over(fd: i32, file: &File) {
-        // SAFETY: the descriptor is open, and `Private` and the handler are designed to tolerate this.
+        // SAFETY: the descriptor is open, and `PrivateFd` and the handler are designed to tolerate this.
         assert_eq!(unsafe { libc::dup2(file.as_raw_fd(), fd) }, fd);
     }
 
@@ -357,7 +357,7 @@ mod tests {
         let path = dir.path().join("gate");
         File::create(&path).unwrap();
         assert!(in_child(|| {
-            let gate = || Private::new(|| Ok(File::open(&path)?.into())).unwrap();
+            let gate = || PrivateFd::new(|| Ok(File::open(&path)?.into())).unwrap();
             let old = gate();
             let fd = old.as_fd().as_raw_fd();
             // SAFETY: as in `take_over`.

@@ -6,7 +6,7 @@
 //! to the open file, so two connections of one process exclude each other. A forked child doesn't inherit the lock
 //! ([`super::fork`]).
 
-use super::fork::Private;
+use super::fork::PrivateFd;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -25,7 +25,7 @@ pub const HELD: &str = "another process still holds the gate file";
 /// An open gate file, locked or not.
 #[derive(Debug)]
 pub struct GateLock {
-    file: Private,
+    file: PrivateFd,
 }
 
 /// The path of a database's gate file.
@@ -67,7 +67,7 @@ impl GateLock {
     pub fn open(database: &Path, create: bool) -> io::Result<GateLock> {
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(create).truncate(false).custom_flags(libc::O_CLOEXEC);
-        let file = Private::new(|| Ok(options.open(gate_path(database))?.into()))?;
+        let file = PrivateFd::new(|| Ok(options.open(gate_path(database))?.into()))?;
         Ok(GateLock { file })
     }
 

@@ -11,7 +11,7 @@ use super::pages::{Failure, Pages};
 use super::reads::{ReadLevel, Reads};
 use super::report;
 use super::write_intent::{Fingerprint, predictor};
-use super::writers::{Reserving, Writing};
+use super::writers::{ReservationGuard, WriteGuard};
 use crate::capture::{Action, Capture, Commit};
 use crate::fault;
 use crate::format::transaction::TxnId;
@@ -109,20 +109,20 @@ struct PendingReservation {
     began: Instant,
     /// The busy handler has given up.
     is_cancelled: bool,
-    reserving: Reserving,
+    reserving: ReservationGuard,
 }
 
 /// A granted reservation, which briefly blocks other writers.
 struct Reservation {
     grant: Grant,
-    _reserving: Reserving,
+    _reserving: ReservationGuard,
 }
 
 /// The state of a write transaction, from grant to release.
 struct Writer {
     grant: Grant,
     /// Keeps the handle from writing another replicated database meanwhile.
-    _writing: Option<Writing>,
+    _writing: Option<WriteGuard>,
     capture: Capture,
     /// Whether the snapshot was stale when the grant came. SQLite then returns BUSY_SNAPSHOT, and may retry.
     stale: bool,
@@ -423,7 +423,7 @@ impl Connection {
             let fingerprint = self
                 .fingerprint
                 .filter(|fingerprint| !is_ready && predictor().predicts_write(*fingerprint))?;
-            let reserving = Reserving::begin(caller.address(), &self.gate.info().name)?;
+            let reserving = ReservationGuard::begin(caller.address(), &self.gate.info().name)?;
             self.header_before_reservation = self.region0.map(wal_index::raw_header);
             Some(PendingReservation {
                 fingerprint,
@@ -678,9 +678,9 @@ impl Connection {
 
     /// Registers the calling handle as writing to this database. Fails if the handle is already writing to another
     /// replicated database.
-    fn register_writer(&self, handle: usize) -> Result<Option<Writing>, c_int> {
+    fn register_writer(&self, handle: usize) -> Result<Option<WriteGuard>, c_int> {
         let name = &self.gate.info().name;
-        Writing::begin(handle, name).map_err(|conflict| {
+        WriteGuard::begin(handle, name).map_err(|conflict| {
             let text = format!(
                 "can't write to {name}: {conflict}, and can't write to two replicated \
                  databases; BEGIN IMMEDIATE writes to all that are attached: attach those that are only read with \
@@ -843,14 +843,14 @@ impl Connection {
 
     /// `xWrite` on the main file.
     pub fn main_write(&mut self, main: HostFile, data: &[u8], offset: u64) -> c_int {
-        match self.main_change() {
+        match self.check_main_write() {
             Verdict::Forward => write_paced(&mut self.pace, main, data, offset),
             Verdict::Return(code) => code,
         }
     }
 
     /// `xWrite` or `xTruncate` on the main file: only the node's checkpointer writes there.
-    pub fn main_change(&self) -> Verdict {
+    pub fn check_main_write(&self) -> Verdict {
         if self.is_checkpointer() {
             return Verdict::Forward;
         }
@@ -944,7 +944,7 @@ fn result_code(refusal: RefusalCode) -> c_int {
 /// 200 bytes.
 pub fn log(api: &Api, code: c_int, message: &str) {
     report::log(message);
-    for line in lines(message) {
+    for line in split_log_lines(message) {
         if let Ok(text) = CString::new(line.replace('\0', " ")) {
             // SAFETY: `sqlite3_log` takes a format and its arguments; "%s" with one C string is complete.
             unsafe { (api.log)(code, c"%s".as_ptr(), text.as_ptr()) };
@@ -967,7 +967,7 @@ fn write_paced(pace: &mut Pace, file: HostFile, data: &[u8], offset: u64) -> c_i
 }
 
 /// Splits a message between words, so that each line fits into SQLite's log buffer (`renderLogMsg`).
-fn lines(message: &str) -> Vec<String> {
+fn split_log_lines(message: &str) -> Vec<String> {
     const MAX_LINE_BYTES: usize = 190;
     let (mut lines, mut rest, mut prefix) = (Vec::new(), message, "quire: ");
     while rest.len() > MAX_LINE_BYTES {
@@ -990,15 +990,15 @@ mod tests {
 
     #[test]
     fn long_messages_are_split_between_words() {
-        assert_eq!(lines("short"), ["quire: short"]);
+        assert_eq!(split_log_lines("short"), ["quire: short"]);
         let long = "word ".repeat(100);
-        let split = lines(long.trim_end());
+        let split = split_log_lines(long.trim_end());
         assert!(split.len() == 3 && split.iter().all(|line| line.len() <= 201), "{split:?}");
         let words: Vec<_> =
             split.iter().map(|line| line.trim_start_matches("quire: ").trim_start_matches("... ")).collect();
         assert_eq!(words.join(" "), long.trim_end());
         // No spaces to split at, and multi-byte characters.
-        let split = lines(&"ä".repeat(300));
+        let split = split_log_lines(&"ä".repeat(300));
         assert_eq!(split.iter().map(|line| line.matches('ä').count()).sum::<usize>(), 300);
     }
 }

@@ -101,7 +101,7 @@ unsafe fn host(file: *mut sqlite3_file) -> HostFile {
 ///
 /// # Safety
 /// `file` must be one of ours and open.
-unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut Connection) -> T) -> T {
+unsafe fn with_connection<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut Connection) -> T) -> T {
     // SAFETY: `install` left a pointer from Arc::into_raw there, which lives until `x_close`.
     let connection = unsafe { &*(*file.cast::<QuireFile>()).connection };
     body(&mut connection.lock().unwrap_or_else(PoisonError::into_inner))
@@ -168,10 +168,10 @@ unsafe extern "C" fn x_close(file: *mut sqlite3_file) -> c_int {
         unsafe {
             let quire_file = &mut *file.cast::<QuireFile>();
             if std::ptr::eq(quire_file.base.methods, &raw const MAIN) {
-                with(file, Connection::abandon);
+                with_connection(file, Connection::abandon);
                 (*quire_file.vfs).forget(quire_file.name);
             } else {
-                with(file, |c| c.attach_wal(None));
+                with_connection(file, |c| c.attach_wal(None));
             }
             drop(Arc::from_raw(quire_file.connection));
             let code = host(file).close();
@@ -216,7 +216,7 @@ unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_i
         unsafe {
             let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
             let is_main = std::ptr::eq((*file).methods, &raw const MAIN);
-            let served = with(file, |c| {
+            let served = with_connection(file, |c| {
                 let served = if is_main {
                     c.read_snapshot(out, offset as u64)
                 } else {
@@ -242,7 +242,7 @@ unsafe extern "C" fn main_write(
         unsafe {
             let data = std::slice::from_raw_parts(data.cast::<u8>(), len.max(0) as usize);
             let host = host(file);
-            with(file, |c| c.main_write(host, data, offset as u64))
+            with_connection(file, |c| c.main_write(host, data, offset as u64))
         }
     })
 }
@@ -251,7 +251,7 @@ unsafe extern "C" fn main_truncate(file: *mut sqlite3_file, size: i64) -> c_int 
     guard(SQLITE_IOERR_TRUNCATE, || {
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
-            match with(file, |c| c.main_change()) {
+            match with_connection(file, |c| c.check_main_write()) {
                 Verdict::Forward => host(file).truncate(size),
                 Verdict::Return(code) => code,
             }
@@ -275,7 +275,7 @@ unsafe extern "C" fn main_lock(file: *mut sqlite3_file, level: c_int) -> c_int {
         return code;
     }
     // SAFETY: as above.
-    guard(code, || if unsafe { with(file, |c| c.is_checkpointer()) } { SQLITE_OK } else { code })
+    guard(code, || if unsafe { with_connection(file, |c| c.is_checkpointer()) } { SQLITE_OK } else { code })
 }
 
 unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: *mut c_void) -> c_int {
@@ -290,11 +290,12 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
                     let text = |p: *const c_char| (!p.is_null()).then(|| CStr::from_ptr(p).to_string_lossy());
                     let (name, value) = (text(*arg.add(1)), text(*arg.add(2)));
                     let name = name.as_deref().unwrap_or_default();
-                    let (code, text) = match with(file, |c| pragma::handle(c, name, value.as_deref())) {
-                        PragmaResult::Pass => return SQLITE_NOTFOUND,
-                        PragmaResult::Row(text) => (SQLITE_OK, text),
-                        PragmaResult::Error(why) => (SQLITE_ERROR, why.to_string()),
-                    };
+                    let (code, text) =
+                        match with_connection(file, |c| pragma::handle(c, name, value.as_deref())) {
+                            PragmaResult::Pass => return SQLITE_NOTFOUND,
+                            PragmaResult::Row(text) => (SQLITE_OK, text),
+                            PragmaResult::Error(why) => (SQLITE_ERROR, why.to_string()),
+                        };
                     let Ok(text) = CString::new(text.replace('\0', " ")) else { return SQLITE_ERROR };
                     let vfs = &*(*file.cast::<QuireFile>()).vfs;
                     *arg = (vfs.api().mprintf)(c"%s".as_ptr(), text.as_ptr());
@@ -309,14 +310,16 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         SQLITE_FCNTL_PDB => {
             guard(SQLITE_OK, || {
                 // SAFETY: SQLite passes an open file of ours.
-                unsafe { with(file, |c| c.attach_handle(HandleSlot(arg.cast()))) };
+                unsafe { with_connection(file, |c| c.attach_handle(HandleSlot(arg.cast()))) };
                 SQLITE_OK
             });
         }
         // This file control is the only way to fail a COMMIT that has written nothing.
         SQLITE_FCNTL_COMMIT_PHASETWO => {
             // SAFETY: SQLite passes an open file of ours.
-            let is_void = guard(1, || c_int::from(unsafe { with(file, Connection::has_void_snapshot) })) != 0;
+            let is_void =
+                guard(1, || c_int::from(unsafe { with_connection(file, Connection::has_void_snapshot) }))
+                    != 0;
             if is_void {
                 return SQLITE_IOERR_WRITE;
             }
@@ -329,7 +332,8 @@ unsafe extern "C" fn main_file_control(file: *mut sqlite3_file, op: c_int, arg: 
         // Ignored: only the node's checkpointer may grow the database file.
         SQLITE_FCNTL_SIZE_HINT => {
             // SAFETY: SQLite passes an open file of ours.
-            let is_app = guard(SQLITE_OK, || c_int::from(unsafe { with(file, |c| !c.is_checkpointer()) }));
+            let is_app =
+                guard(SQLITE_OK, || c_int::from(unsafe { with_connection(file, |c| !c.is_checkpointer()) }));
             if is_app != 0 {
                 return SQLITE_OK;
             }
@@ -371,20 +375,21 @@ unsafe extern "C" fn main_shm_map(
         // SAFETY: SQLite passes an open file of ours and a valid out-pointer. A mapped region stays where it is until
         // xShmUnmap, which first detaches it from the connection.
         unsafe {
-            let private = || with(file, |c| Some(std::ptr::from_ref(c.private_region(region as usize)?)));
+            let private =
+                || with_connection(file, |c| Some(std::ptr::from_ref(c.private_region(region as usize)?)));
             if let Some(private) = private() {
                 *out = private.cast_mut().cast();
                 return SQLITE_OK;
             }
-            let (code, mapped) = host(file).shm_map_any(region, size, extend);
+            let (code, mapped) = host(file).shm_map_raw(region, size, extend);
             // For a read-only file, SQLite expects both the pointer and the code (`walIndexPage`).
             let is_read_only = code == SQLITE_READONLY;
             let mapped = if code == SQLITE_OK || is_read_only { mapped } else { std::ptr::null_mut() };
             if let Some(mapped) = NonNull::new(mapped.cast()).filter(|_| size as usize == REGION_SIZE) {
-                with(file, |c| c.guard(mapped));
+                with_connection(file, |c| c.guard(mapped));
                 if region == 0 {
-                    with(file, |c| c.attach_index(mapped.as_ref(), is_read_only));
-                    with(file, |c| c.choose_mode(host(file)));
+                    with_connection(file, |c| c.attach_index(mapped.as_ref(), is_read_only));
+                    with_connection(file, |c| c.choose_mode(host(file)));
                 }
             }
             *out = private().map_or(mapped, |private| private.cast_mut().cast());
@@ -397,19 +402,19 @@ unsafe extern "C" fn main_shm_lock(file: *mut sqlite3_file, offset: c_int, n: c_
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
-            let caller = with(file, |c| caller(file, c));
+            let caller = with_connection(file, |c| caller(file, c));
             if flags == SQLITE_SHM_LOCK | SQLITE_SHM_SHARED && offset >= WAL_READ_LOCK0 {
                 // The handler may call this VFS again, so the connection must not be locked.
-                while with(file, |c| c.poll_reservation(&caller)) {
+                while with_connection(file, |c| c.poll_reservation(&caller)) {
                     let keep_waiting = caller.call_busy_handler();
-                    with(file, |c| c.record_busy_handler_result(keep_waiting));
+                    with_connection(file, |c| c.record_busy_handler_result(keep_waiting));
                 }
             }
-            match with(file, |c| c.local_shm_lock(offset, n, flags, &caller)) {
+            match with_connection(file, |c| c.local_shm_lock(offset, n, flags, &caller)) {
                 Verdict::Return(code) => code,
                 Verdict::Forward => {
                     let code = host(file).shm_lock(offset, n, flags);
-                    with(file, |c| c.record_shm_lock(offset, flags, code));
+                    with_connection(file, |c| c.record_shm_lock(offset, flags, code));
                     code
                 }
             }
@@ -431,7 +436,7 @@ unsafe extern "C" fn main_shm_unmap(file: *mut sqlite3_file, delete: c_int) -> c
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
-            with(file, |c| c.detach_index());
+            with_connection(file, |c| c.detach_index());
             // Never delete the index: the node and other apps have it mapped.
             let _ = delete;
             host(file).shm_unmap(0)
@@ -450,7 +455,8 @@ unsafe extern "C" fn main_fetch(
     unsafe {
         let host = host(file);
         *out = std::ptr::null_mut();
-        let is_allowed = guard(0, || c_int::from(with(file, |c| c.allows_fetch(offset as u64)))) != 0;
+        let is_allowed =
+            guard(0, || c_int::from(with_connection(file, |c| c.allows_fetch(offset as u64)))) != 0;
         match (*(*host.as_ptr()).methods).fetch {
             Some(fetch) if host.version() >= 3 && is_allowed => fetch(host.as_ptr(), offset, len, out),
             _ => SQLITE_OK,
@@ -482,7 +488,7 @@ unsafe extern "C" fn wal_write(
         unsafe {
             let data = std::slice::from_raw_parts(data.cast::<u8>(), len.max(0) as usize);
             let host = host(file);
-            with(file, |c| {
+            with_connection(file, |c| {
                 let caller = caller(file, c);
                 c.wal_write(host, data, offset as u64, &caller)
             })
@@ -494,7 +500,7 @@ unsafe extern "C" fn wal_truncate(file: *mut sqlite3_file, size: i64) -> c_int {
     guard(SQLITE_IOERR_TRUNCATE, || {
         // SAFETY: SQLite passes an open file of ours.
         unsafe {
-            match with(file, |c| c.wal_truncate()) {
+            match with_connection(file, |c| c.wal_truncate()) {
                 Verdict::Forward => host(file).truncate(size),
                 Verdict::Return(code) => code,
             }
@@ -509,6 +515,8 @@ unsafe extern "C" fn wal_truncate(file: *mut sqlite3_file, size: i64) -> c_int {
 unsafe extern "C" fn wal_sync(file: *mut sqlite3_file, flags: c_int) -> c_int {
     guard(SQLITE_IOERR, || {
         // SAFETY: SQLite passes an open file of ours.
-        unsafe { if with(file, |c| c.is_checkpointer()) { host(file).sync(flags) } else { SQLITE_OK } }
+        unsafe {
+            if with_connection(file, |c| c.is_checkpointer()) { host(file).sync(flags) } else { SQLITE_OK }
+        }
     })
 }

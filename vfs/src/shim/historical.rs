@@ -36,7 +36,7 @@ pub(super) unsafe fn install(file: *mut sqlite3_file, historical: HistoricalGate
 
 /// # Safety
 /// `file` must be one of ours and open; SQLite uses each file on one thread at a time.
-unsafe fn with<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut HistoricalGate, &QuireVfs) -> T) -> T {
+unsafe fn with_gate<T>(file: *mut sqlite3_file, body: impl FnOnce(&mut HistoricalGate, &QuireVfs) -> T) -> T {
     // SAFETY: `install` left both pointers there; the first lives until `x_close`.
     unsafe {
         let historical_file = &*file.cast::<HistoricalFile>();
@@ -83,7 +83,7 @@ unsafe extern "C" fn x_read(file: *mut sqlite3_file, data: *mut c_void, len: c_i
         // SAFETY: SQLite passes an open file of ours and a buffer of `len` bytes.
         unsafe {
             let out = std::slice::from_raw_parts_mut(data.cast::<u8>(), len.max(0) as usize);
-            with(file, |historical, vfs| {
+            with_gate(file, |historical, vfs| {
                 let offset = offset.max(0) as u64;
                 let available = historical.size().saturating_sub(offset).min(out.len() as u64) as usize;
                 let (inside, beyond) = out.split_at_mut(available);
@@ -122,7 +122,7 @@ unsafe extern "C" fn x_check_reserved_lock(_: *mut sqlite3_file, out: *mut c_int
 unsafe extern "C" fn x_file_size(file: *mut sqlite3_file, size: *mut i64) -> c_int {
     // SAFETY: SQLite passes an open file of ours and a valid out-pointer.
     guard(SQLITE_IOERR, || unsafe {
-        *size = with(file, |historical, _| historical.size() as i64);
+        *size = with_gate(file, |historical, _| historical.size() as i64);
         SQLITE_OK
     })
 }
@@ -149,7 +149,7 @@ unsafe extern "C" fn x_file_control(file: *mut sqlite3_file, op: c_int, arg: *mu
             if !name.starts_with("quire_") {
                 return SQLITE_NOTFOUND;
             }
-            with(file, |historical, vfs| {
+            with_gate(file, |historical, vfs| {
                 let (code, text) = match name.as_str() {
                     "quire_index" => (SQLITE_OK, historical.state().index.to_string()),
                     _ => (

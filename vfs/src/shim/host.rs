@@ -101,14 +101,14 @@ impl HostFile {
 
     /// `xShmMap`: a region of the wal-index, or null if it doesn't exist and `extend` is false.
     pub fn shm_map(self, region: c_int, size: c_int, extend: c_int) -> Result<*mut c_void, c_int> {
-        match self.shm_map_any(region, size, extend) {
+        match self.shm_map_raw(region, size, extend) {
             (SQLITE_OK, mapped) => Ok(mapped),
             (code, _) => Err(code),
         }
     }
 
     /// `xShmMap` with both the result code and the pointer: a read-only region comes with `SQLITE_READONLY`.
-    pub fn shm_map_any(self, region: c_int, size: c_int, extend: c_int) -> (c_int, *mut c_void) {
+    pub fn shm_map_raw(self, region: c_int, size: c_int, extend: c_int) -> (c_int, *mut c_void) {
         let mut mapped = std::ptr::null_mut();
         if self.version() < 2 {
             return (SQLITE_IOERR_SHMMAP, mapped);

@@ -104,7 +104,7 @@ impl PrivateWal {
         if file_part.is_empty() {
             return Ok(());
         }
-        self.overflow()
+        self.open_overflow()
             .and_then(|file| file.write_all_at(file_part, offset + memory_part.len() as u64))
             .map_err(|error| {
                 let is_full =
@@ -113,7 +113,7 @@ impl PrivateWal {
             })
     }
 
-    fn overflow(&mut self) -> io::Result<&File> {
+    fn open_overflow(&mut self) -> io::Result<&File> {
         match &mut self.overflow {
             Some(file) => Ok(file),
             // An app of the node's group may be unable to create files in the node's directory.

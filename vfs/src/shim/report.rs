@@ -49,10 +49,10 @@ pub fn begin() {
 
 /// Like [`begin`], with an explicit value for the variable.
 pub fn begin_with(value: Option<OsString>) {
-    TARGET.get_or_init(|| target(value));
+    TARGET.get_or_init(|| parse_target(value));
 }
 
-fn target(value: Option<OsString>) -> Target {
+fn parse_target(value: Option<OsString>) -> Target {
     match value {
         None => Target::Disabled,
         Some(value) if value.is_empty() => Target::Disabled,
@@ -85,9 +85,9 @@ pub fn log(message: &str) {
     let pid = std::process::id();
     let mut text = String::new();
     if suppressed > 0 {
-        text = line(now, pid, &format!("{suppressed} earlier lines were suppressed"));
+        text = format_line(now, pid, &format!("{suppressed} earlier lines were suppressed"));
     }
-    text += &line(now, pid, message);
+    text += &format_line(now, pid, message);
     match target {
         Target::Disabled => {}
         Target::Stderr => write(std::io::stderr().as_fd(), &text),
@@ -126,8 +126,8 @@ impl RateLimiter {
 
 /// Formats `2026-01-31T23:59:59.123Z quire[PID]: MESSAGE`. Control characters are escaped, so a message can't forge a
 /// line.
-fn line(now: Duration, pid: u32, message: &str) -> String {
-    let (year, month, day) = date(now.as_secs() / 86_400);
+fn format_line(now: Duration, pid: u32, message: &str) -> String {
+    let (year, month, day) = civil_date(now.as_secs() / 86_400);
     let second = now.as_secs() % 86_400;
     let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
     let mut line = format!(
@@ -150,7 +150,7 @@ fn line(now: Duration, pid: u32, message: &str) -> String {
 
 /// Year, month and day for a number of days since 1970-01-01. Computed by hand, because the C library's date functions
 /// take locks.
-fn date(days: u64) -> (u64, u64, u64) {
+fn civil_date(days: u64) -> (u64, u64, u64) {
     // Years that begin in March have their leap day at the end, and the calendar repeats every 400 years.
     let days = days + 719_468;
     let (era, day) = (days / 146_097, days % 146_097);
@@ -240,12 +240,12 @@ mod tests {
 
     #[test]
     fn lines_have_timestamp_and_pid_and_escape_newlines() {
-        let at = |seconds| line(Duration::from_secs(seconds), 7, "a\nb\u{1b}[2J é");
+        let at = |seconds| format_line(Duration::from_secs(seconds), 7, "a\nb\u{1b}[2J é");
         assert_eq!(at(0), "1970-01-01T00:00:00.000Z quire[7]: a\\nb\\u{1b}[2J é\n");
         assert!(at(951_782_400).starts_with("2000-02-29T00:00:00"), "{}", at(951_782_400));
         assert!(at(1_798_761_599).starts_with("2026-12-31T23:59:59"), "{}", at(1_798_761_599));
         assert!(at(4_107_542_400).starts_with("2100-03-01T00:00:00"), "{}", at(4_107_542_400));
-        let long = line(Duration::ZERO, 1, &"\u{202e}\n".repeat(5000));
+        let long = format_line(Duration::ZERO, 1, &"\u{202e}\n".repeat(5000));
         assert!(2 * long.len() <= MAX_LINE_BYTES && long.ends_with("…\n"), "{}", long.len());
     }
 

@@ -341,7 +341,11 @@ impl QuireVfs {
     ///
     /// # Safety
     /// `name` must be a file name that SQLite passed to `xOpen`.
-    unsafe fn request(&self, name: *const c_char, flags: c_int) -> Result<Option<OpenRequest>, UriError> {
+    unsafe fn parse_request(
+        &self,
+        name: *const c_char,
+        flags: c_int,
+    ) -> Result<Option<OpenRequest>, UriError> {
         // SAFETY: as the caller vouches; parameters are C strings, or null if absent.
         let (path, node, page_size, reads, session, at, pipeline, cache, forbidden) = unsafe {
             let parameter = |key: &CStr| {
@@ -401,7 +405,7 @@ impl QuireVfs {
     /// Warns that a file in a node's directory is not replicated, because its name doesn't end in `.db`.
     ///
     /// # Safety
-    /// As for `request`.
+    /// As for `parse_request`.
     unsafe fn warn_of_unreplicated(&self, name: *const c_char) {
         // SAFETY: as the caller vouches.
         let path = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(name) }.to_bytes()));
@@ -521,7 +525,7 @@ unsafe extern "C" fn x_open(
             if name.is_null() || flags & SQLITE_OPEN_MAIN_DB == 0 {
                 return vfs.host_open(name, file, flags, out);
             }
-            let request = match vfs.request(name, flags) {
+            let request = match vfs.parse_request(name, flags) {
                 Ok(Some(request)) => request,
                 Ok(None) => {
                     vfs.warn_of_unreplicated(name);

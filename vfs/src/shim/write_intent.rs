@@ -71,7 +71,7 @@ pub(super) fn always_writes(sql: &[u8]) -> bool {
 }
 
 impl Fingerprint {
-    fn on(self, database: &str) -> Fingerprint {
+    fn for_database(self, database: &str) -> Fingerprint {
         Fingerprint(xxhash_rust::xxh3::xxh3_64_with_seed(database.as_bytes(), self.0))
     }
 
@@ -82,7 +82,7 @@ impl Fingerprint {
 
 /// Records that a statement writes to this database.
 pub(super) fn learn_writer(database: &str, statement: Fingerprint) {
-    let key = statement.on(database);
+    let key = statement.for_database(database);
     key.writer_slot().store(key.0, Ordering::Relaxed);
     HAS_WRITERS.store(true, Ordering::Relaxed);
 }
@@ -92,7 +92,7 @@ pub(super) fn known_writer(
     database: &str,
     statement: impl FnOnce() -> Option<Fingerprint>,
 ) -> Option<Fingerprint> {
-    let key = HAS_WRITERS.load(Ordering::Relaxed).then(statement)??.on(database);
+    let key = HAS_WRITERS.load(Ordering::Relaxed).then(statement)??.for_database(database);
     (key.writer_slot().load(Ordering::Relaxed) == key.0).then_some(key)
 }
 

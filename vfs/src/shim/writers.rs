@@ -25,7 +25,7 @@ fn lock(holders: &'static Mutex<Holders>) -> MutexGuard<'static, Holders> {
 
 /// A handle's right to write, until this is dropped.
 #[derive(Debug)]
-pub(super) struct Writing(usize);
+pub(super) struct WriteGuard(usize);
 
 /// The handle is already writing to another replicated database.
 #[derive(Debug, thiserror::Error)]
@@ -34,10 +34,10 @@ pub(super) struct AlreadyWriting {
     database: String,
 }
 
-impl Writing {
+impl WriteGuard {
     /// Registers a handle, by its address, that is about to write. Fails if it is already writing to a database.
     /// Returns `None` if the host doesn't provide the handle.
-    pub(super) fn begin(handle: usize, database: &str) -> Result<Option<Writing>, AlreadyWriting> {
+    pub(super) fn begin(handle: usize, database: &str) -> Result<Option<WriteGuard>, AlreadyWriting> {
         if handle == 0 {
             return Ok(None);
         }
@@ -45,13 +45,13 @@ impl Writing {
             Entry::Occupied(other) => Err(AlreadyWriting { database: other.get().0.clone() }),
             Entry::Vacant(entry) => {
                 entry.insert((database.to_owned(), std::thread::current().id()));
-                Ok(Some(Writing(handle)))
+                Ok(Some(WriteGuard(handle)))
             }
         }
     }
 }
 
-impl Drop for Writing {
+impl Drop for WriteGuard {
     fn drop(&mut self) {
         lock(&WRITING).remove(&self.0);
     }
@@ -59,11 +59,11 @@ impl Drop for Writing {
 
 /// A handle that holds a reservation, or is waiting for one.
 #[derive(Debug)]
-pub(super) struct Reserving(usize);
+pub(super) struct ReservationGuard(usize);
 
-impl Reserving {
+impl ReservationGuard {
     /// Registers a handle that is about to wait for a reservation. Returns `None` if waiting could deadlock.
-    pub(super) fn begin(handle: usize, database: &str) -> Option<Reserving> {
+    pub(super) fn begin(handle: usize, database: &str) -> Option<ReservationGuard> {
         let thread = std::thread::current().id();
         let would_deadlock = |holders: &Holders| {
             holders.contains_key(&handle)
@@ -77,11 +77,11 @@ impl Reserving {
             return None;
         }
         reserved.insert(handle, (database.to_owned(), thread));
-        Some(Reserving(handle))
+        Some(ReservationGuard(handle))
     }
 }
 
-impl Drop for Reserving {
+impl Drop for ReservationGuard {
     fn drop(&mut self) {
         lock(&RESERVED).remove(&self.0);
     }
@@ -93,28 +93,33 @@ mod tests {
 
     #[test]
     fn a_handle_writes_to_one_database_at_a_time() {
-        let first = Writing::begin(0x1000, "a").unwrap();
-        assert_eq!(Writing::begin(0x1000, "b").unwrap_err().database, "a");
-        let other = Writing::begin(0x2000, "b").unwrap();
+        let first = WriteGuard::begin(0x1000, "a").unwrap();
+        assert_eq!(WriteGuard::begin(0x1000, "b").unwrap_err().database, "a");
+        let other = WriteGuard::begin(0x2000, "b").unwrap();
         assert!(first.is_some() && other.is_some());
         drop(first);
-        assert!(Writing::begin(0x1000, "b").unwrap().is_some());
-        assert!(Writing::begin(0, "a").unwrap().is_none() && Writing::begin(0, "b").unwrap().is_none());
+        assert!(WriteGuard::begin(0x1000, "b").unwrap().is_some());
+        assert!(WriteGuard::begin(0, "a").unwrap().is_none() && WriteGuard::begin(0, "b").unwrap().is_none());
     }
 
     #[test]
     fn a_reservation_that_could_deadlock_is_refused() {
         let elsewhere =
-            |handle, name| std::thread::scope(|s| s.spawn(|| Reserving::begin(handle, name)).join());
-        let first = Reserving::begin(0x5000, "c").unwrap();
-        assert!(Reserving::begin(0x5000, "d").is_none(), "the handle already has a reservation");
-        assert!(Reserving::begin(0x6000, "c").is_none(), "this thread has already reserved the database");
+            |handle, name| std::thread::scope(|s| s.spawn(|| ReservationGuard::begin(handle, name)).join());
+        let first = ReservationGuard::begin(0x5000, "c").unwrap();
+        assert!(ReservationGuard::begin(0x5000, "d").is_none(), "the handle already has a reservation");
+        assert!(
+            ReservationGuard::begin(0x6000, "c").is_none(),
+            "this thread has already reserved the database"
+        );
         assert!(elsewhere(0x6000, "c").unwrap().is_some());
         drop(first);
-        let writes = Writing::begin(0x5000, "c").unwrap();
-        assert!(Reserving::begin(0x5000, "d").is_none() && Reserving::begin(0x6000, "c").is_none());
+        let writes = WriteGuard::begin(0x5000, "c").unwrap();
+        assert!(
+            ReservationGuard::begin(0x5000, "d").is_none() && ReservationGuard::begin(0x6000, "c").is_none()
+        );
         assert!(elsewhere(0x6000, "c").unwrap().is_some());
         drop(writes);
-        assert!(Reserving::begin(0x6000, "c").is_some());
+        assert!(ReservationGuard::begin(0x6000, "c").is_some());
     }
 }

@@ -39,7 +39,7 @@ use crate::shim::host::HostFile;
 use crate::shim::private_wal::PrivateWal;
 use crate::shim::snapshot::{SharedFiles, Snapshot};
 use crate::shim::write_intent::{self, Fingerprint, predictor};
-use crate::shim::writers::Reserving;
+use crate::shim::writers::ReservationGuard;
 use std::ffi::c_int;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ use std::time::Instant;
 
 /// The fields of the database header that commits change routinely: change counter, size and freelist; and the version
 /// of the last writer.
-const COUNTERS: [Range<usize>; 2] = [24..40, 92..100];
+const HEADER_COUNTERS: [Range<usize>; 2] = [24..40, 92..100];
 /// On a connection that has never written, a prediction examines only this many of the newest statements.
 const READER_SCAN_LIMIT: usize = 4;
 /// How many attempts at a snapshot may fail in a row. SQLite gives up after 100 attempts. A successful attempt may
@@ -91,7 +91,7 @@ pub(super) struct Pipelined {
 struct Prediction {
     fingerprint: Fingerprint,
     reads_first: bool,
-    _reserving: Reserving,
+    _reserving: ReservationGuard,
 }
 
 /// The state from SQLite's read lock to its release. With an open cursor, a read transaction may span several commits.
@@ -264,7 +264,7 @@ impl Connection {
                 None => return None,
             },
         };
-        let reserving = Reserving::begin(caller.address(), name)?;
+        let reserving = ReservationGuard::begin(caller.address(), name)?;
         // Confirm freshness before requesting the turn, as confirmation may take a round trip.
         let freshness = confirmed.unwrap_or_else(|| self.confirm_freshness());
         let pipelined = self.pipelined.as_mut()?;
@@ -528,7 +528,7 @@ impl Connection {
     ) -> SqliteResult<()> {
         let action = self.capture_write(offset, data.len(), data)?;
         if matches!(action, Action::Forward | Action::Commit(_)) {
-            self.store(data, offset)?;
+            self.store_in_private_wal(data, offset)?;
         }
         match action {
             Action::Forward | Action::Hold => Ok(()),
@@ -536,7 +536,7 @@ impl Connection {
         }
     }
 
-    fn store(&mut self, data: &[u8], offset: u64) -> SqliteResult<()> {
+    fn store_in_private_wal(&mut self, data: &[u8], offset: u64) -> SqliteResult<()> {
         let written = self.pipelined.as_mut().ok_or(SQLITE_IOERR_WRITE)?.private.write(data, offset);
         written.map_err(|(code, error)| {
             self.log(code, &format!("can't write a large transaction to a temporary file: {error}"));
@@ -569,7 +569,8 @@ impl Connection {
         (read.commit_frame, read.has_ended_turn) = (Some(commit.frame), true);
         self.pipelined.iter_mut().for_each(|pipelined| pipelined.cached = header);
         let held = self.writer.as_mut().and_then(|writer| writer.capture.take_held());
-        let stored = held.map_or(Err(SQLITE_IOERR_WRITE), |(offset, header)| self.store(&header, offset));
+        let stored = held
+            .map_or(Err(SQLITE_IOERR_WRITE), |(offset, header)| self.store_in_private_wal(&header, offset));
         fault::point("commit.framed");
         stored
     }
@@ -591,7 +592,7 @@ impl Pipelined {
     }
 
     /// Whether the new image of page 1, at `offset` in the private WAL, may differ from the previous image outside
-    /// [`COUNTERS`]. Such a commit must drain the pipeline: SQLite identifies a schema by its cookie, and the next
+    /// [`HEADER_COUNTERS`]. Such a commit must drain the pipeline: SQLite identifies a schema by its cookie, and the next
     /// schema change would reuse the cookie if this commit failed.
     fn changes_schema_page(&mut self, offset: u64, size: usize) -> bool {
         let (mut before, mut after) = (vec![0; size], vec![0; size]);
@@ -600,7 +601,7 @@ impl Pipelined {
         {
             return true;
         }
-        COUNTERS.into_iter().for_each(|range| after[range.clone()].copy_from_slice(&before[range]));
+        HEADER_COUNTERS.into_iter().for_each(|range| after[range.clone()].copy_from_slice(&before[range]));
         // After an earlier commit under the same read lock, `before` is outdated.
         let Some(read) = self.read.as_mut().filter(|read| read.commit_frame.is_none()) else { return true };
         after != *read.first_page.insert(before)
