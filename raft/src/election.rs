@@ -68,6 +68,7 @@ pub(crate) struct Elections {
 struct LeaderContact {
     /// When the leader's last message arrived; initially, when this node started.
     at: Instant,
+    /// The address that this message came from.
     from: Option<SocketAddr>,
     /// The term whose leader is known to be down.
     dead_term: Option<u64>,

@@ -198,6 +198,7 @@ impl History {
         [self.log.committed(), self.machine.applied()].into_iter().flatten().max_by_key(|at| at.index)
     }
 
+    /// Whether a leader's entry at `remote` is incompatible with this node's history up to `committed`.
     fn contradicts(&self, remote: LogPosition, committed: LogPosition) -> bool {
         if !are_compatible(remote, committed) {
             return true;

@@ -159,7 +159,7 @@ impl ClusterKey {
     /// file's group is that of its set-group-ID directory.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, KeyError> {
         let path = path.as_ref();
-        let remedy = "give --cluster-key the file that the other nodes use";
+        let remedy = "set --cluster-key to the file that the other nodes use";
         let mut file = File::open(path).map_err(|e| fail(path, e.to_string(), remedy))?;
         let meta = file.metadata().map_err(|e| fail(path, e.to_string(), remedy))?;
         if !meta.is_file() {

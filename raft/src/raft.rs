@@ -71,7 +71,9 @@ pub(crate) struct Inner {
     recovered_at: u64,
     admission: Arc<Admission>,
     history: Arc<History>,
+    /// Limits the total bytes of unresolved proposals.
     pub(crate) capacity: Arc<Semaphore>,
+    /// The bytes of log that unresolved proposals need.
     pub(crate) inflight: Arc<AtomicU64>,
     pub(crate) status: watch::Receiver<RaftStatus>,
     /// The voter that most recently confirmed this node's leadership.

@@ -1,8 +1,8 @@
 //! Derives a node's timeouts from its round-trip times.
 //!
 //! openraft's own timeouts are fixed when its core starts, and its heartbeat interval is also the timeout of each
-//! heartbeat. So the core gets values sized for the longest supported round trip ([`Timing::core_timeouts`]). This crate sends
-//! the heartbeats and runs the elections (`election.rs`), using the shorter values below.
+//! heartbeat. So the core gets values sized for the longest supported round trip ([`Timing::core_timeouts`]). This
+//! crate sends the heartbeats and runs the elections (`election.rs`), using the shorter values below.
 //!
 //! | time | value |
 //! |---|---|
@@ -134,8 +134,8 @@ impl Timing {
         }
         (!self.adapts && *longest * ELECTION_ROUND_TRIPS > self.election).then(|| {
             format!(
-                "a round trip to node {id} takes {ms} ms, too long for --election-timeout-ms {}: leave that flag out, \
-                 or give it at least {min_election_ms}",
+                "a round trip to node {id} takes {ms} ms, too long for --election-timeout-ms {}: omit that flag, \
+                 or set it to at least {min_election_ms}",
                 self.election.as_millis()
             )
         })

@@ -225,6 +225,7 @@ impl Capture {
         }
     }
 
+    /// Collects the last frame of each page, for the transaction that ends at frame `last`.
     fn complete(&self, last: FrameNo, db_size: u32) -> Result<Commit, CaptureError> {
         let mut expected = self.first;
         let mut pages = BTreeMap::new();

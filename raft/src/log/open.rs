@@ -296,7 +296,7 @@ fn replay(disk: &Arc<dyn Disk>, sequences: &[u64], owner: Owner) -> Result<Repla
         file.read_at(&mut head, 0).map_err(io)?;
         let header = SegmentHeader::decode(&head, Some(&owner)).map_err(|f| fault(disk, &name, f))?;
         if header.sequence != sequence {
-            let reason = format!("the file's header says segment {}", header.sequence);
+            let reason = format!("the header has sequence number {}, unlike the file name", header.sequence);
             return Err(fault(disk, &name, Fault::corrupt(40, reason)));
         }
         if header.file_bytes != len {

@@ -51,6 +51,7 @@ struct State {
     recycling: bool,
     /// The first retired segment could be neither renamed nor removed.
     retire_failed: bool,
+    /// Why the last attempt to prepare a spare failed; cleared once a spare is available.
     prepare_error: Option<(io::ErrorKind, String)>,
     /// Set while the writer waits for disk space, to the error that caused the wait.
     waiting: Option<String>,
@@ -77,6 +78,7 @@ struct State {
 /// What the preparer does next.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextStep {
+    /// Run the next step at once.
     Again,
     /// Wait until woken.
     Wait,

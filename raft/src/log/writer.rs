@@ -194,7 +194,7 @@ impl Writer {
         self.backlog.pop_front().or_else(|| self.queue.try_recv().ok())
     }
 
-    /// Retires segments that a crash or a failure has left behind.
+    /// Called at startup: retires segments that a crash or a failure has left behind.
     pub(crate) fn retire_leftovers(&mut self) {
         self.retire_segments();
     }
@@ -310,6 +310,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Writes and syncs a mark record, which proves that all earlier records were durable.
     fn write_mark(&mut self) -> io::Result<()> {
         let fits = self.synced + record::size(0) as u64 + PURGE_RESERVE_BYTES <= self.active.bytes;
         if !fits && !self.shared.pool.has_spare() {
@@ -473,7 +474,7 @@ impl Writer {
         self.needs_mark = false;
         let mut state = self.shared.state();
         if state.failed.is_none() {
-            tracing::error!(error = %e, "the log failed; this node stops");
+            tracing::error!(error = %e, "the log failed; stopping this node");
             state.failed = Some(e.to_string());
         }
     }

@@ -138,7 +138,7 @@ async fn bind_socket(addr: SocketAddr) -> std::io::Result<UdpSocket> {
         match UdpSocket::bind(addr) {
             Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && start.elapsed() < BIND_TIMEOUT => {
                 if !std::mem::replace(&mut is_logged, true) {
-                    tracing::warn!("{addr} (UDP) is taken; waiting up to {BIND_TIMEOUT:?} until it is free");
+                    tracing::warn!("{addr} (UDP) is in use; retrying for up to {BIND_TIMEOUT:?}");
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }

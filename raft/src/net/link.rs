@@ -122,6 +122,7 @@ pub(crate) struct Link {
     connect_timeout: Duration,
     current: Mutex<Option<Connection>>,
     connecting: tokio::sync::Mutex<Backoff>,
+    /// Consecutive calls that have timed out.
     unanswered: AtomicU32,
     /// When the peer last failed to restore an abridged command.
     missing_content_at: Mutex<Option<Instant>>,

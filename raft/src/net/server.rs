@@ -80,6 +80,7 @@ pub(crate) struct Server {
     pub(crate) admission: Arc<Admission>,
     pub(crate) node_id: NodeId,
     pub(crate) status: watch::Receiver<RaftStatus>,
+    /// Limits the total bytes of request bodies in memory.
     pub(crate) request_budget: Arc<Semaphore>,
 }
 
@@ -244,6 +245,7 @@ impl Server {
         }
     }
 
+    /// Records the divergence and stops the core. Returns the error that ends the stream.
     async fn stop_diverged(&self, leader: &Vote, contradiction: Contradiction) -> FrameError {
         let (history, core, leader) = (self.history.clone(), self.core.clone(), leader.leader_id().node_id);
         // Stop in a separate task, so that closing the stream doesn't cancel the shutdown.

@@ -234,7 +234,8 @@ impl SocketGate {
     ) -> Result<SocketGate, ClientError> {
         let (wire, info, pipelining) = handshake(&socket, &hello, claim, Instant::now() + OPEN_TIMEOUT)?;
         let pid = std::process::id();
-        // Read the file's identity after the node has responded and before SQLite opens the file; for `ensure_connected`.
+        // Read the file's identity after the node has responded and before SQLite opens the file. `ensure_connected`
+        // compares it after a reconnect.
         let identity = identity(&database);
         let hello = Hello { create: false, ..hello };
         let (wire, lock, lacks_reservations) = (Some(wire), None, false);

@@ -36,7 +36,7 @@ fn connect(socket: &Path, name: &str, at: &str) -> Result<(Wire, HistoricalState
         Response::Historical(state) => Ok((wire, state)),
         // A node that is too old for this request responds with "unknown kind".
         Response::Refused(refusal) if refusal.message.contains("unknown kind") => {
-            let why = "this node is of an older version, which can't read past states: upgrade it";
+            let why = "the node runs an older version of Quire without point-in-time reads; upgrade it";
             Err(Refusal::new(refusal.code, why).into())
         }
         Response::Refused(refusal) => Err(refusal.into()),

@@ -490,7 +490,7 @@ pub fn commit_transaction(message: &[u8]) -> Result<Transaction<'_>, FormatError
 pub fn message_length(prefix: [u8; 4], max: usize) -> Result<usize, FormatError> {
     let len = le32(&prefix, 0) as usize;
     if len == 0 || len > max {
-        return Err(FormatError::new("gate message", 0, format!("length {len}, allowed are 1 to {max}")));
+        return Err(FormatError::new("gate message", 0, format!("length {len}, expected 1 to {max}")));
     }
     Ok(len)
 }

@@ -611,6 +611,7 @@ impl Connection {
         false
     }
 
+    /// Handles SQLite's request for the WRITE lock: gets a grant from the gate, and starts capturing.
     fn acquire(&mut self, handle: usize) -> c_int {
         // Without a read lock, the caller is not a writer but a reader that found a torn header and wants to read it
         // under the lock, or to recover the WAL (walIndexReadHdr). BUSY makes it retry.
@@ -858,6 +859,7 @@ impl Connection {
         Verdict::Return(SQLITE_IOERR_WRITE)
     }
 
+    /// Proposes the captured transaction. Once it has committed, writes the held commit frame header to the WAL.
     fn commit(&mut self, wal: HostFile, commit: &Commit) -> Result<(), c_int> {
         let grant = self.writer.as_ref().ok_or(SQLITE_IOERR_WRITE)?.grant;
         let (id, message) = self.send_parts(grant, commit, |_, out, offset| wal.read(out, offset))?;

@@ -39,7 +39,7 @@ impl Pages {
         let size = commit.pages.len().max(grown) as u64 * u64::from(page_size.get());
         if size > info.max_transaction {
             let why = format!(
-                "its pages take {size} bytes, the node takes at most {}; split the transaction, or raise the \
+                "its pages take {size} bytes, but the limit is {}; split the transaction, or raise the \
                  nodes' --max-transaction-mib",
                 info.max_transaction
             );
@@ -186,7 +186,7 @@ mod tests {
         let (code, why) =
             Pages::gather(id, &info(2, 3 * SIZE as u64), 4, &commit(&[1, 2, 3, 4], 4)).unwrap_err();
         assert_eq!(code, SQLITE_FULL);
-        assert!(why.contains("2048 bytes, the node takes at most 1536"), "{why}");
+        assert!(why.contains("2048 bytes, but the limit is 1536"), "{why}");
         // Fills count towards the limit too.
         assert!(Pages::gather(id, &info(2, 3 * SIZE as u64), 4, &commit(&[1], 9)).is_err());
         let pages = Pages::gather(id, &info(2, u64::MAX), 4, &commit(&[1, 2, 3], 4)).unwrap();

@@ -84,7 +84,7 @@ pub enum OpenError {
         hint: String,
     },
     /// No node listens on the socket that the app named, and none has ever used the directory.
-    #[error("{error}, which the parameter node or QUIRE_SOCKET names; {hint}")]
+    #[error("{error} given by the URI parameter node or by QUIRE_SOCKET; {hint}")]
     WrongSocket {
         /// The failure to connect.
         error: ClientError,
@@ -92,7 +92,7 @@ pub enum OpenError {
         hint: String,
     },
     /// The node can't serve this point in time.
-    #[error("as it was at {at}: {error}")]
+    #[error("point-in-time read at {at}: {error}")]
     PointInTime {
         /// The URI parameter `at`.
         at: String,
@@ -133,7 +133,7 @@ pub enum RegisterError {
     #[error("this SQLite has no default VFS")]
     NoDefault,
     /// The VFS to wrap can't do WAL mode.
-    #[error("this SQLite's default VFS is of version {0}; shared memory needs 2")]
+    #[error("this SQLite's default VFS has version {0}, but WAL mode requires version 2")]
     TooOld(c_int),
     /// `sqlite3_vfs_register` failed.
     #[error("sqlite3_vfs_register failed with code {0}")]
@@ -458,7 +458,7 @@ impl QuireVfs {
             let host = HostFile::new(host);
             if kind == Kind::Main && host.version() < 2 {
                 host.close();
-                connection::log(&self.api, SQLITE_CANTOPEN, "the host's VFS has no shared memory here");
+                connection::log(&self.api, SQLITE_CANTOPEN, "the wrapped VFS does not support WAL mode here");
                 return SQLITE_CANTOPEN;
             }
             if kind == Kind::Wal {

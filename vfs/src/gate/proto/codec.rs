@@ -103,7 +103,7 @@ impl<'a> Reader<'a> {
 
     fn end(&self) -> Result<(), FormatError> {
         if self.at != self.bytes.len() {
-            return Err(self.err(format!("{} bytes too many", self.bytes.len() - self.at)));
+            return Err(self.err(format!("{} trailing bytes", self.bytes.len() - self.at)));
         }
         Ok(())
     }
@@ -469,7 +469,7 @@ impl Response {
             2 => {
                 let code = r.u8()?;
                 let code = RefusalCode::ALL.into_iter().find(|c| *c as u8 == code);
-                let code = code.ok_or_else(|| r.err("unknown refusal".into()))?;
+                let code = code.ok_or_else(|| r.err("unknown refusal code".into()))?;
                 Response::Refused(Refusal { code, message: r.string()? })
             }
             3 => {

@@ -592,8 +592,8 @@ impl Pipelined {
     }
 
     /// Whether the new image of page 1, at `offset` in the private WAL, may differ from the previous image outside
-    /// [`HEADER_COUNTERS`]. Such a commit must drain the pipeline: SQLite identifies a schema by its cookie, and the next
-    /// schema change would reuse the cookie if this commit failed.
+    /// [`HEADER_COUNTERS`]. Such a commit must drain the pipeline: SQLite identifies a schema by its cookie, and the
+    /// next schema change would reuse the cookie if this commit failed.
     fn changes_schema_page(&mut self, offset: u64, size: usize) -> bool {
         let (mut before, mut after) = (vec![0; size], vec![0; size]);
         if self.read_page(PageNo(1), 0, &mut before) != SQLITE_OK
