@@ -3,7 +3,7 @@
 //! | part | |
 //! |---|---|
 //! | u64 | id of the other database |
-//! | runs | each u32 first page, u32 number of pages; or u32 0, u32 length, and as many bytes of the command |
+//! | segments | each a reference (u32 first page, u32 page count) or a literal (u32 0, u32 length, that many bytes) |
 
 use super::command::DbId;
 use bytes::{Buf, BufMut, Bytes, BytesMut};

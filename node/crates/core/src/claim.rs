@@ -61,7 +61,7 @@ pub enum ClaimResponse {
 pub enum Renewal {
     /// The requester still holds the claim.
     Held {
-        /// A node that had taken the claim with an older number, and whose leases must now end.
+        /// A node that had renewed the claim under an older number, and whose leases must now end.
         evicted: Option<u64>,
     },
     /// The requester has lost the claim, and must stop the app.

@@ -133,7 +133,7 @@ pub enum Command {
     },
     /// Changes a cluster setting, or begins an epoch.
     Configure(SettingChange),
-    /// Changes nothing. Once a barrier is applied, all earlier entries are applied too.
+    /// Has no effect on any database. Once a barrier is applied, all earlier entries are applied too.
     Barrier {
         /// Distinguishes barriers.
         nonce: u64,

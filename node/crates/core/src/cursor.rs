@@ -1,6 +1,6 @@
 //! Follows one database through the log for a reader that lags behind it: the archive, or the change feed. The
 //! cursor gets each entry's decision ([`crate::heads`]), collects the parts of large transactions, and
-//! reports a gap if a commit doesn't continue what the reader has.
+//! reports a gap if a commit is not based on the reader's last commit.
 
 use crate::command::TransactionHead;
 use crate::head::Decision;
@@ -78,8 +78,8 @@ impl Cursor {
         let is_void = match decision {
             Decision::Accepted => false,
             Decision::Rejected(_) => true,
-            // Entries from before an upgrade have no decision. They count as accepted if they continue the chain;
-            // the parts of large ones are unknown.
+            // Entries from before an upgrade have no decision. They count as accepted if their term and base fit;
+            // the parts of large transactions are unknown.
             Decision::Unknown => head.lease_term != at.term || head.base < self.last,
         };
         if is_void || at.index <= self.last {

@@ -1,6 +1,6 @@
 //! The head of a database: its last entry, its checksum after that entry, and its open run. It is replicated state, a
 //! function of the log alone, and the only place where the commit rule ([`super::rule`]) and the rule of runs
-//! ([`super::run`]) are applied. A node's files are a cache of it, and never affect a decision.
+//! ([`super::run`]) are applied. A node's files are only a cache, and never affect a decision.
 //!
 //! Manifests before version 4 have no heads. A node that starts from one seeds each head from its own replica,
 //! which may be stale. `HeadSource` tracks how far such a head can be trusted:
@@ -35,10 +35,10 @@ pub enum Rejection {
     #[error("another transaction came first")]
     Conflict,
     /// The entry was appended in a different term from that of its lease.
-    #[error("the leader changed after it was written")]
+    #[error("the leader changed before the transaction reached the log")]
     LateTerm,
     /// The entry is a part of a large transaction that doesn't continue the open run.
-    #[error("it doesn't continue the large transaction in progress")]
+    #[error("the part doesn't continue the large transaction in progress")]
     BrokenRun,
 }
 
@@ -63,8 +63,8 @@ pub struct Head {
     /// The large transaction in progress, if there is one.
     pub runs: Runs,
     pub(crate) source: HeadSource,
-    /// The last entry of a state that other members have overruled. A replica in that state may have commits that no
-    /// other replica has, so it is saved before it is repaired.
+    /// The value of `last` before other members overruled this head. A replica that ends at that entry may have commits
+    /// that no other replica has, so it is saved before it is repaired.
     pub overruled: Option<u64>,
 }
 
@@ -85,7 +85,8 @@ impl Head {
     }
 
     /// Decides the next entry, which is a transaction or the `last` part of a large one. `checksum` is the database's
-    /// checksum after it. An entry that this node appended (`is_own`) proves nothing about the other members' heads.
+    /// checksum after the entry. An entry that this node appended (`is_own`) proves nothing about the other members'
+    /// heads.
     pub(crate) fn transaction(
         &mut self,
         entry: &Candidate,

@@ -41,7 +41,8 @@ pub struct HeadTable {
     pub term: u64,
     /// The last entry that was decided. The heads are as of this entry.
     pub decided: u64,
-    /// Decisions up to this entry are unknown: the entries were purged, or decided by a version without heads.
+    /// The decisions on entries up to this index are unknown: the entries were purged, or decided by a version without
+    /// heads.
     pub since: u64,
     /// The head of each database.
     pub heads: BTreeMap<DbId, Head>,

@@ -119,7 +119,7 @@ impl Heads {
         }
     }
 
-    /// Notes that the next entry is of this term.
+    /// Records the term of the next entry. A new term voids the open runs of earlier terms.
     pub fn new_term(&mut self, term: u64) {
         if term > self.table.term {
             self.table.term = term;
@@ -127,7 +127,7 @@ impl Heads {
         }
     }
 
-    /// Applies the entry that creates a database with this checksum.
+    /// Applies the entry that creates a database. `checksum` is that of the new, empty database.
     pub fn create(&mut self, at: LogPosition, checksum: DbChecksum) {
         self.advance(at);
         if at.index > self.replay_until {
@@ -293,8 +293,8 @@ impl Heads {
 mod tests;
 
 impl HeadAt {
-    /// Describes how a replica with this last entry and checksum differs from the head, if it does. A replica that a
-    /// snapshot has brought ahead of the log is compared later.
+    /// Describes how a replica with this last entry and checksum differs from the head, if it does. Returns `None` if a
+    /// snapshot has put the replica ahead of the log; that replica is compared later.
     pub fn difference(&self, last: u64, checksum: Option<DbChecksum>) -> Option<String> {
         let HeadAt { head, index } = self;
         if last != head.last {

@@ -1,10 +1,10 @@
 //! The lease table of one database, on the leader. It lets one writer at a time write in the whole cluster,
 //! first come, first served.
 //!
-//! Leases only make writers queue instead of collide. Correctness rests on the commit rule alone ([`super::rule`]), so
-//! a lease that outlives its leader, or that two writers hold at once, does no harm.
+//! Leases only prevent conflicts, by making writers take turns. Correctness rests on the commit rule alone
+//! ([`super::rule`]), so a lease that outlives its leader, or that two writers hold at once, does no harm.
 //!
-//! - Each lease has a token that no term uses twice, and is for one transaction.
+//! - Each lease covers one transaction, and has a token that is unique within its term.
 //! - The table grants only while it is *open*: this node leads, and no proposal of the database is in flight. A lease
 //!   names its *head*, the database's last entry at that time. The writer begins once its own node has that entry.
 //! - A holder keeps its lease for as long as its process runs, as in SQLite. While others wait, the leader sends
@@ -14,7 +14,7 @@
 //!   refused.
 //! - SQLite requests the lock in short attempts, with backoff between them. A writer whose attempt has ended has a
 //!   *reservation*: if it returns soon, it gets its old position in the queue.
-//! - A writer that waited has an old snapshot, if others have written meanwhile. It returns the lease unused, backs
+//! - A writer that waited has a stale snapshot if others have written meanwhile. It returns the lease unused, backs
 //!   off, and retries, and the same could happen again. So it *lingers*: no other writer gets the lease until it
 //!   retries. SQLite's backoff grows with each attempt, and so does the time that the table waits.
 //! - The table can grant a writer its next lease before it requests one, if no other writer has the lease or waits.
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 /// A connection to a gate; unique on its node across restarts.
 pub type SessionId = u64;
 
-/// How long the table waits for a writer whose snapshot was old, by the number of failed attempts: SQLite's backoff
+/// How long the table waits for a writer whose snapshot was stale, by the number of failed attempts: SQLite's backoff
 /// (`sqliteDefaultBusyCallback`), plus a margin.
 const LINGER_MS: [u64; 13] = [10, 12, 15, 20, 25, 30, 35, 35, 35, 60, 60, 110, 150];
 

@@ -6,7 +6,7 @@
 //! | [`claim`] | which node runs a single-instance app |
 //! | [`apps`] | where apps run, and whether they are healthy |
 //! | [`head`] | a database's state according to the log, and what the next entry does to it |
-//! | [`heads`], [`head_table`] | the same for all databases, decided once; as manifests store it |
+//! | [`heads`], [`head_table`] | the heads of all databases; their encoding in manifests |
 //! | [`rule`] | which committed entries change a database (the commit rule) |
 //! | [`run`] | which runs of entries make a large transaction |
 //! | [`recovery`] | whether a restarted node keeps or rebuilds a database's WAL |

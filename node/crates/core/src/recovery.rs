@@ -1,16 +1,17 @@
 //! Decides what a restarted node does with a database's files.
 //!
-//! The files are a cache of the log. If no other process has the database open, the node drops WAL and index,
-//! and reads the log again from the durable entry on. If a process has it open and the operating system was not
-//! restarted, WAL and index are complete and stay. Then the node has to find out which entry they contain.
+//! The files are a cache of the log. If no other process has the database open, the node discards the WAL and the
+//! wal-index, and replays the log from the durable entry. If a process has the database open and the machine was not
+//! rebooted, the WAL and the wal-index are complete and are kept. Then the node has to find out which entry they
+//! contain.
 //!
 //! Before a transaction is published, its *publication* (entry, WAL generation, last frame) is recorded in the side
 //! file, and marked once the node has seen it published. The next publication can't begin until then. So at most the
-//! newest record is in doubt, and the index's own header settles it.
+//! newest record is in doubt, and the wal-index header shows whether it was published.
 //!
 //! Dropping the WAL makes these records stale. So they are first made *void*: they still name committed entries, which
-//! an app may have read, but not the WAL's content. Otherwise, if the node stopped again before it had read its log,
-//! the next start would trust them, and consider entries published that no file contains.
+//! an app may have read, but no longer describe the WAL. Otherwise, if the node stopped again before it had read its
+//! log, the next start would trust them, and consider entries published that no file contains.
 
 use quire_vfs::format::FrameNo;
 use quire_vfs::format::wal::Salts;
@@ -30,7 +31,7 @@ pub struct Publication {
 }
 
 impl Publication {
-    /// The same record, made void.
+    /// Returns a void copy of the record.
     pub fn void(self) -> Publication {
         Publication { salts: Salts::default(), frame: FrameNo(u32::MAX), seen: false, ..self }
     }
@@ -44,9 +45,9 @@ impl Publication {
 /// What a restarted node does with the WAL and the wal-index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WalPlan {
-    /// Drop WAL and index: the database file has the state of the durable index.
+    /// Discard the WAL and the wal-index: the database file is at the durable index.
     Rebuild,
-    /// Keep WAL and index: they contain everything up to this entry.
+    /// Keep the WAL and the wal-index: they contain every entry up to `published`.
     Resume {
         /// The last entry that was published in the WAL.
         published: u64,
@@ -62,7 +63,7 @@ pub fn plan(
     publications: &[Publication],
 ) -> WalPlan {
     let (true, Some(header)) = (attached, header) else { return WalPlan::Rebuild };
-    // A reader has recovered the index from a WAL that a power cut has shortened.
+    // Published frames are missing: a reader has recovered the wal-index from a WAL that a power cut truncated.
     if publications.iter().any(|p| p.seen && p.salts == header.salts && p.frame > header.max_frame) {
         return WalPlan::Rebuild;
     }
@@ -72,8 +73,8 @@ pub fn plan(
 }
 
 /// Whether the kept files include the state at entry `index`, received from another node. The files contain everything
-/// up to `published`. `is_on_record` is true if its publication is still recorded; the side file keeps only the last
-/// `ring` publications.
+/// up to `published`. `is_on_record` is true if that state's publication is still recorded; the side file keeps only
+/// the last `ring` publications.
 pub fn has_state(
     published: u64,
     index: u64,

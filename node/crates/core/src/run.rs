@@ -1,17 +1,16 @@
-//! Runs: large transactions that take several entries. Parts with the sequences 0, 1, 2 … are closed by a
-//! last part, an ordinary transaction's entry that names the parts that must precede it. Only that entry
-//! changes the database.
+//! Runs: large transactions that take several entries. Parts numbered 0, 1, 2 … are followed by a last part: an
+//! ordinary transaction entry that counts the parts before it. Only the last part changes the database.
 //!
 //! A database has at most one run open. A run takes effect only if it is unbroken:
 //!
-//! - every part has the run's id, base, lease term and database size, and the sequence that is next;
+//! - every part has the run's id, base, lease term and database size, and the next sequence number;
 //! - every part was appended in the term of its lease, while its base was the database's last entry (the commit rule,
 //!   [`super::rule`], applied to each part as for a transaction);
 //! - pages ascend from part to part, so that each occurs once.
 //!
 //! An open run is *void* as soon as one of its own parts breaks these rules, another transaction is applied, another
 //! run begins, an entry of a new term has committed, or it is declared void. A last part whose run is void or
-//! incomplete is skipped, everywhere: its transaction is definitely refused. Parts that belong to no open run are
+//! incomplete is skipped on every node: its transaction is definitely refused. Parts that belong to no open run are
 //! skipped, too.
 //!
 //! The open run is part of the database's head ([`super::head`]), so every node reaches the same results, whichever

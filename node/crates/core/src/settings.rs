@@ -20,7 +20,7 @@ pub const EPOCH_SPAN: u64 = 1_000_000_000_000;
 pub struct Epoch {
     /// 128 random bits, in hexadecimal.
     pub id: String,
-    /// The last entry of the previous epoch that this epoch is known to contain.
+    /// The branch point: the last entry of the previous epoch that is known to be part of this history.
     pub branch: u64,
     /// The epoch's first entry.
     pub first: u64,

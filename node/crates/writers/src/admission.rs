@@ -1,5 +1,4 @@
-//! Decides which app on this node may write. Each app has one session for each
-//! connection.
+//! Decides which app on this node may write. Each of an app's connections is a session.
 //!
 //! ```text
 //! app ──acquire──► waits ──request──► lessor, here or on the leader
@@ -25,7 +24,7 @@ use tracing::trace;
 /// An app that takes longer than this to publish is stalled: other apps of this node return their leases
 /// instead of waiting.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// A node whose replica is this many entries behind requests no lease, as other writers would wait for it.
+/// A node whose replica lags by more entries requests no lease, as other writers would wait for it to catch up.
 const MAX_BEHIND: usize = 256;
 /// How much longer than requested a session waits for the leader's response, as the leader may be far away.
 /// Apps wait longer than that for their node (`vfs/src/gate/client.rs`).
@@ -59,7 +58,7 @@ pub(crate) struct WaitingSession {
     /// The number of earlier failed attempts.
     attempts: u32,
     deadline: Instant,
-    /// Whether a request is on its way to the leader, whose response then ends the wait.
+    /// Whether a lease request to the leader is in progress. If so, the leader's response ends the wait.
     pub is_requested: bool,
     pub reply: Recipient,
     /// Why the session still waits, unless another writer simply has the lease.
@@ -79,7 +78,7 @@ pub(crate) enum Recipient {
     Pipeline,
 }
 
-/// A lease that was granted to a waiting session, until the replica is ready.
+/// A granted lease that is held back from its waiting session until the replica is ready.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReceivedLease {
     pub session: SessionId,
@@ -148,10 +147,10 @@ impl Transition<'_> {
         self.writers.processes.insert(session, app);
     }
 
-    /// Queues a session that wants to write, after this many failed `attempts`. The receiver gets the grant
+    /// Queues a session that wants to write, and has failed `attempts` times before. The receiver gets the grant
     /// or a refusal. The caller must [`poll`](Self::poll) once the timeout has passed.
     ///
-    /// With `reserves`, the session reads first and may write then. The grant blocks other writers for
+    /// With `reserves`, the session reads first and may write later. The grant blocks other writers for
     /// [`RESERVATION_TTL`]. To write, the session has to acquire the lease in that time.
     pub fn acquire(
         &mut self,
@@ -192,7 +191,7 @@ impl Transition<'_> {
 
     /// Releases a session's lease. The caller polls once it has ended the session's publication.
     pub fn release(&mut self, session: SessionId, token: u64, linger: bool) {
-        // Only its holder returns a lease, even if another session knows the token.
+        // Only the holder may release a lease, even if another session knows the token.
         let is_holder = |it: &mut Admitted| it.session == session && it.route.lease.token == token;
         self.cancel_prefetch(|prefetch| prefetch.session == session && prefetch.has_token(token));
         self.release_admitted(is_holder, linger);
@@ -269,8 +268,8 @@ impl Transition<'_> {
 }
 
 impl Transition<'_> {
-    /// When a wait for the lease ends. It may outlast `timeout` where plain SQLite would not have made the app wait at
-    /// all: behind an app that has only read so far (`is_reserved`), and for a new leader.
+    /// The deadline of a wait for the lease. The wait may outlast `timeout` where plain SQLite would not have made the
+    /// app wait at all: behind an app that has only read so far (`is_reserved`), and for a new leader.
     pub(crate) fn lease_deadline(&self, timeout: Duration, is_reserved: bool) -> Instant {
         let least = match (self.cluster.expects_transfer(), is_reserved) {
             (true, _) => TRANSFER_TIMEOUT,
@@ -366,7 +365,7 @@ impl Transition<'_> {
             let why = format!("waiting for another writer to finish: {cause}");
             waiter.refusal = Some(Refusal::new(RefusalCode::Busy, why));
             if waiter.reserves {
-                self.refuse_waiter(session); // It can read meanwhile.
+                self.refuse_waiter(session); // The session can read without a reservation.
             }
             return;
         }
@@ -435,7 +434,7 @@ impl Transition<'_> {
             self.replica.fenced = Some(why.clone().into());
             self.actions.push(WriteAction::Fence(why));
         }
-        // After a repair, the leader's replica may be ahead of its head. Another lease would have the same head.
+        // After a repair, the leader's replica may be ahead of its head. A new lease would have the same head.
         let would_repeat =
             route.lessor == self.node && self.replica.head.is_some_and(|at| at.head.last == lease.head);
         if is_wanted && let Some(refusal) = self.unwritable() {
@@ -480,7 +479,7 @@ impl Transition<'_> {
         true
     }
 
-    /// Ends the turn of the admitted app, if it `matches`. Parked sessions then request the lease now.
+    /// Ends the turn of the admitted app, if it `matches`. Parked sessions then request the lease.
     pub(crate) fn release_admitted(
         &mut self,
         matches: impl FnOnce(&mut Admitted) -> bool,

@@ -1,5 +1,5 @@
-//! The pipelined transactions of this node, from their submission until they are published or have failed. Each was
-//! written on the one before it, so if a transaction fails, all later ones fail too.
+//! The pipelined transactions of this node, from their submission until they are published or have failed. Each builds
+//! on its predecessor, so if a transaction fails, all later ones fail too.
 //!
 //! As in `pending`, outcomes come from the log, and a refusal requires proof.
 
@@ -60,13 +60,14 @@ impl UnpublishedChain {
         self.links.len() < MAX_DEPTH && self.links.back().is_none_or(|link| !link.drains)
     }
 
-    /// The last transaction in the tip, if it belongs to this chain. `last` is the replica's last applied entry.
+    /// The newest transaction that the tip includes, if it came from this chain. `last` is the replica's last applied
+    /// entry.
     pub(crate) fn tip(&self, last: u64) -> Option<TxnId> {
         let published = self.published.filter(|(_, index)| *index == last);
         self.links.back().map(|link| link.id).or(published.map(|(id, _)| id))
     }
 
-    /// The size of the tip in pages, unless it is published.
+    /// The database's size in pages at the tip; `None` if the chain is empty.
     pub(crate) fn db_size(&self) -> Option<u32> {
         self.links.back().map(|link| link.db_size)
     }
@@ -188,8 +189,8 @@ impl Transition<'_> {
         self.fail_links(at, &self.final_outcome(id, base, why));
     }
 
-    /// Ends the transactions from `at` on, which won't be published for their apps. The tip is then void, and the lease
-    /// ends with it.
+    /// Ends the transactions from `at` on, and sends `outcome` to their apps. This invalidates the tip, so the shared
+    /// lease ends too.
     pub(crate) fn fail_links(&mut self, at: usize, outcome: &Outcome) {
         self.end_shared_lease();
         let chain = &mut self.pipeline.chain;
@@ -201,7 +202,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Reports the committed transactions that readers see, and those that a fenced replica won't show.
+    /// Sends the outcomes of committed transactions that are published, or never will be as the replica is fenced.
     pub(crate) fn complete_links(&mut self) {
         while let Some(&Link { id, index: Some(index), .. }) = self.pipeline.chain.links.front() {
             let outcome = match self.replica.fenced {

@@ -2,9 +2,9 @@
 //! ([`quire_node_core::lease`]), and accepts the proposals of its holder for Raft.
 //!
 //! The lessor doesn't wait for this node's own replica: it bases each lease on the database's last entry in the log
-//! ([`quire_node_core::head`]). A proposal is *in flight* from when the lessor accepts it until its entry is
-//! dispatched, or will certainly never be. Meanwhile no lease is granted, as the new holder's transaction would
-//! conflict with that proposal. Only a shared lease has several proposals in flight (`sequencer`).
+//! ([`quire_node_core::head`]). A proposal is *in flight* from when the lessor accepts it until its entry is dispatched
+//! or is known to be lost. Meanwhile no lease is granted, as the new holder's transaction would conflict with that
+//! proposal. Only a shared lease has several proposals in flight (`sequencer`).
 //!
 //! A lease that isn't shared ends when its transaction is decided, so the next writer can start while the previous
 //! writer is still publishing its commit.
@@ -218,8 +218,8 @@ impl Transition<'_> {
         self.lessor.watch_unsent(|proposal| proposal.id == id)
     }
 
-    /// Ends the lease that a node has now. The receiver, if there is one, resolves once Raft has every proposal
-    /// accepted before.
+    /// Revokes the lease if a writer of `node` holds it. The receiver, if there is one, resolves once Raft has every
+    /// proposal accepted before.
     pub fn revoke_lease(&mut self, node: u64) -> Option<oneshot::Receiver<()>> {
         if let Some((who, lease)) = self.lessor.leases.holder().filter(|(who, _)| who.node == node) {
             self.lessor.leases.release(lease.token, false, self.now);
@@ -387,7 +387,7 @@ impl Transition<'_> {
 }
 
 impl Transition<'_> {
-    /// The term and the last entry with which this node may grant leases.
+    /// The term and head for a new lease, or the reason why this node can't grant leases.
     pub(crate) fn grant_condition(&self) -> Result<GrantCondition, Refusal> {
         let name = &self.database.name;
         if self.replica.is_dropped {
@@ -422,7 +422,7 @@ impl Transition<'_> {
         queued.map_err(|why| Refusal::new(RefusalCode::Busy, format!("{}: {why}", self.database.name)))
     }
 
-    /// Grants, expires and refuses leases as far as the log allows.
+    /// Polls the lease table, and delivers its grants, timeouts and revocations.
     pub(crate) fn grant_leases(&mut self) {
         if self.lessor.leases.waiting() == 0 {
             return;

@@ -12,7 +12,7 @@
 //! | `pending` | the transaction that an app here has sent | its outcome |
 //! | `pipeline`, `chain` | pipelined sessions, and their unpublished transactions | whose turn it is under their shared lease; their outcomes |
 //! | `sequencer` | on the leader: proposals of a shared lease | their order and bases |
-//! | `liveness` | | whether the holder of the lease has to be probed, and how to name it |
+//! | `liveness` | | when to probe the lease holder, and how to describe it to waiting apps |
 //!
 //! The caller begins a `Transition` with the current `ReplicaPosition`, applies events to it, and performs the
 //! resulting actions in order before it releases the database's lock. The machine reads no clock, accesses no file and
@@ -212,7 +212,7 @@ impl WritePath {
         (events(&mut transition), transition.actions)
     }
 
-    /// Whether no app is writing or waiting to write, on any node that this one knows of.
+    /// Whether no app is writing or waiting to write, on any node, as far as this node knows.
     pub fn is_idle(&self) -> bool {
         self.pending.is_none() && self.writers.is_idle() && self.lessor.is_idle() && self.pipeline.is_idle()
     }
@@ -224,8 +224,8 @@ impl WritePath {
 }
 
 impl Transition<'_> {
-    /// Responds to all sessions whose wait is over. A session whose deadline has passed is refused only if it can't
-    /// be admitted: the node may not have run meanwhile.
+    /// Responds to all sessions whose wait is over. A session whose deadline has passed is refused only if it can't be
+    /// admitted, because the delay may be this node's own.
     pub fn poll(&mut self) {
         if (self.replica.is_dropped || self.replica.retired.is_some())
             && let Some(refusal) = self.unwritable()
@@ -234,7 +234,7 @@ impl Transition<'_> {
                 self.refuse(waiter.reply, refusal.clone());
             }
         }
-        // Before admission, which waits for an empty chain.
+        // Do this first, because admission waits for an empty chain.
         self.complete_links();
         loop {
             self.poll_sequencer();

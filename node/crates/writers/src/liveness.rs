@@ -45,7 +45,7 @@ pub struct LongWriter {
 pub(crate) struct ProbedHolder {
     token: u64,
     writer: LongWriter,
-    /// Whether its node denied the last probe.
+    /// Whether the writer's node replied to the last probe that it doesn't know the lease.
     was_denied: bool,
 }
 
@@ -98,8 +98,8 @@ impl Transition<'_> {
         self.poll();
     }
 
-    /// Records that the holder's node doesn't know the lease. The second time in a row ends it; the first time, the grant
-    /// may still be on its way.
+    /// Records that the holder's node doesn't know the lease. Two such replies in a row end the lease. One is not
+    /// enough, as the grant may still be on its way.
     pub fn record_denial(&mut self, token: u64) {
         if self.lessor.probed.is_some_and(|probed| probed.token == token && probed.was_denied) {
             self.lessor.leases.release(token, false, self.now);

@@ -3,7 +3,7 @@
 //!
 //! The outcome comes from the log ([`quire_node_core::heads`]), never from what this replica has applied: a replica
 //! that is fenced, or was restarted or repaired, misses commits. "Refused" lets the app repeat the transaction, so it
-//! requires proof; without that, the outcome is unknown.
+//! requires proof; without proof, the outcome is unknown.
 
 use super::lessor::LoggedAs;
 use super::{ProposalError, ProposalHeader, Route, Transition, WriteAction, WritePath};
@@ -18,7 +18,7 @@ use quire_vfs::gate::proto::{Outcome, WalTarget};
 use tokio::sync::oneshot;
 use tracing::debug;
 
-/// The reason for an unknown outcome that this node's log doesn't show.
+/// The reason given to an app when this node's log doesn't show the outcome of its transaction.
 pub const NOT_REMEMBERED: &str =
     "this node lacks entries that determine its outcome; run `quire tx` on another node";
 
@@ -38,7 +38,7 @@ pub(crate) struct Pending {
 /// Which piece of a transaction a proposal contains.
 #[derive(Debug)]
 pub enum PendingPiece {
-    /// A part, with its sequence. It takes no effect by itself: *committed* means that it is in the log and counts.
+    /// A part, with its sequence number. It has no effect by itself: *committed* only means that the log accepted it.
     Part(u32),
     /// The complete transaction, or its last part.
     Commit {
@@ -130,9 +130,9 @@ impl WritePath {
 
 /// Events of the app and of its proposal.
 impl Transition<'_> {
-    /// Makes a transaction, or a part of one, pending. `route` is the result of [`route`](Self::route), and the
-    /// database will have this `checksum`. If this node is the lessor, the proposal is in flight from now on;
-    /// otherwise once the lessor accepts it.
+    /// Registers a transaction, or a part of one, as the pending proposal, and builds its entry's header. `route` comes
+    /// from [`route`](Self::route); `checksum` is the database's checksum after the transaction. If this node is the
+    /// lessor, it also accepts the proposal; otherwise the remote lessor does so on arrival.
     pub fn prepare(
         &mut self,
         session: SessionId,
@@ -213,7 +213,7 @@ impl Transition<'_> {
             }
             Some(_) => Resolution::Known(self.final_outcome(id, base, "another transaction took its place")),
             None => {
-                // Its term is unknown, but can't be later than the current one.
+                // The proposal's term is unknown, but can't be later than the current term.
                 let term = self.cluster.current_term();
                 let piece = PendingPiece::Commit { target, delta: None };
                 *self.pending = Some(Pending { id, piece, term, base, session, waiter: Some(waiter) });
@@ -223,10 +223,10 @@ impl Transition<'_> {
     }
 }
 
-/// Events of the log and of the replica. The caller polls once the replica has taken the entry, too.
+/// Events of the log and of the replica. The caller polls after it has also passed the entry to the replica.
 impl Transition<'_> {
-    /// Handles the entry that commits a transaction on `base`. If that is the pending one, it stays pending until the
-    /// replica has applied it ([`WritePath::take_committer`]).
+    /// Handles the entry that commits a transaction on `base`. If that transaction is pending, it stays pending until
+    /// the replica has applied it ([`WritePath::take_committer`]).
     pub fn on_commit(&mut self, index: u64, id: TxnId, base: u64) {
         self.complete_proposal(id, LoggedAs::Commit(index));
         self.commit_link(index, id, base);
@@ -282,8 +282,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Reports an unknown outcome for the pending transaction of a fenced replica if it has committed: its app must
-    /// not publish it.
+    /// Called when the replica is fenced. If the pending transaction has committed, reports its outcome as unknown,
+    /// because its app must not publish it.
     pub fn report_unpublishable(&mut self) {
         let pending = self.pending.as_ref().filter(|pending| pending.is_commit());
         if let Some(index) = pending.and_then(|pending| self.commit_index(pending.id)) {
@@ -292,7 +292,7 @@ impl Transition<'_> {
         self.complete_links();
     }
 
-    /// Ends all unpublished transactions, as this node won't learn their outcomes.
+    /// Ends all unpublished transactions with an unknown outcome, as this node won't learn the real outcomes.
     pub fn report_unknown(&mut self, why: &str) {
         let outcome = Outcome::Unknown(why.to_owned());
         self.complete_links();

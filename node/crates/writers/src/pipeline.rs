@@ -1,7 +1,7 @@
 //! Passes turns among this node's pipelined writers.
 //!
-//! The lessor sees these writers as one, with a new session number for each lease. That lease is *shared*: it
-//! outlasts its commits, and this node hands out turns under it without contacting the leader. A turn ends when its
+//! The lessor sees these writers as a single session, with a new session number for each lease. That lease is *shared*:
+//! it outlasts its commits, and this node hands out turns under it without contacting the leader. A turn ends when its
 //! transaction is submitted to the chain, and the next writer begins on the result.
 //!
 //! ```text
@@ -10,9 +10,10 @@
 //!                      └─ next ─┘
 //! ```
 //!
-//! The lease is returned when it is idle, and after a bounded share while other writers wait for it. A turn holds no
-//! lock on this machine, so it can be revoked without its app's help. While a slow turn delays others here, the pipeline
-//! queues for its next lease, which makes the lessor probe that turn's app as any other holder.
+//! The lease is returned when it is idle, or after a limited time or number of turns if other writers wait for it. A
+//! turn holds no lock on this machine, so it can be revoked without its app's help. When a slow turn delays other local
+//! writers, the pipeline requests its next lease. That request makes the lessor probe the slow app, as it would probe
+//! any lease holder.
 
 use super::admission::{ADMISSION_GRACE_PERIOD, Recipient};
 use super::chain::UnpublishedChain;
@@ -45,7 +46,7 @@ pub(crate) struct Pipeline {
     next_session: Option<SessionId>,
     /// The claim under which the next lease is being requested; `None` if there is no request.
     request: Option<Option<u64>>,
-    /// Why the last request failed, until the next turn.
+    /// Why the last lease request failed. Cleared when a turn is granted.
     refusal: Option<Refusal>,
     /// A leader whose version can't share a lease.
     old_lessor: Option<u64>,
@@ -60,7 +61,7 @@ pub(crate) struct Pipeline {
 pub struct TurnRequest {
     /// The requesting session.
     pub session: SessionId,
-    /// When its transaction first tried to begin.
+    /// When the session first tried to begin this transaction.
     pub since: Instant,
     /// How long this attempt waits.
     pub timeout: Duration,
@@ -103,7 +104,7 @@ struct Queued {
     reply: TurnReply,
 }
 
-/// The lease that the admitted writer holds for the pipeline.
+/// The pipeline's state under its current lease. The lease itself is in `Writers::admitted`, under `session`.
 #[derive(Debug)]
 struct SharedLease {
     session: SessionId,
@@ -200,8 +201,8 @@ impl Transition<'_> {
         }
     }
 
-    /// Appends a transaction to the chain, and passes the turn on. `route` is the result of
-    /// [`check_turn`](Self::check_turn), and the database will have this `checksum`.
+    /// Appends a transaction to the chain, and passes the turn on. `route` comes from [`check_turn`](Self::check_turn);
+    /// `checksum` is the database's checksum after the transaction.
     pub fn submit(
         &mut self,
         route: Route,
@@ -277,7 +278,7 @@ impl Transition<'_> {
         }
     }
 
-    /// Takes the lease that the pipeline's request was admitted with.
+    /// Starts a shared lease, now that the pipeline's session has been admitted.
     pub(crate) fn open_shared_lease(&mut self, route: Route) {
         let (Some(session), Some(claim)) = (self.pipeline.next_session.take(), self.pipeline.request.take())
         else {
@@ -309,7 +310,7 @@ impl Transition<'_> {
     /// Moves the lease's head to a commit of the chain.
     pub(crate) fn advance_shared_lease(&mut self, index: u64) {
         let Some(lease) = &mut self.pipeline.lease else { return };
-        // The lessor's response to that proposal may arrive after the commit.
+        // The lessor's response to the proposal may arrive after the commit.
         lease.uncontended_at = lease.uncontended_at.and(Some(self.now));
         if let Some(admitted) = self.writers.admitted.as_mut().filter(|it| it.session == lease.session) {
             admitted.route.lease.head = index;
@@ -403,7 +404,7 @@ impl Transition<'_> {
         lease.turn = Some(ActiveTurn { session, token, since: self.now, reservation });
         (lease.turns, lease.idle_ttl, lease.idle_since) =
             (lease.turns.saturating_add(1), request.idle_ttl, None);
-        // Liveness probes of the lease are for this app now.
+        // From now on, liveness probes of the lease inspect this app.
         if let Some(&process) = self.writers.processes.get(&session) {
             self.writers.processes.insert(lease.session, process);
         }
@@ -461,7 +462,7 @@ impl Transition<'_> {
         self.actions.extend(refused.into_iter().map(refuse));
     }
 
-    /// Schedules a poll, unless an earlier one is scheduled, which then schedules the next.
+    /// Schedules a poll, unless an earlier poll is scheduled; that poll will set the timer again.
     fn poll_at(&mut self, at: Instant) {
         if self.pipeline.timer.is_none_or(|timer| timer <= self.now || at < timer) {
             self.pipeline.timer = Some(at);

@@ -1,14 +1,14 @@
-//! Requests a lease before the app does. An app that writes one transaction after the other, away from the leader,
-//! saves a round trip for each: its node requests the next lease with the proposal of a transaction, and the leader
-//! grants it with the response, unless another writer waits.
+//! Requests a lease before the app does. An app on a follower that writes back to back saves a round trip per
+//! transaction: its node requests the next lease with the proposal of a transaction, and the leader grants it with the
+//! response, unless another writer waits.
 //!
 //! The node returns the lease when another app here wants to write, or after its [`ttl`]: an unused lease delays a
 //! writer on another node no longer than that.
 //!
 //! An app that reads before it writes can *reserve* its turn: it gets the lease before it reads, so that no other
 //! commit makes its snapshot stale. As it may never write, it has no gate lock. Its lease is kept like a prefetched
-//! one, for [`RESERVATION_TTL`] at most, even if others want to write. When the app acquires it, it becomes an ordinary
-//! lease.
+//! one, for [`RESERVATION_TTL`] at most, even if others want to write. When the app begins to write, the reservation
+//! becomes an ordinary lease.
 //!
 //! An app whose snapshot is stale when its lease arrives has to begin again. Its node keeps that lease like a reserved
 //! one, so the retry costs no round trip.
@@ -27,8 +27,8 @@ pub fn ttl(is_leader_far: bool) -> Duration {
 /// How long a turn is reserved for an app that reads first. That covers the time from the first read to the
 /// first write if the app only computes. If it takes longer, other apps may write.
 pub const RESERVATION_TTL: Duration = Duration::from_millis(50);
-/// How long a lease is kept for an app that retries its transaction. SQLite's own busy handler returns at once. For a
-/// slower one, the leader then keeps the app's position in the queue.
+/// How long a lease is kept for an app that retries its transaction. SQLite's own busy handler retries in time. If the
+/// app takes longer, the lease is returned and the leader keeps the app's position in the queue.
 const RETRY_TTL: Duration = Duration::from_millis(10);
 
 /// The next lease of a session.
@@ -129,7 +129,7 @@ impl Transition<'_> {
         });
     }
 
-    /// Serves a waiting session from its prefetch, which has arrived or is on its way. False if it has none.
+    /// Serves a waiting session from its prefetch, which has arrived or is on its way. False if there is no prefetch.
     pub(crate) fn use_prefetch(&mut self, session: SessionId) -> bool {
         let term = self.cluster.applied_term();
         let is_usable = |prefetch: &mut Prefetch| prefetch.session == session && prefetch.term == term;

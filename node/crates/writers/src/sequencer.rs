@@ -1,8 +1,8 @@
 //! On the leader: puts the proposals of a shared lease (`pipeline`) in order, and gives each its base.
 //!
 //! Proposals may arrive in any order, so each waits until its named predecessor is in the log. The predecessor's
-//! index is its base. If that entry is still undecided, the new one is *chained* ([`quire_node_core::rule`]). Where a
-//! member may be unable to read chained entries, a proposal waits until its predecessor has committed.
+//! index is its base. If the predecessor is still undecided, the new entry is *chained* ([`quire_node_core::rule`]).
+//! Where a member may be unable to read chained entries, a proposal waits until its predecessor has committed.
 //!
 //! A proposal that fails ends the lease, which fails all waiting proposals.
 
@@ -19,7 +19,7 @@ pub(crate) type BaseReply = oneshot::Sender<Result<Base, ProposalError>>;
 pub struct Base {
     /// The log index of the proposal's predecessor, or the lease's head if there is none.
     pub index: u64,
-    /// Whether that entry is undecided.
+    /// Whether the entry at `index` is undecided.
     pub is_chained: bool,
 }
 

@@ -84,9 +84,9 @@ pub struct Context {
 /// The configuration of databases.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Bytes of pages after which a WAL counts as long.
+    /// The WAL size, in bytes of pages, that triggers a checkpoint.
     pub(crate) checkpoint_bytes: u64,
-    /// How long after its last commit a database is checkpointed. `None`: only as its WAL and the log require.
+    /// How long after its last commit a database is checkpointed. `None` disables these idle checkpoints.
     pub(crate) checkpoint_idle: Option<Duration>,
     /// The limit on queued entries, in bytes. It applies to all databases together, and separately to each database
     /// with a stalled app.
@@ -108,7 +108,7 @@ pub struct MaintenanceRequests {
 
 #[cfg(any(test, feature = "test-util"))]
 impl Context {
-    /// The context of databases without a node.
+    /// A context for tests that open databases without a running node.
     pub fn alone() -> Context {
         let lease_timeout = LeaseTimeouts::default();
         Context::new(
@@ -162,8 +162,9 @@ impl Context {
         lock(&self.lease_timeouts).progress = timeout;
     }
 
-    /// The start of a new sequence of tokens, tickets or session numbers. It exceeds all earlier values, as
-    /// the node uses fewer than one per microsecond. The wall clock may step back, so it is read only at startup.
+    /// The start of a new sequence of tokens, tickets or session numbers. It is a time in microseconds, and so exceeds
+    /// all earlier values, as the node uses fewer than one value per microsecond. The wall clock may step back, so it
+    /// is read only at startup.
     pub(crate) fn first_token(&self) -> u64 {
         self.started.0 + clock::since(self.started.1).as_micros() as u64
     }

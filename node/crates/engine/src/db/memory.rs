@@ -22,7 +22,7 @@ const LONG_VALUE_BYTES: usize = 4 << 20;
 const BUDGET: usize = 128 << 20;
 /// Replaces `BUDGET` while slow clients hold long values.
 const CEILING: usize = 1 << 30;
-/// Bytes of long values that one thread may hold: a value of 256 MiB and one that SQL computes from it.
+/// Bytes of long values that one thread may hold: enough for a 256 MiB value and a result computed from it.
 const MAX_HELD: usize = 520 << 20;
 /// How long a thread waits without any long value being freed before `CEILING` applies.
 const SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +74,8 @@ pub(crate) fn install() {
         xShutdown: None,
         pAppData: std::ptr::null_mut(),
     };
-    // SAFETY: each option takes the argument that is given. SQLite refuses them once it is in use, and copies the methods.
+    // SAFETY: each argument has the type that its option expects. SQLite copies the methods, and refuses these options
+    // once it is initialized.
     unsafe {
         if ffi::sqlite3_config(ffi::SQLITE_CONFIG_GETMALLOC, &raw mut system) != ffi::SQLITE_OK {
             return;
@@ -176,7 +177,7 @@ fn update_totals(mut total: MutexGuard<'_, Total>, before: usize, now: usize) {
 /// `memory` is null or comes from SQLite's allocator.
 unsafe fn long_size(memory: *mut c_void) -> usize {
     let system = SYSTEM_ALLOCATOR.get().filter(|_| !memory.is_null());
-    // SAFETY: the caller's promise.
+    // SAFETY: the caller guarantees that `memory` comes from SQLite's allocator.
     let size = system.map_or(0, |system| unsafe { (system.size)(memory) });
     usize::try_from(size).ok().filter(|size| *size >= LONG_VALUE_BYTES).unwrap_or(0)
 }

@@ -3,14 +3,14 @@
 //! | module | owns |
 //! |---|---|
 //! | [`registry`] | all databases of the node: which are open, closed, arriving or dropped |
-//! | [`database`], [`context`] | one open database: the lock over its parts, and its worker; what all of them share |
+//! | [`database`], [`context`] | one open database: its state lock and its worker; what all databases share |
 //! | `apply` | the queue of committed entries, and the state after the last applied one |
 //! | [`repair`] | the fence, verifications, and changes by other programs |
 //! | [`storage`] | the files and their locks |
 //!
-//! | beside them | |
+//! | helper module | owns |
 //! |---|---|
-//! | [`sql`], [`own_writer`], [`memory`] | the node's own connections, their gate's responses, and their memory for long values |
+//! | [`sql`], [`own_writer`], [`memory`] | the node's SQL connections, their gate responses, their memory limit |
 //! | [`pre_images`] | a database's pages before and after a transaction, for the change feed |
 
 pub(crate) mod apply;

@@ -1,5 +1,5 @@
-//! Reads the pages of a database before and after the next transaction: from the log entries since the
-//! durable one, or else from the database file.
+//! Reads the pages of a database before and after the next transaction: from the log entries after the durable entry,
+//! or else from the database file.
 
 use crate::db::database::Database;
 use bytes::Bytes;
@@ -17,7 +17,7 @@ const MAX_CACHED_PAGES: usize = 128;
 /// A database's pages before the next transaction that the change feed reads.
 #[derive(Debug)]
 pub struct PreImages {
-    /// The last entry of the database file, when that was last checked.
+    /// The last entry in the database file, as of the latest check.
     durable: u64,
     written: PageOverlay,
     /// Cached pages of the database file.
@@ -30,7 +30,7 @@ pub struct FeedState<'a> {
     pub before: &'a PreImages,
     /// The pages that the transaction writes. `None` selects the state before it.
     pub next: Option<&'a NextPages>,
-    /// Supplies the pages that no entry has written since the durable one.
+    /// Supplies the pages that were not written after the durable entry.
     pub database: &'a Database,
 }
 

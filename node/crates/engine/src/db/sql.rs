@@ -1,5 +1,5 @@
 //! Opens the node's own SQL connections. They go through the quire VFS like an app's, with the gate that the caller
-//! provides. A connection without a gate is the checkpointer's, which alone may write a database file.
+//! provides. A connection opened without a gate is a checkpointer; only checkpointers may write a database file.
 
 use super::DbError;
 use super::own_writer::{GateLog, WatchedGate};
@@ -14,7 +14,7 @@ use std::cell::RefCell;
 use std::path::Path;
 use std::time::Duration;
 
-/// SQLite from this version on has no race between a checkpoint and a restart of the WAL.
+/// The first SQLite version without the race between a checkpoint and a WAL restart.
 pub(crate) const MIN_VERSION: i32 = 3_051_003;
 const _: () = assert!(ffi::SQLITE_VERSION_NUMBER >= MIN_VERSION, "the bundled SQLite has the WAL-reset bug");
 
@@ -81,7 +81,8 @@ thread_local! {
     static GATE: RefCell<Option<Box<dyn Gate>>> = const { RefCell::new(None) };
 }
 
-/// Opens a connection whose gate is the caller's. SQLite opens the main file at once, on this thread.
+/// Opens a connection that uses `gate`. A thread-local passes the gate to the VFS, as SQLite opens the main file at
+/// once, on this thread.
 pub fn open(database: &Path, flags: OpenFlags, gate: Box<dyn Gate>) -> Result<Connection, DbError> {
     GATE.set(Some(gate));
     let opened =

@@ -1,10 +1,10 @@
-//! Tracks a database's state after the last applied entry, how much of it is in the files, and how much of
-//! that is durable.
+//! Tracks a database's state after the last applied entry, and how far the published and the durable state lag behind
+//! it.
 //!
 //! ```text
 //! durable ──── in the database file, synced ─────┐ checkpoint
 //! published ── in the WAL, readers see it ───────┤ applier, or the app that wrote it
-//! position ─── verified, its checksum is right ────┘
+//! position ─── checksum verified ────────────────┘
 //! ```
 //!
 //! After a restart, the files may be ahead of `position`. The node replays the log from the durable entry; up to
@@ -182,7 +182,7 @@ impl Applied {
         known
     }
 
-    /// The entry that must still be applied before the database can be read.
+    /// The entry that the replay must reach before the database can be read; `None` once it has.
     pub(crate) fn awaited_entry(&self) -> Option<u64> {
         (self.last() < self.consistent_from).then_some(self.consistent_from)
     }
@@ -269,7 +269,7 @@ impl Applied {
         }
     }
 
-    /// Drops the hashes, as the database is opened again with new files.
+    /// Frees the hashes when the database is about to be reopened with new files.
     pub(crate) fn discard_hashes(&mut self, page_size: PageSize) {
         self.hashes = PageHashes::new(page_size);
     }

@@ -21,7 +21,7 @@ pub(crate) struct Commit {
     logged: Logged,
     /// The parts before the last one; `None` if this replica lacks some.
     before: Option<Vec<Arc<PartPages>>>,
-    /// Whether it may be published together with others, without a record of its own.
+    /// Whether the transaction may be published together with others, without a publication record of its own.
     pub(crate) is_mergeable: bool,
 }
 
@@ -113,7 +113,7 @@ impl Unpublished {
         &self.body
     }
 
-    /// The record of its publication at this position in the WAL.
+    /// The transaction's publication record, for a commit frame at `target`.
     pub(crate) fn record(&self, target: WalTarget) -> Record {
         let publication =
             Publication { index: self.index, salts: target.salts, frame: target.frame, seen: false };

@@ -2,16 +2,16 @@
 //! [`applied::Applied`] is its result.
 //!
 //! ```text
-//! log ──entry──► queue ──► verify against the hashes ──┬─ an app waits: it is notified, and publishes
+//! log ──entry──► queue ──► verify against the hashes ──┬─ its app is waiting: the app is notified, and publishes
 //!                                                      └─ else: the applier publishes
 //! ```
 //!
 //! | module | |
 //! |---|---|
 //! | [`entry`], [`queue`] | a log entry of one database; the worker's pending work |
-//! | [`commit`], [`parts`] | verifies a committed transaction; keeps track of the parts of a large one |
+//! | [`commit`], [`parts`] | verifies a committed transaction; keeps track of the parts of a large transaction |
 //! | [`applied`] | the state after the last entry, and how much of it the files have |
-//! | [`applier`] | writes transactions into the WAL beside its readers |
+//! | [`applier`] | writes transactions into the WAL without blocking readers |
 
 pub(crate) mod applied;
 pub(crate) mod applier;
@@ -47,7 +47,7 @@ pub(crate) struct ApplyState {
     /// Whether the queue is registered as long in the node's backlog.
     is_long: bool,
     is_worker_running: bool,
-    /// Since when the worker waits for an app to release the gate lock.
+    /// When the worker began to wait for an app to release the gate lock.
     awaits_gate_since: Option<Instant>,
     publishing: Option<Publishing>,
     /// The last publications.
@@ -109,7 +109,7 @@ impl ApplyState {
         }
     }
 
-    /// Whether nothing waits to be applied, nor is being published.
+    /// Whether no entry is queued, being applied or being published.
     pub(crate) fn is_idle(&self) -> bool {
         self.queue.is_empty() && !self.is_worker_running && self.publishing.is_none()
     }
@@ -146,7 +146,7 @@ impl ApplyState {
         self.queue.skip(index);
     }
 
-    /// True if there is work and no worker: the caller has to start one.
+    /// Marks the worker as running if there is work and no worker. If this returns true, the caller must start it.
     pub(crate) fn claim_worker(&mut self, is_fenced: bool) -> bool {
         let has_work = match &self.publishing {
             Some(publishing) => publishing.has_ended,
@@ -279,8 +279,7 @@ impl ApplyState {
         self.awaits_gate_since = None;
     }
 
-    /// Since when an app keeps the worker from publishing: it holds the gate lock, or hasn't published its
-    /// own transaction yet.
+    /// When an app began to block the worker, by holding the gate lock or by not publishing its own transaction.
     pub(crate) fn blocked_since(&self) -> Option<Instant> {
         let publishing = self.publishing.as_ref().filter(|publishing| !publishing.has_ended);
         self.awaits_gate_since.or(publishing.map(|publishing| publishing.since))
@@ -304,7 +303,7 @@ impl ApplyState {
         self.queue.hold = None;
     }
 
-    /// Stops keeping entries for the repair if this transaction would take them beyond their size limit.
+    /// Stops keeping entries for the repair if adding this transaction would exceed their size limit.
     pub(crate) fn limit_hold(&mut self, commit: &Commit) {
         self.queue.limit_hold(commit.index(), commit.bytes());
     }
@@ -321,7 +320,7 @@ impl ApplyState {
         }
     }
 
-    /// Records that a database that is behind lacks the entries up to `last`, too.
+    /// If the database is behind, extends the range of discarded entries up to `last`.
     pub(crate) fn extend_behind(&mut self, last: u64) {
         if let Some(behind) = &mut self.behind {
             behind.last = behind.last.max(last);

@@ -36,7 +36,8 @@ pub(crate) enum Work {
     Checkpoint,
     /// Notifies waiting apps that the database was dropped.
     Drop,
-    /// Installs a state of another node, and replies with the index up to which the database is then complete.
+    /// Installs a state received from another node, and replies with the index up to which the database is then
+    /// complete.
     Install { received: Received, done: oneshot::Sender<Result<u64, InstallError>> },
 }
 

@@ -23,7 +23,7 @@ const LONG_QUEUE_DIVISOR: usize = 64;
 /// How often to recheck the capacity without a notification from a worker.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The long queues of a node.
+/// Tracks the databases whose queues are long enough to count against the node's bound.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     /// The databases with long queues. Lock order: after a database's state lock.

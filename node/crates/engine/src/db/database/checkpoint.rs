@@ -12,8 +12,8 @@
 //!
 //! SQLite skips a page that was written again since the snapshot: its newest image stays in the WAL, which a
 //! restart may drop. So if something was committed meanwhile, the file has the state of `I` except for such
-//! pages, and the last entry by then is recorded as the target. A restarted node serves the file only after
-//! it has read the log up to there.
+//! pages, and the newest applied entry is recorded as the target. A restarted node serves the file only after it has
+//! replayed the log up to the target.
 //!
 //! If the database has a change feed, steps 2 and 4 also wait until the feed has read and synced the entries that they
 //! copy and record ([`crate::db::storage::feed_watermark`]).
@@ -61,8 +61,8 @@ struct Checkpoint<'a> {
     salts: Salts,
     frame: FrameNo,
     is_backfilled: bool,
-    /// Whether the snapshot contains an installed state. The index can't tell: a later repair may end at the same
-    /// entry.
+    /// Whether the snapshot contains an installed state. The log index doesn't show this, as a later repair may end at
+    /// the same entry.
     has_installed: bool,
 }
 

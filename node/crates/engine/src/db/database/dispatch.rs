@@ -1,4 +1,4 @@
-//! Hands a database its entries in log order, queues work for its worker, and tracks the worker's progress.
+//! Dispatches entries to a database in log order, queues work for its worker, and tracks the worker's progress.
 
 use super::worker::Worker;
 use super::{Database, State};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
 impl Database {
-    /// Dispatches the next entry in log order, and the head after it. To be called on a runtime thread: it never waits.
+    /// Dispatches the next entry in log order, and the head after it. Never blocks, so it can run on an async thread.
     pub(crate) fn dispatch(self: &Arc<Self>, entry: Entry, head: Option<HeadAt>) {
         // A part's pages are hashed before the lock is taken.
         let pages =
@@ -105,7 +105,7 @@ impl Database {
         self.wake(&mut state);
     }
 
-    /// Queues work that a fenced database does at once, ahead of the entries that wait for its repair.
+    /// Queues work; if the database is fenced, the work goes ahead of the entries that are held for the repair.
     pub(super) fn enqueue_before_held(self: &Arc<Self>, work: Work) {
         let mut state = self.state();
         if state.health.is_fenced() {
@@ -142,13 +142,13 @@ impl Database {
         let _ = settled.await;
     }
 
-    /// Whether nothing waits to be applied, nor is being published.
+    /// Whether no entry is queued, being applied or being published.
     pub fn is_idle(&self) -> bool {
         self.state().apply.is_idle()
     }
 
-    /// Waits until readers see every entry that was dispatched to this database, or it is fenced because an entry is
-    /// missing.
+    /// Waits until readers see every entry that was dispatched to this database, or the database is fenced because an
+    /// entry is missing.
     pub async fn caught_up(self: &Arc<Self>) {
         {
             let mut state = self.state();

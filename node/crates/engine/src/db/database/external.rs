@@ -3,10 +3,10 @@
 //! - *Removed, renamed, replaced, emptied or truncated*, by a framework, a script or a person. The node still has the
 //!   original files open, but apps that open the database by name no longer reach them. So the database gets new files
 //!   ([`crate::db::repair::rebuild`]), and the old `Database` is *retired*.
-//! - *Written.* The header of the index is compared with that of the last publication every two seconds, and before
+//! - *Written.* The wal-index header is compared with that of the last publication every two seconds, and before
 //!   frames are appended or copied out. If it differs, `Wal::repair_index` restores it. If the database file has changed
-//!   without a checkpoint, all of it is read. Pages that were changed in place in the WAL are found by the scrub, or
-//!   are overwritten. All these changes fence the database, and the repair overwrites them.
+//!   without a checkpoint, all its pages are verified. Pages that were changed in place in the WAL are found by the
+//!   scrub, or are overwritten. All these changes fence the database, and the repair overwrites them.
 
 use super::{Database, scrub};
 use crate::db::DbError;
@@ -35,7 +35,7 @@ impl Database {
         })
     }
 
-    /// Writes new files with all entries up to `last`, and replaces the old ones. Returns a description of the first
+    /// Writes new files with all entries up to `last`, and replaces the old files. Returns a description of the first
     /// missing page, if any. Missing entries are detected later, by the comparison with the head. Blocks. The caller
     /// must keep other threads from opening the database meanwhile.
     pub(in crate::db) fn rebuild(self: &Arc<Self>, last: u64) -> Result<Option<String>, DbError> {
@@ -112,7 +112,7 @@ impl Database {
         if !state.apply.is_idle() || state.health.is_fenced() {
             return;
         }
-        // A thread that holds the files' lock may change the compared data.
+        // A thread that holds the files' lock may be changing the header that is compared below.
         let Some(files) = self.storage.try_files() else { return };
         let header = self.storage.index_header();
         if !header.is_some_and(|header| files.is_known_header(&header)) {

@@ -1,9 +1,10 @@
 //! Checks a replica against its database's head ([`quire_node_core::head`]).
 //!
-//! Each commit names its base and its checksum, so applying it checks the replica. But a replica can also lose entries
-//! without a later commit to reveal the loss: when it is opened on older files, gets new files, or is sent a stale
-//! state. So it is compared with the head itself when it is opened, after an installation, a snapshot or a new term,
-//! and before it serves a fresh read, a writer, a transfer or a verification. A replica that differs is fenced.
+//! Each commit names its base and its checksum, so applying a commit checks the replica. But a replica can also lose
+//! entries without a later commit to reveal the loss: when it is opened on older files, gets new files, or is sent a
+//! stale state. So the replica is also compared directly with the head: when it is opened, after an installation, a
+//! snapshot or a new term, and before it serves a fresh read, a writer, a transfer or a verification. A replica that
+//! differs is fenced.
 
 use super::view::{ExportError, View};
 use super::{Database, State};

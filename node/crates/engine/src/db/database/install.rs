@@ -136,7 +136,7 @@ impl Worker {
         Ok(files.mark_seen(&record)?)
     }
 
-    /// Moves the database to the installed state.
+    /// Updates the in-memory state to the installed state, and lifts the fence.
     fn adopt(&self, state: &mut State, incoming: &Incoming) {
         let position = incoming.target.position;
         let why = "this node installed another node's state, which doesn't show this transaction's outcome";

@@ -1,8 +1,8 @@
-//! Lets a node continue while one app is stalled: stopped or swapped out within a transaction. Such an app
+//! Keeps a node running while an app is stalled, that is, stopped or swapped out within a transaction. Such an app
 //! holds the gate lock, or must publish its own transaction first, so the worker can't publish transactions
-//! of other nodes. The other nodes and databases continue. Entries wait in the queue up to a bound. Beyond
-//! that, they are discarded, and the database is *behind*: it is fenced until the app continues or dies, and
-//! then gets its state from another node.
+//! of other nodes. The other nodes and databases continue. Entries wait in the queue up to a bound. Beyond that bound
+//! they are discarded, and the database is *behind*: it is fenced until the app continues or dies, and then gets its
+//! state from another node.
 //!
 //! A database also falls behind if a stalled app or a fault in its files keeps it from installing the state of a Raft
 //! snapshot. The other databases and this node's Raft membership then needn't wait for it ([`Database::leave_behind`]).

@@ -1,9 +1,9 @@
 //! Merges queued transactions into one WAL transaction, which has the last image of each page. A follower gets commits
 //! in batches, whose transactions mostly write the same pages.
 //!
-//! Each transaction is verified by itself; readers skip the states in between. The side file records the last
-//! one only. So a transaction that an app here could publish itself is never merged: the app may need that record to
-//! resolve its outcome.
+//! Each transaction is verified separately, but readers never see the intermediate states, and the side file records
+//! only the last transaction. So a transaction that a local app could publish itself is never merged: the app may need
+//! the transaction's own record to resolve its outcome.
 
 use super::worker::Worker;
 use crate::db::DbError;
@@ -24,7 +24,8 @@ impl Worker {
         }
         let (mut batch, mut bytes) = (Vec::new(), 0);
         let mut advanced = (first.index(), state.advance_by(&self.database.storage, first));
-        // A transaction that the files have already, or that fails, ends the batch. It is handled once the batch is visible.
+        // A transaction that fails, or is already in the files, ends the batch, and is handled after the batch is
+        // published.
         let last = loop {
             let (_, Ok(Some(entry))) = advanced else { break Some(advanced) };
             bytes += entry.body().len();
@@ -49,7 +50,7 @@ impl Worker {
         true
     }
 
-    /// With the gate lock: writes the final image of each page into the WAL, and publishes them.
+    /// Writes the final image of each page into the WAL, and publishes the batch. The caller holds the gate lock.
     fn apply_merged(&self, older: &[Unpublished], newest: &Unpublished) -> Result<Record, DbError> {
         let batch = self.database.applier().merge(older, newest)?;
         self.database.state().growth.add_merged_frames(batch.saved_frames());

@@ -10,14 +10,14 @@
 //! One lock, held only briefly, protects the state; the worker and checkpoints do their file I/O outside it. The
 //! components ([`quire_node_writers`], `super::apply`, [`super::repair`], [`super::storage`]) don't depend on this module.
 //!
-//! | to | modules |
+//! | purpose | modules |
 //! |---|---|
 //! | write | `writing` runs the write path |
-//! | apply the log | `dispatch` takes entries for the `worker`, which does `publish` and `merge`; `backlog` and `lag` bound what waits |
+//! | apply the log | `dispatch`, then `worker` with `publish` and `merge`; `backlog` and `lag` bound the queue |
 //! | keep the files current | `checkpoint`; [`view`] reads the database at one entry |
 //! | find faults | `head`, `scrub`, `verify`, `external`, `offline`, `unproven`, `recovering` |
-//! | repair them | `fencing`, `install` |
-//! | begin and end | `open`, `lifecycle`; `status` describes it |
+//! | repair faults | `fencing`, `install` |
+//! | open, close and report | `open`, `lifecycle`, `status` |
 
 pub(crate) mod backlog;
 mod checkpoint;
@@ -85,7 +85,7 @@ impl State {
         self.apply.is_idle() && is_complete && self.applied.is_durable()
     }
 
-    /// Makes a committed transaction part of the applied state, unless the replica is fenced.
+    /// Verifies a committed transaction and advances the applied state, unless the replica is fenced.
     fn advance_by(&mut self, storage: &Storage, commit: &Commit) -> Advanced {
         if self.health.is_fenced() {
             return Ok(None);

@@ -2,18 +2,18 @@
 //!
 //! | who publishes | when |
 //! |---|---|
-//! | the app that wrote it | it waits for the outcome: it is notified, writes its own commit frame, and SQLite publishes |
-//! | the worker, through the applier | it is pipelined, no app of this node waits for it, or the app died between the notification and publishing |
-//! | the worker, with others as one ([`super::merge`]) | several transactions wait that no app here would publish |
+//! | the app that wrote it | the app awaits the outcome; once notified, its SQLite writes the commit frame |
+//! | the worker, through the applier | the transaction is pipelined, no local app awaits it, or its app died first |
+//! | the worker, in a batch ([`super::merge`]) | several transactions are queued that no local app would publish |
 //!
-//! Before that, the replica must have the transaction's base and parts, and reach the checksum that the log names. The gate lock
-//! keeps the app and the worker from publishing at the same time: an app has it until it has published, and the kernel
-//! releases it if the app dies.
+//! Before publication, the replica must have the transaction's base and parts, and the resulting checksum must match
+//! the log. The gate lock keeps the app and the worker from publishing at the same time: an app holds the lock until it
+//! has published, and the kernel releases the lock if the app dies.
 //!
-//! In the common case, one app that waits for its own transaction, the caller's thread is enough:
-//! `Database::dispatch_commit` notifies the app, and `Database::confirm_publication` checks that it was published
-//! when the app has released the gate lock. Neither waits. If something blocks them (earlier entries, the gate
-//! lock, a checkpoint that uses the files), the worker does the same work and waits.
+//! In the common case, where one app waits for its own transaction, no worker is needed:
+//! `Database::dispatch_commit` notifies the app, and `Database::confirm_publication` checks the publication once the
+//! app has released the gate lock. Neither function waits. If something blocks them (earlier entries, the gate lock, a
+//! checkpoint that uses the files), the worker does the same work and waits.
 
 use super::worker::Worker;
 use super::{Database, State};
@@ -92,7 +92,7 @@ impl Database {
         Applier::new(&self.storage, self.context.commands.get())
     }
 
-    /// Makes a transaction part of the database's state. Returns what is to be published.
+    /// Verifies a transaction and advances the applied state. Returns the transaction if it must be published.
     pub(super) fn advance(self: &Arc<Self>, state: &mut State, commit: &Commit) -> Option<Unpublished> {
         let advanced = state.advance_by(&self.storage, commit);
         self.finish_unless_publishable(state, commit.index(), advanced)
@@ -194,7 +194,7 @@ impl Worker {
         self.database.record_applier_result(&mut self.database.state(), entry.index(), result);
     }
 
-    /// Publishes a transaction whose app has ended, unless the app has published it.
+    /// Publishes a transaction whose app has finished or disconnected, unless the app has already published it.
     pub(super) fn finish_publication(&self, record: Record, entry: &Unpublished) {
         self.lock_gate(None);
         let result = self.complete(&record, entry);
@@ -204,7 +204,7 @@ impl Worker {
         self.database.record_publish_result(&mut state, entry.index(), result);
     }
 
-    /// With the gate lock: completes a publication that the app may have begun.
+    /// Completes a publication that the app may have begun. The caller holds the gate lock.
     fn complete(&self, record: &Record, entry: &Unpublished) -> Result<(), DbError> {
         let (applier, name) = (self.database.applier(), &self.database.name);
         if applier.complete(record, entry)? {
@@ -214,7 +214,7 @@ impl Worker {
         self.unhide_wal(applier.apply(entry)?).map(drop)
     }
 
-    /// Notifies the app, if one waits. Locks the files only in that case, and before the state, so
+    /// Notifies the transaction's app, if it waits. Takes the files' lock only then, and before the state lock, so
     /// that a sync of the files doesn't block threads that need the state.
     fn notify_if_awaited(&self, entry: &Unpublished) -> bool {
         if !self.database.state().write.is_commit_pending(entry.id()) {

@@ -22,10 +22,11 @@
 //! None of these paths needs a new write or a particular leader:
 //!
 //! - *This node's log.* Recorded publications were committed. So at startup the node applies its own log up to the last
-//!   of them, even if the log doesn't mark these entries as committed yet (`Health::published_before`). A node with a
-//!   complete log is therefore readable, and can send its state to other nodes, before any quorum has formed.
-//! - *The leader's log, or a state.* If the leader has purged the entries that this node needs, it sends its state. To
-//!   receive that state, the node's own connections may read the incomplete database.
+//!   recorded publication, even if the log doesn't mark these entries as committed yet (`Health::published_before`). A
+//!   node with a complete log is therefore readable, and can send its state to other nodes, before any quorum has
+//!   formed.
+//! - *The leader's log, or a state transfer.* If the leader has purged the entries that this node needs, it sends its
+//!   state. To receive that state, the node's own connections may read the incomplete database.
 //! - *A repair.* If the log has been applied beyond N, without entry N, that entry will never arrive: the database is
 //!   fenced.
 

@@ -73,7 +73,8 @@ impl Database {
             }
             state.applied.durable()
         };
-        // The fence doesn't survive a restart, so mark the file, or the page would be taken for an offline change.
+        // The fence doesn't survive a restart, so mark the file as corrupt. Otherwise the next start would mistake the
+        // page for an offline change.
         let durable = Durable { stamp: self.storage.stamp().unwrap_or_default().corrupt(), ..durable };
         if let Err(error) = files.set_durable(&durable) {
             warn!(database = self.name, "{error}");

@@ -1,5 +1,5 @@
-//! Carries out a verification entry: records the replica's checksum there, and on request hashes its file and scrubs
-//! its pages.
+//! Carries out a verification entry: records the replica's checksum at that entry, and on request hashes its file and
+//! scrubs its pages.
 
 use super::checkpoint::{CHECKPOINT_TIMEOUT, try_until};
 use super::worker::Worker;

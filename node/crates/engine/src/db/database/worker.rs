@@ -1,4 +1,4 @@
-//! The worker of one database: does the work in its queue, in log order. [`super::publish`] makes entries visible.
+//! The worker of one database: processes its queue in log order. [`super::publish`] makes entries visible.
 //!
 //! The worker blocks, mostly on the gate lock, so it runs on the runtime's blocking threads, one per database with
 //! queued work. It exits while an app publishes, and starts again when the app is done.
@@ -16,7 +16,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Works until the queue is empty, or an app publishes.
+    /// Runs until no work is ready, or an app begins to publish.
     pub(super) fn run(&self) {
         loop {
             let mut state = self.database.state();

@@ -1,5 +1,5 @@
 //! Runs the write path ([`quire_node_writers`]): gives it the replica's position and the time, and performs its actions.
-//! Events that concern the apply queue as well have methods of their own here.
+//! Events that also affect the apply queue have their own methods here.
 
 use super::{Database, State};
 use crate::db::apply::parts;
@@ -124,8 +124,8 @@ impl Database {
         self.step(state, |path| path.prepare(session, route, (txn.id(), piece), after))
     }
 
-    /// Like `begin_commit`, for a pipelined transaction, which is written on the tip. Also returns the pages that need
-    /// not be in its entry.
+    /// Like `begin_commit`, for a pipelined transaction, which is written on the tip. Also returns the pages that its
+    /// entry can omit.
     pub(crate) fn submit(
         self: &Arc<Self>,
         session: SessionId,
@@ -146,9 +146,8 @@ impl Database {
         Ok((self.step(state, |path| path.submit(route, txn, (delta, checksum), drains)), known))
     }
 
-    /// Adds the current wal-index header to a pipelined writer's turn. The database's lock is held, so the header is at
-    /// or after the last
-    /// transaction that has left the chain.
+    /// Adds the current wal-index header to a pipelined writer's turn. The database's lock is held, so the header
+    /// includes every published transaction that has left the chain.
     fn with_header(&self, turn: Turn) -> Result<Turn, Refusal> {
         /// The worker may be between writing the header's two copies.
         const ATTEMPTS: usize = 1000;
@@ -158,8 +157,7 @@ impl Database {
     }
 
     /// The outcome of a transaction based on entry `base` or a later one, if this node knows it. The result is `Absent`
-    /// only if all later entries
-    /// are remembered.
+    /// only if all later entries are remembered.
     pub(crate) fn fate(&self, id: TxnId, base: u64) -> Option<Fate> {
         let published = self.state().apply.recent().find(|r| r.txn == id).map(|r| r.publication.index);
         published.map(Fate::Committed).or_else(|| self.context.proven_fate(self.id, id, base))
@@ -246,7 +244,7 @@ impl Database {
         resolution
     }
 
-    /// Probes the app of a session with this lease; `None` if the session doesn't have the lease.
+    /// Checks whether the app that holds the lease `token` is alive; `None` if `session` doesn't hold that lease.
     pub(crate) fn probe_writer(self: &Arc<Self>, session: SessionId, token: u64) -> Option<ProbeReply> {
         let (pid, process) = self.write_path(|path| path.probe_target(session, token))?;
         let Some(process) = process else { return Some(ProbeReply { pid, is_alive: true }) };
@@ -279,7 +277,7 @@ fn complete_delta(
     let is_complete = |last| state.apply.head().is_some_and(|at| at.head.runs.is_complete(&entry, &last));
     let before = state.apply.run().before(txn).filter(|_| LastPart::of(txn).is_none_or(is_complete));
     let before = before.ok_or(ProposalError::LargeTxnIncomplete)?;
-    // The VFS sends every page by which the database grew, all but the lock-byte page.
+    // The VFS sends every page by which the database grew, except the lock-byte page.
     let pages = txn.before().pages as usize + txn.page_count();
     if txn.db_size().saturating_sub(tip_size(state)) as usize > pages + 1 {
         return Err(ProposalError::MissingPages(txn.db_size()));

@@ -1,8 +1,8 @@
-//! Tracks *arriving* databases: those that a Raft snapshot names and this node doesn't have yet. They can't be found by
-//! name or id until their state has been fetched (`node/machine/fetch.rs`).
+//! Tracks *arriving* databases: databases that a Raft snapshot lists and this node doesn't have yet. They can't be
+//! found by name or id until their state has been fetched (`node/machine/fetch.rs`).
 //!
 //! The snapshot may never be installed. In that case, a log entry either creates the same database, whose files may
-//! exist already, or creates an older database with the same name, which replaces the arriving one
+//! exist already, or creates an older database with the same name, which replaces the arriving database
 //! ([`Registry::create`]). A later snapshot that doesn't name an arriving database discards it.
 
 use super::slots::{Open, Slot, Slots};
@@ -45,7 +45,7 @@ enum Files {
 }
 
 impl Registry {
-    /// Registers the databases that a snapshot names and this node lacks as arriving. Discards arriving databases that
+    /// Registers as arriving each database that a snapshot names and this node lacks. Discards arriving databases that
     /// the snapshot doesn't name. Blocks.
     pub(crate) fn register_arrivals(&self, named: &[DbDescriptor]) -> Result<(), DbError> {
         let ids: BTreeSet<_> = named.iter().map(|database| database.id).collect();

@@ -1,5 +1,6 @@
 //! Drops databases. The thread that applies the log doesn't wait while another thread works on a database's files: that
-//! other thread removes them when it is done. Until then the database is *dropped*, and can't be found by name or id.
+//! other thread removes the files when it is done. Until then the database is *dropped*, and can't be found by name or
+//! id.
 //!
 //! A new database with the same name is registered at once. Its files need the same paths, so they are created once the
 //! old files are gone; opening the new database waits until then.

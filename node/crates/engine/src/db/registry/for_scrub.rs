@@ -1,5 +1,5 @@
-//! Opens databases for the scrub, one at a time. That doesn't count as a use: it evicts no other database, and a
-//! database that was closed is closed again afterwards.
+//! Opens databases for the scrub, one at a time. Such an open doesn't count as a use: it evicts no other database, and
+//! a database that was closed is closed again afterwards.
 
 use super::OpenFailed;
 use super::Registry;

@@ -25,7 +25,7 @@ pub struct ManifestEntry {
     pub(crate) lacks_after: Option<LogPosition>,
 }
 
-/// Which entries of the log each database still needs: those that were dispatched to it and aren't in its file yet.
+/// Tracks the log entries that each database still needs: entries that were dispatched but aren't in its file yet.
 #[derive(Debug, Default)]
 pub(super) struct LogRetention(BTreeMap<DbId, Dispatched>);
 
@@ -63,7 +63,8 @@ impl LogRetention {
 }
 
 impl Registry {
-    /// Maps all databases to values. Calls `open` after releasing the lock on the slots.
+    /// Collects a value for each database: from `open` if it is open, otherwise from `unopened`. Calls `open` after
+    /// releasing the slots' lock.
     pub(super) fn all<T>(
         &self,
         unopened: impl Fn(&Slot) -> Option<T>,

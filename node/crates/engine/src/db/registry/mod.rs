@@ -1,8 +1,9 @@
-//! The databases of this node, by id and by name, and their directory. `slots` holds each database's state.
+//! The registry of this node's databases: looks them up by id or name, and opens and closes them. `slots` holds each
+//! database's state.
 //!
-//! A database is closed when only the registry refers to it, its file contains all commits, and it has been idle for a
-//! while or too many databases are open. The most recently used databases stay open however long they are idle, so a
-//! node with few databases never closes any.
+//! The registry closes a database when nothing else refers to it, its file contains all commits, and it has been idle
+//! for a while or too many databases are open. The most recently used databases stay open however long they are idle,
+//! so a node with few databases never closes any.
 
 mod arriving;
 mod closed;
@@ -48,7 +49,7 @@ use waiting::Waiting;
 
 /// The maximum number of threads that open databases.
 const MAX_OPENERS: usize = 4;
-/// The delay before another attempt to open a database for which entries wait.
+/// The delay before retrying to open, rebuild or remove a database's files.
 const FILES_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An attempt to open a database failed. All callers that waited for it share the error.
@@ -360,8 +361,8 @@ impl Registry {
 }
 
 impl Registry {
-    /// Registers a database at startup. It stays closed only if it was closed cleanly, its files are unchanged, and
-    /// enough databases are open. A failure to open it is retried later.
+    /// Registers a database at startup. It stays closed only if it was closed cleanly, its files are unchanged, and the
+    /// minimum number of databases is already open. A failure to open it is retried later.
     pub(crate) fn start(&self, database: &DbDescriptor) {
         let path = database_path(&self.directory, &database.name);
         // Ignore errors, as opening the files reports them.
@@ -396,7 +397,7 @@ impl Registry {
         Ok(found)
     }
 
-    /// Removes the tombstones of databases not in `named`, the databases of the manifest that was just stored.
+    /// Removes the tombstones that the manifest just stored no longer needs. `named` holds that manifest's databases.
     pub(crate) fn prune_tombstones(&self, named: &BTreeSet<DbId>) {
         lock(&self.tombstones).retain(|tombstone| {
             let stays = named.contains(&tombstone.id);

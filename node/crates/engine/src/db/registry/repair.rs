@@ -68,7 +68,7 @@ impl Registry {
     pub(crate) fn rebuild(self: &Arc<Self>, id: DbId) {
         let Some(database) = self.get(id) else { return };
         let Some(why) = database.find_lost_file().filter(|_| !database.is_dropped()) else { return };
-        // From here on, entries and callers wait.
+        // From here on, new entries are buffered, and callers of `open` wait.
         let (last, described) = {
             let mut slots = lock(&self.slots);
             if !matches!(slots.get(id), Some(Slot::Open(open)) if Arc::ptr_eq(&open.database, &database)) {

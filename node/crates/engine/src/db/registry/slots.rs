@@ -69,7 +69,7 @@ pub(super) enum Step {
     Busy,
     /// Its files couldn't be opened; a timer starts another attempt.
     Backoff,
-    /// Its files will be created once those of a dropped database with the same name are gone.
+    /// A dropped database with the same name still has files; the new files are created once those are gone.
     Blocked,
     /// A thread is creating its files.
     Creating,

@@ -1,15 +1,15 @@
 //! Drops a database at once, and removes its files as soon as no restart needs them.
 //!
-//! The state machine applies the entry that drops a database before all later ones, as the next entry may create a
-//! database of the same name at the same path. So
+//! The state machine applies the entry that drops a database before all later entries, as the next entry may create a
+//! database of the same name at the same path. The steps are:
 //!
 //! 1. the database is marked as dropped: its writers are refused, and code that opens its files by name checks the mark
 //!    after opening them;
-//! 2. its side file is renamed to `NAME.db-dropped-ID`, durably: the *tombstone*. Without it, a manifest that still
-//!    names the database would make the next start look for files that are gone;
-//! 3. its other files are removed. `apply` doesn't wait for a thread that is opening or closing them: that thread does
-//!    this step and the one before when it is done ([`crate::db::registry`]). An app or a backup that has the files open
-//!    can still read them;
+//! 2. its side file is renamed to `NAME.db-dropped-ID`, durably: the *tombstone*. Without the tombstone, a manifest
+//!    that still names the database would make the next start look for files that are gone;
+//! 3. its other files are removed. `apply` doesn't wait for a thread that is opening or closing them: that thread
+//!    performs steps 2 and 3 when it is done ([`crate::db::registry`]). An app or a backup that has the files open can
+//!    still read them;
 //! 4. once a manifest is stored that does not name the database, the tombstone is removed.
 //!
 //! A restart replays some entries. Entries for a dropped database have no effect, and if the entry that created the

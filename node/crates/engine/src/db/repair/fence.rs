@@ -1,5 +1,5 @@
 //! Fences a database on this node while its files differ from the log, or may differ: no app can use it until a repair
-//! has got its state from another node (`maintenance/repair.rs`).
+//! has fetched its state from another node (`maintenance/repair.rs`).
 
 use crate::db::DbError;
 use std::fmt;

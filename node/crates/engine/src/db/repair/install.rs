@@ -65,7 +65,7 @@ pub(crate) fn install_into_file(
     side.write_hashes(&all)?;
     let stamp = match mark {
         Some(_) => stamp_of(holder, size)?.corrupt(),
-        // The file stays unproven.
+        // A blank stamp stays blank, so that the file remains unproven.
         None if before.stamp.is_blank() => Stamp::default(),
         None => stamp_of(holder, size)?,
     };

@@ -1,12 +1,12 @@
 //! Detects and repairs faults of a replica. `Health` is the part of a database's state that tracks them; the submodules
-//! work on [`super::storage`] alone.
+//! depend only on [`super::storage`].
 //!
 //! | module | |
 //! |---|---|
 //! | `fence`, `stats` | why a replica isn't served; counters of fences and repairs |
 //! | `verification`, `compare` | the results of `quire verify`; compares a file with its stamp and hashes |
-//! | [`offline`], `external` | changes by other programs while the database is closed; while it is open |
-//! | `on_open`, `rebuild` | repairs files that prevent opening a database; writes new files from the open ones |
+//! | [`offline`], `external` | changes by other programs to a closed database; to an open database |
+//! | `on_open`, `rebuild` | repairs files that prevent opening a database; replaces lost files of an open database |
 //! | `install` | installs a state from another node |
 
 pub(crate) mod compare;

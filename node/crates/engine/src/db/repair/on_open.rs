@@ -40,7 +40,7 @@ pub(crate) fn repair_files(database: &Path, page_size: PageSize) -> Result<Optio
             return Ok(None);
         }
         Ok(metadata) if metadata.len() == 0 => "emptied".to_owned(),
-        // A small database with smaller pages may matter to its owner.
+        // Keep the file: it may be a complete database with a smaller page size.
         Ok(_) => format!("truncated, and the rest is kept as {},", move_aside(database)?.display()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => "removed or renamed".to_owned(),
         Err(error) => return Err(DbError::io(database, "reading its metadata")(error)),
@@ -91,8 +91,8 @@ fn detach_stale_apps(database: &Path) -> Result<(), DbError> {
     }
 }
 
-/// Removes a rollback journal. Only a writer without the VFS creates a journal, and leaves it behind if killed. SQLite
-/// would wait for ever to roll that writer's change back.
+/// Removes a rollback journal. Only a writer that bypasses the VFS creates a journal, and leaves it behind if killed.
+/// SQLite would wait forever to roll that writer's change back.
 pub(crate) fn remove_journal(database: &Path) -> Result<(), DbError> {
     let journal = beside(database, "-journal");
     if remove_if_there(&journal).map_err(DbError::io(&journal, "removing it"))? {

@@ -1,4 +1,4 @@
-//! Makes new files for a database whose old ones were removed, replaced or truncated while the node had them open.
+//! Rebuilds the files of a database after they were removed, replaced or truncated while the node had them open.
 //!
 //! The node still has the old files open, so it can read most of their pages. The page hashes in memory show whether
 //! the WAL or the database file has the valid image. So only overwritten pages are lost, even without another node.
@@ -7,8 +7,8 @@
 //!    `NAME.db-renewing` is renamed to `NAME.db-renewed`. After a crash from here on, the next startup performs the
 //!    remaining steps ([`complete`]), as the old files may be gone.
 //! 2. The old wal-index is retired, which makes apps that still map it reopen the database.
-//! 3. The side file is replaced, then the database file; WAL and wal-index are removed. The database is
-//!    opened as after a start, which reads and checks all of it.
+//! 3. The side file is replaced, then the database file; WAL and wal-index are removed. The database is then opened as
+//!    at startup, which reads and verifies all pages.
 //!
 //! Lost pages come from another node, as for any fenced database. Pages that only the WAL had are in the log,
 //! too: the durable entry stays the same, so that a restart can read them again.
@@ -132,8 +132,8 @@ impl Rebuild<'_> {
         let mut out = BufWriter::with_capacity(1 << 20, &file);
         let files = self.storage.files();
 
-        // The owner may have restored the correct file at this path. It isn't the file that the node has locked, so
-        // opening and closing it drops no locks.
+        // The owner may have restored the correct file at this path. That file isn't the one that the node has locked,
+        // so opening and closing it drops no POSIX locks.
         let replacement =
             self.storage.ensure_in_place().err().and_then(|_| File::open(self.storage.path()).ok());
         let (mut missing, mut image) = (Vec::new(), vec![0; self.storage.page_size().bytes()]);
@@ -213,7 +213,7 @@ pub(in crate::db) fn copy(database: &Path) -> Result<(), DbError> {
 /// Moves a file aside if it is another SQLite database that has replaced the database file.
 fn put_aside(database: &Path) -> Result<(), DbError> {
     let mut head = [0; 16];
-    // It isn't the file that the node has locked, so closing it drops no locks.
+    // This isn't the file that the node has locked, so closing it drops no POSIX locks.
     let is_database = File::open(database).and_then(|file| file.read_exact_at(&mut head, 0)).is_ok();
     if !is_database || &head != MAGIC {
         return Ok(());

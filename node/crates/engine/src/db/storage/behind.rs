@@ -18,7 +18,7 @@ pub(crate) fn record(database: &Path) -> io::Result<()> {
     sync_dir(&path)
 }
 
-/// Removes the mark, as the database has its state again.
+/// Removes the marker file once the database has caught up.
 pub(crate) fn clear(database: &Path) {
     let path = behind_path(database);
     // If the removal fails, the next start merely fetches the state again.

@@ -1,4 +1,5 @@
-//! Tracks how far the change feed (`quire_node_server::feed`) has read, for checkpoints and the log.
+//! Tracks how far the change feed (`quire_node_server::feed`) has read, so that checkpoints and log purging can wait
+//! for it.
 //!
 //! The feed computes a transaction's changes from the database file and the log entries after the durable entry. So a
 //! checkpoint waits until the feed has read and synced the entries to be copied. If the feed takes too long, the

@@ -1,7 +1,7 @@
 //! The lock on the two files that the node writes itself: the WAL and the side file.
 //!
-//! Lock order: this lock comes before that of the database's state, as a sync must not block threads that need the
-//! state. A thread that holds the state may only use `try_files`.
+//! Lock order: take this lock before the database's state lock, as a sync must not block threads that need the
+//! state. A thread that holds the state lock may only use `try_files`.
 
 use super::Storage;
 use super::side_file::{Durable, Record, ScrubMark, SideFile};

@@ -79,7 +79,7 @@ impl Storage {
         if self.holder.has_lost_index() {
             return truncated(&beside(self.path(), "-shm"));
         }
-        // The index may change during the comparison.
+        // Read the header twice, as the wal-index may change during the comparison.
         let header = || self.index_header();
         let (before, wal) = (header(), wal_path(self.path()));
         let needed = before.map_or(0, |header| self.wal_bytes(header.max_frame));

@@ -209,7 +209,7 @@ impl Staging {
         let _ = std::fs::remove_file(&self.path);
     }
 
-    /// Seals the state. `hashes` are those of the pages that were not staged. Durable on return.
+    /// Seals the state. `hashes` supplies the hashes of the pages that were not staged. Durable on return.
     pub(crate) fn seal(self, target: Target, pages: u32, mut hashes: Vec<u64>) -> Result<Incoming, DbError> {
         self.overlay(&mut hashes);
         hashes.resize(pages as usize, 0);
@@ -320,7 +320,7 @@ impl Incoming {
         })
     }
 
-    /// Releases the memory of pages before `at`, which have been read: the state may be larger than this process's memory.
+    /// Releases the mapped memory before offset `at`, which has been read, as the state may be larger than RAM.
     fn release_before(&self, at: usize, size: usize) {
         const CHUNK_BYTES: usize = 16 << 20;
         if at / CHUNK_BYTES != (at + size) / CHUNK_BYTES && at >= CHUNK_BYTES {

@@ -4,10 +4,10 @@
 //! | module | |
 //! |---|---|
 //! | `wal`, [`side_file`], `files` | the WAL; `NAME.db-quire`: durable index, page hashes, publications; the lock on both |
-//! | `pages` | reads pages from the WAL and the file, and copies them by a checkpoint |
+//! | `pages` | reads pages from the WAL and the file, and runs SQLite's checkpoint |
 //! | `growth`, [`feed_watermark`] | when a WAL needs a checkpoint; the change feed's progress, for which checkpoints wait |
 //! | `identity`, [`stamp`] | whether the paths still name the open files; who has written the database file |
-//! | `incoming`, `behind` | `NAME.db-incoming`, a state from another node; `NAME.db-behind`, the need for one |
+//! | `incoming`, `behind` | `NAME.db-incoming`, a state from another node; `NAME.db-behind`, marks missing entries |
 //! | [`creation`] | the files of a new database |
 
 pub(crate) mod behind;
@@ -164,7 +164,7 @@ impl Storage {
         self.retired.get().map(String::as_str)
     }
 
-    /// Removes the WAL and the wal-index of an idle database, whose files the caller then drops. Returns false if the
+    /// Removes the WAL and the wal-index of an idle database, before the caller closes its files. Returns false if the
     /// WAL isn't fully checkpointed, or another process has the database open: a stock reader, or an app that has lost
     /// its connection to the node.
     pub(in crate::db) fn close(&mut self) -> bool {

@@ -103,7 +103,8 @@ impl Storage {
         Ok(hex(hash.finish().as_ref()))
     }
 
-    /// Has SQLite copy the WAL into the database file. Returns whether all frames up to `frame` were copied.
+    /// Runs SQLite's checkpoint, which copies the WAL into the database file. Returns whether all frames up to `frame`
+    /// were copied.
     pub(in crate::db) fn copy_wal(&self, salts: Salts, frame: FrameNo) -> Result<bool, DbError> {
         let writer = sql::checkpointer(self.path())?;
         self.ensure_present()?;

@@ -18,14 +18,14 @@
 //!
 //! A durable slot is stored at its sequence modulo 2, a publication at its sequence modulo 16. The valid durable slot
 //! with the higher sequence counts. It records that the database *file* holds everything up to `index`, and that the
-//! hashes are those of that state, except for pages that later entries write. While a checkpoint runs, `target` is the
+//! page hashes describe that state, except for pages that later entries write. While a checkpoint runs, `target` is the
 //! entry that it copies up to: after a crash the file may hold pages of entries up to there, so the node must replay
 //! them before it serves the database. The stamp ([`super::stamp`]) shows whether another program has changed the file.
-//! The mark is 0 for none, 1 for a corrupt file, 2 for an unresolved offline change, and 3 for one that has been
-//! proposed; a base of 0 is unknown.
+//! The mark is 0 for none, 1 for a corrupt file, 2 for an unresolved offline change, and 3 for an offline change that
+//! has been proposed; a base of 0 means unknown.
 //!
 //! In version 2, a slot ends with its crc32 after the change counter (76 bytes). Such a file is upgraded in place when
-//! its first slot is written: the header first, synced. So version 3 may have slots of either length.
+//! its first slot is written: the header first, synced. So a version 3 file may have slots of either length.
 //!
 //! Slots and hashes are synced. Publications are not, as they matter only until the next reboot. Nor is the scrub mark:
 //! losing it only makes the scrub reread some pages. In a void publication (frame all 1s), only the index is
@@ -84,7 +84,7 @@ pub struct Durable {
 }
 
 impl Durable {
-    /// The durable state with these hashes, and a blank stamp.
+    /// The durable state that `hashes` describe, with a blank stamp.
     pub(crate) fn of(position: LogPosition, target: u64, hashes: &PageHashes) -> Durable {
         let (checksum, pages) = (hashes.checksum(), hashes.len());
         Durable { position, target, checksum, pages, stamp: Stamp::default() }
@@ -493,12 +493,12 @@ pub(crate) fn decode(
     let ring_sequence = records.last().map_or(0, |(sequence, _)| *sequence);
     let end = (HASHES_OFFSET + 8 * u64::from(durable.pages)) as usize;
     let array = bytes.get(HASHES_OFFSET as usize..end);
-    let array =
-        array.ok_or_else(|| err(bytes.len() as u64, format!("{} page hashes are missing", durable.pages)))?;
+    let array = array
+        .ok_or_else(|| err(bytes.len() as u64, format!("too short for its {} page hashes", durable.pages)))?;
     let hashes = PageHashes::from_hashes(page_size, array.chunks_exact(8).map(|c| u64_at(c, 0)).collect());
     if durable.target == durable.position.index && hashes.checksum() != durable.checksum {
         let reason = format!(
-            "the page hashes give checksum {}, but the slot has {}",
+            "the checksum of its page hashes is {}, but the last checkpoint recorded {}",
             hashes.checksum(),
             durable.checksum
         );

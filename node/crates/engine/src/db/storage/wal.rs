@@ -3,7 +3,7 @@
 //! see [`quire_vfs::format::append`].
 //!
 //! The caller holds the gate lock, which keeps all other users of the VFS from writing the WAL. A process that bypasses
-//! the VFS ignores that lock, so the applier remembers the header that the wal-index should have. On a mismatch, it
+//! the VFS ignores that lock, so [`Wal`] remembers the header that the wal-index should have. On a mismatch, it
 //! restores that header and appends nothing, and the database is fenced ([`Wal::repair_index`]).
 
 use crate::db::DbError;
@@ -45,8 +45,8 @@ pub(crate) fn wal_path(database: &Path) -> PathBuf {
 }
 
 impl Wal {
-    /// Opens the WAL of a database, creating it if need be. The file carries no POSIX locks, so it may be
-    /// opened apart from SQLite.
+    /// Opens the WAL of a database, creating it if need be. The file carries no POSIX locks, so it is safe to open it
+    /// outside SQLite.
     pub(crate) fn open(database: &Path, page_size: PageSize) -> Result<Wal, DbError> {
         let path = wal_path(database);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
@@ -72,8 +72,8 @@ impl Wal {
         self.file = File::open(&self.path).unwrap();
     }
 
-    /// Renames a long WAL that is no longer needed, so that it can be removed in the background: truncating one of
-    /// some GB takes seconds. No app may be attached.
+    /// Renames a long WAL that is no longer needed, so that it can be removed in the background: truncating a WAL of
+    /// several GB takes seconds. No app may be attached.
     pub(crate) fn discard(database: &Path) -> Result<(), DbError> {
         const MIN_BYTES: u64 = 64 << 20;
         let path = wal_path(database);

@@ -58,7 +58,7 @@ pub(crate) struct Inspection<'a> {
 }
 
 impl Inspection<'_> {
-    /// Checks files that no other process has open, and whose state the log alone defines.
+    /// Checks files whose changes may be adopted: no other process has them open, and the replica awaits no repair.
     pub(crate) fn inspect(mut self, records: &[Record]) -> Result<FileCondition, DbError> {
         let (path, size) = (self.holder.path(), self.hashes.page_size());
         let Durable { position, target, stamp, .. } = *self.durable;
@@ -232,7 +232,7 @@ impl Inspection<'_> {
             if is_lossy && !self.boot.is_some_and(|boot| boot.was_written(&wal)) {
                 return Ok(WalOrigin::Node);
             }
-            // Without any record, the side file may be new.
+            // If there are no records, the side file may be new, and then proves nothing about the WAL.
             let has_history = !records.is_empty() || position.index == target && !stamp.is_blank();
             return Ok(if has_history { WalOrigin::Foreign(why) } else { WalOrigin::Unknown });
         }
@@ -306,7 +306,7 @@ pub(crate) fn keep_file(holder: &Holder, size: PageSize) -> Result<Option<KeptFi
     Ok(kept::keep(holder, size, count_pages(holder, size)?.0, tag)?.as_deref().map(KeptFile::new))
 }
 
-/// Describes why the file can't be this database, if that is so. If it is another intact database, saves a copy.
+/// Returns a reason if the file isn't a SQLite database with this page size. Saves a copy of an intact foreign file.
 fn check_identity(holder: &Holder, size: PageSize) -> Result<Option<String>, DbError> {
     let mut head = vec![0; size.bytes()];
     holder.read_page(PageNo(1), size, &mut head)?;

@@ -1,5 +1,5 @@
 //! Copies of a database that the node has set aside for its owner, `NAME.db.found-…`. Each is an ordinary SQLite
-//! file. The node never uses or removes one, and reports it for as long as it is there.
+//! file. The node never uses or removes a copy, and reports it in `/status` for as long as it exists.
 
 use super::frames::WalCommits;
 use crate::db::DbError;

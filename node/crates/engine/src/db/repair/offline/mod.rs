@@ -3,11 +3,11 @@
 //! The node copies a foreign WAL into the file, as SQLite would, hashes the pages, and compares them with the state
 //! after each entry that it applies. If any state matches, a program has only checkpointed the node's WAL. Otherwise:
 //!
-//! | the file | the node |
+//! | if the file | then the node |
 //! |---|---|
 //! | was not written ([`crate::db::storage::stamp`]) | marks it corrupt, and repairs it |
-//! | was written on top of the database's last entry, by the node's records, and is intact | commits the difference (`crate::gate::takeover`) |
-//! | anything else | sets it aside (`kept.rs`) if it is intact, and repairs it |
+//! | is intact, and its change is known to build on the last entry | commits the difference (`crate::gate::takeover`) |
+//! | is in any other state | sets it aside (`kept.rs`) if it is intact, and repairs it |
 //!
 //! Until the change is resolved, the database can't be read, and no checkpoint changes its file. The evidence is
 //! recorded before the node modifies the files ([`FileMark::Changed`]), so a restart reaches the same decision. A file
